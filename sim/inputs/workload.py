@@ -198,6 +198,7 @@ class Played(NamedTuple):
 
     rows: the number of rows in the file. from_first_row: time counts from the earliest row, not from 0. without_output:
     rows with 0 output tokens, which are played with one. without_prompt: rows with 0 prompt tokens, which are skipped.
+    unit_note: the rate that an assumed unit of time gives, and how to change the unit.
     """
 
     arrivals: list[Arrival]
@@ -209,6 +210,7 @@ class Played(NamedTuple):
     from_first_row: bool
     without_output: int
     without_prompt: int
+    unit_note: str = ""
 
     def as_json(self) -> dict[str, object]:
         """The fields, with the number of played rows in place of the arrivals."""
@@ -224,7 +226,7 @@ class Played(NamedTuple):
             (self.rows - len(self.arrivals) - self.without_prompt, "after the end of the run (see --minutes)"),
         ):
             parts += [f"{count:,} {what}"] if count else []
-        return f"workload {self.path}: {'; '.join(parts)}"
+        return f"workload {self.path}: {'; '.join(parts)}" + f". {self.unit_note}" * bool(self.unit_note)
 
 
 class WorkloadFile:
@@ -269,6 +271,7 @@ class WorkloadFile:
             from_first_row,
             sum(not rows.outputs[place] for place in places),
             len(inside) - len(places),
+            rows.unit_note,
         )
 
 

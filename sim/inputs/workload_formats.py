@@ -19,6 +19,7 @@ from kvpoll.spec.source import BadInput
 TIME_UNITS: Final = {"s": 1, "ms": 1_000, "us": 1_000_000, "ns": 1_000_000_000}
 """Unit -> how many of it make a second."""
 
+SETTLE_IT: Final = f"pass --time-unit {'|'.join(TIME_UNITS)} (in a scenario file: time_unit)"
 DATES: Final = "dates"
 TOKENS_MAX: Final = 100_000_000
 ROWS_MAX: Final = 50_000_000
@@ -28,6 +29,12 @@ UNIX_TIMES_S: Final = (1e9, 4e9)
 
 PLAUSIBLE_PER_S: Final = 1_000
 """A file that claims more requests a second in its format's unit may well use another unit."""
+
+PLAUSIBLE_GAP_S: Final = 600
+"""So may one whose requests are further apart on average."""
+
+ROWS_MIN: Final = 100
+"""Fewer rows say too little about a rate."""
 
 SESSION_LISTS: Final = ("requests", "subrequests", "turns")
 """A session's list may have any name. Under one of these it may also be empty, or stand beside the session's totals."""
@@ -84,7 +91,10 @@ def named_format(fields: str) -> Format:
 
 @dataclass
 class Requests:
-    """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they were dates."""
+    """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they were dates.
+
+    unit_note: the rate that the unit gives, if it was taken from the column names.
+    """
 
     format: str = ""
     container: str = ""
@@ -93,11 +103,12 @@ class Requests:
     times: array[float] = field(default_factory=lambda: array("d"))
     inputs: array[int] = field(default_factory=lambda: array("i"))
     outputs: array[int] = field(default_factory=lambda: array("i"))
+    unit_note: str = ""
 
 
 def read_requests(path: Path, time_unit: str | None = None, fields: str | None = None) -> Requests:
     """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load. Raises BadInput."""
-    found, known, clock = Requests(), None, _Clock()
+    found, known, clock, is_foreign = Requests(), None, _Clock(), False
     named = None if fields is None else named_format(fields)
 
     def recognized(names: Collection[str]) -> Format | None:
@@ -105,6 +116,7 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
 
     for found.container, (number, row) in read_rows(path, lambda names: recognized(names) is not None):
         try:
+            is_foreign |= isinstance(row.get("hashids"), dict)  # Mooncake's is a list
             if known is None or not all(map(row.__contains__, known.columns)):
                 row = flattened(row)
             known = known or recognized(row) or next(filter(None, map(recognized, name_sets(row))), None)
@@ -128,12 +140,14 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
         raise BadInput(f"{path}: {problem}; write times with a decimal point and no separator")
     found.format = known.name
     found.unit, found.is_absolute = (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
+    if time_unit is None and not found.is_absolute:
+        _question_unit(path, found, is_foreign and known.name == "Mooncake")
     return found
 
 
 def _unit(path: Path, known: Format, times: array[float], given: str | None) -> tuple[str, bool]:
     """The unit of numeric times, and whether they are Unix times. Raises BadInput where the file does not tell."""
-    first, last = min(times), max(times)
+    first = min(times)
     unix = next(
         (unit for unit, per_s in TIME_UNITS.items() if UNIX_TIMES_S[0] <= first / per_s < UNIX_TIMES_S[1]), None
     )
@@ -145,16 +159,27 @@ def _unit(path: Path, known: Format, times: array[float], given: str | None) -> 
         doubt = f"the time {first:.0f} may be a Unix time in {unix}, or a count of {known.unit}"
     elif unix is not None:
         return unix, True
-    elif known.unit == "ms" and _look_like_seconds(times, last - first):
-        doubt = f"as milliseconds, its fractional times put {len(times):,} requests into {(last - first) / 1000:.3g} s"
     else:
         return str(known.unit), False
-    raise BadInput(f"{path}: {doubt}; pass --time-unit {'|'.join(TIME_UNITS)} (in a scenario file: time_unit)")
+    raise BadInput(f"{path}: {doubt}; {SETTLE_IT}")
 
 
-def _look_like_seconds(times: array[float], span_ms: float) -> bool:
-    is_dense = span_ms > 0 and len(times) * 1000 / span_ms > PLAUSIBLE_PER_S
-    return is_dense and not all(time.is_integer() for time in times)
+def _question_unit(path: Path, found: Requests, is_foreign: bool) -> None:
+    """Note the rate that an assumed unit gives. Raises BadInput if the file also does not look like its format."""
+    count, span_s = len(found.times), (max(found.times) - min(found.times)) / TIME_UNITS[found.unit]
+    if not span_s:
+        return
+    rate = f"{count:,} requests in {span_s:.6g} s, {float(f'{count / span_s:.3g}'):,g} a second"
+    is_dense = count / span_s > PLAUSIBLE_PER_S
+    if is_foreign:
+        raise BadInput(f"{path}: has Mooncake's names but other hash_ids; as milliseconds, it has {rate}; {SETTLE_IT}")
+    if is_dense and found.unit == "ms" and not all(time.is_integer() for time in found.times):
+        raise BadInput(f"{path}: as milliseconds, its fractional times give {rate}; {SETTLE_IT}")
+    is_short = found.unit == "ms" and span_s < 60
+    if count >= ROWS_MIN and (is_dense or is_short or span_s / count > PLAUSIBLE_GAP_S):
+        found.unit_note = f"Are the times really in {found.unit}? That gives {rate}; to settle it, {SETTLE_IT}"
+    else:
+        found.unit_note = f"The file has {rate}; --time-unit changes the unit"
 
 
 _GROUPED: Final = re.compile(r"[1-9]\d{0,2}(?:([,'’ \xa0\u202f])\d{3})(?:\1\d{3})*(\.\d+)?")

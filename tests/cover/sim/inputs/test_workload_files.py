@@ -153,7 +153,10 @@ def test_an_ambiguous_unit_needs_the_flag(text):
         (BURST.replace("1.5", '"1,500"'), "may have a decimal comma or a thousands separator"),
         (AZURE.replace("2023-11-21", "01/02/2023"), "w:3: the time must be"),
         (lines(rows()).replace(": 7", ": true"), "w:2: the output length must be"),
-        (lines(rows((0, 0.4, 0.9))), "as milliseconds, its fractional times put 3 requests into 0.0009 s"),
+        (
+            lines(rows((0, 0.4, 0.9))),
+            "as milliseconds, its fractional times give 3 requests in 0.0009 s, 3,330 a second",
+        ),
         ('{"prompt": "hello"}', "w:1: no time, prompt length and output length among the keys prompt"),
         ("a,b\n1,2\n", "w:1: no JSON and no known CSV header"),
         ("time_s,isl,osl\n1,0,0\n", "nothing would be played"),
@@ -197,3 +200,27 @@ POISSON = {"kind": "poisson", "input_tokens": 10, "output_tokens": 1}
 def test_an_absurd_or_unplayed_workload_is_refused(workload, minutes, told):
     with pytest.raises(BadInput, match=told):
         sim.run({"workload": workload}, minutes=minutes)
+
+
+@pytest.mark.parametrize(
+    ("column", "step", "note"),
+    [
+        ("timestamp", 500, "The file has 200 requests in 99.5 s, 2.01 a second"),
+        ("timestamp", 85, "really in ms? That gives 200 requests in 16.915 s, 11.8 a second"),
+        ("time_s", 2000, "really in s?"),
+        ("time_ns", 2000, "really in ns?"),
+    ],
+)
+def test_an_assumed_unit_comes_with_its_rate_and_an_implausible_one_is_questioned(tmp_path, column, step, note):
+    path = tmp_path / "w.csv"
+    path.write_text(f"{column},input_length,output_length\n" + "".join(f"{step * at},9,9\n" for at in range(200)))
+    assert note in (line := str(WorkloadFile(path).played())) and "--time-unit" in line
+    assert "--time-unit" not in str(WorkloadFile(path, "s").played())
+
+
+def test_mooncakes_unit_is_not_assumed_for_another_format_with_its_names(tmp_path):
+    rows = [{"timestamp": at, "input_length": 9, "output_length": 9, "hash_ids": {"system": [1]}} for at in (0, 100)]
+    (path := tmp_path / "w.jsonl").write_text("\n".join(map(json.dumps, rows)))
+    with pytest.raises(BadInput, match="20 a second; pass --time-unit"):
+        WorkloadFile(path).played()
+    assert WorkloadFile(path, "s").played().arrivals[-1].at_s == 100
