@@ -1,4 +1,4 @@
-"""The transfer errors that stock SGLang and vLLM log, read from ``messages.toml``."""
+"""The transfer errors that stock SGLang and vLLM log, read from ``messages.toml`` and ``spec/causes.toml``."""
 
 from __future__ import annotations
 
@@ -6,14 +6,14 @@ import functools
 import re
 import tomllib
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-GAP: Final = "{}"
-"""Stands for a value in the text of a message."""
+from kvpoll.spec.causes import GAP as GAP
+from kvpoll.spec.causes import Cause, known_causes, regex_of
 
 
 class LogMessage(NamedTuple):
-    """One kind of error. ``messages.toml`` describes the fields."""
+    """One kind of error. ``messages.toml`` describes the fields. cause: the set-up fault that it stands for."""
 
     name: str
     engine: str
@@ -23,6 +23,14 @@ class LogMessage(NamedTuple):
     is_general: bool = False
     is_normal: bool = False
     written_by: str = ""
+    is_symptom: bool = False
+    is_specific: bool = False
+    cause: Cause | None = None
+
+    @property
+    def is_error(self) -> bool:
+        """Whether it says what has gone wrong, so that it can be the first error of a log."""
+        return not (self.is_general or self.is_normal or self.is_symptom)
 
 
 class Pattern(NamedTuple):
@@ -31,24 +39,28 @@ class Pattern(NamedTuple):
     anchor: str
     regex: re.Pattern[str]
     message: LogMessage
+    is_hint: bool = False
 
 
 @functools.cache
 def known_messages() -> dict[str, LogMessage]:
     """All messages by name."""
     engines = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-    return {name: LogMessage(name, engine, **entry) for engine, own in engines.items() for name, entry in own.items()}
+    found = {name: LogMessage(name, engine, **entry) for engine, own in engines.items() for name, entry in own.items()}
+    for name, cause in known_causes().items():
+        texts = [text for own in (*cause.texts.values(), *cause.hints.values()) for text in own]
+        found[name] = LogMessage(
+            name, ", ".join({**cause.texts, **cause.hints}), texts, cause.means, cause.check, cause=cause
+        )
+    return found
 
 
 @functools.cache
 def patterns() -> list[Pattern]:
     """The texts of all messages."""
+    hints = {text for cause in known_causes().values() for own in cause.hints.values() for text in own}
     return [
-        Pattern(
-            max(re.findall(r"[\w .:,()-]+", text.lower()), key=len),
-            re.compile(".{0,300}?".join(map(re.escape, text.split(GAP))), re.IGNORECASE),
-            message,
-        )
+        Pattern(max(re.findall(r"[\w .:,()-]+", text.lower()), key=len), regex_of(text), message, text in hints)
         for message in known_messages().values()
         for text in message.texts
     ]

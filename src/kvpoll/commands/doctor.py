@@ -18,6 +18,8 @@ from kvpoll.moved import forward
 from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_address, parse_host, resolve
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.runtime.transports import NAMES, checked
+from kvpoll.runtime.transports.agents import setup_checks
+from kvpoll.spec.causes import known_causes
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.peer_check import PeerCheck
 from kvpoll.staging.qualification.rank import PORTS, Setup
@@ -38,7 +40,9 @@ REPORT: Final = "kvpoll-doctor-ROLE.json"
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll doctor``."""
-    parser.epilog = "Exit status: 0 if shm and tcp work, or no step of --peer or --hosts fails; 1 otherwise."
+    parser.epilog = (
+        "Exit status: 1 if a named transport fails (without names, shm or tcp), or a step of --peer or --hosts."
+    )
     parser.add_argument("names", nargs="*", metavar="NAME", help="transports to test (default: all; with --hosts, tcp)")
     parser.add_argument(
         "--limit-s",
@@ -92,17 +96,26 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         for name in arguments.names or NAMES:
             tell(f"trying {name}")
             findings.append(try_one(name, arguments.limit_s))
-    works = all(finding.usable for finding in findings if finding.name in DEFAULTS)
+    failed = [each.name for each in findings if not each.usable and each.name in (arguments.names or DEFAULTS)]
+    works, leads = not failed, setup_checks.observed()
     if arguments.json:
-        screen.json({"healthy": works, "findings": [finding._asdict() for finding in findings]})
+        screen.json({"healthy": works, "findings": [finding._asdict() for finding in findings], "leads": leads})
     else:
         rows = [[name, "yes" if usable else "no", note or "-"] for name, usable, note in findings]
         screen.table(("transport", "usable", "note"), rows)
         screen.say()
-        told = ("the default transports work", "green") if works else ("a default transport does not work", "red")
-        screen.say(*told)
+        _show_leads("this host", leads, screen)
+        which = "named" if arguments.names else "default"
+        screen.say(*((f"the {which} transports work", "green") if works else (f"failed: {', '.join(failed)}", "red")))
         screen.say(" ".join(["kvpoll", "doctor", *arguments.names]))
     return HOLDS if works else VIOLATED
+
+
+def _show_leads(host: str, leads: dict[str, str], screen: Screen) -> None:
+    """Print what the checks of the set-up have observed. It does not change the exit status."""
+    for name, found in leads.items():
+        remedy = f" If transfers fail, {known_causes()[name].remedy}." if name in known_causes() else ""
+        screen.wrap(f"{name} on {host}: {found}.{remedy}", 0, 4, "yellow")
 
 
 def _check_peer(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -148,6 +161,8 @@ def _qualify(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json(session.report)
     else:
         screen.say()
+        for role, host in session.report["hosts"].items():
+            _show_leads(role, host.get("leads", {}), screen)
         failed = session.report["problem"] or ", ".join(session.steps("failed"))
         screen.say(*((f"failed: {failed}", "red") if failed else ("no step failed", "green")))
         if unproven := session.steps("unproven"):

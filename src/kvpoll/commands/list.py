@@ -85,9 +85,9 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     is_all = profile.name == REFERENCE
     races = known_races(load()) if is_all else races_of(profile, load())
     found = [race for race in races if race.matches(words)]
-    if words and ("-" in words or not found):
+    if words and (any(map(list_logs.exists, words)) or not found):
         logs = list_logs.diagnosis_of(words, screen)
-        if logs.files or logs.groups:
+        if logs.files or logs.groups or logs.first_errors():
             screen.json(list_logs.as_json(logs, races)) if as_json else list_logs.show(logs, races, screen)
             return HOLDS
     if as_json:

@@ -1,4 +1,4 @@
-"""``kvpoll list races`` for log files or a pasted error: prints the transfer errors and the candidate races."""
+"""``kvpoll list races`` for log files or a pasted error: prints the first error, its causes and candidate races."""
 
 from __future__ import annotations
 
@@ -9,8 +9,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.commands.screen import Screen, plural
-from kvpoll.sim.logs.diagnosis import Candidate, Diagnosis
+from kvpoll.sim.logs.diagnosis import Candidate, Diagnosis, Group, Sighting
 from kvpoll.sim.outcomes.catalogue import Race, link
+from kvpoll.spec.causes import KINDS
 
 SHOWN: Final = 5
 """How many candidates are described. The others are only named."""
@@ -23,17 +24,25 @@ def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
     found, are_files = Diagnosis(), [_is_file(word) for word in words]
     if not all(are_files):
         found.paste(" ".join(words))
-        if found.groups or not are_files[0]:
+        if found.groups or found.first_errors() or not (are_files[0] or any(map(exists, words))):
             return found
-    for name in dict.fromkeys(name for word in words for name in _files_of(word)):
+    names = [word for word in words if _is_file(word)]
+    if others := [word for word in words if word not in names]:
+        screen.warn(f"left out, since no such file exists: {', '.join(others)}; to search, quote the words together")
+    for name in dict.fromkeys(name for word in names for name in _files_of(word)):
         _read(found, name, screen)
     return found
 
 
-def _is_file(word: str) -> bool:
+def exists(word: str) -> bool:
+    """Whether a word names a file, a folder or standard input."""
     with contextlib.suppress(OSError):  # too long for a name
-        return bool(FILE_NAME.fullmatch(word) or (word and Path(word).exists()))
+        return word == "-" or bool(word and Path(word).exists())
     return False
+
+
+def _is_file(word: str) -> bool:
+    return exists(word) or FILE_NAME.fullmatch(word) is not None
 
 
 def _files_of(word: str) -> list[str]:
@@ -53,10 +62,14 @@ def as_json(found: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
     """The files, the groups of errors, and the candidates in order."""
     return {
         "files": [{"name": each.name, "lines": each.lines, "truncated": each.is_truncated} for each in found.files],
+        "first_errors": [*map(_error_as_json, found.first_errors())],
+        "later_errors": [*map(_error_as_json, found.later_errors())],
         "errors": [
             {key: getattr(each.message, key) for key in ("name", "engine", "means", "look_at")}
             | {"count": each.count, "example": each.example, "place": each.place or None}
-            for each in found.groups.values()
+            | {key: getattr(each.message.cause, key, None) for key in ("kind", "remedy")}
+            | {"consequence": found.is_consequence(each), "hint": each.is_hint}
+            for each in found.known()
         ],
         "races": [
             each.race.as_json() | {"evidence": each.evidence, "missing": each.missing, "score": round(each.score, 3)}
@@ -65,31 +78,76 @@ def as_json(found: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
     }
 
 
+def _error_as_json(seen: Sighting) -> dict[str, Any]:
+    return seen.error._asdict() | {"place": seen.place or None, "known_as": list(seen.names)}
+
+
 def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
-    """Print the errors, then the candidates."""
+    """Print the first error of each log, the known errors, their consequences, and the candidates."""
     read = plural(sum(each.lines for each in found.files), "line") if found.files else "this text"
-    if not found.groups:
-        screen.say(f"No known transfer error of SGLang or vLLM in {read}, so no race matches.")
+    firsts, groups = found.first_errors(), found.known()
+    if not firsts and not groups:
+        screen.say(f"No known transfer error, crash or exception in {read}.")
         screen.say("Races that return wrong tokens usually log nothing: kvpoll list races S5")
         return
-    screen.say(f"{plural(len(found.groups), 'kind')} of transfer error in {read}\n")
-    for name, group in found.groups.items():
-        where = f", {plural(group.count, 'time')}, first at {group.place}" if group.place else ""
-        screen.say(f"{name} ({group.message.engine}){where}", "bold")
-        screen.wrap(f"> {group.example}", 4, 6, "dim")
-        screen.wrap(group.message.means, 4, 4)
-        screen.wrap(f"Look at {group.message.look_at}.", 4, 4)
+    _show_errors("First error" + " of each log" * (len(firsts) > 1), firsts, screen)
+    consequences = [each for each in groups if found.is_consequence(each)]
+    for group in groups[: len(groups) - len(consequences)]:
+        _show_group(group, screen)
+    _show_errors("Later errors", found.later_errors(), screen)
+    if consequences:
+        screen.say("Probably consequences", "bold")
+        for group in consequences:
+            otherwise = f". If not, look at {group.message.look_at}." * group.message.is_symptom
+            screen.wrap(f"{group.message.name}{_occurrences(group)}{otherwise}", 4, 6)
         screen.say()
+    forms = {each.error.form for each in firsts}
+    if forms <= {"logged", "symptom"} and (forms or not all(each.message.is_normal or each.is_hint for each in groups)):
+        screen.wrap(
+            f"No crash or set-up fault in {read} explains this. Add the other side's log and the router's, from their "
+            "start and with standard error. If no request has ever worked, check the path with `kvpoll doctor --hosts`"
+            "; if only some fail, check both sides' queues and free KV memory."
+        )
     candidates = found.candidates(races)
     if not candidates:
-        screen.say("No known race matches these errors.")
+        screen.say("No known race matches: none of these errors is specific to one.")
         return
-    screen.wrap("Candidates, best match first. Overload, a crash or a network fault can cause the same errors.")
+    screen.wrap("Candidates among the known races, best match first:")
     for place, each in enumerate(candidates[:SHOWN], 1):
         _show_candidate(place, each, screen)
     if others := [each.race.name for each in candidates[SHOWN:]]:
         screen.say()
         screen.wrap(f"Further candidates (kvpoll list races NAME): {', '.join(others)}", 0, 4)
+
+
+def _show_errors(title: str, errors: list[Sighting], screen: Screen) -> None:
+    if not errors:
+        return
+    screen.say(title, "bold")
+    for each in errors[: 2 * SHOWN]:
+        screen.wrap(f"{each.place}: " * bool(each.place) + each.error.text, 4, 6)
+        if each.error.frame:
+            screen.wrap(f"raised at {each.error.frame}", 6, 6, "dim")
+    if left := errors[2 * SHOWN :]:
+        screen.say(f"    and {len(left)} more; see --json")
+    screen.say()
+
+
+def _occurrences(group: Group) -> str:
+    return f", {plural(group.count, 'time')}, first at {group.place}" if group.place else ""
+
+
+def _show_group(group: Group, screen: Screen) -> None:
+    message, cause = group.message, group.message.cause
+    title = "" if cause is None else "Warning that may be related: " if group.is_hint else "Likely cause: "
+    screen.wrap(
+        f"{title}{message.name} ({KINDS[cause.kind] if cause else message.engine}){_occurrences(group)}", 0, 4, "bold"
+    )
+    screen.wrap(f"> {group.example}", 4, 6, "dim")
+    advice = [f"Check: {cause.check}.", f"Remedy: {cause.remedy}."] if cause else [f"Look at {message.look_at}."]
+    for line in (message.means, *advice):
+        screen.wrap(line, 4, 4)
+    screen.say()
 
 
 def _show_candidate(place: int, candidate: Candidate, screen: Screen) -> None:

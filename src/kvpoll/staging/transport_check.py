@@ -15,6 +15,7 @@ from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Copies, Tag
 from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
+from kvpoll.spec.causes import cause_in
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import Child
 
@@ -44,7 +45,8 @@ def try_one(name: str, limit_s: float) -> Finding:
         child.wait(limit_s)
         status = child.status
         child.kill()
-        last = log.read().strip().rpartition("\n")[2]
+        output = log.read().strip()
+    last = output.rpartition("\n")[2]
     if status is None:
         return Finding(name, False, f"timed out after {limit_s:g} s")
     if status == 0:
@@ -53,6 +55,8 @@ def try_one(name: str, limit_s: float) -> Finding:
     if status < 0 or not is_told:
         how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
         why = f"the test process {how}" + (f": {last}" if last else "")
+    if (cause := cause_in(output)) is not None and cause.remedy not in why:  # the library has printed the reason
+        why += f". {cause.means} Remedy: {cause.remedy}"
     return Finding(name, False, why)
 
 

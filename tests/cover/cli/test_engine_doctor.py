@@ -47,12 +47,25 @@ def test_what_is_missing_is_told_with_the_mend(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(transport_check, "use", lacks)
-    assert verbs.perform(["doctor", "nixl"]) == HOLDS  # an extra may be missing
+    assert verbs.perform(["doctor", "nixl"]) == VIOLATED
     lines = capsys.readouterr().out.splitlines()
     assert "nixl       no      nixl is not installed; pip install nixl" in lines
     assert lines[-1] == "kvpoll doctor nixl"
-    assert verbs.perform(["doctor", "shm"]) == VIOLATED
-    assert "a default transport does not work" in capsys.readouterr().out
+    assert verbs.perform(["doctor"]) == VIOLATED
+    assert "failed: shm, tcp\n" in capsys.readouterr().out, "an extra that was not named may be missing"
+
+
+def lacks_a_gid(name: str) -> None:
+    print("E0101 00:00:00.0 1 rdma_context.cpp:1] No suitable GID found on mlx5_0", flush=True)
+    raise BadInput("status -1")
+
+
+def test_the_librarys_output_and_the_checks_of_the_host_give_the_cause(monkeypatch, capsys) -> None:
+    monkeypatch.setattr(transport_check, "use", lacks_a_gid)
+    monkeypatch.setenv("UCX_NET_DEVICES", "absent:1")
+    assert verbs.perform(["doctor", "mooncake"]) == VIOLATED
+    printed = capsys.readouterr().out
+    assert "MC_GID_INDEX" in printed and "no-device on this host: UCX_NET_DEVICES names absent:1" in printed
 
 
 LOCAL = "--hosts localhost localhost"

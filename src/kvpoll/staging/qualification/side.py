@@ -11,7 +11,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.runtime.transports.agents import nics
+from kvpoll.runtime.transports.agents import nics, setup_checks
 from kvpoll.spec import RELEASE
 from kvpoll.staging.harness.worker import Place, Worker, WorkerEnded
 from kvpoll.staging.peer_check import Failed
@@ -68,6 +68,7 @@ class Side:
             "devices": list(setup.devices) or [f"cuda:{index}" for index in range(len(gpus))] or ["cpu"],
             "gpus": gpus,
             "rdma": {name: "up" if name in active else "down" for name in nics.present()},
+            "leads": setup_checks.observed(),
             "system": f"{platform.platform()}, Python {platform.python_version()}",
             "packages": {
                 each.name: each.version for each in metadata.distributions() if PACKAGES.fullmatch(each.name or "")

@@ -44,28 +44,93 @@ def listed(capsys):
 
 
 @pytest.mark.parametrize(
-    ("log", "race", "place"),
-    [
-        ("sglang-25125", "sglang-25125", 1), ("sglang-22901", "sglang-22901", 3), ("sglang-24772", "sglang-24772", 4),
-        ("sglang-27028", "sglang-26912", 7), ("sglang-decode", "sglang-40125", 3),
-    ],
-)  # fmt: skip
+    ("log", "race", "place"), [("sglang-25125", "sglang-25125", 1), ("sglang-decode", "sglang-40125", 2)]
+)
 def test_the_race_that_wrote_a_log_is_a_candidate(listed, log, race, place):
     assert race in [each["name"] for each in listed(HERE / f"{log}.log.gz", "--json")["races"][:place]]
 
 
 def test_the_report_has_the_meaning_the_side_the_fix_and_the_command(listed):
     printed = listed(HERE / "sglang-25125.log.gz", HERE / "vllm-prefill.log.gz")
-    wanted = ["gave up registering", "Look at prefill", "lease-expired (vLLM)", "Candidates", "Fixed in: SGLang 0.5.12"]
+    wanted = ["gave up registering", "Look at prefill", "lease-expired", "Candidates", "Fixed in: SGLang 0.5.12"]
     assert [each for each in (*wanted, "kvpoll reproduce sglang-25125") if each not in printed] == []
 
 
 def test_healthy_logs_and_unknown_errors_match_nothing(listed):
     Path("healthy").write_text(DECODE[: DECODE.index("Decode transfer failed")])
-    assert "No known transfer error" in listed("healthy", HERE / "vllm-decode.log.gz")
+    assert "No known transfer error" in listed("healthy")
     Path("cancelled").write_text(DECODE[: DECODE.index("AbortReq.") + 9])
     assert "No known race matches" in listed("cancelled")
-    assert "no known transfer error" in listed("CUDA out of memory. " * 30)
+    assert "no known transfer error" in listed("The answers are slow. " * 30)
+
+
+@pytest.mark.parametrize("log", ["sglang-22901", "sglang-27028"])
+def test_bare_timeouts_name_no_race_and_ask_for_the_other_log(listed, log):
+    printed = listed(HERE / f"{log}.log.gz")
+    assert all(each in printed for each in ("Look at decode", "Add the other side's log", "No known race matches"))
+    assert "First error" not in printed
+
+
+TIMEOUT = "[2026-01-02 10:05:00] Request 1 timed out after 300.0s in KVPoll.WaitingForInput\n"
+WORKER = "(Worker pid=7) ERROR 01-02 10:00:00 [core.py:9] "
+TRACEBACK = [
+    "WorkerProc hit an exception.",
+    '  File "/x/v1/worker.py", line 4, in load',
+    "    assert a == b",
+    "AssertionError",
+]
+NOISE = """\
+WARNING 01-02 09:00:00 [a.py:1] Could not import: ImportError: libamd.so: cannot open shared object file
+E0102 09:00:01.000001 7 topology.cpp:1] an optional device is missing
+INFO:     Application startup complete.
+"""
+
+
+@pytest.mark.parametrize(
+    ("lines", "first", "cause"),
+    [
+        (["Fatal Python error: Segmentation fault"], "Fatal Python error: Segmentation fault", None),
+        (["[host:7 :0:7] Caught signal 11 (Segmentation fault)"], "Caught signal 11", None),
+        ([WORKER + each for each in TRACEBACK], "AssertionError: assert a == b", None),
+        (["[TP0] Scheduler hit an exception: Traceback (most recent call last):", "KeyError: 3"], "KeyError: 3", None),
+        ([WORKER + "zmq.error.ZMQError: Address already in use"], "zmq.error.ZMQError", "port-in-use"),
+        (["E0102 10:00:00.1 7 r.cpp:2] Failed to register memory 0x1: Bad address [14]"], "E0102 10", "no-gpudirect"),
+    ],
+)
+def test_the_first_real_error_is_shown_and_what_follows_is_its_consequence(listed, lines, first, cause):
+    Path("a").write_text(NOISE + "\n".join([*lines, "Aborted by AbortReq.", "ValueError: later", TIMEOUT]))
+    found = listed("a", "--json")
+    assert found["first_errors"][0]["text"].startswith(first) and not found["races"]
+    kinds = {each["name"]: each["consequence"] for each in found["errors"] if not each["hint"]}
+    assert (
+        kinds["aborted"]
+        and kinds["waiting-timeout"]
+        and [name for name in kinds if not kinds[name]] == [cause] * bool(cause)
+    )
+    assert "ValueError: later" in listed("a") and "normal by itself" not in listed("a")
+
+
+def test_a_crash_explains_what_follows_it_and_nothing_before_it(listed):
+    crash, symptoms = "Segmentation fault (core dumped)\n", TIMEOUT + "Could not fetch bootstrap info for rank 0\n"
+    for text, is_explained in ((crash + symptoms, True), (symptoms + crash, False)):
+        Path("a").write_text(text)
+        found = listed("a", "--json")
+        assert any(each["consequence"] for each in found["errors"]) == is_explained != bool(found["races"])
+
+
+def test_the_logs_are_ordered_by_the_time_of_their_first_errors(listed):
+    Path("a").write_text(TIMEOUT + "[2026-01-02 10:06:00] OSError: second")
+    found = listed("a", HERE / "vllm-decode.log.gz", "--json")
+    Path("b").write_text(WORKER + "OSError: first")
+    assert [each["place"] for each in listed("a", "b", "--json")["first_errors"]] == ["b:1", "a:2"]
+    assert not any(each["kind"] for each in found["errors"]), "vLLM's warning about ulimit is routine"
+
+
+@pytest.mark.parametrize("words", [["prefill"], ["log"], ["abort", "decode"]])
+def test_a_word_that_names_a_folder_is_read(listed, words):
+    Path(words[-1]).mkdir()
+    Path(words[-1], "0").write_text(TIMEOUT)
+    assert "waiting-timeout" in listed(*words)
 
 
 def each_line(change):
@@ -101,7 +166,7 @@ def test_every_message_is_recognized_when_pasted_and_every_race_names_known_ones
     for name, message in known_messages().items():
         for text in message.texts:
             (found := Diagnosis()).paste("[TP0] " + text.replace(GAP, "7") + "x")
-            assert list(found.groups) == [name]
+            assert list(found.groups) == [name] or (message.cause and found.known()[0].message is message)
     assert {name for race in races() for name in race.logs} <= known_messages().keys()
 
 
