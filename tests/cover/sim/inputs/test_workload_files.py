@@ -223,4 +223,4 @@ def test_mooncakes_unit_is_not_assumed_for_another_format_with_its_names(tmp_pat
     (path := tmp_path / "w.jsonl").write_text("\n".join(map(json.dumps, rows)))
     with pytest.raises(BadInput, match="20 a second; pass --time-unit"):
         WorkloadFile(path).played()
-    assert WorkloadFile(path, "s").played().arrivals[-1].at_s == 100
+    assert WorkloadFile(path, "s").played().arrivals[-1][0] == 100
