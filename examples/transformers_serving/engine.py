@@ -19,11 +19,11 @@ PAGE_TOKENS, PAGES = 16, 256
 
 
 class Engine:
-    def __init__(self, model: str) -> None:
+    def __init__(self, model: str, pages: int = PAGES) -> None:
         library: Any = transformers  # its continuous batching has no complete annotations
         self.model = library.AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
         config = library.ContinuousBatchingConfig(
-            page_size=PAGE_TOKENS, num_blocks=PAGES, max_batch_tokens=256, allow_block_sharing=False
+            page_size=PAGE_TOKENS, num_blocks=pages, max_batch_tokens=256, allow_block_sharing=False
         )
         manager = self.model.init_continuous_batching(
             library.GenerationConfig(do_sample=False, eos_token_id=-1), config

@@ -15,6 +15,9 @@ import msgspec
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case as Case
+from kvpoll.testing.fuzzing.case import Node as Node
+from kvpoll.testing.fuzzing.case import Topology as Topology
+from kvpoll.testing.fuzzing.checks.memory import Memory as Memory
 from kvpoll.testing.fuzzing.findings.finding import Finding as Finding
 from kvpoll.testing.fuzzing.findings.finding import checked_in as checked_in
 from kvpoll.testing.fuzzing.findings.finding import finding_of, read_case
@@ -25,6 +28,8 @@ from kvpoll.testing.fuzzing.libraries.fabric import Transfer as Transfer
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.cluster import Job as Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster as EngineCluster
+from kvpoll.testing.fuzzing.playing.own_engine import OwnEngine as OwnEngine
+from kvpoll.testing.fuzzing.playing.own_engine import Server as Server
 from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
 from kvpoll.testing.fuzzing.searching.search import Report as Report
 from kvpoll.testing.fuzzing.searching.search import Search

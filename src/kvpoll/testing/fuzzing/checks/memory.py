@@ -5,7 +5,7 @@ from __future__ import annotations
 import bisect
 import ctypes
 import itertools
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -60,7 +60,8 @@ class Memory:
     def watch(self, pool: str, holders: Holders, buffers: Iterable[tuple[int, int, int]]) -> None:
         """Register a pool of the calling process, such as "kv" or "aux".
 
-        holders: may be called outside that process. buffers: (address, bytes between pages, pages), not overlapping.
+        holders: returns the jobs that have a page, or None if it is free. It may be called outside that process.
+        buffers: (address, bytes between pages, pages), not overlapping.
         """
         self._holders[current(), pool] = holders
         for buffer in buffers:
@@ -73,6 +74,24 @@ class Memory:
         if job.number not in self._tags:
             self._tags[job.number], self._pairs[job.number] = tags.of_tokens(job), job.pair
         return self._tags[job.number]
+
+    def prompt(self, job: Job) -> list[int]:
+        """The token ids of a request's prompt, all below 1024."""
+        return tags.prompt(job)
+
+    def attend(self, job: Job, words: Any, pages: Sequence[int], begin: int, end: int) -> int:
+        """A whole forward pass: write the KV of positions ``begin`` to ``end``, check all before, and return the token.
+
+        words: a NumPy view of the pool, int64 [page, token, ...]. pages: those of the request, in order.
+        """
+        self.forward(job, begin)
+        vars(self._cluster)["is_active"] = True
+        column, token = np.divmod(np.arange(end), words.shape[1])
+        page, lanes = np.asarray(pages)[column], np.arange(words[0, 0].size).reshape(words.shape[2:]) & 0xFFFF
+        expected = np.add.outer(self.tags(job)[:end], lanes)
+        words[page[begin:], token[begin:]] = expected[begin:]
+        self.check(job, "KV", words[page, token], expected)
+        return tags.answer(job)
 
     def forward(self, job: Job, begin: int, token_ids: list[int] | None = None) -> None:
         """A forward pass computes a request from position ``begin``. token_ids: its inputs, if they are known."""

@@ -33,7 +33,7 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
         "linear_key_head_dim": MAMBA_HEAD_DIM, "linear_value_head_dim": MAMBA_HEAD_DIM,
     },
     "mamba+window": {
-        "architectures": [WINDOWED], "model_type": "qwen3_next", "num_hidden_layers": 8,
+        "architectures": [WINDOWED], "model_type": "qwen3_next", "num_hidden_layers": 8, "layer_types": None,
         "kinds": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"] * 2,
     },
     "mla": {
