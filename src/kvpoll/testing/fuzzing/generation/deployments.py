@@ -32,6 +32,7 @@ VARIED: Final = (
 )  # fmt: skip
 
 ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (ONE, ONE, ONE, TP2))
+LARGE_ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (TP4, PP2))
 SHARING: Final = (Topology(), Topology(TP2, TP2), Topology(TP2), Topology(second="decode", alone=True))
 """For caches without a transfer connector: one engine, and engines that share a cache."""
 
@@ -62,7 +63,7 @@ class Deployments:
         self._implied &= {each for group in driver.options for each in group}
         kinds: tuple[Sequence[Topology], ...] = SMALL, VARIED
         if driver.is_cache:
-            kinds = ALONE, (*ALONE, Topology(decode=TP4, alone=True), *SHARING * driver.is_cache_shared)
+            kinds = ALONE, (*ALONE, *LARGE_ALONE, *SHARING * driver.is_cache_shared)
         small, varied = ([each for each in map(self._sized, kind) if self._least(each)] for kind in kinds)
         if not small + varied:
             raise BadInput("it supports none of the generated topologies; change the parallel sizes, or its `accepts`")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import os
 import sys
 from collections.abc import Mapping
@@ -11,6 +12,7 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType, SimpleNamespace
 from typing import Final
 
+from kvpoll.runtime.system import own_host
 from kvpoll.runtime.transports.agents import generations
 from kvpoll.runtime.transports.mooncake import transport
 from kvpoll.runtime.transports.plans import memcpy
@@ -35,6 +37,7 @@ def install(is_real: bool = False) -> None:
     )
     vars(generations).update(listeners=dict, open_files=set)
     vars(transport).update(open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
+    vars(own_host)["_life"] = inspect.unwrap(own_host._life)  # its cache would show a process the locks of other hosts
     if not is_real:
         provide(STAND_INS)
     elif installed := real.classes():

@@ -65,7 +65,7 @@ def _model_of(case: Case, side: str) -> Any:
     model, options = copy.deepcopy(_model(case.given.words(side))), case.setup.options
     text, shape = model.hf_text_config, model.model_arch_config
     text.num_key_value_heads = shape.total_num_kv_heads = kv_heads(options)
-    text.num_hidden_layers = shape.total_num_hidden_layers = len(layer_kinds(options)) * case.topology.prefill.pp
+    text.num_hidden_layers = shape.total_num_hidden_layers = layer_count(case)
     shape.is_deepseek_mla = "mla" in options or "hybrid_mla" in options
     return model
 

@@ -92,7 +92,7 @@ class Connector:
       ``kv_connector_extra_config``. An option whose keys the configuration has is not varied.
     * required: options of the engine that are always on, such as "prefix_cache".
     * fields: by name, request fields that some generated requests get.
-    * pipelines: prefill may have several stages.
+    * pipelines: prefill, or an engine that runs alone, may have several stages.
     * lags: the device may run behind the host. Set it if the connector reads and writes KV only through a stand-in,
       because torch's own operations happen at once.
     * paths: absolute folders that it writes to and that its configuration does not name. Each case gets its own.

@@ -105,7 +105,8 @@ class VllmCluster(EngineCluster):
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
-        return super().accepts(topology) and topology.prefill.dp == topology.decode.dp == topology.decode.pp == 1
+        is_possible = topology.prefill.dp == topology.decode.dp == 1 and (topology.alone or topology.decode.pp == 1)
+        return is_possible and super().accepts(topology)
 
     @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:

@@ -15,15 +15,20 @@ def kv_heads(options: Collection[str]) -> int:
 
 
 def layer_kinds(options: Collection[str]) -> list[str]:
-    """The layers of one pipeline stage of prefill."""
+    """The layers of one pipeline stage."""
     return ["full", *([each for each in ("window", "mamba") if each in options] or ["full"])]
+
+
+def layer_count(case: Case) -> int:
+    """Those of the whole model."""
+    return len(layer_kinds(case.setup.options)) * max(case.topology.prefill.pp, case.topology.decode.pp)
 
 
 def page_bytes(case: Case, side: str) -> int:
     """The KV of one page of tokens, in all layers and on all ranks of an engine."""
     options = case.setup.options
     heads = max(1 if {"mla", "hybrid_mla"} & {*options} else kv_heads(options), case.topology.engine(side).tp)
-    return len(layer_kinds(options)) * case.topology.prefill.pp * heads * PAGE_TOKENS * HEAD_SIZE * 4
+    return layer_count(case) * heads * PAGE_TOKENS * HEAD_SIZE * 4
 
 
 def has_any(combinations: Iterable[str], topology: Topology, options: Collection[str]) -> bool:
@@ -31,7 +36,7 @@ def has_any(combinations: Iterable[str], topology: Topology, options: Collection
     prefill, decode, heads = topology.prefill.tp, topology.decode.tp, kv_heads(options)
     is_split = "mla" not in options and ("mamba" not in options or "window" in options)
     traits = {
-        "pp": topology.prefill.pp > 1,
+        "pp": max(topology.prefill.pp, topology.decode.pp) > 1,
         "no_mamba": "mamba" not in options,
         "gathers": prefill > decode,
         "gathers_copies": is_split and prefill > max(decode, heads),
