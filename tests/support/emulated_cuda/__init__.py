@@ -6,9 +6,10 @@ Tensors are real ``torch.Tensor``s on ``cuda:N``. The emulator is as strict as C
 * ``streams``: a kernel runs only when something waits for it, so a missing wait always gives old bytes. Each GPU
   records the threads that use it, and those that wait for its default stream, which is the model's.
 * ``kernels``: torch's CPU operators do the work. Operands on two devices are an error.
+* ``driver``: optionally, the real NIXL and Mooncake reach the same memory through a mock of CUDA's libraries.
 
 ``torch_api.install`` cannot be undone, so tests run in a process of their own (``launch``).
 
-Not emulated: speed, the caching allocator's reuse of memory across streams, CUDA graphs, and the CUDA code of NIXL and
-Mooncake. Unlike with CUDA, a process can open its own IPC handles, and mapped memory outlives its exporter.
+Not emulated: speed, the caching allocator's reuse of memory across streams, and CUDA graphs.
+Unlike with CUDA, a process can open its own IPC handles, and mapped memory outlives its exporter.
 """

@@ -21,6 +21,10 @@ _libc.mmap.restype = ctypes.c_void_p
 _allocations: weakref.WeakValueDictionary[int, Allocation] = weakref.WeakValueDictionary()
 
 
+def on_allocation(allocation: Allocation) -> None:
+    """A hook for ``driver``, called before new memory is filled."""
+
+
 class _DLTensor(ctypes.Structure):
     _fields_ = (("data", ctypes.c_void_p), ("device_type", ctypes.c_int32), ("device_id", ctypes.c_int32))
 
@@ -41,6 +45,7 @@ class Allocation(mmap.mmap):
         assert _libc.mprotect(ctypes.c_void_p(self.address), ctypes.c_size_t(self.half), 0) == 0
         _allocations[self.address] = self
         if handle is None:
+            on_allocation(self)
             ctypes.memset(self.address + self.half, UNINITIALIZED, nbytes)
         else:
             self._map(handle)

@@ -168,17 +168,23 @@ def current_stream(device: Any = None) -> Stream:
     return _thread.streams.get(index_of(device)) or GPUS[index_of(device)].default
 
 
+def on_selection(index: int) -> None:
+    """A hook for ``driver``, called when a thread selects a GPU."""
+
+
 def set_device(device: Any) -> None:
     _thread.index = index_of(device)
+    on_selection(_thread.index)
 
 
 @contextmanager
 def device_selected(device: Any) -> Iterator[None]:
-    before, _thread.index = _thread.index, index_of(device)
+    before = _thread.index
+    set_device(device)
     try:
         yield
     finally:
-        _thread.index = before
+        set_device(before)
 
 
 @contextmanager
