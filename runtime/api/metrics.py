@@ -25,7 +25,6 @@ from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX as CONNE
 from kvpoll.runtime.observability.metrics_server import MetricsServer
 from kvpoll.runtime.system.addresses import Address, parse_host
 from kvpoll.runtime.system.threads import Defects
-from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
 from kvpoll.statemachine.ranks.receiver import DECLINED, OTHER_PROMPT
@@ -123,9 +122,9 @@ class EndpointMetrics(Collector):
         for reason, count in list(self._endpoint.host.plane.dropped.items()):
             dropped.add_metric([node, reason], count)
         yield dropped
-        help_text, transport = "Writes that this rank received and did not place.", self._endpoint.host.transport
+        help_text = "Writes that this rank received and did not place."
         discarded = GaugeMetricFamily("kvpoll_writes_discarded", help_text, labels=["node", "reason"])
-        for reason, count in transport.discards.counts.items() if isinstance(transport, PostingTransport) else ():
+        for reason, count in self._endpoint.host.capabilities.discards().items():
             discarded.add_metric([node, reason], count)
         yield discarded
 

@@ -9,7 +9,6 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope, pack_pages, shortened, unpack_pages
 from kvpoll.runtime.hosting.writes import Reach, Writes
 from kvpoll.runtime.pools.published import Published
-from kvpoll.runtime.transports.reading.paths import TwoPathTransport
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
@@ -99,7 +98,7 @@ class Codec:
     ) -> None:
         self._rank = rank
         self._writes = writes
-        self._transport = writes.transport
+        self._transport, self._can = writes.transport, writes.can
         self._layout = writes.pool.layout
         self._encoded_layout = self._layout.to_bytes()
         self._has_generations = write_guard == "generations"
@@ -141,12 +140,14 @@ class Codec:
     def _encode_metadata(self, peer: PeerInstance, addressed: Incarnation, destination: Destination) -> wire.Metadata:
         """Also let the transport accept that peer's writes."""
         pages = pack_pages(destination.pages)
-        generation = (destination.generation,) if self._has_generations else ()
+        invited = peer.own_name, destination.incarnation
         descriptor = b""  # a rank that gets no pages needs no access
-        if destination.pages and destination.is_read and isinstance(self._transport, TwoPathTransport):
-            descriptor = self._transport.invite_offers(peer.own_name, destination.incarnation, *generation)
+        if destination.pages and destination.is_read and self._can.reads is not None:
+            descriptor = self._can.reads.invite_offers(*invited, destination.generation)
+        elif destination.pages and self._can.fence is not None:
+            descriptor = self._can.fence.invite(*invited, destination.generation)
         elif destination.pages:
-            descriptor = self._transport.invite(peer.own_name, destination.incarnation, *generation)
+            descriptor = self._transport.invite(*invited)
         if destination.row is not None and (self._has_generations or not self._transport.caps.one_sided):
             # The first rank that gets the page list fills the row; the others write to the same pages.
             allows = Published(self._layout, destination.pages, destination.row)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -13,9 +13,9 @@ from kvpoll.runtime.bootstrap.rows import RankInfo
 from kvpoll.runtime.control.messages import ASKS
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.system.threads import Thread
-from kvpoll.runtime.transports.agents.generations import AgentTransport
+from kvpoll.runtime.transports.capabilities import capabilities_of
 from kvpoll.runtime.transports.interface import Transport, TransportError
-from kvpoll.runtime.transports.reading.paths import OFFERS, TwoPathTransport
+from kvpoll.runtime.transports.reading.paths import OFFERS
 from kvpoll.runtime.transports.writing.posting import one_line
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.fence import Generations, Protection, protection, write_guard
@@ -42,18 +42,18 @@ class Guard:
 
     def __init__(self, loop: Loop, transport: Transport) -> None:
         self._loop = loop
-        self._transport: Any = transport
+        self._transport, self._can = transport, capabilities_of(transport)
         caps = transport.caps
-        self.kind = write_guard(not caps.one_sided, caps.proves_death, getattr(transport, "can_fence", False))
+        self.kind = write_guard(not caps.one_sided, caps.proves_death, self._can.fence is not None)
         self.closed_below = 0
-        self._reader = transport.reader if isinstance(transport, TwoPathTransport) else None
+        self._reader = self._can.reads if self._can.reads and self._can.reads.can_read else None
         self._leftovers = -1  # the newest generation that has any
         self._thread: Thread | None = None
 
     def serve(self, rank: Rank) -> None:
         """Let prefill replace its own agent, and let decode replace an agent that lacks a restored link."""
-        transport, number = self._transport, rank.host.profile.number
-        if not isinstance(transport, AgentTransport):
+        transport, number = self._can.agents, rank.host.profile.number
+        if transport is None:
             return
         if not isinstance(rank, Receiver):  # a living decode has time to report its fence first
             transport.write_only((number("drain_timeout_s") + 2 * number("heartbeat_interval_s")) / self._loop.speed)
@@ -80,16 +80,16 @@ class Guard:
 
     def registration(self, info: RankInfo) -> RankInfo:
         """A prefill rank's registration with what decode needs to know of its transport."""
-        own = self._transport.features if isinstance(self._transport, TwoPathTransport) else ()
+        own = self._can.reads.features if self._can.reads else ()
         return msgspec.structs.replace(info, features=(*(info.features or ()), *own)) if own else info
 
     def path(self, features: Sequence[str], is_sliced: bool) -> DataPath:
         """The path from a prefill rank with these features. is_sliced: it would write a slice of each token."""
-        transport, path = self._transport, Path(False, False, ASKS in features)
-        reason = f"{transport.name} has one path"
-        if isinstance(transport, TwoPathTransport):
+        transport, path = self._can.reads, Path(False, False, ASKS in features)
+        reason = f"{self._transport.name} has one path"
+        if transport is not None:
             mapper, can_offer = transport.mapped_by(features), self._reader is not None and OFFERS in features
-            prefers_reads = transport.always_reads or (is_sliced and bool(transport.on_device.any()))
+            prefers_reads = transport.always_reads or (is_sliced and transport.has_gpu_memory)
             path = Path(mapper is not None, can_offer, path.can_ask, prefers_reads)
             if mapper is not None:
                 reason = f"{mapper} could map the memory" + (
@@ -108,11 +108,12 @@ class Guard:
     def stop_reads(self, own: Incarnation, then: Callable[[], None]) -> None:
         """Start no more reads for a room. ``then`` is called in the loop's thread once all have drained."""
         assert self._reader is not None
-        self._reader.stop(own, partial(self._loop.post, then))
+        self._reader.stop_reads(own, partial(self._loop.post, then))
 
     def open(self, generation: int, then: Callable[[bool], None]) -> None:
         """Open a generation. ``then(succeeded)`` is called in the loop's thread."""
-        self._run(self._transport.open_generation, generation, then)
+        assert self._can.fence is not None
+        self._run(self._can.fence.open_generation, generation, then)
 
     def close(self, generation: int, then: Callable[[bool], None]) -> None:
         """Close a generation. ``then(succeeded)`` is called in the loop's thread."""
@@ -124,7 +125,8 @@ class Guard:
             self._thread.join(limit_s)
 
     def _close(self, generation: int) -> None:
-        self._transport.close_generation(generation)
+        assert self._can.fence is not None
+        self._can.fence.close_generation(generation)
         self.closed_below = generation + 1
 
     def _run(self, change: Callable[[int], None], generation: int, then: Callable[[bool], None]) -> None:

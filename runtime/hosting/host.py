@@ -153,6 +153,7 @@ class Host:
             self._guard = Guard(loop, self.transport)
             self.write_guard = self._guard.kind
             self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
+            self.capabilities = self.writes.can
             self.problem = self.writes.problem
             self.rank = make_rank(self)
             self._received = wire_types(self.rank.MESSAGES)

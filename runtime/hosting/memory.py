@@ -13,10 +13,9 @@ from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool, bytes_of, zeros
 from kvpoll.runtime.transports import allocate, checked, make
 from kvpoll.runtime.transports.agents import nics
-from kvpoll.runtime.transports.agents.generations import AgentTransport
+from kvpoll.runtime.transports.capabilities import capabilities_of
 from kvpoll.runtime.transports.interface import Death, Transport, TransportError, Wake
 from kvpoll.runtime.transports.shm.or_tcp import FOLLOWED, ShmOrTcpWriter
-from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
 from kvpoll.spec.source import BadInput
 
 PROBE: Final = bytes(range(251)) * 256
@@ -86,7 +85,8 @@ def _is_shareable(pool: KVPool) -> bool:
 
 def _register(transport: Transport, kind: str | type, pool: KVPool, node: str, writes: bool) -> Opened:
     mirrored = probe_at = None
-    is_mapped = not writes and hasattr(transport, "allocate")
+    can = capabilities_of(transport)
+    is_mapped = not writes and can.needs_shared_memory
     if pool.kind not in transport.caps.memory or (is_mapped and not _is_shareable(pool)):
         mirrored, nbytes = pool, sum(region.nbytes for region in pool.regions())
         pool = KVPool(pool.layout, [allocate(kind, nbytes) or zeros(nbytes)])
@@ -95,11 +95,11 @@ def _register(transport: Transport, kind: str | type, pool: KVPool, node: str, w
     elif "host" not in transport.caps.memory:
         pool = pool.all_on_device()
     regions = list(pool.regions())
-    if writes and isinstance(transport, PostingTransport) and transport.name != "cuda_ipc":
+    if writes and can.takes_test_pattern:
         probe_at = sum(region.nbytes for region in regions)
         regions.append(zeros(len(PROBE)))
         bytes_of(regions[-1])[:] = np.frombuffer(PROBE, np.uint8)
-    if isinstance(transport, AgentTransport):
-        transport.is_written_to = not writes
+    if can.agents is not None:
+        can.agents.is_written_to = not writes
     transport.register(regions)
     return Opened(transport, pool, mirrored, probe_at)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 from functools import lru_cache, partial
 from time import monotonic
-from typing import Any, Final, NamedTuple, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol
 
 from kvpoll.runtime.hosting import silences
 from kvpoll.runtime.hosting.loop import Loop
@@ -20,10 +20,9 @@ from kvpoll.runtime.pools.aux_row import AuxRow, Offer, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.transports.agents.generations import AgentTransport
+from kvpoll.runtime.transports.capabilities import capabilities_of
 from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
 from kvpoll.runtime.transports.tcp.owner import REVOKED
-from kvpoll.runtime.transports.writing.writer_thread import Peer, PostingTransport
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
@@ -90,14 +89,14 @@ class Writes:
         self.has_all_layers = has_all_layers
         self.host = host
         self.pool = pool
-        self.transport = transport
+        self.use(transport)
         self.bytes_done = 0
         self.failed = 0
         self._serial = 0
         self._pending: dict[int, _Write] = {}
         self._unsettled: dict[int, _Write] = {}
         self._of_room: dict[Pair, dict[int, _Write]] = {}  # the pending writes
-        self._of_peer: dict[Peer, dict[int, _Write]] = {}  # those of them whose peer reports signs of life
+        self._of_peer: dict[object, dict[int, _Write]] = {}  # those of them whose peer reports signs of life
         self._failed_to: dict[silences.Instance, dict[int, _Write]] = {}
         self._open: dict[silences.Instance | str, int] = {}  # writes that have not settled, by instance and node
         self._copier = lru_cache(PEERS_KEPT)(lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded)))
@@ -109,6 +108,10 @@ class Writes:
         self._silences = silences.Silences()
         self._departed: set[silences.Instance] = set()
         self.outages = Outages(engines_min=2)
+
+    def use(self, transport: Transport) -> None:
+        """Post through this transport, which may wrap the former one."""
+        self.transport, self.can = transport, capabilities_of(transport)
 
     def __len__(self) -> int:
         """Writes that have not settled."""
@@ -156,8 +159,8 @@ class Writes:
 
     def fenced(self, node: str, epoch: int, below: int) -> None:
         """A decode rank has closed its generations below this one, so the writes through them settle."""
-        if isinstance(self.transport, AgentTransport):
-            self.transport.generations_closed(node, epoch, below)
+        if self.can.agents is not None:
+            self.can.agents.generations_closed(node, epoch, below)
 
     def forget(self, node: str, epoch: int) -> None:
         """Disconnect from an instance that is lost or has ended, as soon as all writes to it have settled."""
@@ -170,8 +173,8 @@ class Writes:
             return
         self._departed.remove(instance)
         self._silences.forget(instance)
-        if (disconnect := getattr(self.transport, "disconnect", None)) is not None:
-            disconnect(*instance)
+        if self.can.disconnect is not None:
+            self.can.disconnect(*instance)
         elif instance[0] not in self._open:
             self.transport.let_go(instance[0])
 
@@ -218,7 +221,7 @@ class Writes:
         progress = self.transport.poll(handle)
         if progress.state != "pending":  # it was small, and is over already
             host.loop.soon(self._ended, handle, write, progress)
-        elif isinstance(peer, Peer):  # others report no signs of life
+        elif self.can.heard_s(peer) is not None:
             self._of_peer.setdefault(peer, {})[handle] = write
             if not self._is_looking:
                 self._look_later()
@@ -234,20 +237,20 @@ class Writes:
 
     def _fail_overdue(self, looked_s: float) -> None:
         """Fail the writes that have had their time with an unreachable peer."""
-        transport = cast("PostingTransport[Any]", self.transport)  # or a wrapper that injects faults into one
+        expire = self.can.expire or (lambda handle, reason: self.transport.abort(handle))
         self._is_looking, now_s = False, monotonic()
         if self._pending:
             self._look_later()
         heard_s: dict[silences.Instance, float] = {}
         instances = {peer: next(iter(writes.values())).instance for peer, writes in self._of_peer.items()}
         for peer, instance in instances.items():
-            heard_s[instance] = max(heard_s.get(instance, 0.0), min(now_s, peer.heard_s))
+            heard_s[instance] = max(heard_s.get(instance, 0.0), min(now_s, self.can.heard_s(peer) or 0.0))
         unreachable = self._silences.look(heard_s, now_s - looked_s)
         for peer, instance in instances.items():
             for handle, write in self._of_peer[peer].items() if instance in unreachable else ():
                 if now_s > write.posted_s + silences.GRACE_S:
                     cause = f"{write.destination.node} {silences.SILENT} for {silences.LIMIT_S:g} s"
-                    transport.expire(handle, f"{cause}; check that its host accepts packets on all its ports")
+                    expire(handle, f"{cause}; check that its host accepts packets on all its ports")
 
     def _refused(self, writer: Writer, own: Incarnation, serial: int) -> None:
         """Nothing was sent, so nothing is in flight: failed and settled are one moment."""
@@ -268,8 +271,9 @@ class Writes:
     ) -> tuple[Any, Any]:
         reach: Reach = destination.memory
         known = self._copier(reach.layout)
-        is_compact, stages = _plans_of(self.transport.__class__)
-        plan: Any = partial(known.plan, may_list=False) if stages else known.plan if is_compact else known.copies
+        plan: Any = (
+            known.copies if self.can.plans == "listed" else partial(known.plan, may_list=self.can.plans != "grids")
+        )
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
             return peer, plan(pages, targets)
@@ -292,9 +296,7 @@ class Writes:
 
     def _poll(self) -> None:
         self._is_polling = False
-        transport = self.transport  # one of the user's own does not tell which writes have changed
-        is_own = isinstance(transport, PostingTransport) and type(transport).poll is PostingTransport.poll
-        changed = cast("Any", transport).writes.take_changed() if is_own else [*self._pending, *self._unsettled]
+        changed = [*self._pending, *self._unsettled] if self.can.changed is None else self.can.changed()
         again, self._poll_again = self._poll_again, []
         for handle in dict.fromkeys([*again, *changed]):
             if (write := self._pending.get(handle) or self._unsettled.get(handle)) is None:
@@ -320,7 +322,7 @@ class Writes:
             return
         if self.transport.poll(handle).drained:
             self._drained(handle, write)
-        elif isinstance(self.transport, AgentTransport) and self.transport.writes.is_dropped(handle):
+        elif self.can.agents is not None and self.can.agents.is_dropped(handle):
             self._drained(handle, write, "dropped")
 
     def _ended(self, handle: int, write: _Write, progress: Progress) -> None:
@@ -328,7 +330,7 @@ class Writes:
         if self._pending.pop(handle, None) is None:
             return  # already reported
         _remove(self._of_room, write.own.pair, handle)
-        if self._of_peer and isinstance(write.peer, Peer):
+        if self._of_peer:
             _remove(self._of_peer, write.peer, handle)
         if progress.state == "done":
             self._completed(handle, write)
@@ -378,12 +380,6 @@ class Writes:
     def _settle(self, serial: int, ok: bool) -> None:
         if self.host.wants(WriteSettled):
             self.host.emit(WriteSettled(self.host.now, self.host.node, serial, ok))
-
-
-@lru_cache
-def _plans_of(kind: type) -> tuple[bool, bool]:
-    """Whether a kind of transport takes compact plans, and whether it stages them. ``isinstance`` is slow for these."""
-    return issubclass(kind, PostingTransport), issubclass(kind, AgentTransport)
 
 
 def _remove(index: dict[Any, dict[int, _Write]], key: object, handle: int) -> None:

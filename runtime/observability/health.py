@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any, NamedTuple, TypedDict
 
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.system.open_files import can_open_file
-from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
+from kvpoll.runtime.transports.capabilities import PathTaken
 from kvpoll.spec import RELEASE
 from kvpoll.spec.trace import Pair
 from kvpoll.statemachine.ranks.host import engine_of
@@ -44,6 +44,7 @@ class Status(NamedTuple):
     broken_threads: tuple[str, ...] = ()
     obstacles: tuple[str, ...] = ()
     lost_rows: int = 0
+    paths: Mapping[str, PathTaken] = {}
 
 
 def counts(host: Host, dropped: Collection[Pair] = ()) -> dict[str, Any]:
@@ -95,12 +96,14 @@ def completed(status: Status, host: Host) -> Status:
     versions, obstacles = host.peer_watch.releases.copy(), tuple(_obstacles(host))
     if status.lost_rows:
         obstacles += (f"all {status.lost_rows} aux rows are held by transfers that were dropped without release()",)
-    return status._replace(used_up=used_up, peer_versions=versions, obstacles=obstacles)
+    return status._replace(
+        used_up=used_up, peer_versions=versions, obstacles=obstacles, paths=host.capabilities.paths()
+    )
 
 
 def _obstacles(host: Host) -> Iterator[str]:
     """Why the rank refuses or cannot advance work. What affects only some of its living peers is their fault."""
-    if isinstance(host.transport, PostingTransport) and (obstacle := host.transport.obstacle()) is not None:
+    if (obstacle := host.capabilities.obstacle()) is not None:
         yield obstacle
     if not can_open_file():
         yield "no file descriptor is left for a connection; raise ulimit -n"
@@ -158,6 +161,8 @@ class Health(TypedDict):
     """The kvpoll release of this rank."""
     peer_versions: dict[str, str | None]
     """The release of each peer; None for 0.1.0, which reports none."""
+    paths: dict[str, PathTaken]
+    """On decode with NIXL or Mooncake, how KV has arrived from each prefill rank, and why."""
 
 
 def report(status: Status) -> Health:
@@ -183,4 +188,5 @@ def report(status: Status) -> Health:
         "stalled": is_stalled,
         "version": RELEASE,
         "peer_versions": dict(status.peer_versions),
+        "paths": dict(status.paths),
     }

@@ -16,6 +16,8 @@ request has ``room``, ``attempt``, ``rid``; a failure has its first ``cause``. E
     peer_left, peer_died                   it sent Goodbye; its instances before ``before_epoch`` have exited
     messages_dropped                       control messages (``reason``, ``count``, the ``last`` one); rate-limited
     write_discarded                        decode did not place a write (``peer``, ``reason``, ``count``); rate-limited
+    data_path                              how KV arrives over NIXL or Mooncake (``peer``, ``way``, ``reason``)
+    mappings_kept                          the library cannot unmap a dead peer's GPU memory (``remedy``)
     violated                               an invariant (``invariant``, ``text``), in monitored mode
     closed                                 the endpoint has ended
     note                                   anything else that is logged below this logger (``text``)

@@ -146,7 +146,7 @@ class Transport(Protocol):
     """One process's end of the data path, as writer, owner or both. Call it from one thread at a time.
 
     ``transports.make`` creates it as ``cls(node, epoch, wake, on_death, **options)``. ``kvpoll.testing`` has a
-    conformance suite for custom transports.
+    conformance suite for custom transports. Optional parts are declared in ``capabilities.py``.
     """
 
     name: str
@@ -167,10 +167,7 @@ class Transport(Protocol):
         """
 
     def let_go(self, node: str) -> None:
-        """Release the connections to an owner that is gone or no longer needed. It may be connected again.
-
-        A transport may also have ``disconnect(node, epoch)``, which does this for one instance.
-        """
+        """Release the connections to an owner that is gone or no longer needed. It may be connected again."""
 
     def post(self, peer: Any, copies: Copies, tag: Tag) -> int:
         """Start a write, and return its handle. Poll it once right away: a write that is empty, or small, may have

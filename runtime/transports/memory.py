@@ -10,8 +10,10 @@ from __future__ import annotations
 
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
+from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, Wake
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.plans.ranges import Plan, Space, plan_of
@@ -252,6 +254,9 @@ class MemoryTransport(PostingTransport[Any]):
         self.revoked: set[Incarnation] = set()
         self.connected: set[str] = set()
         fabric.join(self)
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), heard_s=lambda peer: None)
 
     def _export(self, regions: Sequence[Region]) -> Descriptor:
         return Descriptor(self.node, self.epoch, [region.nbytes for region in regions])

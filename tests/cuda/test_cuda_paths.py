@@ -95,6 +95,27 @@ def test_kv_passes_through_the_network(tmp_path, recipe, way):
             assert [each.call("count", name) for each in (prefill, decode)] == [0, 0], name
 
 
+def without_handshakes():
+    from kvpoll.runtime.transports.agents import agent_peer
+    from kvpoll.runtime.transports.nixl import NixlAgent
+    from kvpoll.runtime.transports.reading.proving_peer import ProvingPeer
+
+    NixlAgent.progress, ProvingPeer.test_limit_s, agent_peer.FRESH_AFTER_S = lambda self: None, 0.5, 0.25
+
+
+def test_a_prefill_whose_ucx_does_not_answer_sends_its_kv(tmp_path):
+    with Cluster(tmp_path, *ONE_NODE) as cluster:
+        prefill, decode = cluster.prefill(prepare=without_handshakes), cluster.decode(prepare=without_handshakes)
+        assert cluster.serve(prefill, decode) == {"ok"} and paths(decode) == ["tcp"]
+
+
+def test_mooncakes_nvlink_refuses_to_be_written_to(tmp_path):
+    with Cluster(tmp_path, *NVLINK) as cluster:
+        decode = cluster.decode(settings={"options": {"reads": False}})
+        until(lambda: decode.status, "the refusal")
+        assert "decode must read" in decode.place.log.read_text()
+
+
 def without_claims():
     from kvpoll.runtime.transports.reading import claims
 

@@ -12,12 +12,11 @@ import torch
 import vllm_cache_sets as sets
 import vllm_models
 import vllm_without_model as harness
-from support.emulated_cuda.memory import backing
+from support.emulated_cuda.memory import backing, bus_address
 from support.emulated_cuda.mutants import mutated
 from support.emulated_cuda.streams import gpu_0_unused, model_running
 from support.emulated_cuda.torch_api import install
-from support.nixl_double import OPTIONS
-from support.nvlink_doubles import Link
+from support.nixl_double import OPTIONS, Library
 from test_caches_vllm import CASES, Case, folder, layout_of, wrong_layers  # noqa: F401
 from vllm.model_executor.models import registry
 from vllm.v1.attention.backends.utils import get_supported_kv_cache_layouts
@@ -114,7 +113,7 @@ def test_every_layer_arrives_without_a_wait_for_the_model(start, name):
 def test_hybrid_caches_in_either_order_are_read_over_nvlink(start, monkeypatch, name, order):
     monkeypatch.setenv("VLLM_KV_CACHE_LAYOUT", order)
     monkeypatch.delenv("UCX_TLS", raising=False)
-    link = Link(monkeypatch)
+    link = Library(monkeypatch, reach=bus_address)
     pair = start(CASES[name], transport="nixl", options=OPTIONS)
     groups = [each for side in (pair.prefill, pair.decode) for _, each in layout_of(side).groups]
     assert {each.order for each in groups if each.local_heads > 1} == {order}

@@ -5,6 +5,8 @@ import sys
 import weakref
 from types import SimpleNamespace
 
+from kvpoll.runtime.transports.agents.generations import SAMPLES_BYTES, SCRATCH_BYTES
+
 OPTIONS = {"module": "nixl_double"}
 
 
@@ -12,10 +14,11 @@ class Library:
     """outcome: the state of further transfers; only "DONE" copies. written: (kind, address) of each source range.
 
     on_call: called in every thread that calls an agent. reach: gives the host address of a registered one.
+    long_ranges: how many ranges of GPU memory were moved, tests and samples aside.
     """
 
     def __init__(self, monkeypatch, on_call=lambda: None, reach=int):
-        self.reach, self.operations = reach, set()
+        self.reach, self.operations, self.long_ranges = reach, set(), 0
         self.agents, self.outcome, self.written, self.on_call = weakref.WeakValueDictionary(), "DONE", [], on_call
         api = SimpleNamespace(
             __name__="nixl_double", nixl_agent=lambda name, config: Agent(self, name, **config), nixl_agent_config=dict
@@ -28,6 +31,11 @@ class Native:
 
     def __init__(self):
         self.registered = []
+
+    def is_scratch(self, kind, address, nbytes):
+        return nbytes <= SCRATCH_BYTES and any(
+            size == SAMPLES_BYTES and 0 <= address - at < size for _, at, size in self.registered
+        )
 
     def holds(self, kind, address, nbytes):
         return any(kind == its and at <= address <= at + size - nbytes for its, at, size in self.registered)
@@ -56,7 +64,8 @@ class Agent:
         if operation == "READ":
             local, remote = remote, local
         self.nixl.operations.add(operation)
-        is_test = sum(nbytes for _, _, nbytes in local) <= 64
+        is_test = (len(local) == 1 and local[0][2] <= 64) or self.agent.is_scratch(*remote[0])
+        self.nixl.long_ranges += sum(kind == "VRAM" and not is_test for kind, _, _ in local)
         state = "DONE" if is_test else self.nixl.outcome
         return SimpleNamespace(ranges=list(zip(local, remote, strict=True)), state=state, keeps=self.agent)
 

@@ -8,6 +8,7 @@ lock of the agent, which all peers share.
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -16,15 +17,19 @@ from typing import Any, Final, Protocol
 import numpy as np
 
 from kvpoll.runtime.transports.agents.engine import EnginePeer
-from kvpoll.runtime.transports.gpu.bounce import Bounce
+from kvpoll.runtime.transports.gpu.bounce import STUCK_S, Bounce
 from kvpoll.runtime.transports.interface import Region, Tag
 from kvpoll.runtime.transports.plans.compact import Staging
 from kvpoll.runtime.transports.plans.parts import Cutter, Part
 from kvpoll.runtime.transports.plans.ranges import Planned
 from kvpoll.runtime.transports.writing.posting import Body, PostedWrites, Write, one_line
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pause_s
+from kvpoll.statemachine.ranks.host import engine_of
 
-SCRATCH_BYTES: Final = 64
+SCRATCH_BYTES: Final = 128
+TEST_WRITE_BYTES: Final = 64
+"""A test reads more than the 64 bytes that UCX cannot read from a GPU over mlx5. It writes what 0.3.0 has room for."""
+
 IDLE_S: Final = 0.5
 TEST_LIMIT_S: Final = 30.0
 TEST_ATTEMPTS: Final = 3
@@ -38,7 +43,7 @@ first one after an answer gets twice as long.
 LOST_AFTER_S: Final = 60.0
 """A part counts as broken off when the owner has been silent this long. NIXL itself would wait without a limit."""
 
-BUFFER_WAIT_S: Final = 0.5
+BUFFER_WAIT_S: Final = STUCK_S + 0.1
 """If no staging buffer has become free for this long, sick peers hold them all, and parts go without one."""
 
 
@@ -59,6 +64,9 @@ class Agent(Protocol):
 
     def landed(self, ticket: Any) -> bool:
         """Are all its bytes placed? Raises Broken."""
+
+    def keep_mapped(self, body: Any) -> None:
+        """Keep a peer's GPU memory mapped until ``disconnect``, where each read would otherwise map it again."""
 
     def disconnect(self, body: Any) -> None:
         """Drop the connection to an owner; the next write makes a new one."""
@@ -89,13 +97,15 @@ class AgentPeer(EnginePeer):
     is called for each part that has landed.
     """
 
+    test_limit_s = math.inf
+
     def __init__(self, transport: Any, body: Any, writes: PostedWrites, reader: Agent | None = None) -> None:
         super().__init__(transport, body, writes)
         self.generation, self._reader = body.generation, reader
         self.on_progress: Callable[[], None] = lambda: None
         self._on_device = np.full(len(body.regions), getattr(body, "kind", "host") == "cuda")
         self._on_device &= ~np.isin(np.arange(len(body.regions)), getattr(body, "on_host", ()))
-        self._connection = 0
+        self._connection, self._engine = 0, (engine_of(body.node), body.epoch)
         self._answered_s = -IDLE_S
         self._tickets: set[_Ticket] = set()
         self._agent: Agent | None = None
@@ -160,7 +170,7 @@ class AgentPeer(EnginePeer):
         assert part.staging is not None and part.unstaged is not None
         bounces = self.transport.bounces
         with _refusing():
-            while (bounce := bounces.take()) is None and time.monotonic() < bounces.taken_s + BUFFER_WAIT_S:
+            while (bounce := bounces.take(self._engine)) is None and time.monotonic() < bounces.taken_s + BUFFER_WAIT_S:
                 yield
             ticket.bounce = bounce
             if bounce is not None and ticket.agent not in bounce.known_to:
@@ -183,7 +193,7 @@ class AgentPeer(EnginePeer):
         if write is not None and not write.is_pending:
             raise Refused("it has been aborted")
         try:
-            inner = agent.start(self.body, part, self._reader is not None, write is None)
+            inner = agent.start(self.body, part, self._reader is not None, write is None and len(part.nbytes) == 1)
             while not agent.landed(inner):
                 silent_s, renewal = time.monotonic() - max(ticket.begun_s, self._heard_s), self.transport.renewal
                 if silent_s > LOST_AFTER_S:
@@ -204,7 +214,11 @@ class AgentPeer(EnginePeer):
     def _disconnect(self, ticket: _Ticket) -> None:
         if ticket.connection == self._connection:
             self._connection, self._answered_s = self._connection + 1, -IDLE_S
+            self._disconnected()
             ticket.agent.disconnect(self.body)
+
+    def _disconnected(self) -> None:
+        """For subclasses: the next part will go through a new connection."""
 
     def _give_back(self, ticket: _Ticket) -> None:
         """Release a part's buffer and agent, once."""
@@ -219,15 +233,16 @@ class AgentPeer(EnginePeer):
     def _test_part(self) -> Part:
         """A write to the peer's scratch memory, or a read of its first bytes, which needs no host memory."""
         if self._reader is None:
-            return Part.single((self.transport.scratch.address, False), (self.body.scratch, False), SCRATCH_BYTES)
+            return Part.single((self.transport.scratch.address, False), (self.body.scratch, False), TEST_WRITE_BYTES)
         own, (address, nbytes) = self.transport.read_scratch, self.body.regions[0]
         theirs = address, bool(self._on_device[0])
         return Part.single((own.address, own.kind == "cuda"), theirs, min(nbytes, SCRATCH_BYTES))
 
     def _test(self) -> None:
         """Move a few bytes, and wait. Raises Refused: no byte of a page has moved."""
-        part, until_s, errors = self._test_part(), time.monotonic() + TEST_LIMIT_S, 0
-        why = f"no answer within {TEST_LIMIT_S:g} s"
+        limit_s = min(TEST_LIMIT_S, self.test_limit_s)
+        part, until_s, errors = self._test_part(), time.monotonic() + limit_s, 0
+        why = f"no answer within {limit_s:g} s"
         while errors < TEST_ATTEMPTS and time.monotonic() < until_s:
             if not self._is_wanted():
                 return
@@ -236,6 +251,8 @@ class AgentPeer(EnginePeer):
                     return
             except (Broken, Refused) as error:
                 why, errors = one_line(error), errors + 1
+        if self._reader is not None:
+            raise Refused(f"{self._owner} cannot be read ({why}){self.transport.read_advice}")
         raise Refused(f"{self._owner} cannot be reached: {why}")
 
     def _is_answered(self, ticket: _Ticket) -> bool:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -18,9 +19,10 @@ import numpy as np
 
 from kvpoll.runtime.system.open_files import listeners, open_files
 from kvpoll.runtime.transports.agents import nics
-from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES, Agent, AgentPeer
+from kvpoll.runtime.transports.agents.agent_peer import Agent, AgentPeer
 from kvpoll.runtime.transports.agents.engine import CLOSING_S, EngineTransport
 from kvpoll.runtime.transports.agents.renewal import Renewal
+from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.bounce import Bounce, Bounces
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Death, Region, TransportError, Wake
@@ -31,6 +33,9 @@ from kvpoll.spec.vocabulary import Incarnation
 PORTS_REMEMBERED: Final = 256
 OPEN_ATTEMPTS: Final = 50
 
+SAMPLES_BYTES: Final = 1 << 20
+"""The scratch memory into which decode reads tests and samples."""
+
 
 class AgentTransport(EngineTransport):
     """A transport over agents. ``can_fence``: a decode rank may replace its agent.
@@ -39,7 +44,8 @@ class AgentTransport(EngineTransport):
     while a link works that the newest agent has seen down. is_written_to: cleared before ``register`` on prefill.
     keeps_connections: its agents cannot close a connection, so one to an owner that is gone lasts as long as they do.
     reaches_host: they can move host memory; otherwise none is registered. needs_progress: they have no thread that
-    serves a peer's reads. scratch, read_scratch: the targets of the tests of connections.
+    serves a peer's reads. scratch, read_scratch: the targets of the tests of connections. read_advice: what to
+    check if a read fails.
     """
 
     peer = AgentPeer
@@ -48,11 +54,12 @@ class AgentTransport(EngineTransport):
     keeps_connections = False
     reaches_host = True
     needs_progress = False
+    read_advice = ""
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake, on_death)
-        memory = np.zeros(SCRATCH_BYTES, np.uint8)
-        self.scratch = self.read_scratch = Region(memory.ctypes.data, SCRATCH_BYTES, "host", memory)
+        memory = np.zeros(SAMPLES_BYTES, np.uint8)
+        self.scratch = self.read_scratch = Region(memory.ctypes.data, SAMPLES_BYTES, "host", memory)
         self.renewal: Renewal[Agent] | None = None
         self.on_link_restored: Callable[[], None] = lambda: None
         self._newest: Agent
@@ -63,6 +70,12 @@ class AgentTransport(EngineTransport):
         self.agents: dict[int, Agent] = {}
         self.descriptor_of: WeakKeyDictionary[Agent, bytes] = WeakKeyDictionary()
         self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), plans="grids", fence=self if self.can_fence else None, agents=self)
+
+    def is_dropped(self, handle: int) -> bool:
+        return self.writes.is_dropped(handle)
 
     @property
     def agent(self) -> Agent:
@@ -96,11 +109,11 @@ class AgentTransport(EngineTransport):
         """Make the agent of the next generation. Raises TransportError."""
         self._newest = self._new_agent()
 
-    def _new_agent(self) -> Agent:
+    def _new_agent(self, make: Callable[[], Agent] | None = None) -> Agent:
         """An agent on ports that no recent one had, since their writers may still dial them."""
         for _ in range(OPEN_ATTEMPTS):
             before = listeners()
-            agent = self._agent_with_nics()
+            agent = (make or self._agent_with_nics)()
             ports = listeners().keys() - before.keys()
             if ports.isdisjoint(self._ports):
                 self._ports.extend(ports)
@@ -135,7 +148,7 @@ class AgentTransport(EngineTransport):
                 self.bounces = Bounces(regions, is_pinned=False, nbytes=parts.STAGING_BYTES)
                 self.pinned = Bounces(regions)
                 if self.bounces.device is not None and self.is_written_to:
-                    self.read_scratch = Bounce(self.bounces, SCRATCH_BYTES).region
+                    self.read_scratch = Bounce(self.bounces, SAMPLES_BYTES).region
         body = self._register_with(self.agent, regions, generation)
         self.agents[generation] = self.agent
         return body

@@ -31,6 +31,9 @@ BUFFERS_MAX: Final = 8
 TOTAL_BYTES_MAX: Final = 128 << 20
 """The default size of a buffer, and the limits of all buffers together."""
 
+STUCK_S: Final = 0.5
+"""A buffer that is held for this long counts as stuck with a sick peer."""
+
 
 class Bounces:
     """The buffers of one transport, made when first needed. Safe to use from any thread.
@@ -46,7 +49,11 @@ class Bounces:
         self.strided = None if self.device is None else StridedCopies(self.device, self.mapped)
         self.is_pinned, self.nbytes, self.taken_s = is_pinned, nbytes, 0.0
         self._free: list[Bounce] = []
-        self._slots = threading.Semaphore(min(BUFFERS_MAX, TOTAL_BYTES_MAX // nbytes))
+        self._count = min(BUFFERS_MAX, TOTAL_BYTES_MAX // nbytes)
+        self._slots = threading.Semaphore(self._count)
+        self._lent: dict[Bounce, tuple[object, float]] = {}  # to whom, and since when
+        self._spares = 0
+        self._lock = threading.RLock()
 
     def touch_device(self, regions: Integers) -> bool:
         """Is one of these regions GPU memory?"""
@@ -62,9 +69,22 @@ class Bounces:
         finally:
             self.give_back(bounce)
 
-    def take(self) -> Bounce | None:
-        """A buffer, to be given back; None if all are in use."""
-        return self._next() if self._slots.acquire(blocking=False) else None
+    def take(self, user: object = None) -> Bounce | None:
+        """A buffer, to be given back; None if all are in use.
+
+        For each buffer that is stuck, other users get a spare one, up to twice the usual number in all.
+        """
+        with self._lock:
+            now_s = time.monotonic()
+            stuck = [its for its, since_s in self._lent.values() if now_s > since_s + STUCK_S]
+            if not self._slots.acquire(blocking=False):
+                if user in stuck or self._spares >= min(len(stuck), self._count):
+                    return None
+                self._spares += 1
+        bounce = self._next()
+        with self._lock:
+            self._lent[bounce] = user, now_s
+        return bounce
 
     def _next(self) -> Bounce:
         self.taken_s = time.monotonic()
@@ -75,13 +95,22 @@ class Bounces:
         try:
             return Bounce(self, self.nbytes)
         except BaseException:
-            self._slots.release()
+            self._release_slot()
             raise
 
     def give_back(self, bounce: Bounce) -> None:
         """The buffer is free again."""
-        self._free.append(bounce)
-        self._slots.release()
+        with self._lock:
+            self._lent.pop(bounce, None)
+            self._free.append(bounce)
+            self._release_slot()
+
+    def _release_slot(self) -> None:
+        with self._lock:
+            if self._spares:
+                self._spares -= 1
+            else:
+                self._slots.release()
 
 
 class Bounce:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -218,6 +219,17 @@ def device_of(regions: Sequence[Region]) -> CudaDevice | None:
     """The GPU that holds these regions; None for host memory."""
     on_device = any(region.kind == "cuda" for region in regions)
     return CudaDevice(index_of(regions), "CUDA memory") if on_device else None
+
+
+def peek(pieces: Sequence[Region], device: CudaDevice | None) -> bytes:
+    """The bytes of some short pieces of memory, end to end. It waits only for the device's own stream."""
+    if device is None:
+        return b"".join(ctypes.string_at(each.address, each.nbytes) for each in pieces)
+    with device.until_done():
+        return b"".join(
+            ctypes.string_at(each.address, each.nbytes) if each.tensor is None else each.tensor.cpu().numpy().tobytes()
+            for each in device.own(pieces)
+        )
 
 
 ROWS_MAX: Final = 64

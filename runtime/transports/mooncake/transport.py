@@ -1,6 +1,6 @@
 """Mooncake's transfer engine: one-sided writes and reads of the memory of another process, over tcp, RDMA or NVLink.
 
-What was measured and what is done about it:
+Mooncake's limits, and how this transport handles them:
 
 - A batch above its queue is refused in part, and may wedge the peer for good: at most 1024 ranges go into a batch, and
   the queue's limits are raised before the engine is made.
@@ -19,7 +19,8 @@ What was measured and what is done about it:
 - It never closes a connection to an owner, and never notices that a writer's host has vanished. So a writer replaces
   its engine after an owner has gone, and an owner's ports get TCP keep-alives.
 - From its source: an engine uses NVLink for all peers or for none, and then reaches only GPU memory. Between machines,
-  the memory that is read must come from its fabric allocator. No GPU has been tried.
+  the memory that is read must come from its fabric allocator, and the reader never releases its handle.
+  No GPU has been tried.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
+import logging
 import os
 import socket
 import struct
@@ -43,7 +45,7 @@ from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.plans.parts import Part
-from kvpoll.runtime.transports.reading.paths import Mapper, TwoPathTransport
+from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, process_id
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp.owner import keep_alive
 from kvpoll.runtime.transports.writing.posting import Body, Places, one_line
@@ -100,7 +102,7 @@ FABRIC_ADVICE: Final = (
 
 class Descriptor(Body, omit_defaults=True):
     """session: host:port of the owner's handshake. regions: [(address, nbytes)]. data_port: where it takes bytes over
-    TCP, or 0. For the rest see ``generations``.
+    TCP, or 0. process: its ``process_id``. For the rest see ``generations``.
     """
 
     session: str
@@ -108,6 +110,7 @@ class Descriptor(Body, omit_defaults=True):
     generation: int = 0
     scratch: int = 0
     data_port: int = 0
+    process: str = ""
 
 
 OPEN_SEGMENT: Final = "_ZN8mooncake14TransferEngine11openSegmentERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
@@ -169,7 +172,9 @@ class MooncakeAgent:
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
         places = [(each.address, each.nbytes) for each in regions]
-        return Descriptor(session=self._session, regions=places, data_port=self._data_port, **common)
+        return Descriptor(
+            session=self._session, regions=places, data_port=self._data_port, process=process_id(os.getpid()), **common
+        )
 
     def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> int | None:
         """Move a part in batches, and wait for each. Raises Broken unless the engine reports that all of it is placed.
@@ -195,6 +200,9 @@ class MooncakeAgent:
         submit = self._engine.batch_transfer_async_read if is_read else self._engine.batch_transfer_async_write
         return int(submit(body.session, *batch))
 
+    def keep_mapped(self, body: Descriptor) -> None:
+        """No-op: mappings last as long as the engine."""
+
     def progress(self) -> None:
         """No-op: the engine has its own threads."""
 
@@ -207,8 +215,7 @@ class MooncakeAgent:
         self._has_answered[body.session] = True
         if number := self._submit(body, is_read, batch):
             return number
-        advice = FABRIC_ADVICE if is_read and "MC_FORCE_MNNVL" in os.environ else ""
-        raise Refused(f"mooncake does not take a {'read from' if is_read else 'write to'} {body.session}{advice}")
+        raise Refused(f"mooncake does not take a {'read from' if is_read else 'write to'} {body.session}")
 
     def _fetch_segment(self, session: str) -> bool:
         """Without the C++ call, a probe shows at least that the owner answers."""
@@ -302,6 +309,7 @@ class MooncakeTransport(TwoPathTransport):
         ipv6 = {"MC_USE_IPV6": "1"} if ":" in self._host else {}
         for setting, value in (SETTINGS | ipv6).items():
             os.environ.setdefault(setting, value)
+        self.read_advice = FABRIC_ADVICE if "MC_FORCE_MNNVL" in os.environ else ""
         self._module = load_engine("mooncake.engine", "mooncake")
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
@@ -311,6 +319,8 @@ class MooncakeTransport(TwoPathTransport):
             self._device = ",".join(chosen(self._wanted_nics, gpu, other)) or nics_of(self._devices, gpu)
             self.start_agent()
             self.reaches_host = not (any(each.kind == "cuda" for each in regions) and self._uses_nvlink())
+            if self.is_written_to and not self.reaches_host and "MC_INTRANODE_NVLINK" not in os.environ:
+                self._log("mappings_kept", level=logging.WARNING, remedy="use the transport nixl", text=KEPT)
         return super()._export(regions, generation)
 
     def _make_agent(self) -> MooncakeAgent:
@@ -334,6 +344,10 @@ class MooncakeTransport(TwoPathTransport):
         is_known = bool(self._nics) or hasattr(self._module, "SUPPORT_MNNVL")
         has_other_ipc = any(getattr(self._module, built, False) for built in ("SUPPORT_HIP", "SUPPORT_MUSA"))
         return None if is_known and not has_other_ipc else Mapper("this build of Mooncake")
+
+    def mapping_key(self, body: Descriptor, generation: int) -> str | None:
+        """Each engine has a cache of its own."""
+        return None if self.reaches_host else f"the address {body.session} in generation {generation} of {self.node}"
 
     def _port_range(self) -> tuple[str, str]:
         return os.environ.get("MC_MIN_RPC_PORT", ""), os.environ.get("MC_MAX_RPC_PORT", "")

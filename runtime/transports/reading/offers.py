@@ -3,8 +3,7 @@
 An offer is a frame of ``tcp/owner.py`` that holds a compact plan instead of bytes. The write is done when decode has
 answered that its read has completed. A failed offer has drained at once, because what a late read fetches is never
 committed (docs/decisions/0017-fences.md). Beside GPU memory, ranges of host memory such as aux rows travel in ordinary
-frames, so the library needs to reach only the pages. So does everything if the two share no link on which the
-library reads safely.
+frames, so the library needs to reach only the pages. So does whatever decode cannot read (``proving_peer.py``).
 """
 
 from __future__ import annotations
@@ -12,25 +11,34 @@ from __future__ import annotations
 import socket
 import sys
 import time
+from collections import deque
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any, Final
 
 import numpy as np
 
 from kvpoll.runtime.transports.agents.agent_peer import Agent
 from kvpoll.runtime.transports.agents.generations import AgentTransport
-from kvpoll.runtime.transports.interface import Copies
+from kvpoll.runtime.transports.interface import Copies, Tag
 from kvpoll.runtime.transports.plans.compact import NO_RANGES, CompactCopies, CompactPlan, Grid, Placed, spans
 from kvpoll.runtime.transports.plans.ranges import Plan, Planned, cut
 from kvpoll.runtime.transports.plans.whole import PackedGrid, WholePlan, pack_grid, unpack_grid
+from kvpoll.runtime.transports.reading import samples
+from kvpoll.runtime.transports.reading.samples import Samples
 from kvpoll.runtime.transports.tcp import owner as wire
 from kvpoll.runtime.transports.tcp.payload import Payload
 from kvpoll.runtime.transports.tcp.transport import TcpPeer
 from kvpoll.runtime.transports.writing.posting import Hello, Write
+from kvpoll.runtime.transports.writing.writer_thread import Refused
 from kvpoll.spec.vocabulary import Incarnation
 
 ITEMS_MAX: Final = 1 << 14
 """The most pages or listed ranges in one offer."""
+
+UNPROVED: Final = "the path is not proved; repeat the offer with samples"
+SEND: Final = "decode cannot read this; send the bytes"
+"""The two answers after which an offer is repeated. It has not failed, and nothing of it has been read."""
 
 PROGRESS_S: Final = 0.001
 LATE_READS_S: Final = 10.0
@@ -38,9 +46,10 @@ LATE_READS_S: Final = 10.0
 
 
 class Invitation(wire.Descriptor):
-    """Where a decode rank takes offers. links: it can read on these."""
+    """Where a decode rank takes offers. proves: it tests each path. links: for 0.3.0, where it expects to read."""
 
     links: tuple[str, ...] = ()
+    proves: bool = False
 
 
 class Offer(wire.Frame, frozen=True):
@@ -51,6 +60,7 @@ class Offer(wire.Frame, frozen=True):
 
     grids: tuple[PackedGrid, ...] = ()
     agent: bytes = b""
+    samples: Samples | None = None
 
     def copies(self) -> CompactCopies:
         """The offered ranges. Raises ValueError for a malformed plan."""
@@ -62,7 +72,7 @@ class Offer(wire.Frame, frozen=True):
 
 
 class SendingPeer(TcpPeer):
-    """A decode rank that has asked for offers, and gets the bytes."""
+    """A decode rank that has asked for offers, and gets the bytes: one of 0.3.0 that shares no link with this rank."""
 
     generation = sys.maxsize  # decode's fences do not concern it
 
@@ -75,6 +85,19 @@ class SendingPeer(TcpPeer):
         super().submit(write)
 
 
+@dataclass
+class _Ticket:
+    """A part, and the numbers of the frames that stand for it; None while it waits to be repeated after ``answer``."""
+
+    write: Write
+    part: Any
+    frames: range | None
+    answer: str = ""
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self.frames or ())
+
+
 class OfferPeer(SendingPeer):
     """A decode rank that reads. An offer keeps its agent from being replaced until it is answered."""
 
@@ -85,6 +108,8 @@ class OfferPeer(SendingPeer):
         self._named: Agent | None = None
         self._offered: dict[int, Agent] = {}
         self._late_until_s = 0.0
+        self._repeats: deque[_Ticket] = deque()
+        self._samples: Samples | None = None
 
     def frames(self, plan: Planned) -> Iterator[Any]:
         """``CompactCopies`` to offer, and ``Plan``s whose bytes are sent."""
@@ -110,17 +135,59 @@ class OfferPeer(SendingPeer):
         self._named = agent
         source, target, nbytes = (column.tobytes() for column in part.rest)
         grids = tuple(map(pack_grid, part.grids))
-        return Payload.framed(wire.pack(Offer(number, room, target, nbytes, source, None, grids, descriptor)))
+        return Payload.framed(
+            wire.pack(Offer(number, room, target, nbytes, source, None, grids, descriptor, self._samples))
+        )
+
+    def begin(self, part: Any, tag: Tag) -> Any:
+        assert self._current is not None
+        return _Ticket(self._current, part, super().begin(part, tag))
+
+    def landed(self, ticket: Any) -> bool:
+        if ticket.frames is None:
+            if not ticket.write.is_pending or self._connection is None:
+                raise Refused(f"the offer to {self._owner} was withdrawn")
+            return False
+        try:
+            return super().landed(ticket.frames)
+        except Refused as refusal:
+            if str(refusal) not in (UNPROVED, SEND):
+                raise
+            ticket.frames, ticket.answer = None, str(refusal)
+            self._repeats.append(ticket)
+            self.nudge()
+            return False
+
+    def _begin_next(self) -> bool:
+        """Offers that must be repeated go first."""
+        if not self._repeats:
+            return super()._begin_next()
+        ticket, first = self._repeats.popleft(), self._sent + 1
+        for part in self._repetition(ticket):
+            if self._connection is None:
+                self._writes.fail(ticket.write, self._lost[1])
+            if not ticket.write.is_pending:
+                break
+            super().begin(part, ticket.write.tag)
+        ticket.frames, self._samples = range(first, self._sent + 1), None
+        return True
+
+    def _repetition(self, ticket: _Ticket) -> Iterator[Any]:
+        own = self._transport
+        if ticket.answer == SEND:
+            return super().frames(CompactPlan(ticket.part, own.space, self.space))
+        self._samples = samples.take(ticket.part, own.space, own.regions, self._source.device)
+        return iter([ticket.part])
 
     def _note(self, answers: list[wire.Answer]) -> None:
         super()._note(answers)
         for answer in answers:
             if answer.number in self._offered:
-                self._withdraw(answer.number, has_failed=answer.refusal is not None)
+                self._withdraw(answer.number, has_failed=answer.refusal not in (None, UNPROVED, SEND))
 
     def _lose(self, reason: str) -> None:
         super()._lose(reason)
-        self._named = None
+        self._named = self._samples = None
         for number in list(self._offered):
             self._withdraw(number, has_failed=True)
 

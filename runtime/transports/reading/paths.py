@@ -1,8 +1,8 @@
 """NIXL and Mooncake with both data paths, and the facts by which a decode rank chooses one for each prefill rank.
 
 Through a NIC, prefill writes (``generations.py``). Where the library could map decode's memory, prefill offers and
-decode reads (``offers.py``, ``reads.py``). Neither library reports its path, so it is inferred from their settings, and
-counts as mapped if in doubt. The rule itself is ``statemachine.ranks.fence.protection``.
+decode reads (``offers.py``, ``reads.py``). Whether it could is inferred from its settings, and assumed if in doubt.
+The rule is ``statemachine.ranks.fence.protection``. Whether a read works is observed (``proving_peer.py``).
 """
 
 from __future__ import annotations
@@ -11,23 +11,29 @@ import hashlib
 import logging
 import os
 import random
+import threading
 import time
 from abc import abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import numpy as np
 
 from kvpoll.runtime.system.addresses import advertised, listening_host
+from kvpoll.runtime.system.logs import Moments
+from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES, Agent
 from kvpoll.runtime.transports.agents.generations import AgentTransport
+from kvpoll.runtime.transports.capabilities import Capabilities, PathTaken
 from kvpoll.runtime.transports.gpu.cuda_device import index_of, torch_with_cuda
 from kvpoll.runtime.transports.interface import Allows, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.reading.offers import Invitation, OfferPeer, SendingPeer
 from kvpoll.runtime.transports.reading.reads import Reader
 from kvpoll.runtime.transports.writing.posting import Body, Hello, decode, encode, is_descriptor_of, one_line
+from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import Incarnation
 
 OFFERS: Final = "offers_pages"
@@ -35,10 +41,13 @@ GPU_ONLY: Final = "reaches_only_gpu_memory"
 MACHINE: Final = "machine="
 """Features in a prefill rank's registration."""
 
+KEPT: Final = "the GPU memory of a prefill that has died may stay allocated until this decode restarts"
+
 STOP_LIMIT_S: Final = 90.0
 """How long a fence waits for reading threads. Mooncake can block one for a minute."""
 
 PORTS_TRIED: Final = 64
+PATHS_MAX: Final = 4096
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -56,12 +65,23 @@ def machine() -> str:
     return MACHINE + hashlib.blake2b(Path("/proc/sys/kernel/random/boot_id").read_bytes(), digest_size=8).hexdigest()
 
 
+@cache
+def process_id(pid: int) -> str:
+    """A name that no other process has had. It begins with ``machine()``. pid: so that a forked child gets its own."""
+    return f"{machine()} {os.urandom(8).hex()}"
+
+
 class TwoPathTransport(AgentTransport):
     """An ``AgentTransport`` that can also offer and read.
 
     listens: the host and the advertised address at which decode takes offers. fence: False never replaces decode's
     agent, which reads need too; True declares that no writer maps the memory. reads: always or never read.
+
+    keeps_mappings: an agent's ``disconnect`` does not unmap a peer's memory. read_bytes_min: it reads no shorter range.
     """
+
+    keeps_mappings = True
+    read_bytes_min = 0
 
     def __init__(
         self,
@@ -86,6 +106,15 @@ class TwoPathTransport(AgentTransport):
         self._mapper: Mapper | None = None
         self.links: tuple[str, ...] = ()
         self._writer = os.urandom(8)
+        self.on_leftovers: Callable[[int], None] = lambda generation: None
+        self._paths: dict[tuple[str, int], PathTaken] = {}
+        self._log = Moments(node, epoch)
+        self._unreadable: set[str] = set()
+        self._written: set[int] = set()  # the generations that a writer was invited to
+        self._samples_at, self._lock = SCRATCH_BYTES, threading.Lock()
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), reads=self, paths=self._paths_by_node)
 
     # -- what an adapter provides
 
@@ -98,10 +127,52 @@ class TwoPathTransport(AgentTransport):
         """The first and last port that the environment allows the library. A firewall lets these through."""
 
     def _find_links(self, regions: Sequence[Region]) -> tuple[str, ...]:
-        """Names for the links on which the library reads safely. Two processes with a name in common can use it."""
+        """Names for the links on which the library may be able to read. With 0.3.0, one name in common decides it."""
         return ("any",)
 
+    @abstractmethod
+    def mapping_key(self, body: Any, generation: int) -> str | None:
+        """The key under which the library caches mappings of a peer (``claims.py``); None if it makes none."""
+
+    def reading_agent(self, generation: int) -> Agent:
+        """The agent through which a generation reads. May block. Raises TransportError if it must not read."""
+        return self.agents[generation]
+
     # -- the path to a peer
+
+    @property
+    def can_read(self) -> bool:
+        return self.reader is not None
+
+    @property
+    def has_gpu_memory(self) -> bool:
+        return self._select_device is not None
+
+    def note_path(self, node: str, epoch: int, way: Literal["writes", "reads", "tcp"], reason: str) -> None:
+        """Record how KV arrives from a prefill rank, and log a change. Any thread. epoch: -1 for all of them."""
+        known = self._paths.get((node, epoch))
+        if known is None or known["way"] != way:
+            with self._lock:
+                put_newest(self._paths, (node, epoch), PathTaken(way=way, reason=reason), PATHS_MAX)
+            level = logging.WARNING if way == "tcp" else logging.INFO
+            self._log("data_path", level=level, peer=node, transport=self.name, way=way, reason=reason)
+
+    def _paths_by_node(self) -> dict[str, PathTaken]:
+        return {node: path for (node, _), path in self._paths.copy().items()}
+
+    def withhold_links(self, node: str) -> None:
+        """Have a prefill rank of 0.3.0 send the bytes of its further requests."""
+        self._unreadable.add(node)
+
+    def sample_space(self, nbytes: int) -> Region:
+        """The next piece of the scratch memory, which is a ring. A late read can only make a comparison fail."""
+        scratch = self.read_scratch
+        if nbytes > scratch.nbytes - SCRATCH_BYTES:
+            raise TransportError(f"{self.name}: prefill has too many regions to compare samples of them")
+        with self._lock:
+            at = self._samples_at if self._samples_at + nbytes <= scratch.nbytes else SCRATCH_BYTES
+            self._samples_at = at + nbytes
+        return scratch._replace(address=scratch.address + at, nbytes=nbytes)
 
     @property
     def features(self) -> tuple[str, ...]:
@@ -126,20 +197,33 @@ class TwoPathTransport(AgentTransport):
             space = Space([each.nbytes for each in regions], [each.address for each in regions])
             self._advertised = advertised(*self._listens)
             self.reader = Reader(self, space, listening_host(*self._listens), ports)
+            self.reader.on_leftovers = lambda generation: self.on_leftovers(generation)
         elif not self.reaches_host:
             raise TransportError(f"{self.name}: over NVLink decode must read; leave out fence=false and reads=false")
         return body
 
     # -- decode
 
+    def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
+        self._written.add(generation)
+        self.note_path(
+            node, -1, "writes", "decode has opened " + (", ".join(sorted(self._nics or ())) or "no RDMA device")
+        )
+        return super().invite(node, incarnation, generation)
+
+    def stop_reads(self, incarnation: Incarnation, then: Callable[[], None]) -> None:
+        assert self.reader is not None, "this transport does not read"
+        self.reader.stop(incarnation, then)
+
     def invite_offers(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
         """The descriptor with which ``node`` offers its pages to a room. This generation reads them."""
         assert self.reader is not None, "this transport does not read"
         self.reader.invite(node, incarnation, generation)
         receiver, on_device = self.reader.receiver, tuple(np.flatnonzero(self.on_device).tolist())
+        links = () if node in self._unreadable else self.links
         place = self._advertised, receiver.port, receiver.secret_of(node)
         return encode(
-            self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_device, self.links)
+            self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_device, links, True)
         )
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
@@ -155,6 +239,10 @@ class TwoPathTransport(AgentTransport):
 
     def disconnect(self, node: str, epoch: int) -> None:
         super().disconnect(node, epoch)
+        self._unreadable.discard(node)
+        with self._lock:
+            for each in (epoch, -1):
+                self._paths.pop((node, each), None)
         if self.reader is not None:
             self.reader.departed(node, epoch)
 
@@ -163,17 +251,25 @@ class TwoPathTransport(AgentTransport):
 
         Neither library waits for the copies that it has queued on the GPU when it is destroyed, and their streams are
         private. So the whole device is awaited: before the peers' memory is unmapped, and after the last copy.
+        That would break a capture of CUDA graphs, so it is done only if a copy may be queued: after a read that has not
+        completed, or after writes over TCP.
         """
         peers = [] if self.reader is None else self.reader.end_peers(generation)
         until_s = time.monotonic() + STOP_LIMIT_S
         if not all(peer.has_stopped(until_s - time.monotonic()) for peer in peers):
             raise TransportError(f"{self.name}: a read has not returned for {STOP_LIMIT_S:g} s; it is tried again")
-        if peers:
+        has_copies = any(peer.holds for peer in peers)
+        if has_copies:
             self._await_device()
-        super().close_generation(generation)
-        self._await_device()
+        self._close_agents(generation)
+        if has_copies or (generation in self._written and not self._nics):
+            self._await_device()
+        self._written.discard(generation)
         if self.reader is not None:
             self.reader.closed(generation)
+
+    def _close_agents(self, generation: int) -> None:
+        super().close_generation(generation)
 
     def _await_device(self) -> None:
         if self._select_device is not None:
@@ -205,7 +301,7 @@ class TwoPathTransport(AgentTransport):
         if self.pinned is None:
             raise TransportError(f"{self.name}: to be offered, each region of GPU memory must keep its tensor")
         hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer)
-        if not set(self.links).isdisjoint(body.links):
+        if body.proves or not set(self.links).isdisjoint(body.links):
             return OfferPeer(self, body, hello)
         _log.warning("%s: neither RDMA nor NVLink leads to %s, so its KV goes over tcp", self.node, body.node)
         return SendingPeer(self, body, hello)

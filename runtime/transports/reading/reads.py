@@ -1,6 +1,6 @@
 """Decode's side of the read path: it checks prefill's offers (``offers.py``), and reads with NIXL or Mooncake.
 
-A read is a ``Write`` into this process, performed by an ``AgentPeer`` for each agent of prefill. Which offers are
+A read is a ``Write`` into this process, performed by a ``ProvingPeer`` for each agent of prefill. Which offers are
 taken, how they are answered and when a room has drained is decided in ``statemachine/ranks/reads.py``.
 """
 
@@ -14,14 +14,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from kvpoll.runtime.transports.agents.agent_peer import AgentPeer
 from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Allows, Tag, TransportError
 from kvpoll.runtime.transports.plans.compact import CompactPlan
 from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.reading.offers import Offer
+from kvpoll.runtime.transports.reading.proving_peer import ProvingPeer, Read
 from kvpoll.runtime.transports.tcp import owner as wire
-from kvpoll.runtime.transports.writing.posting import PostedWrites, Write, decode
+from kvpoll.runtime.transports.writing.posting import PostedWrites, decode
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.reads import FENCED, Reads
 
@@ -55,7 +55,7 @@ class Reader:
         self._posted = PostedWrites(self._report)
         self._table = Reads[_Read](_Read.answer, lambda read, reason: self.fail(read.handle, reason))
         self._reads: dict[int, _Read] = {}
-        self._peers: dict[int, dict[tuple[str, int], dict[bytes, AgentPeer]]] = {}  # by generation, instance and agent
+        self._peers: dict[int, dict[tuple[str, int], dict[bytes, ProvingPeer]]] = {}  # by generation, instance, agent
         for port in ports:
             try:
                 self.receiver = wire.Receiver(space, partial(_OfferLane, self), host, port, transport.discards)
@@ -98,14 +98,17 @@ class Reader:
             if not 0 < copies.total <= self._space.total:
                 raise ValueError(f"an offer of {copies.total} bytes")
             plan = CompactPlan(copies, peer.space, self._space)
-        except (ValueError, TransportError) as error:
+            write = Read(Tag(offer.room, offer.number), plan, samples=offer.samples)
+            if offer.samples is not None:
+                offer.samples.check(peer.space, write.regions)
+        except (ValueError, OverflowError, TransportError) as error:
             raise wire.Invalid("bad_range", error) from None
         if not copies.is_allowed(allows):
             raise wire.Invalid("unpublished_pages", "an offer for pages that were not published")
         with self._lock:
             if not self._table.take(offer.room, read):  # a fence has begun during the planning
                 return
-            write = self._posted.add(Write(Tag(offer.room, offer.number), plan))
+            self._posted.add(write)
             read.handle = lane.unanswered[offer.number] = write.handle
             self._reads[write.handle] = read
         peer.on_progress = lane.sign
@@ -117,13 +120,13 @@ class Reader:
             if handle in self._reads:
                 self._posted.fail_handle(handle, reason)
 
-    def _peer(self, generation: int, lane: _OfferLane) -> AgentPeer:
+    def _peer(self, generation: int, lane: _OfferLane) -> ProvingPeer:
         """What reads from the lane's agent. The caller holds the lock. Raises TransportError."""
         transport = self._transport
         known = self._peers.setdefault(generation, {}).setdefault((lane.node, lane.epoch), {})
         if lane.agent not in known:
             body = decode(transport.name, lane.agent, transport.form, lane.node, lane.epoch)
-            known[lane.agent] = AgentPeer(transport, body, self._posted, transport.agents[generation])
+            known[lane.agent] = ProvingPeer(transport, body, self._posted, generation)
             if len(known) > 1:
                 self.on_leftovers(generation)
         return known[lane.agent]
@@ -144,10 +147,11 @@ class Reader:
         """A prefill instance is lost or has exited."""
         with self._lock:
             for generation, instances in self._peers.items():
-                if (node, epoch) in instances:
+                for peer in instances.get((node, epoch), {}).values():
+                    peer.depart()
                     self.on_leftovers(generation)
 
-    def end_peers(self, generation: int) -> list[AgentPeer]:
+    def end_peers(self, generation: int) -> list[ProvingPeer]:
         """Fail the reads of a generation and refuse further ones. Returns its peers, whose threads will end."""
         with self._lock:
             self._table.close(generation)

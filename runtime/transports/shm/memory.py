@@ -109,7 +109,7 @@ def seal(file: int) -> None:
             return
         raise TransportError(
             f"shm: file {file} cannot be sealed against shrinking: allocate pools with "
-            f"kvpoll.runtime.transports.shm.transport.allocate, or memfd_create with MFD_ALLOW_SEALING"
+            f"kvpoll.runtime.transports.shm.allocate, or memfd_create with MFD_ALLOW_SEALING"
         ) from None
 
 

@@ -29,6 +29,7 @@ import struct
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -37,6 +38,7 @@ import numpy as np
 
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.forks import keep_from_children
+from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.plans.memcpy import copy
@@ -450,6 +452,9 @@ class ShmTransport(PostingTransport[ShmPeer]):
         super().__init__(node, epoch, wake)
         self._on_death = on_death
         self._listener: Listener | None = None
+
+    def capabilities(self) -> Capabilities:
+        return replace(super().capabilities(), needs_shared_memory=True)
 
     def _export(self, regions: Sequence[Region]) -> Descriptor:
         """Open the file-backed regions to writers. The others can only be sources."""

@@ -20,10 +20,12 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.forks import keep_from_children
+from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Progress, Region, Tag, TransportError, Wake
 from kvpoll.runtime.transports.plans.compact import CompactCopies
@@ -456,6 +458,19 @@ class PostingTransport(ABC, Generic[P]):
         return plan
 
     # -- the interface of transports
+
+    def capabilities(self) -> Capabilities:
+        """What all built-in transports can do. A subclass with a ``poll`` of its own has every write polled."""
+        return Capabilities(
+            plans="compact",
+            takes_test_pattern="host" in self.caps.memory,
+            changed=self.writes.take_changed if type(self).poll is PostingTransport.poll else None,
+            disconnect=self.disconnect,
+            heard_s=attrgetter("heard_s"),
+            expire=self.expire,
+            obstacle=self.obstacle,
+            discards=lambda: self.discards.counts,
+        )
 
     def register(self, regions: Sequence[Region]) -> bytes:
         """Register this process's memory, once, and return its descriptor. Raises TransportError."""

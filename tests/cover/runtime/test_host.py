@@ -223,7 +223,7 @@ def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_
     writer = SimpleNamespace(write_ended=lambda own, outcome: host.rank.told.append(outcome))
     host.rank.declare_dead = partial(Chunks.settle_if_ended, SimpleNamespace(rank=host.rank, _writes=1))
     host.plane.hear("D", wire.Abort(own, 0, own))
-    host.writes.transport = Mock(poll=lambda handle: stuck)
+    host.writes.use(Mock(poll=lambda handle: stuck))
     host.writes.post(
         writer, own, Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)), 0, 0, (1,), True
     )

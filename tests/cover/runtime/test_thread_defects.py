@@ -287,7 +287,10 @@ def test_a_part_that_an_engine_still_holds_keeps_its_pages_after_an_exception(fa
 @pytest.mark.parametrize("error", ERRORS)
 def test_a_fence_that_raises_is_not_taken_as_proof(fault: Fault, error: type[BaseException]) -> None:
     with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
-        transport, results = SimpleNamespace(caps=endpoint.transport.caps, close_generation=abs), queue.Queue()
+        transport, results = (
+            SimpleNamespace(caps=endpoint.transport.caps, can_fence=True, close_generation=abs),
+            queue.Queue(),
+        )
         guard = Guard(endpoint.host.loop, transport)
         fault.inject(transport, "close_generation", "kvpoll-fence", error)
         guard.close(0, results.put)

@@ -166,7 +166,7 @@ class Staged:
         """Replace the active faults."""
         if not self.acts:
             self.host.take = self.take  # type: ignore[method-assign]
-            self.host.writes.transport = StruckTransport(self)
+            self.host.writes.use(StruckTransport(self))
         self.acts = acts
         for node, envelope in list(self._cut.items()):
             if not self.is_cut(node):  # both ends learn that something was lost, as from the control plane

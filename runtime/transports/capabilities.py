@@ -1,0 +1,133 @@
+"""What a transport can do beyond the methods of ``interface.Transport``.
+
+A transport declares it with a method ``capabilities()``. The runtime uses nothing else, and every field has a default,
+so a transport that passes ``kvpoll.testing.TransportConformance`` serves without declaring any.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Literal, Protocol, TypedDict
+
+from kvpoll.runtime.transports.interface import Transport
+from kvpoll.spec.vocabulary import Incarnation
+
+
+class PathTaken(TypedDict):
+    """How KV arrives from one prefill rank: by the library's writes or reads, or over tcp instead; and why."""
+
+    way: Literal["writes", "reads", "tcp"]
+    reason: str
+
+
+class Fence(Protocol):
+    """Decode can end all writes through one *generation* of its transport (``agents/generations.py``)."""
+
+    def invite(self, node: str, incarnation: Incarnation, generation: int) -> bytes:
+        """``Transport.invite`` for a generation that is open."""
+
+    def open_generation(self, generation: int) -> None:
+        """Open the next generation. Blocks. Raises TransportError."""
+
+    def close_generation(self, generation: int) -> None:
+        """Block until no byte can be placed through a generation. Raises TransportError."""
+
+
+class Agents(Protocol):
+    """The transport replaces its library's agent when that has broken off writes, or lacks a link.
+
+    is_written_to: cleared before ``register`` on prefill. on_link_restored: called when the agent should be replaced.
+    """
+
+    is_written_to: bool
+    on_link_restored: Callable[[], None]
+
+    def write_only(self, delay_s: float) -> None:
+        """Prefill may replace its agent once a write has been broken for ``delay_s``."""
+
+    def generations_closed(self, node: str, epoch: int, below: int) -> None:
+        """A decode rank has closed its generations below this one, so the writes through them have drained."""
+
+    def is_dropped(self, handle: int) -> bool:
+        """Whether a failed write no longer reads its source, although its bytes may still arrive."""
+
+
+class ReadPath(Protocol):
+    """Prefill can offer its pages, and decode can read them (``reading/paths.py``).
+
+    always_reads: the user has asked for that. on_leftovers: called with a generation that has read from a lost peer.
+    """
+
+    always_reads: bool
+    on_leftovers: Callable[[int], None]
+
+    @property
+    def features(self) -> tuple[str, ...]:
+        """What a prefill rank adds to its registration."""
+
+    @property
+    def can_read(self) -> bool:
+        """Whether this rank takes offers."""
+
+    @property
+    def has_gpu_memory(self) -> bool:
+        """Whether any of the registered memory is on a GPU."""
+
+    def mapped_by(self, features: Sequence[str]) -> str | None:
+        """How a prefill rank with these features could map this memory; None if it cannot."""
+
+    def invite_offers(self, node: str, incarnation: Incarnation, generation: int) -> bytes:
+        """The descriptor with which ``node`` offers its pages to a room."""
+
+    def stop_reads(self, incarnation: Incarnation, then: Callable[[], None]) -> None:
+        """Start no more reads for a room. ``then`` is called, in any thread, once all have drained."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Capabilities:
+    """The optional parts of a transport.
+
+    * plans: what ``post`` takes. "listed": ``Copies``. "compact": also ``CompactCopies``. "grids": it prefers those.
+    * needs_shared_memory: decode's regions must come from the class's static method ``allocate(nbytes)``.
+    * takes_test_pattern: prefill may register a further host region, for ``kvpoll doctor --peer``.
+    * changed: returns the handles whose state has changed since its last call. Without it, all are polled.
+    * disconnect: ``let_go`` for one epoch of a node.
+    * heard_s: for a peer, the ``time.monotonic()`` at which bytes last arrived there; None if that is not known.
+    * expire: ``abort`` with a reason, for a write to a peer that has been silent for too long.
+    * obstacle: what keeps the transport from moving bytes for any peer, or None.
+    * discards, paths: the writes that decode did not place, by reason; and the path from each prefill rank.
+    """
+
+    plans: Literal["listed", "compact", "grids"] = "listed"
+    needs_shared_memory: bool = False
+    takes_test_pattern: bool = False
+    changed: Callable[[], list[int]] | None = None
+    disconnect: Callable[[str, int], None] | None = None
+    heard_s: Callable[[Any], float | None] = lambda peer: None
+    expire: Callable[[int, str], None] | None = None
+    obstacle: Callable[[], str | None] = lambda: None
+    discards: Callable[[], Mapping[str, int]] = dict
+    paths: Callable[[], dict[str, PathTaken]] = dict
+    fence: Fence | None = None
+    agents: Agents | None = None
+    reads: ReadPath | None = None
+
+
+def capabilities_of(transport: Transport) -> Capabilities:
+    """What a transport's class declares. A wrapper that forwards attributes does not inherit the declaration.
+
+    Up to 0.3.0, a transport showed some capabilities by having an attribute. That still works without a declaration.
+    """
+    given: Any = transport
+    if callable(getattr(type(transport), "capabilities", None)) and isinstance(
+        own := given.capabilities(), Capabilities
+    ):
+        return own
+    return Capabilities(
+        needs_shared_memory=hasattr(given, "allocate"),
+        disconnect=getattr(given, "disconnect", None),
+        heard_s=lambda peer: getattr(peer, "heard_s", None),
+        expire=getattr(given, "expire", None),
+        fence=given if getattr(given, "can_fence", False) else None,
+    )

@@ -1,0 +1,53 @@
+"""Keeps a library from taking one process's GPU memory for another's.
+
+The libraries cache mappings under a key and an address. UCX's key is the exporter's process id and the number of its
+PID namespace, which equal containers on two machines can share. Mooncake's is a host and port, which a restarted
+process can get again. Samples do not always show such a mistake, since two replicas compute the same KV. So at most one
+process is read under one key at overlapping addresses.
+"""
+
+from __future__ import annotations
+
+import threading
+from typing import Final, NamedTuple
+
+
+class Claim(NamedTuple):
+    """The GPU regions (address, bytes) of a process, the library's key for them, and the rank's name for messages."""
+
+    key: str
+    process: str
+    regions: tuple[tuple[int, int], ...]
+    node: str
+
+    def collides(self, other: Claim) -> bool:
+        """Whether the library could confuse the two."""
+        if self.key != other.key or self.process == other.process:
+            return False
+        return any(at < its + length and its < at + size for at, size in self.regions for its, length in other.regions)
+
+
+class Claims:
+    """The memory that may be mapped. Safe to use from any thread."""
+
+    def __init__(self) -> None:
+        self._held: list[Claim] = []
+        self._lock = threading.Lock()
+
+    def take(self, claim: Claim) -> Claim | None:
+        """Add a claim, or return the one that it collides with. One process may have several."""
+        with self._lock:
+            other = next(filter(claim.collides, self._held), None)
+            if other is None:
+                self._held.append(claim)
+            return other
+
+    def release(self, claim: Claim, stays_mapped: bool) -> None:
+        """A claim is no longer used. stays_mapped: the library keeps its mappings, so one copy of it must stay."""
+        with self._lock:
+            if self._held.count(claim) > stays_mapped:
+                self._held.remove(claim)
+
+
+CLAIMS: Final = Claims()
+"""One table for the process, like UCX's cache."""

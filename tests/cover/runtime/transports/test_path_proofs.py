@@ -1,0 +1,101 @@
+"""The proof of a read path with the double of NIXL, and what one sick peer may hold."""
+
+import msgspec
+import pytest
+from support.endpoint_stage import Stage, until
+from support.nixl_double import OPTIONS, Agent, Library
+
+from kvpoll.runtime.pools.pool import zeros
+from kvpoll.runtime.transports.gpu import bounce
+from kvpoll.runtime.transports.nixl import agent as nixl_agent
+from kvpoll.runtime.transports.nixl import transport as nixl
+from kvpoll.runtime.transports.reading import proving_peer
+from kvpoll.runtime.transports.reading.claims import Claim, Claims
+
+
+@pytest.fixture
+def library(monkeypatch):
+    monkeypatch.setattr(nixl.NixlTransport, "_find_links", lambda *given: ("rdma",))
+    return Library(monkeypatch)
+
+
+def reading():
+    return Stage(transport="nixl", options=OPTIONS | {"reads": True})
+
+
+def way_of_a_request(stage):
+    stage.served()
+    [path] = stage.decode.health()["paths"].values()
+    return path["way"]
+
+
+def test_a_path_that_has_failed_is_read_again_once_it_works(library, monkeypatch):
+    monkeypatch.setattr(proving_peer, "RETRY_S", 0.05)
+    with reading() as stage:
+        with monkeypatch.context() as broken:
+            broken.setattr(Agent, "transfer", lambda *given: "ERR")
+            assert way_of_a_request(stage) == "tcp" and not library.written
+        until(lambda: way_of_a_request(stage) == "reads", "the next proof")
+
+
+@pytest.mark.parametrize(("differences", "way"), [(0, "reads"), (1, "reads"), (2, "tcp")])
+def test_samples_are_compared_once_and_a_difference_must_repeat(library, monkeypatch, differences, way):
+    peek, compared = proving_peer.peek, []
+    monkeypatch.setattr(proving_peer, "RETRY_S", 600)
+    monkeypatch.setattr(
+        proving_peer, "peek", lambda *given: compared.append(1) or peek(*given)[len(compared) <= differences :]
+    )
+    with reading() as stage:
+        assert [way_of_a_request(stage) for _ in range(3)] == [way] * 3
+        assert len(compared) == min(2, differences + 1)
+
+
+def test_ranges_too_short_for_the_nic_are_sent(library):
+    with reading() as stage:
+        stage.decode.transport.read_bytes_min = 1 << 30
+        stage.served()
+        assert not library.operations
+
+
+def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails(library, monkeypatch):
+    reach = nixl.NixlTransport._reach
+    monkeypatch.setattr(nixl_agent, "process_id", lambda pid: "")
+    monkeypatch.setattr(
+        nixl.NixlTransport, "_reach", lambda self, body: reach(self, msgspec.structs.replace(body, proves=False))
+    )
+    monkeypatch.setattr(proving_peer, "peek", None)
+    with reading() as stage:
+        assert way_of_a_request(stage) == "reads"
+    monkeypatch.setattr(Agent, "transfer", lambda *given: "ERR")
+    with reading() as stage:
+        assert [way_of_a_request(stage) for _ in range(2)] == ["tcp"] * 2
+        assert [type(each).__name__ for each in stage.prefill.transport.peers] == ["SendingPeer"]
+
+
+@pytest.mark.parametrize(
+    ("change", "collides"),
+    [({}, True), ({"key": "pid 8"}, False), ({"process": "first"}, False), ({"regions": ((200, 9),)}, False)],
+)
+def test_only_another_process_with_the_same_key_and_addresses_collides(change, collides):
+    claims, first = Claims(), Claim("pid 7", "first", ((0, 10), (100, 100)), "P0")
+    second = Claim("pid 7", "second", ((199, 50),), "P1")._replace(**change)
+    assert claims.take(first) is None
+    claims.release(first, stays_mapped=True)
+    assert claims.take(second) == (first if collides else None)
+    claims.release(first, stays_mapped=False)
+    assert claims.take(second) is None
+
+
+def test_buffers_that_are_stuck_with_one_engine_are_replaced_for_the_others(monkeypatch):
+    monkeypatch.setattr(bounce, "BUFFERS_MAX", 2)
+    monkeypatch.setattr(bounce, "STUCK_S", 600)
+    buffers = bounce.Bounces([zeros(8)], nbytes=8)
+    stuck = [buffers.take("sick"), buffers.take("sick")]
+    assert buffers.take("healthy") is None
+    monkeypatch.setattr(bounce, "STUCK_S", -1)
+    assert buffers.take("sick") is None
+    spares = [buffers.take(each) for each in ("healthy", "second", "third")]
+    assert spares.pop() is None and len({*stuck, *spares} - {None}) == 4
+    for each in (*stuck, *spares):
+        each.give_back()
+    assert [buffers.take("healthy") is None for _ in range(3)] == [False, False, True]
