@@ -5,7 +5,8 @@ import sys
 import weakref
 from types import SimpleNamespace
 
-from kvpoll.runtime.transports.agents.generations import SAMPLES_BYTES, SCRATCH_BYTES
+from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES
+from kvpoll.runtime.transports.agents.generations import SAMPLES_BYTES
 
 OPTIONS = {"module": "nixl_double"}
 
