@@ -22,7 +22,7 @@ from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, Case
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.vllm import flags
 from kvpoll.testing.fuzzing.vllm.declaration import MODULE, NAME, Config, Site
-from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS, kv_heads, layer_kinds
+from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS, kv_heads, layer_count, layer_kinds
 
 DRAFTS: Final = 2
 
