@@ -33,6 +33,7 @@ class Cause(NamedTuple):
     hints: Mapping[str, Sequence[str]] = {}
     breaks: Sequence[str] = ()
     is_symptom: bool = False
+    is_general: bool = False
 
 
 @functools.cache
@@ -51,11 +52,11 @@ def regex_of(text: str) -> re.Pattern[str]:
 def cause_in(output: str) -> Cause | None:
     """The first cause that the output of a failed program names. A hint counts only if there is nothing better."""
     found = [
-        (is_hint, match.start(), cause.name)
+        (is_hint, cause.is_general, match.start(), cause.name)
         for cause in known_causes().values()
         for is_hint, by_program in enumerate((cause.texts, cause.hints))
         for texts in by_program.values()
         for text in texts
         if (match := regex_of(text).search(output))
     ]
-    return known_causes()[min(found)[2]] if found else None
+    return known_causes()[min(found)[-1]] if found else None

@@ -16,6 +16,7 @@ from kvpoll.sim.outcomes.catalogue import Race
 ERRORS_MAX: Final = 4
 """How many different errors of each form are kept for one log."""
 
+TRACEBACK_LINES: Final = 200
 RAY_REPEATS: Final = re.compile(r"\[repeated (\d{1,9})x across cluster\].*")
 
 
@@ -132,8 +133,8 @@ class Diagnosis:
             error = error if is_whole else Error("error", example)
         elif error is not None and error.form != "crash" and messages:
             # A general message may carry an unknown reason, as in "Scheduler hit an exception: KeyError: 3".
-            has_reason = error.form == "error" and all(each.is_general for each in messages)
-            error = error if has_reason and example not in error.text else None
+            has_reason = error.form == "error" and all(each.is_general or each.has_traceback for each in messages)
+            error = error if has_reason and "KVTransferError" not in error.text else None
         if error is not None:
             log.add(error, number, tuple(each.name for each in messages))
 
@@ -171,14 +172,13 @@ class Diagnosis:
         cause = group.message.cause
         if group.message.is_error and not (cause and cause.is_symptom):
             return False
-        if group.message.name == "scheduler-crashed":  # it is logged before the traceback of its cause
-            return bool(group.log.errors("crash", "error"))
         errors = self._errors_before(group)
         return any(map(_is_conclusive, errors)) if cause else bool(errors)
 
     def _errors_before(self, group: Group) -> list[Sighting]:
         found = [(log, each) for log in self._logs for each in log.errors("crash", "error")]
-        return [each for log, each in found if log is not group.log or each.line < group.line]
+        end = group.line + TRACEBACK_LINES * group.message.has_traceback
+        return [each for log, each in found if log is not group.log or each.line < end]
 
     def known(self) -> list[Group]:
         """The groups: set-up faults first, consequences last. In a file, hints count only if something has failed."""

@@ -29,11 +29,13 @@ _FORMS: Final[dict[Form, re.Pattern[str]]] = {
         rf"\bE{_GLOG}|\bUCX +(?:ERROR|FATAL)|\b(?:CUDA|HIP|NCCL) error\b|(?<!\S)\S{{1,40}}: error: "
         r"|(?<!\S)(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|exceptions)\.\w+)(?:: |:?$)"
     ),
-    "logged": re.compile(r"\b(?:ERROR|CRITICAL|FATAL)\b(?!['\"=,]|$)|\bevent=failed|(?:^|(?<=\] ))Error\b"),
+    "logged": re.compile(
+        r"\b(?:ERROR|CRITICAL|FATAL)\b(?!['\"=,]|$|[^]]*\](?:   |$))|\bevent=failed|(?:^|(?<=\] ))Error\b"
+    ),
 }
 _LEVEL: Final = re.compile(rf"\b(?:(INFO|DEBUG|WARN|WARNING|[IW]{_GLOG}|\w+Warning(?=:)|Ignor(?:e|ing))|ERROR)(?!\w)")
 _SOURCE: Final = re.compile(r"(?:^|\s\s)(?:raise|except|class|return) |Traceback \(most|\bserver_args=")
-_FRAME: Final = re.compile(r'File "[^"]*?([^/"]*/?[^/"]+)", line (\d+), in (\S+)')
+_FRAME: Final = re.compile(r'File "([^"]+)", line (\d+), in (\S+)')
 _ASSERTION: Final = re.compile(r"(?:^|(?<=\s\s))assert .*")
 _SYMPTOM: Final = re.compile(
     r"CancelledError|EngineDeadError|EOFError|BrokenPipeError|TimeoutError|ClientPayloadError|ServerDisconnectedError"
@@ -74,7 +76,7 @@ class Scanner:
         self.starts += _READY.search(line) is not None
         self.has_died |= _DEATH.search(line) is not None
         if 'File "' in line and (frame := _FRAME.search(line)):
-            self._frame, self._assertion = "{}:{} in {}".format(*frame.groups()), ""
+            self._frame, self._assertion = f"{'/'.join(frame[1].split('/')[-2:])}:{frame[2]} in {frame[3]}", ""
         elif assertion := _ASSERTION.search(line):
             self._assertion = assertion[0]
         elif not is_source(line) and not is_tolerated(line):

@@ -25,12 +25,13 @@ class LogMessage(NamedTuple):
     written_by: str = ""
     is_symptom: bool = False
     is_specific: bool = False
+    has_traceback: bool = False
     cause: Cause | None = None
 
     @property
     def is_error(self) -> bool:
         """Whether it says what has gone wrong, so that it can be the first error of a log."""
-        return not (self.is_general or self.is_normal or self.is_symptom)
+        return bool(self.cause) or not (self.is_general or self.is_normal or self.is_symptom or self.has_traceback)
 
 
 class Pattern(NamedTuple):
@@ -50,7 +51,13 @@ def known_messages() -> dict[str, LogMessage]:
     for name, cause in known_causes().items():
         texts = [text for own in (*cause.texts.values(), *cause.hints.values()) for text in own]
         found[name] = LogMessage(
-            name, ", ".join({**cause.texts, **cause.hints}), texts, cause.means, cause.check, cause=cause
+            name,
+            ", ".join({**cause.texts, **cause.hints}),
+            texts,
+            cause.means,
+            cause.check,
+            cause.is_general,
+            cause=cause,
         )
     return found
 

@@ -23,6 +23,7 @@ LINE_BYTES_MAX: Final = 1 << 22
 OVERLAP_BYTES: Final = 100
 OTHER_ARCHIVES: Final = (b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9", b"7z\xbc\xaf")
 COLOUR: Final = re.compile(rb"(?:\x1b|\\{1,8}(?:u001[bB]|x1[bB]|033)|#033|\^\[)\[[0-9;]{0,40}[mK]")
+_LETTERS: Final = bytes(each if each in range(ord("a"), ord("z") + 1) else ord(" ") for each in range(256))
 
 
 class LogFile:
@@ -39,12 +40,14 @@ class LogFile:
         advance: is told how many bytes of the file have been read. Raises BadInput.
         """
         is_line_open = False
+        longest = {each: max(each.encode().translate(_LETTERS).split(), key=len, default=b"") for each in anchors}
         for block in self._blocks(advance):
             if any(each in block for each in (b"\x1b", b"\\", b"#033", b"^")):
                 block = COLOUR.sub(b"", block)
             block = block if block.isascii() else block.replace("\N{NO-BREAK SPACE}".encode(), b" ")
             lowered, hits, counted = block.lower(), dict[tuple[int, int], list[str]](), 0
-            for anchor in anchors:
+            words = b" ".join(set(lowered.translate(_LETTERS).split()))  # few, so most anchors are ruled out quickly
+            for anchor in [each for each, word in longest.items() if word in words]:
                 end, sought = 0, anchor.encode()
                 while (at := lowered.find(sought, end)) >= 0:
                     end = block.find(b"\n", at) + 1 or len(block)

@@ -90,6 +90,11 @@ INFO:     Application startup complete.
     ("lines", "first", "cause"),
     [
         (["Fatal Python error: Segmentation fault"], "Fatal Python error: Segmentation fault", None),
+        (
+            ["Exception in thread T (bootstrap_thread):", "ValueError: Page size mismatch"],
+            "ValueError",
+            "unequal-cache",
+        ),
         (["[host:7 :0:7] Caught signal 11 (Segmentation fault)"], "Caught signal 11", None),
         ([WORKER + each for each in TRACEBACK], "AssertionError: assert a == b", None),
         (["[TP0] Scheduler hit an exception: Traceback (most recent call last):", "KeyError: 3"], "KeyError: 3", None),
