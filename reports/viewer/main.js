@@ -36,7 +36,8 @@ class Viewer {
     const linked = this.panes[run - 1]?.run.events[number - 1];
     const pane = linked ? this.panes[run - 1] : this.panes.find(each => each.run.first !== null) ?? this.panes[0];
     const first = pane.run.events[pane.run.first];
-    if (request === null && (linked ?? first)) this.setSubject(pane.run, linked ?? first);
+    if (request === null && pane.run.opening) this.setRequest(pane.run.opening.request);
+    else if (request === null && (linked ?? first)) this.setSubject(pane.run, linked ?? first);
     else this.setRequest(request ?? pane.run.requests[pane.run.focus]?.name);
     this.filter();
     const asked = request === null ? first : pane.events.find(event => event.note.tone === "violation");

@@ -30,7 +30,7 @@ function canBreak([, , , defect, breaks], violation) {
 
 class Run {
   constructor(data) {
-    Object.assign(this, {name: data.name, notices: data.notices, first: data.first, headline: data.headline, focus: data.focus});
+    Object.assign(this, {name: data.name, notices: data.notices, first: data.first, headline: data.headline, focus: data.focus, opening: data.opening});
     this.lanes = data.lanes.map(([name, role]) => ({name, role}));
     this.requests = data.requests.map(([name, room, attempt, related]) => ({name, room, attempt, related}));
     const nodes = data.nodes.map(([name, lanes]) => ({name, lanes}));

@@ -58,6 +58,8 @@ class Shown:
 
     name: its heading, usually the profile's name. profile: None if it is not known. notices: what the reader must know,
     such as a truncation. rows, unexplained: by event index, the table rows that a step took, or why there are none.
+    is_shrunk: every request plays a part in the violation, so all are shown at first, unless ``leaked`` names the rooms
+    of a leak.
     """
 
     name: str
@@ -67,6 +69,8 @@ class Shown:
     rows: Mapping[int, Sequence[tuple[Key, Row]]] = field(default_factory=dict)
     unexplained: Mapping[int, str] = field(default_factory=dict)
     invariants: Mapping[str, Invariant] = field(default_factory=lambda: INVARIANTS)
+    is_shrunk: bool = False
+    leaked: Sequence[object] = ()
 
     def headline(self) -> tuple[int | None, str]:
         """The index of the first violation, else of the first unexplained step, else None; and a sentence about it."""
@@ -164,8 +168,11 @@ def _run(shown: Shown) -> dict[str, Any]:
         "detail": [details[_detail(shown, index)] for index in range(len(events))],
     }
     first, sentence = shown.headline()
+    is_leak = first is not None and getattr(events[first], "invariant", "") == "R1"
+    leaked = (name for pair, name in timeline.names.items() if is_leak and pair[0] in shown.leaked)
     return {
         "name": shown.name,
+        "opening": {"request": next(leaked, None)} if shown.is_shrunk else None,
         "notices": list(shown.notices),
         "first": first,
         "headline": sentence,

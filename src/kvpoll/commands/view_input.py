@@ -145,6 +145,9 @@ def _read(
         logged = trace.header.get("logged")
         notices = [f"Logged in {where} by {text}" for where, text in logged.items()] if isinstance(logged, dict) else []
     shown = _shown(name, excerpt, [*damage, *notices], protocol, profile)
+    if "kvpoll_fuzz" in trace.header:
+        leaked = trace.header.get("leaked_rooms")
+        shown = replace(shown, is_shrunk=True, leaked=leaked if isinstance(leaked, list) else ())
     return trace.header, shown if has_forbidden_step else replace(shown, unexplained={})
 
 

@@ -7,10 +7,13 @@ import os
 import sys
 from importlib import import_module
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.engines import identity
 from kvpoll.testing.backend import BackendClasses, BackendConformance
+
+if TYPE_CHECKING:
+    from kvpoll.testing.fuzzing.case import Topology
 
 MOONCAKE_ENGINE: Final = "sglang.srt.distributed.device_communicators.mooncake_transfer_engine"
 LAUNCHED: Final = "KVPOLL_TEST_LAUNCHED_US"
@@ -82,6 +85,20 @@ def _adapt_nixl(agent: type, bindings: Any) -> None:
     setattr(agent, "__setattr__", set_attribute)  # noqa: B010
 
 
+class Mori(BackendConformance):
+    """SGLang's mori backend. Its library needs an AMD GPU, so it runs only in the fuzzer, over a stand-in."""
+
+    def __init__(self) -> None:
+        Mori.libraries = import_module("kvpoll.testing.fuzzing.libraries.mori").LIBRARIES  # which needs greenlet
+
+    def classes(self) -> BackendClasses:
+        return _built_in("mori", "Mori")
+
+    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
+        """It refuses a window at unequal TP sizes, but only at the first transfer."""
+        return "window" not in options or topology.prefill.tp == topology.decode.tp
+
+
 class Kvpoll(BackendConformance):
     """The suite for kvpoll's backend. Its methods do what the backend's hooks do in a server."""
 
@@ -107,7 +124,7 @@ class Kvpoll(BackendConformance):
         manager.endpoint.progressed()
 
 
-BUILT_IN: Final = {"mooncake": Mooncake, "nixl": Nixl, "kvpoll": Kvpoll}
+BUILT_IN: Final = {"mooncake": Mooncake, "nixl": Nixl, "mori": Mori, "kvpoll": Kvpoll}
 
 
 def title_of(suite: BackendConformance) -> str:

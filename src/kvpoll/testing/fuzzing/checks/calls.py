@@ -85,7 +85,8 @@ def brief(value: object) -> str:
         items, ends = list(map(brief, value[: ITEMS_MAX + 1])), "[]" if isinstance(value, list) else "()"
     else:
         return f"<{type(value).__name__}>"
-    return ends[0] + ", ".join(items[:ITEMS_MAX] + ["..."] * (len(items) > ITEMS_MAX)) + ends[1]
+    items += [""] * (ends == "()" and len(items) == 1)
+    return ends[0] + ", ".join(items[:ITEMS_MAX] + ["..."] * (len(items) > ITEMS_MAX)).rstrip() + ends[1]
 
 
 def signature(name: str, arguments: Sequence[object], named: Mapping[str, object]) -> str:

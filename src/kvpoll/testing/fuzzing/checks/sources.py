@@ -15,6 +15,7 @@ from typing import Final
 
 _STANDARD: Final = sysconfig.get_path("stdlib")
 _LIBRARIES: Final = re.compile(r"^<|/kvpoll/testing/|-packages/(torch|numpy|zmq|msgspec|requests|urllib3)/")
+_OURS: Final = re.compile(r"/kvpoll/testing/|/threading\.py")
 _ENGINES: Final = re.compile(r"(vllm|sglang)\.(?!.*(kv_connector\.v1|kv_offload|disaggregation\.\w+)\.)")
 """The modules of an engine that belong to none of its connectors."""
 
@@ -54,7 +55,9 @@ def innermost(frames: Iterable[tuple[FrameType, int]]) -> str:
 def in_connector(frames: Iterable[tuple[FrameType, int]]) -> str:
     """The place of the first frame in the connector's own code. Empty if there is none."""
     tested = (each for each in frames if is_tested(each[0].f_code.co_filename))
-    return innermost(each for each in tested if not _ENGINES.match(each[0].f_globals.get("__name__", "")))
+    own = [(each, name) for each in tested if not _ENGINES.match(name := each[0].f_globals.get("__name__", ""))]
+    package = own[-1][1].partition(".")[0] if own else ""  # the one that the engine has called, and not its libraries
+    return innermost(each for each, name in own if name.partition(".")[0] == package)
 
 
 def definition(function: Callable[..., object]) -> str:
@@ -71,7 +74,7 @@ def describe_error(error: BaseException | None) -> Raised:
     raised = Raised(f"{type(error).__name__}{where}: {text.strip().partition(chr(10))[0][:200]}")
     if error is not None:
         shown = traceback.TracebackException.from_exception(error)
-        shown.stack[:-1] = [each for each in shown.stack[:-1] if "/kvpoll/testing/" not in each.filename]
+        shown.stack[:-1] = [each for each in shown.stack[:-1] if not _OURS.search(each.filename)]
         raised.code, raised.traceback = in_connector(frames), without_folders("".join(shown.format()))
     return raised
 

@@ -20,9 +20,9 @@ from kvpoll.testing.fuzzing.checks.tags import FROM_FREED
 from kvpoll.testing.fuzzing.playing.player import Run
 
 FAMILIES: Final = {
-    "bootstrap": "^bootstrap ", "error": "_(fail|partial|late)$", "abort": "(abort|rejects)$", "room": "retry$|^room ",
+    "bootstrap": "^bootstrap ", "error": "_(fail|partial|late)$", "abort": "(abort|rejects)$",
     "delay": "(slow|block|pause|starve|delay|busy)$", "loss": "(lost|drop|very late|late_start|override)$",
-    "crash": "crash$", "command": "(retract|flush|reset)$",
+    "repeat": "retry$|^room ", "crash": "crash$", "command": "(retract|flush|reset)$",
 }  # fmt: skip
 """Disturbances that often reach the same mistake, as patterns of ingredients."""
 
@@ -33,6 +33,8 @@ _TIMING: Final = re.compile(
 )
 """What changes the timing of a case, and so helps a race to show without being its cause."""
 
+_CACHING: Final = re.compile("prefix_cache|shared prefix")
+_SIZES: Final = re.compile("(prefill|decode) [tp]p")
 _LENGTHS: Final = re.compile(r"prompt just .*|whole pages")
 SEVERE: Final = ("S1", "S5", "S7", "S10", "S12")
 
@@ -72,22 +74,26 @@ class Cause(Data, frozen=True):
 
     def matches(self, other: Cause) -> bool:
         """Whether the other is the same, in a run that has what this one's entry in a file of known findings needs."""
-        return self.is_same(other) and self.entry().covers(other)
+        return self.entry().covers(other)
 
     def covers(self, other: Cause) -> bool:
         """``matches`` for a cause that is an entry already."""
         has = {*other.needs, *_families(other.needs)}
-        return self.is_same(other) and {*self.needs} <= has | ({DISTURBED} if has & FAMILIES.keys() else set())
+        has |= {DISTURBED} if has & FAMILIES.keys() else set()
+        has |= {"delay", "loss"} if "loss" in has or "fault past the timeout" in has else set()  # a peer sees silence
+        is_outage = self.invariant == "L4" and other.invariant in ("L8", "L10")  # which fails other requests too
+        return (is_outage or self.is_same(other)) and {*self.needs} <= has
 
     def entry(self) -> Cause:
         """This cause of a shrunk case, without the details in which another seed's case would differ."""
         needs = _families(self.needs) - {*_INCIDENTAL}
         faults = needs & FAMILIES.keys()
-        if faults and self.names_its_place and self.invariant != "S5":
+        if faults and self.names_its_code:
             needs = needs & {FAILED} | {DISTURBED}
         elif faults or SEVERAL in self.needs:
-            essential = frozenset(each for each in needs if not _TIMING.match(each) and not _LENGTHS.match(each))
-            needs = essential - ({"delay"} if len(faults) > 1 else set()) or needs
+            needs -= {"delay"} if len(faults) > 1 else set()
+            for details in (_LENGTHS, _TIMING, _CACHING, *[_SIZES] * bool(faults)):
+                needs = frozenset(each for each in needs if not details.match(each)) or needs
         return Cause(self.invariant, self.symptom, tuple(sorted(needs)), note=self.note, code=self.code)
 
     def resembles(self, other: Cause) -> bool:
@@ -119,6 +125,16 @@ class Cause(Data, frozen=True):
         ours, theirs = (_families(each.needs) - {*_INCIDENTAL, "delay"} for each in (self, other))
         is_nested = bool(ours & theirs) and (ours <= theirs or theirs <= ours)
         return self.is_same(other) and is_nested and FAMILIES.keys().isdisjoint(ours ^ theirs)
+
+    @property
+    def names_its_code(self) -> bool:
+        """Whether it is identified without its trigger. A late write names its call, and L2 the failure's source."""
+        return self.invariant in ("S1", "L2") or (self.names_its_place and self.invariant != "S5")
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether a file of known findings gets an entry for it. In another case, it may be the first broken rule."""
+        return not self.follows or self.names_its_code
 
     @property
     def names_its_place(self) -> bool:

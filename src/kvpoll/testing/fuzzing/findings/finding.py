@@ -108,6 +108,7 @@ class Finding:
             "logged": dict(list(self.logged.items())[:LOGS_SHOWN]),
             "commands": self.evidence.commands,
             "tracebacks": [each.traceback for each in self.evidence.raised[:LOGS_SHOWN]],
+            "leaked_rooms": sorted(set[int]().union(*self.evidence.left.values())),
             "title": "; ".join(describe(self.case)),
             "steps": "news",
             "invariants": self.invariants,
@@ -122,6 +123,8 @@ def finding_of(driver: type[Cluster], case: Case, run: Run) -> Finding:
     first, found = dict[str | Symptom, Violated](), causes_of(case, run, is_shrunk=True)
     for violated in sorted(run.violations, key=lambda each: found.keys().isdisjoint(symptoms(each))):
         first.setdefault(violated.invariant, violated)
+        if violated.invariant == "S10" and not violated.pair:
+            first.setdefault("crash", violated)
         for key in found.keys() & symptoms(violated):
             first.setdefault(key, violated)
     violations, causes = [each for each in run.violations if id(each) in map(id, first.values())], tuple(found.values())

@@ -91,7 +91,7 @@ def add_known(path: Path, causes: Iterable[Cause], cases: Mapping[str, list[str]
     """Add the causes of findings and the outcomes of cases to a file, or create it. Raises BadInput."""
     before = load_known(path) if path.exists() else Known(FORMATS[-1], [])
     entries = before.known
-    for entry in (each.entry() for each in causes if not each.follows and each not in before.known):
+    for entry in (each.entry() for each in causes if each.is_listed and each not in before.known):
         if not any(each.covers(entry) for each in entries):
             entries = [*(each for each in entries if each.note or not entry.covers(each)), entry]
     lines = ",".join("\n  " + json.dumps(msgspec.to_builtins(each), ensure_ascii=False) for each in entries)

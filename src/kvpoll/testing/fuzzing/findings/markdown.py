@@ -53,7 +53,8 @@ def report(finding: Finding, backend: str) -> str:
     sections = {
         "What happens": [
             *(
-                f"- On {_node(each.node)}, at {each.t:.3f} s, {_title(each)}: {_inline(each.text)}"
+                f"- On {_node(each.node)}, at {each.t:.3f} s, {_title(each)}"
+                + f": {_inline(each.text)}" * (not broken_rule(each))
                 for each in finding.violations
             ),
             *(f"- The connector's code: {_inline(each)}" for each in dict.fromkeys(evidence.blamed.values())),

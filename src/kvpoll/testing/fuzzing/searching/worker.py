@@ -40,7 +40,7 @@ class Suspect(NamedTuple):
     def repeats(self, found: Iterable[Cause], known: Known | None) -> bool:
         """Whether it adds nothing to these causes. Without known findings, another way to a mistake is of interest."""
         return any(
-            each.matches(self.cause) and not each.follows if known else each.explains(self.cause) for each in found
+            each.matches(self.cause) and each.is_listed if known else each.explains(self.cause) for each in found
         )
 
 

@@ -50,7 +50,7 @@ class Rank:
         self.world = collectives.Own.world = cluster.worlds.setdefault(first, collectives.World(cluster))
         self.front = front.Front(cluster, node) if node == first else None
         self._scheduler, self.loop = launch.start_scheduler(cluster.case, node, cluster.backend)
-        cluster.evidence.commands.setdefault(node.side, launch.command(cluster.case, node, cluster.backend))
+        command = cluster.evidence.commands.setdefault(node.side, launch.command(cluster.case, node, cluster.backend))
         queue = "disagg_prefill_bootstrap_queue" if node.side == "prefill" else "disagg_decode_prealloc_queue"
         self._manager = getattr(self._scheduler, queue).kv_manager
         self._polls = polls.Polls(cluster, node.name, cluster.jobs)
@@ -63,7 +63,9 @@ class Rank:
         self._model = model.Model(self._scheduler.tp_worker.model_runner, cluster.memory, node.tp, engine.tp)
         self._pools = Pools(self._scheduler, self._model, cluster.memory, self._jobs.items)
         self._model.lags = (
-            node.side == "prefill" and self._scheduler.enable_overlap and "device_lag" in cluster.case.setup.options
+            node.side == "prefill"
+            and "device_lag" in cluster.case.setup.options
+            and "--disable-overlap-schedule" not in command
         )
         cluster.token_limit = min(cluster.token_limit, self._pools.token_limit())
         self._passes = collectives.Group(f"dp{node.dp}", range(engine.tp * engine.pp))

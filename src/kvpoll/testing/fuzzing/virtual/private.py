@@ -49,6 +49,7 @@ def module(found: ModuleType) -> None:
     for owner in (found, *classes):
         for name, value in list(vars(owner).items()):
             is_empty = isinstance(value, dict | list | set | deque) and not value
+            is_empty |= value is None and owner is not found and "instance" in name.lower()  # a singleton
             if (is_empty or type(value) in _FRESH) and not name.endswith("_") and name != "_field_defaults":
                 variable(owner, name)
             elif isinstance(value, FunctionType | classmethod | staticmethod):

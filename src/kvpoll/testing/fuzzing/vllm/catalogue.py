@@ -7,6 +7,7 @@ from typing import Final
 from kvpoll.testing.fuzzing.vllm import cache_connectors as caches
 from kvpoll.testing.fuzzing.vllm import transfer_connectors as transfers
 from kvpoll.testing.fuzzing.vllm.declaration import Connector
+from kvpoll.testing.fuzzing.vllm.moriio import MoRIIO
 
 DECLARED: Final[dict[str, type[Connector]]] = {
     "NixlConnector": transfers.Nixl,
@@ -15,6 +16,7 @@ DECLARED: Final[dict[str, type[Connector]]] = {
     "MooncakeConnector": transfers.Mooncake,
     "MooncakePullConnector": transfers.Mooncake,
     "MooncakeBaseConnector": transfers.Mooncake,
+    "MoRIIOConnector": MoRIIO,
     "KvpollConnector": transfers.Kvpoll,
     "OffloadingConnector": caches.Offloading,
     "SimpleCPUOffloadConnector": caches.SimpleOffload,

@@ -57,7 +57,10 @@ class Contract:
     def _call(self, name: str, code: str, method: Callable[..., Any], request: Any, *rest: Any, **more: Any) -> Any:
         at, rid, outcome = self._calls.now(), request.request_id, "raises"
         shown = [each.get_block_ids() if hasattr(each, "get_block_ids") else each for each in rest]
-        call, is_match = signature(name, [request.status, *shown], more), name.endswith(MATCHING)
+        call, is_match = (
+            signature(name, [request.status, *shown], more).replace("(", "(request ", 1),
+            name.endswith(MATCHING),
+        )
         try:
             result = method(request, *rest, **more)
             outcome = "" if result is None else brief(result)

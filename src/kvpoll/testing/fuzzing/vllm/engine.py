@@ -22,6 +22,7 @@ from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, wait
 from kvpoll.testing.fuzzing.vllm import configs, fields
+from kvpoll.testing.fuzzing.vllm.command import serve_command
 from kvpoll.testing.fuzzing.vllm.contract import Contract
 from kvpoll.testing.fuzzing.vllm.declaration import Config, Site
 from kvpoll.testing.fuzzing.vllm.executor import VirtualExecutor, Workers
@@ -74,6 +75,8 @@ class Engine:
         if node != self.nodes[0]:
             wait(lambda: self.core, (self._started,))
             return None
+        command = serve_command(configs.arguments(self._cluster.case, self._site), self._transfer)
+        self._cluster.evidence.commands.setdefault(self._side, command)
         config = configs.engine_config(self._cluster.case, self._site, self._transfer, VirtualExecutor)
         self.core = _Core(config, True, "", type("Executor", (VirtualExecutor,), {"engine": self}), False)
         self.core.process_input_queue_block = False

@@ -1,0 +1,18 @@
+"""The ``vllm serve`` command of an engine of a case, for its bug report."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+
+
+def serve_command(arguments: Mapping[str, object], transfer: Mapping[str, object]) -> list[str]:
+    """arguments: fields of ``EngineArgs``. transfer: the ``--kv-transfer-config``."""
+    words = ["VLLM_USE_V2_MODEL_RUNNER=1", "vllm", "serve", "MODEL"]
+    for name, value in {**arguments, "kv_transfer_config": transfer}.items():
+        flag = name.replace("_", "-")
+        if isinstance(value, bool):
+            words.append(f"--{flag}" if value else f"--no-{flag}")
+        elif value is not None:
+            words.append(f"--{flag}={value if isinstance(value, str) else json.dumps(value, default=str)}")
+    return words

@@ -1,0 +1,87 @@
+"""The declaration of vLLM's MoRIIOConnector, with the proxies of its two modes."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Final
+
+import msgspec
+
+from kvpoll.testing.fuzzing.case import Case, Topology
+from kvpoll.testing.fuzzing.libraries import mori
+from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, NAME, Call, Config, Connector, Proxy, Site
+from kvpoll.testing.fuzzing.vllm.transfer_connectors import at_most
+
+NOTIFY_PORT: Final = 20
+"""Above an engine's first port, which is that of the handshake."""
+
+MSGPACK: Final = {
+    "msgpack": {"dumps": msgspec.msgpack.encode, "loads": msgspec.msgpack.decode},
+    "msgpack.exceptions": dict.fromkeys(("ExtraData", "UnpackException"), msgspec.DecodeError),
+}
+"""The connector imports this package, which vLLM's CPU build does not install."""
+
+
+class WriteProxy(Proxy):
+    """Sends both legs at once, with the addresses of both engines in the request id, as vLLM's example proxy does."""
+
+    is_concurrent = True
+
+    def request_id(self, call: Call) -> str:
+        prefill, decode = (
+            f"host:{each.host},handshake:{each.port},notify:{each.port + NOTIFY_PORT}"
+            for each in (call.prefill, call.decode)
+        )
+        return f"___prefill_addr_{prefill}___decode_addr_{decode}_{call.id.encode().hex():0>32}-{call.id}"
+
+    def prefill(self, call: Call) -> Config:
+        return _params(call, call.decode)
+
+    def decode(self, call: Call, answer: Config | None) -> Config:
+        passed = ("remote_engine_id", "remote_block_ids", "transfer_id")
+        return _params(call, call.prefill) | {key: each for key, each in (answer or {}).items() if key in passed}
+
+
+class ReadProxy(WriteProxy):
+    """Waits for prefill, and tells decode which blocks to read."""
+
+    is_concurrent = False
+
+
+def _params(call: Call, peer: Site) -> Config:
+    roles = {f"do_remote_{side}": side == peer.side for side in ("prefill", "decode")}
+    remote = {"remote_engine_id": None, "remote_block_ids": None, "remote_dp_size": 1, "remote_tp_size": peer.tp}
+    return {**roles, **remote, "transfer_id": f"tx-{call.id}"}
+
+
+class MoRIIO(Connector):
+    """MoRIIOConnector. Prefill writes, unless the configuration has ``read_mode``."""
+
+    config = {NAME: "MoRIIOConnector"}
+    libraries = {**mori.LIBRARIES, **({} if find_spec("msgpack") else MSGPACK)}
+
+    def __init__(self, given: Config) -> None:
+        super().__init__(given)
+        self._reads = str(self.extra.get("read_mode")).strip().lower() in ("true", "1")
+        self.proxy, self.pipelines = ReadProxy if self._reads else WriteProxy, not self._reads
+
+    def prepare(self) -> None:
+        """Prefill keeps unread blocks for an hour, which no setting changes."""
+        common = import_module("vllm.distributed.kv_transfer.kv_connector.v1.moriio.moriio_common")
+        common.MoRIIOConstants.VLLM_MORI_READ_ABORT_REQUEST_TIMEOUT = Case().timeout_s
+
+    def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
+        """These are refused by the connector itself, some only at the first transfer."""
+        if "window" in options and (not self._reads or "speculation" in options):
+            return False
+        is_replicated = not options.isdisjoint(("mla", "one_head"))
+        return topology.prefill.tp == topology.decode.tp or (
+            "mamba" not in options and (is_replicated or not self._reads)
+        )
+
+    def configure(self, config: Config, site: Site) -> None:
+        """Without ``proxy_ip`` it starts no process that registers with the proxy."""
+        ports = {"handshake_port": site.port, "notify_port": site.port + NOTIFY_PORT, "http_port": site.port + 39}
+        timeouts = at_most(config[EXTRA], site.timeout_s, "transfer_timeout", "defer_timeout", "recv_abort_timeout")
+        config[EXTRA] = timeouts | ports | {"host_ip": site.host, "proxy_ip": "", "proxy_ping_port": 0}

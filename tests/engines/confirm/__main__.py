@@ -1,0 +1,56 @@
+"""``python -m confirm ENGINE RESULTS [DEPLOYMENT or CONNECTOR ...]`` compares each answer with a single server's.
+
+It fails if a control is not served correctly, or if kvpoll gives a wrong answer.
+"""
+
+import asyncio
+import json
+import sys
+import tempfile
+from collections import Counter
+from contextlib import closing
+from importlib import import_module
+from pathlib import Path
+
+from confirm import CONTROL, COUNT
+
+
+async def counted(probe, pair, single):
+    counts = Counter(right=0, wrong=0, failed=0)
+    async for prompt, got in probe(pair):
+        wanted = pair.tokens(await single.complete(prompt, COUNT))
+        counts["failed" if isinstance(got, str) else "right" if got == wanted else "wrong"] += 1
+        if isinstance(got, str):
+            print(f"    {got[:160]}", flush=True)
+    return counts
+
+
+def rows(deployment, connectors, folder):
+    deployment.make(model := folder / "model")
+    with closing(deployment.single(model, folder)) as single:
+        single.wait_ready()
+        for connector in connectors:
+            print(f"starting servers with {connector}; their logs are in {folder}", flush=True)
+            (logs := folder / connector).mkdir()
+            with closing(deployment.pair(model, logs, connector)) as pair:
+                pair.wait_ready()
+                for title, probe in deployment.probes[connector].items():
+                    yield connector, title, asyncio.run(counted(probe, pair, single))
+
+
+def main(engine, results, *chosen):
+    module, path, is_ok = import_module(f"confirm.on_{engine}"), Path(results), True
+    for name, deployment in module.DEPLOYMENTS.items():
+        if connectors := [each for each in deployment.probes if not chosen or {name, each} & {*chosen}]:
+            for connector, title, counts in rows(deployment, connectors, Path(tempfile.mkdtemp(prefix="confirm-"))):
+                print(f"  {title}: {dict(counts)}", flush=True)
+                found = json.loads(path.read_text()) if path.exists() else {}
+                found.setdefault(f"{module.TITLE}, {name}", {}).setdefault(title, {})[connector] = counts
+                path.write_text(json.dumps(found, indent=1) + "\n")
+                is_ok &= title != CONTROL or counts["right"] == counts.total()
+                is_ok &= connector != "kvpoll" or not counts["wrong"]
+    return not is_ok
+
+
+if __name__ == "__main__":
+    sys.exit(main(*sys.argv[1:]))

@@ -1,0 +1,98 @@
+"""The findings in vLLM's connectors. Blocks, chunks and the window of every other layer have 32 tokens."""
+
+import asyncio
+import secrets
+from functools import partial
+from types import SimpleNamespace
+
+from kvpoll.staging.servers.vllm import EXTRA, ROLES, VLLM, VLLMPair  # sets the environment of vLLM's import
+
+# isort: split
+from vllm.version import __version__
+
+from confirm import CONTROL, COUNT, Deployment, outcome
+from kvpoll.staging.servers.model import make
+from kvpoll.staging.servers.server import prompt
+from kvpoll.testing.fuzzing.vllm.catalogue import DECLARED
+from kvpoll.testing.fuzzing.vllm.declaration import HOST, Call
+from kvpoll.testing.fuzzing.vllm.transfer_connectors import side_channels
+
+TITLE = f"vLLM {__version__}"
+FLAGS = ("--max-num-batched-tokens", "32", "--num-gpu-blocks-override", "200")
+SITES = {
+    side: SimpleNamespace(engine_id=side, host=HOST, port=port, tp=1, pp=1, timeout_s=30)
+    for side, port in (("prefill", 5600), ("decode", 5700))
+}
+SETTINGS = {
+    "HostBufferConnector": {"kv_connector_module_path": "confirm.host_buffer"},
+    "MooncakeConnector": {EXTRA: {"mooncake_protocol": "tcp"}},
+}
+
+
+class Server(VLLM):
+    def start(self, main, arguments, environment):
+        super().start(main, arguments, {"MC_FORCE_TCP": "1", **side_channels(SITES[self.name])})
+
+
+class Pair(VLLMPair):
+    """Sends requests as the connector's own proxy does. A failed load is an error, so decode recomputes nothing."""
+
+    def start(self, name):
+        config = {"kv_connector": self.connector, "kv_role": ROLES[name], "kv_buffer_device": "cpu", "engine_id": name}
+        config = self.transfer_config(name) if self.connector == "kvpoll" else config | SETTINGS.get(self.connector, {})
+        return Server(name, self.model, self.folder, config | {"kv_load_failure_policy": "fail"}, FLAGS)
+
+    async def served(self, tokens):
+        proxy = DECLARED.get(self.connector, DECLARED["KvpollConnector"]).proxy()
+        if not proxy.is_concurrent:
+            return await self.decoded(tokens, await self.first(tokens))
+        call = Call(secrets.token_hex(8), tokens, **SITES)
+        first = self.prefill.complete(tokens, 1, proxy.prefill(call), request_id=call.id)
+        return (await asyncio.gather(first, self.decoded(tokens, proxy.decode(call, None), request_id=call.id)))[1]
+
+    async def decoded(self, tokens, params, **more):
+        return tokens, await outcome(self, self.decode.complete(tokens, COUNT, params, **more))
+
+
+async def of_lengths(lengths, pair):
+    for seed, length in enumerate(lengths):
+        yield await pair.served(prompt(length, seed))
+
+
+async def repeated_leg(pair):
+    """Another request has reused prefill's blocks by the time of the retry."""
+    for length in (20, 24, 28, 50, 90):
+        params = await pair.first(tokens := prompt(length, "repeated"))
+        await pair.decoded(tokens, params)
+        await pair.served(prompt(30, f"after {length}"))
+        yield await pair.decoded(tokens, params)
+
+
+async def chunked_together(pair):
+    """Prefill's steps are slowed, so that the second prompt begins in the step that ends the first."""
+    pair.prefill.slow_down(0.5)
+    for lengths in ((76, 23), (100, 70), (80, 30), (70, 60), (110, 50)):
+        leading, tokens = (prompt(length, "chunked") for length in lengths)
+        other = asyncio.create_task(pair.served(leading))
+        await asyncio.sleep(0.3)
+        yield (await asyncio.gather(other, pair.served(tokens)))[1]
+
+
+PLAIN = {CONTROL: partial(of_lengths, (23, 50, 62, 64, 70, 90, 94, 96, 126, 128))}
+WINDOW = {"A prompt ends one token before a block does": partial(of_lengths, (63, 95, 127, 159, 191) * 2)}
+RETRY = {"The proxy repeats decode's leg": repeated_leg}
+CHUNKS = {"Two prompts share a prefill chunk": chunked_together}
+DEPLOYMENTS = {
+    "window": Deployment(
+        partial(make, sliding_window=32, layer_types=["sliding_attention", "full_attention"] * 2),
+        lambda model, logs: VLLM("single", model, logs, {}, FLAGS),
+        Pair,
+        {
+            "NixlConnector": PLAIN | WINDOW | RETRY | CHUNKS,
+            "HostBufferConnector": PLAIN | CHUNKS,
+            "kvpoll": PLAIN | WINDOW | RETRY | CHUNKS,
+            "NixlPushConnector": PLAIN | WINDOW,
+            "MooncakeConnector": PLAIN | WINDOW,
+        },
+    )
+}

@@ -1,0 +1,30 @@
+# The evidence for the fuzzer's findings, and the measurements of its file of known findings.
+
+.PHONY: confirm-findings fuzz-gate test-mori
+FOUND_IN := $(VLLM)/releases/0.36.0/.unpacked $(SGLANG)/releases/1.0.1/.unpacked
+CONFIRM_ON ?= vllm sglang
+
+help::
+	@echo '  make confirm-findings show the findings of the fuzzer on real servers, beside a single server and kvpoll'
+	@echo '  make fuzz-gate        measure what a file of known findings hides, and what it reports again'
+	@echo '  make test-mori        compare the stand-in for mori with its released wheel'
+
+confirm-findings: $(CONFIRM_ON:%=confirm-findings-%)
+
+confirm-findings-vllm: $(firstword $(FOUND_IN)) $(VLLM)/nixl/.unpacked $(VLLM)/mooncake/.unpacked
+	@$(call ON_VLLM,0.36.0):'$(abspath $(VLLM))/nixl:$(abspath $(VLLM))/mooncake:$(abspath tests/engines)' \
+	    $(ALONE) $(VLLM)/bin/python -P -m confirm vllm reports/fuzz/confirmed.json $(ARGS)
+
+confirm-findings-sglang: $(lastword $(FOUND_IN))
+	@$(call ON_SGLANG,1.0.1):'$(abspath tests/engines):$(abspath tests)' \
+	    $(ALONE) $(SGLANG)/bin/python -P -m confirm sglang reports/fuzz/confirmed.json $(ARGS)
+
+fuzz-gate: $(FOUND_IN)
+	@mkdir -p out
+	@PYTHONHASHSEED=0 $(call ON_VLLM,0.36.0) $(VLLM)/bin/python tests/upstream/gate.py NixlConnector out/known-vllm.json $(ARGS)
+	@PYTHONHASHSEED=0 $(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python tests/upstream/gate.py mooncake out/known-sglang.json $(ARGS)
+
+test-mori: $(FULL_STAMP)
+	@$(VENV_PYTHON) -m pip download -qq --disable-pip-version-check --no-deps --only-binary :all: \
+	    --python-version 3.12 --platform manylinux_2_39_x86_64 -d $(VENV)/mori amd-mori==1.2.4
+	@MORI_WHEELS=$(VENV)/mori $(RUN) pytest tests/upstream/mori_source.py
