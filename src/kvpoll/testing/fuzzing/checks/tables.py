@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -17,7 +17,7 @@ _ID: Final = re.compile(rf"{MARK}{ROOM_BASE // 1000}\d\d\d")
 
 _ROOM: Final = re.compile(rf"(?:{MARK}|\b)(\d{{4}})(?!\d)")
 
-_TOMBSTONES: Final = re.compile("tombstone|retired|expired|recent|history|seen")
+_TOMBSTONES: Final = re.compile("tombstone|terminal|retired|expired|recent|history|seen")
 """The names of tables whose purpose is to remember ended requests."""
 
 
@@ -44,6 +44,13 @@ def is_request_id(key: Any) -> bool:
     return isinstance(key, str | bytes | tuple) and bool(_ID.search(str(key)))
 
 
+def _is_bounded(table: object) -> bool:
+    """An ``OrderedDict`` without values is the usual way to write a set that forgets its oldest members."""
+    if isinstance(table, OrderedDict):
+        return all(each is None for each in table.values())
+    return bool(getattr(table, "maxlen", None))
+
+
 def requests_in(owner: Any, is_request: Callable[[Any], bool], is_deep: bool = True) -> dict[str, int]:
     """For each unbounded container among an object's attributes, how many of its keys or items name a request.
 
@@ -51,7 +58,7 @@ def requests_in(owner: Any, is_request: Callable[[Any], bool], is_deep: bool = T
     """
     found: dict[str, int] = {}
     for name, table in list(vars(owner).items()):
-        if isinstance(table, dict | set | list | deque) and table and not getattr(table, "maxlen", None):
+        if isinstance(table, dict | set | list | deque) and table and not _is_bounded(table):
             values = table.values() if is_deep and isinstance(table, dict) else ()
             keys = [*table, *(key for each in values if isinstance(each, set | dict) for key in each)]
             if (named := list(filter(is_request, keys))) and not _TOMBSTONES.search(name):

@@ -16,6 +16,9 @@ from kvpoll.testing.fuzzing.vllm.transfer_connectors import at_most
 NOTIFY_PORT: Final = 20
 """Above an engine's first port, which is that of the handshake."""
 
+TIMEOUTS: Final = {"transfer_timeout": 0.25, "defer_timeout": 0.5, "recv_abort_timeout": 1.0}
+"""In the proportions of their defaults, so that they expire in the same order."""
+
 MSGPACK: Final = {
     "msgpack": {"dumps": msgspec.msgpack.encode, "loads": msgspec.msgpack.decode},
     "msgpack.exceptions": dict.fromkeys(("ExtraData", "UnpackException"), msgspec.DecodeError),
@@ -73,7 +76,7 @@ class MoRIIO(Connector):
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
         """These are refused by the connector itself, some only at the first transfer."""
-        if "window" in options and (not self._reads or "speculation" in options):
+        if ("window" in options and not self._reads) or ("speculation" in options and options & {"window", "mamba"}):
             return False
         is_replicated = not options.isdisjoint(("mla", "one_head"))
         return topology.prefill.tp == topology.decode.tp or (
@@ -83,5 +86,6 @@ class MoRIIO(Connector):
     def configure(self, config: Config, site: Site) -> None:
         """Without ``proxy_ip`` it starts no process that registers with the proxy."""
         ports = {"handshake_port": site.port, "notify_port": site.port + NOTIFY_PORT, "http_port": site.port + 39}
-        timeouts = at_most(config[EXTRA], site.timeout_s, "transfer_timeout", "defer_timeout", "recv_abort_timeout")
-        config[EXTRA] = timeouts | ports | {"host_ip": site.host, "proxy_ip": "", "proxy_ping_port": 0}
+        for key, share in TIMEOUTS.items():
+            config[EXTRA] = at_most(config[EXTRA], share * site.timeout_s, key)
+        config[EXTRA] |= ports | {"host_ip": site.host, "proxy_ip": "", "proxy_ping_port": 0}
