@@ -8,16 +8,18 @@ import contextlib
 import mmap
 import os
 import signal
+import socket
 import subprocess
 import time
 from functools import partial
 from importlib import import_module
+from pathlib import Path
 
 import numpy as np
 import pytest
 
 from kvpoll.testing.fuzzing.case import Case, Fault
-from kvpoll.testing.fuzzing.libraries import modules
+from kvpoll.testing.fuzzing.libraries import modules, mooncake_store
 from kvpoll.testing.fuzzing.libraries.fabric import Armed
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.system.forks import Child
@@ -313,3 +315,38 @@ def test_the_stand_in_gives_the_results_of_the_real_library(library, story, monk
     monkeypatch.setenv("MC_TRANSFER_TIMEOUT", "5" if story is a_call_blocks_fails_and_lands_later else "30")
     virtual, real = (list(isolated(partial(run, library, story))) for run in (on_stand_in, on_real_library))
     assert virtual == real != []
+
+
+def store_calls(_):
+    """Puts and gets in parts: of new, existing and missing keys, with other sizes, and after a reset."""
+    store, pool = import_module("mooncake.store").MooncakeDistributedStore(), np.zeros(1 << 26, np.uint8)
+    pool[:256], at = np.arange(256), pool.ctypes.data
+    put, get = store.batch_put_from_multi_buffers, store.batch_get_into_multi_buffers
+    yield store.setup("127.0.0.1", "P2PHANDSHAKE", 1 << 24, 1 << 24, "tcp", "", "127.0.0.1:50051")
+    yield store.register_buffer(at, pool.nbytes)
+    yield put(["a", "b"], [[at + 8, at], [at + 16]], [[4, 4], [8]]), put(["a"], [[at + 100]], [[8]])
+    yield put(["large"], [[at + (n << 20) for n in range(32)]], [[1 << 20] * 32])
+    yield store.batch_is_exist(["a", "c", "large"])
+    yield get(["a", "c", "b"], [[at + 300, at + 304], [at + 310], [at + 320]], [[2, 6], [8], [4]])
+    yield get(["b"], [[at + 330]], [[12]]), pool[300:342].tolist()
+    yield store.remove_all(), store.remove_all(force=True), store.batch_is_exist(["a"])
+    yield store.unregister_buffer(at), store.unregister_buffer(at), store.close()
+
+
+@pytest.mark.engines
+def test_the_stand_in_for_the_store_gives_the_results_of_a_real_master():
+    def on_real_store():
+        os.environ["MC_FORCE_TCP"] = "1"
+        program = Path(import_module("mooncake").__file__).with_name("mooncake_master")
+        with subprocess.Popen([program, "--rpc_address=127.0.0.1", "--rpc_port=50051"]) as master:
+            try:
+                eventually(lambda: outcome(lambda: socket.create_connection(("127.0.0.1", 50051)).close()) is None)
+                return list(store_calls(None))
+            finally:
+                master.kill()
+
+    def story(pair):
+        modules.provide({"mooncake.store": mooncake_store})
+        return store_calls(pair)
+
+    assert list(isolated(partial(on_stand_in, Mooncake, story))) == list(isolated(on_real_store))

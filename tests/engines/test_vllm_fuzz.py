@@ -37,6 +37,13 @@ def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     assert [each.chunk for each in own if isinstance(each, trace.Computed) and each.node == "D0"] == [2]
 
 
+def test_kvpoll_reads_exactly_in_the_cases_with_that_option() -> None:
+    paths = [(), ("reads",), ("mooncake",), ("mooncake", "reads")]
+    cases = [Case(steps=(Request(tokens=40),), setup=Setup(options=each)) for each in paths]
+    runs = list(replay_all("KvpollConnector", cases))
+    assert [(each.broken, "reads from P0" in str(each.events)) for each in runs] == [([], False), ([], True)] * 2
+
+
 def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
     """NixlConnector's lease ends after 30 s. No other request has to reuse the blocks."""
     cases = [Case(steps=(Request(late="decode", late_s=late_s),)) for late_s in (20, 45)]

@@ -10,7 +10,7 @@ import pytest
 
 from kvpoll.spec.trace import Queued, Resulted
 from kvpoll.testing import fuzz, replay
-from kvpoll.testing.fuzzing.api import replay_all
+from kvpoll.testing.fuzzing.api import configured, replay_all
 from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
 from kvpoll.testing.sglang_backends import Kvpoll, Mooncake
 
@@ -39,6 +39,35 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(tmp_pat
 def test_a_short_search_of_kvpoll_finds_nothing():
     report = fuzz("kvpoll", cases=32, seed=1)
     assert (report.findings, report.refused, report.cases, report.loaded) == ([], {}, 32, 32)
+
+
+def test_kvpoll_reads_all_three_pools_and_follows_the_users_flags_and_fields():
+    paths = [(), ("reads",), ("mamba", "mooncake", "reads", "window")]
+    cases = [Case(steps=(Request(1, tokens=40), Request(2, tokens=90)), setup=Setup(options=each)) for each in paths]
+    driver = configured("kvpoll", decode_flags="--context-length 80", fields={"sampling_params": {"temperature": 0.7}})
+    for options, found in zip(paths, replay_all(driver, cases), strict=True):
+        results = {each.rid: each.ok for each in found.events if isinstance(each, Resulted)}
+        assert (found.broken, results) == ([], {"r0": True, "r1": False, "r2": True})
+        assert ("reads from P0" in str(found.events)) == ("reads" in options)
+
+
+class IgnoresEvents(Mooncake):
+    """Sends the second prompt's cached prefix without the event that SGLang has left in the sender."""
+
+    def opened(self, transfer, prompt):
+        if prompt == b"prompt 1" and (send := getattr(transfer, "send", None)):
+            transfer.send = lambda *given, **named: (
+                vars(transfer).update(_early_send_wait_event=None) or send(*given, **named)
+            )
+
+
+def test_a_transfer_that_does_not_wait_for_the_lagging_device_sends_wrong_kv():
+    steps = Request(1, tokens=40, shared=40), Request(2, tokens=40, shared=40)
+    options = "async_scheduling", "chunks", "prefix_cache"
+    lagging = Setup(options=(*options, "device_lag"))
+    cases = [Case(steps=steps, setup=lagging), Case(steps=steps, setup=Setup(options=options))]
+    cases.append(Case(steps=(Request(3), Request(4), Wait(until="answer"), *steps), setup=lagging))
+    assert [each.broken for each in replay_all(IgnoresEvents, cases)] == [["S5"], [], []]
 
 
 def test_a_request_that_prefill_has_lost_times_out_while_another_waits_for_its_pages():

@@ -124,7 +124,9 @@ class Memory:
 
     # -- transfers, as ranges of (source address, target address, bytes)
 
-    def posted(self, source: Process, target: Process, ranges: list[list[int]], posted_by: str) -> Write | None:
+    def posted(
+        self, source: Process, target: Process, ranges: list[list[int]], posted_by: str, is_read: bool = False
+    ) -> Write | None:
         """Record a transfer. Returns None if it touches no pool, as a library's connection test does."""
         reads, writes = self._pages(source, ranges, 0), self._pages(target, ranges, 1)
         if not reads and not writes:
@@ -138,6 +140,8 @@ class Memory:
         row, self.posts = next((page for pool, page in writes if pool == "aux"), None), self.posts + 1
         fields = target.name, 0, row is not None, _numbers(reads), _numbers(writes), row
         self._cluster.emit(trace.WritePosted, source.name, write.number, job.incarnation if job else NOBODY, *fields)
+        if is_read and writes and source is not target:  # the event above shows it as a write of its source
+            self._cluster.emit(trace.Marked, target.name, f"reads from {source.name}")
         return write
 
     def spoil(self, write: Write, ranges: list[list[int]]) -> None:

@@ -97,7 +97,7 @@ class Transfer:
         self.was_refused = False  # the call itself has failed
         self._fabric, self._sent, self._move = own.fabric, list[bytes](), move
         posted_by = sources.innermost(traceback.walk_stack(sys._getframe()))
-        self.write = own.fabric.memory.posted(self.source.process, self.target.process, ranges, posted_by)
+        self.write = own.fabric.memory.posted(self.source.process, self.target.process, ranges, posted_by, is_read)
         own.fabric.flying.append(self)
 
     def poll(self) -> bool | None:

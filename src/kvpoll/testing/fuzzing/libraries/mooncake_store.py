@@ -19,7 +19,7 @@ from kvpoll.testing.fuzzing.libraries.fabric import Fabric, Port, Ranges, is_reg
 from kvpoll.testing.fuzzing.virtual.kernel import running, switch_point
 
 NO_AVAILABLE_HANDLE, INVALID_PARAMS, NOT_READY, NOT_FOUND, TRANSFER_FAIL = -200, -600, -703, -704, -800
-LEASE_S: Final = 5.0
+LEASE_S: Final = 10.0
 
 Buffers = Sequence[Sequence[int]]
 """For each key, the addresses or the sizes of its parts."""
@@ -52,13 +52,14 @@ class _Master:
 
     def allocate(self, key: str, size: int) -> _Object | None:
         now, objects = running.kernel.clock.now, self.objects
-        while True:
+        while size <= max(self.segments.values(), default=0):
             for segment, capacity in self.segments.items():
                 if size + sum(len(each.data) for each in objects.values() if each.segment is segment) <= capacity:
                     return objects.setdefault(key, _Object(ctypes.create_string_buffer(size), segment, now))
             if not (idle := [name for name, each in objects.items() if each.is_complete and each.leased_t <= now]):
-                return None
+                break
             del objects[min(idle, key=lambda name: objects[name].leased_t)]
+        return None
 
     def lease(self, key: str) -> _Object | None:
         if (found := self.objects.get(key)) and found.is_complete:

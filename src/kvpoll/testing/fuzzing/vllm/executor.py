@@ -43,11 +43,15 @@ class Group:
         self.rank = self.local_rank = rank
         self.is_first_rank, self.is_last_rank = rank == ranks[0], rank == ranks[-1]
         self._rounds, self._numbers = rounds, itertools.count()
+        self.cpu_group = self
 
-    def broadcast_object(self, obj: Any = None, src: int = 0) -> Any:
+    def all_gather_object(self, obj: Any) -> list[Any]:
         answers = self._rounds.setdefault(next(self._numbers), Answers(self.world_size))
         answers.give(self.rank_in_group, obj)
-        return answers.take()[src]
+        return answers.take()
+
+    def broadcast_object(self, obj: Any = None, src: int = 0) -> Any:
+        return self.all_gather_object(obj)[src]
 
     barrier = broadcast_object
 

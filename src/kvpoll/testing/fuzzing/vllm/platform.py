@@ -36,6 +36,10 @@ def _device_index() -> int:
     return int(getattr(parallel_state._WORLD, "local_rank", 0))
 
 
+def _all_gather_object(object_list: list[Any], obj: Any, group: Any = None) -> None:
+    object_list[:] = (group or parallel_state._WORLD).all_gather_object(obj)
+
+
 def _copy_blocks(source: Any, target: Any, source_blocks: Any, target_blocks: Any) -> None:
     target[target_blocks] = source[source_blocks]
 
@@ -79,6 +83,8 @@ def install() -> None:
     torch.set_num_threads(1)
     vars(torch.accelerator).update(current_device_index=_device_index, set_device_index=_nothing)
     device.install()
+    vars(torch.distributed)["all_gather_object"] = _all_gather_object
+    vars(parallel_state)["in_the_same_node_as"] = lambda group, source_rank=0: [True] * group.world_size
     vars(core).update(freeze_gc_heap=_nothing, enable_envs_cache=_nothing)
     vars(vllm_config)["HAS_TRITON"] = True  # or it refuses the model runner that GPUs use
     vars(ssl)["create_default_context"] = functools.cache(ssl.create_default_context)  # slow, for each HTTP client

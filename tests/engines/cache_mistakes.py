@@ -1,0 +1,51 @@
+"""Mistakes that are planted in vLLM's cache connectors, each through the `prepare` of a declaration."""
+
+import contextlib
+from importlib import import_module
+
+from kvpoll.testing.fuzzing.libraries import device
+from kvpoll.testing.fuzzing.vllm.cache_connectors import MooncakeStore, Offloading, SimpleOffload
+
+
+def connector(name):
+    factory = import_module("vllm.distributed.kv_transfer.kv_connector.factory").KVConnectorFactory
+    return factory.get_connector_class_by_name(name)
+
+
+class NeverFlushes(Offloading):
+    """Lets a block be reused while it is being stored."""
+
+    def prepare(self):
+        super().prepare()
+        connector("OffloadingConnector").handle_preemptions = lambda *_: None
+
+
+class IgnoresFileErrors(Offloading):
+    def prepare(self):
+        super().prepare()
+        files = import_module("vllm.v1.kv_offload.tiering.fs.io")
+        load = files._load_block
+
+        def careless(*given):
+            with contextlib.suppress(OSError):
+                load(*given)
+
+        files._load_block = careless
+
+
+class LoadsTooSoon(SimpleOffload):
+    """Takes a copy for complete when it has been queued."""
+
+    def prepare(self):
+        super().prepare()
+        device.Event.query = lambda _: True
+
+
+class StoresBeforeThePass(MooncakeStore):
+    def prepare(self):
+        import_module("torch").cuda.Event = type("Unrecorded", (device.Event,), {"record": lambda *_: None})
+
+
+class HidesLoadErrors(MooncakeStore):
+    def prepare(self):
+        connector("MooncakeStoreConnector").get_block_ids_with_load_errors = lambda _: set()
