@@ -52,10 +52,10 @@ def test_kvpoll_reads_all_three_pools_and_follows_the_users_flags_and_fields():
 
 
 class IgnoresEvents(Mooncake):
-    """Sends the second prompt's cached prefix without the event that SGLang has left in the sender."""
+    """Sends the first two prompts without the event that SGLang has left in the sender."""
 
     def opened(self, transfer, prompt):
-        if prompt == b"prompt 1" and (send := getattr(transfer, "send", None)):
+        if prompt in (b"prompt 0", b"prompt 1") and (send := getattr(transfer, "send", None)):
             transfer.send = lambda *given, **named: (
                 vars(transfer).update(_early_send_wait_event=None) or send(*given, **named)
             )

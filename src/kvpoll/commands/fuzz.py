@@ -28,7 +28,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll fuzz``."""
     parser.epilog = "Needs Linux, the engine and kvpoll[testing]. Everything runs in a new network namespace."
     says = "vLLM: a connector's name, or its --kv-transfer-config; "
-    says += "SGLang: mooncake, nixl, kvpoll; your own: MODULE:NAME or FILE.py:NAME"
+    says += "SGLang: mooncake, nixl, mori, kvpoll; your own: MODULE:NAME or FILE.py:NAME"
     parser.add_argument("backend", metavar="BACKEND", help=says)
     parser.add_argument("--decode", metavar="JSON", help="the --kv-transfer-config of vLLM's decode, if it differs")
     parser.add_argument("--flags", metavar="FLAGS", help="flags for both engines, as in --flags='--max-num-seqs 2'")

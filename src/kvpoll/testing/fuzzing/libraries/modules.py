@@ -15,6 +15,7 @@ from typing import Final
 from kvpoll.runtime.system import own_host
 from kvpoll.runtime.transports.agents import generations
 from kvpoll.runtime.transports.mooncake import transport
+from kvpoll.runtime.transports.nixl.transport import NixlTransport
 from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.writing import writer_thread
 from kvpoll.testing.fuzzing.libraries import mooncake, nixl, real
@@ -40,6 +41,7 @@ def install(is_real: bool = False) -> None:
     vars(own_host)["_life"] = inspect.unwrap(own_host._life)  # its cache would show a process the locks of other hosts
     if not is_real:
         provide(STAND_INS)
+        setattr(NixlTransport, "_find_links", lambda *_: ("rdma",))  # noqa: B010  # the stand-in reads as a NIC does
     elif installed := real.classes():
         rebind(installed)
 

@@ -34,15 +34,8 @@ class _Object:
 
     def parts(self, addresses: Sequence[int], sizes: Sequence[int]) -> Ranges:
         """Rows of (the caller's address, the object's address, bytes)."""
-        rows, base = (
-            zip(addresses, itertools.accumulate(sizes, initial=0), sizes, strict=False),
-            ctypes.addressof(self.data),
-        )
-        return [
-            [int(at), base + int(start), int(min(size, len(self.data) - start))]
-            for at, start, size in rows
-            if start < len(self.data)
-        ]
+        starts = itertools.accumulate(map(int, sizes), initial=ctypes.addressof(self.data))
+        return [[int(at), start, int(size)] for at, start, size in zip(addresses, starts, sizes, strict=False)]
 
 
 @dataclass
@@ -131,8 +124,10 @@ class MooncakeDistributedStore:
         for index, key in enumerate(keys):
             if (stored := self._master.lease(key)) is None:
                 results[index] = NOT_READY if key in self._master.objects else NOT_FOUND
-            elif len(stored.data) <= sum(sizes[index]):
+            elif len(stored.data) == sum(sizes[index]):
                 found[index] = stored
+            elif len(stored.data) < sum(sizes[index]):
+                results[index] = TRANSFER_FAIL
         for index, is_ok in self._move(found, addresses, sizes, is_read=True).items():
             results[index] = len(found[index].data) if is_ok else TRANSFER_FAIL
         return results

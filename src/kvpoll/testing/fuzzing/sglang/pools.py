@@ -41,6 +41,8 @@ class Pools:
     def token_limit(self) -> int:
         """The longest prompt and answer that the scheduler has to serve. It reserves up to a page."""
         sizes = [self._sizes[pool] for pool in ("kv", "window") if pool in self._sizes]
+        queue = getattr(self._scheduler, "disagg_prefill_bootstrap_queue", None)
+        sizes.append(getattr(queue, "max_input_len", sizes[0]))
         return int(min(self._scheduler.max_req_input_len, *sizes) - max(PAGE_TOKENS, self._scheduler.page_size))
 
     def used(self) -> dict[str, int]:

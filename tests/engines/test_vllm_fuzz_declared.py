@@ -1,0 +1,94 @@
+"""The fuzzer on declared connectors: vLLM's caches, a user's proxy and library, and a user's flags."""
+
+from importlib import import_module
+from pathlib import Path
+
+import cache_mistakes
+import pytest
+import vllm.model_executor.models.llama
+import vllm.v1.engine.core  # noqa: F401  (each search is forked from here, and so need not import these)
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
+from kvpoll.spec import trace
+from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing.api import configured, fuzz, replay, replay_all
+from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Reset, Setup, Topology, Wait
+from kvpoll.testing.fuzzing.vllm import catalogue
+
+ROOT = Path(__file__).parents[2]
+ALONE, DONE, FLUSH = Topology(alone=True), Wait(30, until="answer"), Fault("flush", "decode", 0)
+STORED, AGAIN = (Request(tokens=70, shared=70), DONE), Request(9, tokens=70, shared=70)
+EVICTED = (*STORED, Request(2, tokens=100), DONE, FLUSH)
+
+
+def has_hit(found):
+    """Whether decode has skipped the first two chunks of AGAIN."""
+    assert not found.broken, found
+    passes = (each for each in found.events if isinstance(each, trace.Computed) and each.incarnation.room == 7009)
+    return next(passes).chunk == 2
+
+
+@pytest.mark.parametrize("name", ["Offloading", "SimpleCPUOffload", "MooncakeStore"])
+def test_a_cache_reloads_a_prompt_unless_it_was_reset_or_evicted(name):
+    cases = [
+        Case(Topology(decode=Engine(tp=2), alone=True), (*EVICTED, AGAIN)),
+        Case(ALONE, (*STORED, Reset("decode"), Wait(3), AGAIN), setup=(tiny := Setup(options=("tiny_cache",)))),
+        Case(ALONE, (*EVICTED, AGAIN), setup=tiny),
+    ]
+    assert list(map(has_hit, replay_all(f"{name}Connector", cases))) == [True, False, False]
+
+
+def test_the_file_tier_returns_what_was_evicted_and_an_ignored_read_error_shows():
+    setup, failure = Setup(options=("file_tier", "tiny_cache")), Fault("transfer_fail", "decode", 0, part="cache")
+    cases = [Case(ALONE, (*EVICTED, *faults, AGAIN), setup=setup) for faults in ((), (failure,))]
+    healthy, failed = replay_all(cache_mistakes.IgnoresFileErrors, cases)
+    assert has_hit(healthy) and failed.broken == ["S5"]
+
+
+def test_shared_storage_serves_beside_a_transfer_connector():
+    members = [{"kv_connector": name} for name in ("ExampleConnector", "NixlConnector")]
+    config = {"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": members}}
+    local = Request(9, tokens=70, shared=70, route="local")
+    assert list(map(has_hit, replay_all(config, [Case(steps=(*STORED, local)), Case(steps=(local,))]))) == [True, False]
+
+
+def test_a_store_that_does_not_wait_for_the_lagging_device_saves_wrong_kv():
+    assert replay(cache_mistakes.StoresBeforeThePass, Case(ALONE, STORED)).broken == ["S5"]
+
+
+def test_a_users_proxy_and_library_run_with_faults(monkeypatch):
+    monkeypatch.syspath_prepend(ROOT / "examples" / "own_connector")
+    declared = import_module("declared").Declared
+    cases = [Case(steps=(*faults, Request(tokens=40))) for faults in ((), (Fault("transfer_fail", "decode", 0),))]
+    runs = list(replay_all(declared, cases))
+    assert [each.broken for each in runs] == [[], []] and "reads from P0" in str(runs[0].events)
+    assert [next(each.ok for each in run.events if isinstance(each, trace.Resulted)) for run in runs] == [True, False]
+
+
+def test_a_class_with_the_name_of_a_built_in_one_gets_the_proxy_of_its_base(tmp_path, monkeypatch):
+    source = "from vllm.distributed.kv_transfer.kv_connector.v1.nixl import NixlConnector\n"
+    (tmp_path / "renamed.py").write_text(source + "class MooncakeConnector(NixlConnector): pass\n")
+    monkeypatch.chdir(tmp_path)
+    found = replay({"kv_connector": "MooncakeConnector", "kv_connector_module_path": "renamed"}, Case())
+    assert not found.broken and "reads from P0" in str(found.events)
+
+
+def test_flags_and_fields_reach_the_engine_from_a_saved_finding(tmp_path):
+    driver = configured(
+        "NixlConnector",
+        prefill_flags="--max-num-batched-tokens=32 --enable-prefix-caching",
+        fields={"prompt_logprobs": 1},
+    )
+    replay(driver, Case(steps=(*STORED, AGAIN))).save(path := tmp_path / "case.jsonl")
+    passes = [each for each in replay("NixlConnector", path).events if isinstance(each, trace.Computed)]
+    assert [each.chunk for each in passes if each.node == "P0"][:6] == [0, 1, 2] * 2  # logprobs skip the prefix cache
+
+
+def test_every_registered_connector_runs_or_is_refused_with_the_reason_in_the_manual():
+    page = (ROOT / "docs" / "fuzz-own.md").read_text(encoding="utf-8")
+    for name in KVConnectorFactory._registry:
+        (row,) = (line for line in page.splitlines() if line.startswith("| `") and f"`{name}`" in line.split("|")[1])
+        if name not in (*catalogue.DECLARED, "MultiConnector"):
+            assert catalogue.LACKING[name] in row
+            with pytest.raises(BadInput, match=f"lacks {catalogue.LACKING[name]}"):
+                fuzz(name, cases=1)
