@@ -586,6 +586,7 @@ class DecodeTransfer(Transfer):
     _is_published = False
     _is_committed = False
     _expected = b""
+    _unpacked: tuple[bytes, aux_row.AuxRow | None] = (b"", None)
 
     def publish(self, pages: Sequence[int], row: int | None = None, *, expect: bytes = b"") -> bool:
         """Send prefill the destination pages. Call it once, at WaitingForInput.
@@ -659,7 +660,10 @@ class DecodeTransfer(Transfer):
         return (b"" if row is None else row.payload).startswith(self._expected)
 
     def _read_row(self, row: int) -> aux_row.AuxRow | None:
-        found = aux_row.unpack(self.endpoint.pool.get_row(row)) if row >= 0 else None
+        data, (known, found) = self.endpoint.pool.get_row(row) if row >= 0 else b"", self._unpacked
+        if data != known:  # the checksum of a long row releases the GIL
+            found = aux_row.unpack(data)
+            self._unpacked = data, found
         if found is None or found.pair != self.pending.pair:
             return None
         return found if self.pair == self.pending.pair else found._replace(attempt=self.pair[1])

@@ -61,6 +61,7 @@ from kvpoll.runtime.control.messages import (
     decode,
     encode,
 )
+from kvpoll.runtime.system import wakeups
 from kvpoll.runtime.system.forks import keep_port_from_children
 from kvpoll.runtime.system.logs import Moments, is_due
 from kvpoll.spec.bounded import put_newest
@@ -545,21 +546,20 @@ class ControlPlane:
     def clear_wake(self) -> None:
         """Consume a pending ``wake``."""
         if self._wake is not None:
-            with contextlib.suppress(BlockingIOError):
-                os.eventfd_read(self._wake)
+            wakeups.clear(self._wake)
         # Only now: a thread that finds the flag set relies on a later check of its posted call.
         self._is_woken = False
 
     def wake(self) -> None:
         """End the ``wait`` that runs, or the next one. May be called from any thread, also after ``close``.
 
-        A system call only once between two waits: each releases the GIL.
+        A system call only once between two waits.
         """
         if self._is_woken:
             return
         self._is_woken = True
         if (file := self._wake) is not None:
-            os.eventfd_write(file, 1)
+            wakeups.signal(file)
 
     # -- the end
 

@@ -28,6 +28,9 @@ Pages = Sequence[int] | NDArray[np.integer]
 FEW_RANGES: Final = 64
 """Up to this many ranges, a loop is faster than numpy."""
 
+FEW_PAGES: Final = 512
+"""Up to this many pages are checked without numpy, which is slow to begin and releases the GIL to sort."""
+
 LISTED_RANGES: Final = 2048
 """Up to this many ranges are listed, so that shm can place a small write without waking a thread."""
 
@@ -87,6 +90,8 @@ class Copier:
 
     def _grids(self, source_pages: Pages, target_pages: Pages) -> list[Grid]:
         """One grid for each group and size of piece that has pages here."""
+        if self._is_single and 0 < len(source_pages) <= FEW_PAGES:
+            return [self._groups[0][2].short_grid(source_pages, target_pages)]
         ours = _numbers("prefill", source_pages, self.source.page_count)
         theirs = _numbers("decode", target_pages, self.target.page_count)
         found = [
@@ -121,14 +126,27 @@ class _GroupCopier:
             self._check_runs(source_pages, target_pages)
         return Grid(self._ours._replace(pages=source_pages), self._theirs._replace(pages=target_pages), self.nbytes)
 
-    def few(self, source_pages: Pages, target_pages: Pages) -> tuple[list[int], list[int]]:
-        """Where the ranges of a few pages begin on both sides, by a loop. Raises BadInput."""
+    def short_grid(self, source_pages: Pages, target_pages: Pages) -> Grid:
+        """``grid`` for pages that have not been checked. Raises BadInput."""
+        here, there = self._checked(source_pages, target_pages)
+        ours, theirs = self._ours, self._theirs
+        source = Lattice(ours.planes, np.array(here, np.int64), ours.stride, ours.slices)
+        return Grid(
+            source, Lattice(theirs.planes, np.array(there, np.int64), theirs.stride, theirs.slices), self.nbytes
+        )
+
+    def _checked(self, source_pages: Pages, target_pages: Pages) -> tuple[list[int], list[int]]:
         here = _listed("prefill", source_pages, self.source.pages)
         there = _listed("decode", target_pages, self.target.pages)
         twice = [page for page in there if there.count(page) > 1] if len(set(there)) < len(there) else []
         _check_pairs(len(here), len(there), twice)
         if self._run > 1:
             self._check_runs(here, there)
+        return here, there
+
+    def few(self, source_pages: Pages, target_pages: Pages) -> tuple[list[int], list[int]]:
+        """Where the ranges of a few pages begin on both sides, by a loop. Raises BadInput."""
+        here, there = self._checked(source_pages, target_pages)
         ours, theirs = self._ours.stride, self._theirs.stride
         return (
             [page * ours + at for at in self._of_page_0[0] for page in here],
@@ -159,7 +177,7 @@ def _check_pairs(sources: int, targets: int, twice: list[int]) -> None:
 def _listed(side: str, pages: Pages, count: int) -> list[int]:
     """Page numbers as a list, all inside a pool of ``count`` pages. Raises BadInput."""
     try:
-        numbers = [*map(index, pages)]
+        numbers = [*map(index, pages.tolist() if isinstance(pages, np.ndarray) and pages.dtype.kind != "b" else pages)]
     except TypeError:
         raise BadInput(f"pages: {side}'s page numbers must be a list of whole numbers") from None
     for page in numbers:

@@ -22,6 +22,7 @@ from attack_stage import SMALL, SOON, new_decode, new_prefill, reaches, request,
 from kvpoll.runtime import DecodeTransfer, KVPoll, Layout
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.loop import Loop
+from kvpoll.runtime.system import wakeups
 
 LONG = Layout((0,), pages=50_000, page_tokens=1, heads=1, head_dim=8, rows=8)
 
@@ -170,11 +171,11 @@ def serve_long_prompts(report, address, within):
             assert_closed(decode)
             os._exit(0)
 
-    def waking(*arguments, write=os.eventfd_write):
+    def waking(*arguments, write=wakeups.signal):
         """A signal often comes at the system call that wakes the endpoint's thread; here it is waited for."""
         write(*arguments)
         if within == "waking" and threading.current_thread() is threading.main_thread():
-            os.eventfd_write = write
+            wakeups.signal = write
             time.sleep(stage.WAIT_S)
 
     def giving(*arguments, give=DecodeTransfer._give):
@@ -182,7 +183,7 @@ def serve_long_prompts(report, address, within):
         give(*arguments)
         time.sleep(stage.WAIT_S if within == "giving" else 0)
 
-    os.eventfd_write, DecodeTransfer._give = waking, giving
+    wakeups.signal, DecodeTransfer._give = waking, giving
     signal.signal(signal.SIGTERM, leave)
     report(None)
     for room in itertools.count(1):

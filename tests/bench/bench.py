@@ -28,6 +28,7 @@ from long_prompts import long_prompts
 from measured import Rounds, Row
 from peers import peers
 from plots import PLOTS
+from scheduler_cost import scheduler_cost
 from simulation import simulation
 from steps import steps
 from transfers import transfers
@@ -44,6 +45,7 @@ PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
     "transfers": transfers,
     "long-prompts": long_prompts,
     "host-cost": host_cost,
+    "scheduler": scheduler_cost,
     "handshakes": handshakes,
     "watching": watching,
     "costs": costs,

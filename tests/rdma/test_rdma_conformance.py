@@ -40,7 +40,7 @@ class OverRdma(TransportConformance):
         """Mooncake cannot be interrupted within a part, so parts are as much smaller as the link is slower."""
         transport: Any = self.make(node, epoch, wake, on_death)
         if os.environ.get("RDMA_SWITCH"):
-            transport.part_bytes = 256 << 10
+            transport.part_bytes, transport.growth_max = 256 << 10, 1
         return transport
 
     def stage(self, *, sizes: list[int] | None = None, slow: bool = False) -> Any:

@@ -20,8 +20,10 @@ from kvpoll.runtime.transports.agents.engine import EnginePeer
 from kvpoll.runtime.transports.gpu.bounce import STUCK_S, Bounce
 from kvpoll.runtime.transports.interface import Region, Tag
 from kvpoll.runtime.transports.plans.compact import Staging
+from kvpoll.runtime.transports.plans.page_parts import Memory, page_parts
 from kvpoll.runtime.transports.plans.parts import Cutter, Part
 from kvpoll.runtime.transports.plans.ranges import Planned
+from kvpoll.runtime.transports.plans.whole import WholePlan
 from kvpoll.runtime.transports.writing.posting import Body, PostedWrites, Write, one_line
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pause_s
 from kvpoll.statemachine.ranks.host import engine_of
@@ -42,6 +44,9 @@ first one after an answer gets twice as long.
 
 LOST_AFTER_S: Final = 60.0
 """A part counts as broken off when the owner has been silent this long. NIXL itself would wait without a limit."""
+
+PART_S: Final = 0.05
+"""On a fast link, parts grow until one takes this long. Each costs the GIL, but an abort waits for the running one."""
 
 BUFFER_WAIT_S: Final = STUCK_S + 0.1
 """If no staging buffer has become free for this long, sick peers hold them all, and parts go without one."""
@@ -111,6 +116,8 @@ class AgentPeer(EnginePeer):
         self._agent: Agent | None = None
         self._is_silent = False
         self._cut = self._parts_of
+        self._memories = Memory(transport.space, transport.on_device), Memory(self.space, self._on_device)
+        self._growth = 1
 
     def connect(self) -> None:
         """Test the connection if that is due."""
@@ -140,8 +147,30 @@ class AgentPeer(EnginePeer):
 
     def _parts_of(self, plan: Planned) -> Iterator[Part]:
         own = self.transport
-        how = self._reader is not None, own.bounces is not None, own.part_ranges, own.part_bytes
-        return Cutter(own.on_device, self._on_device, *how).parts(plan)
+        limits = own.part_ranges * self._growth, own.part_bytes * self._growth
+        parts = page_parts(plan, *self._memories, *limits) if isinstance(plan, WholePlan) else None
+        if parts is None:
+            how = self._reader is not None, own.bounces is not None
+            return Cutter(own.on_device, self._on_device, *how, *limits).parts(plan)
+        if own.mixes_memory and len(parts) > 1 and len(parts[-1].nbytes) == len(parts[-1].own.rows) == 1:
+            parts[-2:] = [parts[-2]._replace(rider=parts[-1])]
+        return iter(parts)
+
+    def _adapt(self, part: Part, took_s: float) -> None:
+        """Fit the size of further parts to the speed of this one. A short part that is quick says little."""
+        own, planes = self.transport, len(part.own.rows)
+        if took_s > 2 * PART_S or self._growth < own.growth_max:
+            size = planes * max(len(part.nbytes) / own.part_ranges, sum(part.nbytes.tolist()) / own.part_bytes)
+            fitting = int(min(own.growth_max, size * PART_S / max(took_s, 1e-6)))
+            self._growth = max(fitting, 1 if took_s > 2 * PART_S else self._growth)
+
+    def _step(self) -> None:
+        """Start as much of a write as may be in flight before any of it is polled, since a poll releases the GIL."""
+        while self._gone is None and self._begin_next():
+            if self._current is None:
+                self._look()
+                return
+        super()._step()
 
     # -- one part
 
@@ -209,11 +238,13 @@ class AgentPeer(EnginePeer):
         self._answered_s, self._is_silent = time.monotonic(), False
         if write is not None:
             self._heard_s = self._answered_s
+            self._adapt(part, self._answered_s - ticket.begun_s)
             self.on_progress()
 
     def _disconnect(self, ticket: _Ticket) -> None:
         if ticket.connection == self._connection:
             self._connection, self._answered_s = self._connection + 1, -IDLE_S
+            self._growth = 1
             self._disconnected()
             ticket.agent.disconnect(self.body)
 

@@ -45,7 +45,8 @@ class AgentTransport(EngineTransport):
     keeps_connections: its agents cannot close a connection, so one to an owner that is gone lasts as long as they do.
     reaches_host: they can move host memory; otherwise none is registered. needs_progress: they have no thread that
     serves a peer's reads. scratch, read_scratch: the targets of the tests of connections. read_advice: what to
-    check if a read fails.
+    check if a read fails. growth_max: by how much a fast link may raise the limits of a part. mixes_memory: one call
+    can move host and GPU memory.
     """
 
     peer = AgentPeer
@@ -55,6 +56,8 @@ class AgentTransport(EngineTransport):
     reaches_host = True
     needs_progress = False
     read_advice = ""
+    growth_max = 1
+    mixes_memory = False
 
     def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
         super().__init__(node, epoch, wake, on_death)

@@ -2,8 +2,8 @@
 
 Mooncake's limits, and how this transport handles them:
 
-- A batch above its queue is refused in part, and may wedge the peer for good: at most 1024 ranges go into a batch, and
-  the queue's limits are raised before the engine is made.
+- A batch above its queue is refused in part, and may wedge the peer for good: the queue's limits are raised before
+  the engine is made, and a batch fills at most half of it.
 - It reports a batch as failed at its first failed range, or after 30 s, while other ranges are still being written: the
   write fails, and is not drained. The one proof that it gives is a batch that was submitted once and has completed.
   ``batch_transfer_sync_write`` submits a failed batch again and returns 0 for the copy, so it is not used.
@@ -42,14 +42,17 @@ from kvpoll.runtime.system.linux import leave_network as leave_network
 from kvpoll.runtime.system.open_files import diverted, listeners
 from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
+from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
+from kvpoll.runtime.transports.plans.memcpy import sums
 from kvpoll.runtime.transports.plans.parts import Part
 from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, process_id
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp.owner import keep_alive
 from kvpoll.runtime.transports.writing.posting import Body, Places, one_line
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
+from kvpoll.spec.causes import known_causes
 
 ISOLATE: Final = (
     "start the process in a namespace of its own: unshare -rn sh -c 'ip link set lo up; exec \"$@\"' - COMMAND"
@@ -78,8 +81,9 @@ def _flags(asked: socket.socket, name: str) -> int:
     return int(_IFREQ.unpack(answer)[1])
 
 
+QUEUE: Final = "MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER"
 SETTINGS: Final = {
-    "MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER": "65535",
+    QUEUE: "65535",
     "MC_TCP_MAX_PENDING_ADMISSIONS_PER_PEER": "65535",
     "MC_TCP_ADMISSION_TIMEOUT_MS": "30000",
     "MC_LOG_LEVEL": "ERROR",
@@ -94,10 +98,6 @@ NVLINK: Final = {"MC_INTRANODE_NVLINK": "SUPPORT_INTRA_NVLINK", "MC_FORCE_MNNVL"
 
 MAPPING: Final = (*NVLINK, "MC_CXL_DEV_PATH", "MC_USE_TENT", "MC_USE_TEV1")
 """Settings with which a writer may map the owner's memory, so that no fence holds."""
-
-FABRIC_ADVICE: Final = (
-    "; with MC_FORCE_MNNVL, prefill's KV must be fabric memory (in SGLang, SGLANG_MOONCAKE_CUSTOM_MEM_POOL=True)"
-)
 
 
 class Descriptor(Body, omit_defaults=True):
@@ -147,10 +147,11 @@ class MooncakeAgent:
         status = self._engine.initialize(name, "P2PHANDSHAKE", protocol, device)
         if status != 0:
             raise TransportError(
-                f"mooncake does not start on {host} over {protocol}: status {status}; check the address and the device"
+                f"mooncake does not start on {host} over {protocol}: status {status}; {advice('start')}"
             )
         self._port: int | None = self._engine.get_rpc_port()
         self._session = f"{name}:{self._port}"
+        self._batch_ranges = _batch_ranges()
         self._registered: list[int] = []
         self._native = weakref.ref(self._engine)
         self._has_answered: dict[str, bool] = {}  # by session; False after a failure
@@ -165,9 +166,8 @@ class MooncakeAgent:
         for place, region in enumerate(regions):
             status = self._engine.register_memory(region.address, region.nbytes)
             if status != 0:
-                advice = "; GPU memory needs a CUDA build of Mooncake" if region.kind == "cuda" else ""
                 text = f"mooncake does not register region {place} ({region.nbytes} bytes): {status}"
-                raise TransportError(text + advice)
+                raise TransportError(f"{text}; {advice('register_gpu' if region.kind == 'cuda' else 'register')}")
             self._registered.append(region.address)
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
@@ -181,15 +181,13 @@ class MooncakeAgent:
 
         A test of the connection is only started, and its batch is the ticket. Mooncake can poll a single range only.
         """
-        columns = (
-            part.own.addresses().tolist(),
-            part.theirs.addresses().tolist(),
-            part.nbytes.tolist() * len(part.own.rows),
-        )
+        columns = _columns(part)
+        for column, more in zip(columns, _columns(part.rider), strict=True) if part.rider else ():
+            column += more
         if is_test:
             return self._start_test(body, is_read, columns)
-        for first in range(0, len(columns[0]), BATCH_RANGES):
-            batch = [column[first : first + BATCH_RANGES] for column in columns]
+        for first in range(0, len(columns[0]), most := self._batch_ranges):
+            batch = columns if len(columns[0]) <= most else [column[first : first + most] for column in columns]
             number = self._submit(body, is_read, batch)
             status = self._engine.get_batch_transfer_status([number]) if number else -1
             if status != 0:
@@ -256,6 +254,18 @@ class MooncakeAgent:
             raise TransportError(f"mooncake: its handshake port {port} cannot be closed: {one_line(error)}") from None
 
 
+def _columns(part: Part) -> list[list[int]]:
+    """The local addresses, the peer's addresses and the lengths of a part's ranges."""
+    addresses = [sums(side.rows, side.columns, as_list=True) for side in (part.own, part.theirs)]
+    return [*addresses, part.nbytes.tolist() * len(part.own.rows)]
+
+
+def _batch_ranges() -> int:
+    """The most ranges in a batch: half of the queue to a peer, which may still hold a batch that has failed."""
+    queue = os.environ.get(QUEUE, "")
+    return max(BATCH_RANGES, int(queue) // 2 if queue.isdecimal() else 0)
+
+
 def _dial(host: str, port: int) -> None:
     """Raises Refused if a port drops packets. An attempt of Mooncake's own would block its connection for two minutes,
     also after the port is open again. Other errors are left to Mooncake.
@@ -281,6 +291,8 @@ class MooncakeTransport(TwoPathTransport):
     caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = Descriptor
     part_ranges = BATCH_RANGES
+    growth_max = 30
+    mixes_memory = True
     depth = 2
     keeps_connections = True
 
@@ -309,7 +321,7 @@ class MooncakeTransport(TwoPathTransport):
         ipv6 = {"MC_USE_IPV6": "1"} if ":" in self._host else {}
         for setting, value in (SETTINGS | ipv6).items():
             os.environ.setdefault(setting, value)
-        self.read_advice = FABRIC_ADVICE if "MC_FORCE_MNNVL" in os.environ else ""
+        self.read_advice = f"; {known_causes()['no-nvlink'].remedy}" if NVLINK.keys() & os.environ.keys() else ""
         self._module = load_engine("mooncake.engine", "mooncake")
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:

@@ -16,6 +16,7 @@ from typing import Any, Final, Literal
 
 import numpy as np
 
+from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Region, TransportError
 from kvpoll.runtime.transports.nixl.lists import Lists
@@ -59,6 +60,7 @@ class _Ticket:
 
     def __init__(self, handle: Any) -> None:
         self.handle = handle
+        self.state: str | None = None  # from its start, until ``landed`` has used it
 
 
 class _TimedLock:
@@ -120,7 +122,8 @@ class NixlAgent:
                     ]
                     self._registered.append(self._agent.register_memory(rows, MEMORY[kind]))
         except Exception as error:
-            raise TransportError(f"nixl does not register the memory: {one_line(error)}") from None
+            remedy = advice("register_gpu" if any(each.kind == "cuda" for each in regions) else "register", str(error))
+            raise TransportError(f"nixl does not register the memory: {one_line(error)}; {remedy}") from None
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
         kind: Kind = "cuda" if any(region.kind == "cuda" for region in regions) else "host"
@@ -156,7 +159,7 @@ class NixlAgent:
                 traceback.clear_frames(error.__traceback__)  # their lists would keep the agent alive
                 raise Refused(f"nixl: {one_line(error)}") from None
             self._tickets.add(ticket)
-            self._state(self._agent.transfer, ticket)
+            ticket.state = self._state(self._agent.transfer, ticket)
         return ticket
 
     def _request(self, operation: str, body: Descriptor, part: Part) -> Any:
@@ -172,6 +175,9 @@ class NixlAgent:
         )
 
     def _ranges(self, side: Side, nbytes: Integers, device: int) -> Any:
+        if len(side.rows) == len(nbytes) == 1:
+            row = side.rows.item() + side.columns.item(), nbytes.item(), device if side.on_device else 0
+            return self._agent.get_xfer_descs(np.array([row], np.uint64), _memory(side))
         rows = np.empty((len(side.rows), len(nbytes), 3), np.int64)
         np.add(side.rows[:, None], side.columns, out=rows[..., 0])
         rows[..., 1], rows[..., 2] = nbytes, device if side.on_device else 0
@@ -208,7 +214,8 @@ class NixlAgent:
 
     def landed(self, ticket: _Ticket) -> bool:
         with self._lock:
-            is_done = self._state(self._agent.check_xfer_state, ticket) == "DONE"
+            state, ticket.state = ticket.state, None
+            is_done = (state or self._state(self._agent.check_xfer_state, ticket)) == "DONE"
             if is_done:
                 self._agent.release_xfer_handle(ticket.handle)
         return is_done

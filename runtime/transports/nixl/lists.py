@@ -7,6 +7,8 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from kvpoll.runtime.transports.plans.compact import Lattice
+from kvpoll.runtime.transports.plans.memcpy import sums
+from kvpoll.runtime.transports.plans.ranges import Integers
 from kvpoll.runtime.transports.writing.posting import Places
 from kvpoll.spec.bounded import put_newest
 
@@ -14,15 +16,14 @@ LISTS_MAX: Final = 256
 
 
 class Prepared(NamedTuple):
-    """A list with one slice of each of the first ``pages`` pages of some planes."""
+    """A list with one slice of each page of some planes. firsts: where each plane begins in it."""
 
     handle: Any
-    pages: int
+    firsts: Integers
 
     def indices(self, lattice: Lattice, planes: slice) -> Any:
         """Where a lattice's pages of these planes are in the list."""
-        firsts = np.arange(len(lattice.planes), dtype=np.int32)[planes] * self.pages
-        return (firsts[:, None] + lattice.pages.astype(np.int32)).ravel()
+        return sums(self.firsts[planes], lattice.pages, as_list=False)
 
 
 class Lists:
@@ -50,6 +51,8 @@ class Lists:
             return None
         rows = [(at, nbytes, self._device if memory == "VRAM" else 0, lattice.stride, pages) for at in starts.tolist()]
         try:
-            return Prepared(agent.prep_xfer_dlist(self._name, np.array(rows, np.uint64), memory), pages)
+            return Prepared(
+                agent.prep_xfer_dlist(self._name, np.array(rows, np.uint64), memory), np.arange(len(rows)) * pages
+            )
         except Exception:  # any other cause also fails the transfer by addresses, which reports it
             return None

@@ -38,6 +38,7 @@ from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.runtime.transports.agents.agent_peer import Agent
 from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.agents.nics import chosen
+from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
@@ -87,6 +88,7 @@ class NixlTransport(TwoPathTransport):
     caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = Descriptor
     part_ranges = 8192
+    growth_max = 16
     depth = 2
     read_advice = "; UCX needs RDMA, CUDA IPC, or fabric memory within one NVLink domain"
 
@@ -216,7 +218,7 @@ class NixlTransport(TwoPathTransport):
             return NixlAgent(self._api, name, self._backend, parameters, self._device, has_thread)
         except Exception as error:  # NIXL's exceptions share no class
             text = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
-            raise TransportError(f"{text}; check UCX_TLS and UCX_NET_DEVICES") from None
+            raise TransportError(f"{text}; {advice('start', str(error))}") from None
 
     def _setting(self, name: str) -> str:
         given = dict(each.partition("=")[::2] for each in self._parameters.get("engine_config", "").split(","))

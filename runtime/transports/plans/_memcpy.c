@@ -260,11 +260,34 @@ static PyObject *send_plan(PyObject *module, PyObject *arguments) {
                          (long long)frame.done);
 }
 
+/* rows[p] + columns[n], row by row, of two int64 arrays: as a list, or as the bytes of an int32 array. */
+static PyObject *sums(PyObject *module, PyObject *arguments) {
+    const int64_t *rows, *columns;
+    Py_ssize_t height, width;
+    int as_list;
+    if (!PyArg_ParseTuple(arguments, "y#y#p", &rows, &height, &columns, &width, &as_list)) return NULL;
+    height /= sizeof *rows, width /= sizeof *columns;
+    PyObject *all = as_list ? PyList_New(height * width) : PyBytes_FromStringAndSize(NULL, height * width * 4);
+    if (!all) return NULL;
+    int32_t *packed = as_list ? NULL : (int32_t *)PyBytes_AsString(all);
+    for (Py_ssize_t row = 0; row < height; row++) {
+        for (Py_ssize_t at = 0; packed && at < width; at++) packed[row * width + at] = rows[row] + columns[at];
+        for (Py_ssize_t at = 0; as_list && at < width; at++) {
+            PyObject *sum = PyLong_FromLongLong(rows[row] + columns[at]);
+            if (!sum || PyList_SetItem(all, row * width + at, sum)) {
+                Py_DECREF(all);
+                return NULL;
+            }
+        }
+    }
+    return all;
+}
+
 static PyMethodDef functions[] = {
     {"copy", copy, METH_VARARGS, NULL},           {"stream", stream, METH_VARARGS, NULL},
     {"check_plan", check_plan, METH_VARARGS, NULL}, {"plan_left", plan_left, METH_O, NULL},
     {"copy_plan", copy_plan, METH_VARARGS, NULL}, {"send_plan", send_plan, METH_VARARGS, NULL},
-    {NULL},
+    {"sums", sums, METH_VARARGS, NULL},           {NULL},
 };
 static PyModuleDef definition = {PyModuleDef_HEAD_INIT, .m_name = "_memcpy", .m_methods = functions};
 

@@ -49,6 +49,15 @@ def copy(copies: Copies, source: Space, target: Space, is_long: bool) -> bool:
     return True
 
 
+def sums(rows: Integers, columns: Integers, as_list: bool) -> Any:
+    """``rows[p] + columns[n]``, row by row, as a list or an int32 array. Unlike numpy, the extension keeps the GIL."""
+    if hasattr(compiled, "sums") and rows.dtype is columns.dtype is _INT64:
+        found = compiled.sums(rows.tobytes(), columns.tobytes(), as_list)
+        return found if as_list else np.frombuffer(found, np.int32)
+    found = (rows[:, None] + columns).ravel()
+    return found.tolist() if as_list else found.astype(np.int32)
+
+
 def stream(
     connection: socket.socket, sends: bool, addresses: Integers, nbytes: Integers, done: int, stop: bytearray
 ) -> int:

@@ -61,6 +61,7 @@ class Part(NamedTuple):
 
     staging: if set, ``own`` has offsets in a staging buffer, which stands for these slices of the pool.
     unstaged: the same bytes without a buffer. paged: the same bytes page by page, if the pages are scattered.
+    rider: a further part for the same call, if the library can mix kinds of memory.
     """
 
     own: Side
@@ -69,6 +70,7 @@ class Part(NamedTuple):
     staging: Staging | None = None
     unstaged: Iterator[Part] | None = None
     paged: Paged | None = None
+    rider: Part | None = None
 
     @classmethod
     def single(cls, own: tuple[int, bool], theirs: tuple[int, bool], nbytes: int) -> Part:
@@ -163,10 +165,8 @@ class Cutter:
             return None
         pitch = theirs.stride if span <= theirs.stride <= most else span
         before, after = len(block.runs()[0]) * len(own.slices), len(_runs(pitch == theirs.stride, theirs.pages)[0])
-        launch = RANGES_PER_KERNEL if block.on_device[0] else 0
-        saves = before >= max(after * (2 if block.nbytes < TINY_BYTES else GAIN_MIN), after + launch)
-        is_fine = wanted * len(own.pages) <= SLICE_BYTES * before
-        return pitch if saves and is_fine and own.step is not None and theirs.step is not None else None
+        saves = is_worth_staging(block.nbytes, wanted * len(own.pages), before, after, block.on_device[0])
+        return pitch if saves and own.step is not None and theirs.step is not None else None
 
     def _staged(self, whole: _Block, pitch: int) -> Iterator[Part]:
         span, slices = whole.theirs.span(whole.nbytes), whole.theirs.slices - whole.theirs.slices[0]
@@ -187,6 +187,12 @@ class Cutter:
                     Staging(pool, block.regions[planes], buffer, block.nbytes),
                     self._direct(block.pick(planes)),
                 )
+
+
+def is_worth_staging(slice_bytes: int, plane_bytes: int, before: int, after: int, on_device: bool) -> bool:
+    """Whether to stage slices, given the bytes of one plane, and its number of ranges without and with staging."""
+    least = max(after * (2 if slice_bytes < TINY_BYTES else GAIN_MIN), after + RANGES_PER_KERNEL * on_device)
+    return before >= least and plane_bytes <= SLICE_BYTES * before
 
 
 def _runs(may_join: bool, *sides: Integers) -> tuple[Integers, Integers]:

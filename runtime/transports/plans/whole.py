@@ -22,8 +22,8 @@ from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Planned, Spac
 
 _INT64: Final = np.dtype(np.int64)
 
-_Side = tuple[bytes, bytes, int, bytes]
-PackedGrid = tuple[_Side, _Side, int]
+PackedSide = tuple[bytes, bytes, int, bytes]
+PackedGrid = tuple[PackedSide, PackedSide, int]
 _Packed = tuple[tuple[PackedGrid, ...], bytes, bytes, bytes]
 """The grids, and the columns of the further ranges, as ``_plans.h`` reads them."""
 
@@ -49,7 +49,7 @@ class WholePlan:
     """A validated copy plan in native code, which tracks its progress. A plan can be moved only once."""
 
     def __init__(self, native: Any, total: int, packed: _Packed, source: Space, target: Space) -> None:
-        self._native, self.total, self._packed, self._spaces = native, total, packed, (source, target)
+        self._native, self.total, self.packed, self._spaces = native, total, packed, (source, target)
 
     def until_taken(self) -> Iterator[WholePlan]:
         """Yield this plan repeatedly, while it has ranges that no call has begun to move."""
@@ -99,8 +99,8 @@ class WholePlan:
     @cached_property
     def in_python(self) -> Planned:
         """The same ranges as a ``Plan`` or a ``CompactPlan``."""
-        grids = [unpack_grid(each) for each in self._packed[0]]
-        rest = Copies(*(np.frombuffer(column, np.int64) for column in self._packed[1:]))
+        grids = [unpack_grid(each) for each in self.packed[0]]
+        rest = Copies(*(np.frombuffer(column, np.int64) for column in self.packed[1:]))
         return _in_python(CompactCopies(grids, rest) if grids else rest, *self._spaces)
 
 
@@ -137,11 +137,11 @@ def unpack_grid(packed: PackedGrid) -> Grid:
     return Grid(_lattice(packed[0]), _lattice(packed[1]), packed[2])
 
 
-def _side(side: Lattice) -> _Side:
+def _side(side: Lattice) -> PackedSide:
     return _bytes(side.planes), _bytes(side.pages), side.stride, _bytes(side.slices)
 
 
-def _lattice(side: _Side) -> Lattice:
+def _lattice(side: PackedSide) -> Lattice:
     planes, pages, slices = (np.frombuffer(column, np.int64) for column in (side[0], side[1], side[3]))
     return Lattice(planes, pages, side[2], slices)
 

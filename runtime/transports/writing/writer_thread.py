@@ -9,7 +9,6 @@ nothing while idle.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
 import math
 import os
@@ -23,7 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
-from kvpoll.runtime.system import threads
+from kvpoll.runtime.system import threads, wakeups
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
@@ -42,10 +41,6 @@ from kvpoll.runtime.transports.writing.posting import (
     one_line,
 )
 from kvpoll.spec.vocabulary import Incarnation
-
-_WITH_GIL: Final = ctypes.PyDLL(None)
-"""For calls that never block. Those of ``os`` release the GIL, which a busy engine returns after 5 ms."""
-_ONE: Final = ctypes.c_uint64(1)
 
 
 def accept(listener: socket.socket) -> socket.socket | None:
@@ -179,7 +174,7 @@ class Peer(ABC):
             reason = reason or self._begin()
             if reason is None:
                 self._queue.append(write)
-                _WITH_GIL.eventfd_write(self._wake, _ONE)
+                wakeups.signal(self._wake)
         if reason is not None:
             self._writes.fail(write, reason)
 
@@ -191,7 +186,7 @@ class Peer(ABC):
         """Wake the thread, because a write's state has changed."""
         with self._lock:
             if self._wake >= 0:
-                _WITH_GIL.eventfd_write(self._wake, _ONE)
+                wakeups.signal(self._wake)
 
     def end(self, reason: str, linger_s: float = math.inf) -> None:
         """Take no more writes. Those in flight fail now, and are polled until they land, for at most ``linger_s``. Does
@@ -397,7 +392,7 @@ class Peer(ABC):
             poll.register(connection, events)
         ready = dict(poll.poll(None if limit_s is None else int(limit_s * 1000 + 0.999)))
         if self._wake in ready:
-            _WITH_GIL.eventfd_read(self._wake, ctypes.byref(ctypes.c_uint64()))
+            wakeups.clear(self._wake)
         return ready.get(connection.fileno(), 0) if connection is not None else 0
 
 

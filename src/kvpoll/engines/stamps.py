@@ -118,6 +118,7 @@ class Weights:
         files: tuple[str, str | None, str | None] = ("", None, None),
         load_format: str = "auto",
     ) -> None:
+        self._accepted: tuple[bytes, _Described] | None = None  # the last pair that ``problem`` found to fit
         self.loaded = loaded
         self.draft: Weights | None = None
         self._is_checked = "weights" not in given.get("skip_checks", ())
@@ -204,11 +205,15 @@ class Weights:
         if stamp is None:
             is_served = self._is_as_started(own) or not own.is_checked
             return None if is_served else f"layout_mismatch: {lacks_stamps('prefill', 'decode')}"
+        if (stamp, own) == self._accepted:
+            return None
         if (theirs := _read(stamp)) is None:
             why = f"{DIFFERS}: prefill's description of them is unreadable; run the same kvpoll on both servers"
             return why if own.is_checked else None
         found = _of_model(theirs, own) or _of_draft(theirs, own) if own.is_checked and theirs.is_checked else None
-        return found or _of_adapter(theirs, own)
+        if (found := found or _of_adapter(theirs, own)) is None:
+            self._accepted = stamp, own
+        return found
 
     def _is_as_started(self, own: _Described) -> bool:
         """A peer of release 0.2.0 has no stamps. It compares the layouts, which have the weights of the start."""

@@ -5,6 +5,8 @@ from __future__ import annotations
 import ctypes
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
+from functools import cache
+from io import BytesIO
 from types import SimpleNamespace
 from typing import Any, Final
 
@@ -267,22 +269,26 @@ class Rows:
                 self._pieces.append(rows[:, :cut])
         self._sizes = [each.shape[1] for each in (*self._pieces, *self._draft_pieces)]
         self._plain_bytes = sum(self._sizes[: len(self._pieces)])
+        self._is_on_host = not any(each.is_cuda for each in self._pieces)
+        self._arrays = [each.numpy() for each in (*self._pieces, *self._draft_pieces) if self._is_on_host]
+        self._views = cache(lambda row: [each[row].data for each in self._arrays])  # a call of torch releases the GIL
 
     def start_reading(self, row: int) -> Callable[[], tuple[bytes, bytes]]:
         """Take a copy of a row. The result returns the bytes that every decode needs, and those for a draft model.
 
         On a GPU the copy is queued behind the scheduler's writes, and only the result waits for it.
         """
-        whole, copied = torch.cat([each[row] for each in (*self._pieces, *self._draft_pieces)]), None
-        if whole.is_cuda:
-            stream: Any = torch.cuda.current_stream(whole.device)
-            with torch.cuda.device(whole.device):
-                pinned = torch.empty(len(whole), dtype=torch.uint8, device="cpu", pin_memory=True)
-                whole, copied = pinned.copy_(whole, non_blocking=True), stream.record_event()
+        if self._is_on_host:
+            taken = b"".join(self._views(row))
+            return lambda: (taken[: self._plain_bytes], taken[self._plain_bytes :])
+        whole = torch.cat([each[row] for each in (*self._pieces, *self._draft_pieces)])
+        stream: Any = torch.cuda.current_stream(whole.device)
+        with torch.cuda.device(whole.device):
+            pinned = torch.empty(len(whole), dtype=torch.uint8, device="cpu", pin_memory=True)
+            whole, copied = pinned.copy_(whole, non_blocking=True), stream.record_event()
 
         def finish() -> tuple[bytes, bytes]:
-            if copied is not None:
-                copied.synchronize()
+            copied.synchronize()
             data = whole.numpy().tobytes()
             return data[: self._plain_bytes], data[self._plain_bytes :]
 
@@ -300,9 +306,13 @@ class Rows:
 
         On a GPU the copies are only queued, on the stream on which the scheduler reads the row.
         """
-        whole = torch.frombuffer(bytearray(data.ljust(sum(self._sizes), b"\0")), dtype=torch.uint8)
-        if self._pieces[0].is_cuda:
-            with torch.cuda.device(self._pieces[0].device):
-                whole = whole.pin_memory()
+        data = data.ljust(sum(self._sizes), b"\0")
+        if self._is_on_host:
+            with BytesIO(data) as pieces:
+                for view in self._views(row):
+                    pieces.readinto(view)
+            return
+        with torch.cuda.device(self._pieces[0].device):
+            whole = torch.frombuffer(bytearray(data), dtype=torch.uint8).pin_memory()
         for buffer, piece in zip((*self._pieces, *self._draft_pieces), torch.split(whole, self._sizes), strict=True):
             buffer[row].copy_(piece, non_blocking=True)

@@ -94,9 +94,12 @@ class Transfer:
 
     def contained(self, order: Callable[[], Any]) -> None:
         """Carry out an order of the scheduler, unless the request was given up. What it raises fails the request."""
-        with self._ending, self.failing_on_error():
-            if self.cause is None:
-                order()
+        with self._ending:
+            try:
+                if self.cause is None:
+                    order()
+            except Exception as error:
+                self.give_up(self.report(error))
 
     @contextmanager
     def failing_on_error(self) -> Iterator[None]:
@@ -356,9 +359,10 @@ class Receiver(Transfer, BaseKVReceiver):
         return poll
 
     def _tell(self) -> None:
-        rows, data = self.kv_mgr.rows, self.transfer.aux().payload[identity.DIGEST_BYTES :]
+        payload = self.transfer.aux().payload
+        rows, data = self.kv_mgr.rows, payload[identity.DIGEST_BYTES :]
         self._stamp = self.transfer.stamp()
-        is_same = not self.adapter or self.transfer.aux().payload.startswith(self.prompt)
+        is_same = not self.adapter or payload.startswith(self.prompt)
         if not is_same and not stamps.has_prompt(self._stamp, self.adapter):
             self.give_up(OTHER_PROMPT)
         elif problem := self.kv_mgr.weights.problem(self._stamp, self.adapter):

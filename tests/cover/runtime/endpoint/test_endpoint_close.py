@@ -194,7 +194,9 @@ def test_close_ends_the_thread_although_a_request_cannot_be_given_up(monkeypatch
     assert transfer.poll() == KVPoll.Failed
 
 
-@pytest.mark.parametrize("inside", ["os.eventfd_write", "kvpoll.runtime.api.transfer.Transfer._give"])
+@pytest.mark.parametrize(
+    "inside", ["kvpoll.runtime.system.wakeups.signal", "kvpoll.runtime.api.transfer.Transfer._give"]
+)
 def test_a_signal_handler_closes_all_of_it_whatever_call_it_has_interrupted(
     monkeypatch: pytest.MonkeyPatch, inside: str
 ) -> None:

@@ -12,12 +12,11 @@ from importlib.machinery import ModuleSpec
 from types import ModuleType, SimpleNamespace
 from typing import Final
 
-from kvpoll.runtime.system import own_host
+from kvpoll.runtime.system import own_host, wakeups
 from kvpoll.runtime.transports.agents import generations
 from kvpoll.runtime.transports.mooncake import transport
 from kvpoll.runtime.transports.nixl.transport import NixlTransport
 from kvpoll.runtime.transports.plans import memcpy
-from kvpoll.runtime.transports.writing import writer_thread
 from kvpoll.testing.fuzzing.libraries import mooncake, nixl, real
 from kvpoll.testing.fuzzing.system.rebinding import rebind
 
@@ -33,8 +32,8 @@ STAND_INS: Final = {
 def install(is_real: bool = False) -> None:
     """Call this before the tested code is imported. is_real: keep the libraries that are installed."""
     vars(memcpy)["compiled"] = None  # the C extension needs real sockets
-    vars(writer_thread)["_WITH_GIL"] = SimpleNamespace(
-        eventfd_write=lambda file, _: os.eventfd_write(file, 1), eventfd_read=lambda file, _: os.eventfd_read(file)
+    vars(wakeups)["_WITH_GIL"] = SimpleNamespace(
+        eventfd_write=lambda file, _: os.eventfd_write(file, 1), eventfd_read=_clear_eventfd
     )
     vars(generations).update(listeners=dict, open_files=set)
     vars(transport).update(open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
@@ -44,6 +43,11 @@ def install(is_real: bool = False) -> None:
         setattr(NixlTransport, "_find_links", lambda *_: ("rdma",))  # noqa: B010  # the stand-in reads as a NIC does
     elif installed := real.classes():
         rebind(installed)
+
+
+def _clear_eventfd(file: int, _: object) -> None:
+    with contextlib.suppress(BlockingIOError):
+        os.eventfd_read(file)
 
 
 def provide(libraries: Mapping[str, object]) -> None:

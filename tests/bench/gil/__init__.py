@@ -1,0 +1,1 @@
+"""What the ``scheduler`` benchmark runs in an engine's environment."""
