@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
 from kvpoll.runtime.transports.capabilities import Capabilities
-from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, Wake
+from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Death, Region, Tag, Wake
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.plans.ranges import Plan, Space, plan_of
 from kvpoll.runtime.transports.writing.posting import Body, Sizes, Write
@@ -252,6 +252,8 @@ class MemoryTransport(PostingTransport[Any]):
         self.caps = Caps(one_sided, True, frozenset({"host"}))
         self.fabric = fabric
         self.revoked: set[Incarnation] = set()
+        self._allows: dict[Incarnation, Allows] = {}
+        self._invited: dict[Incarnation, set[str]] = {}
         self.connected: set[str] = set()
         fabric.join(self)
 
@@ -283,9 +285,23 @@ class MemoryTransport(PostingTransport[Any]):
         """Queue the write; it moves with the fabric's steps."""
         if not self.fabric.lives_at(peer):
             return self.writes.add_ended(tag, f"{peer} has ended")
+        if not self.fabric._lives[peer.node]._takes(self.node, tag.incarnation, plan):
+            return self.writes.add_ended(tag, f"{peer} has not published these pages to {self.node}")
         write = self.writes.add(Write(tag, plan))
         self.fabric.add(self, peer, write, plan)
         return write.handle
+
+    def accept(self, incarnation: Incarnation, allows: Allows) -> None:
+        self._allows[incarnation] = allows
+
+    def invite(self, node: str, incarnation: Incarnation) -> bytes:
+        self._invited.setdefault(incarnation, set()).add(node)
+        return self.descriptor
+
+    def _takes(self, node: str, incarnation: Incarnation, plan: Plan) -> bool:
+        """What was never limited by ``invite`` or ``accept`` is open to all."""
+        allows, is_invited = self._allows.get(incarnation), node in self._invited.get(incarnation, {node})
+        return self.caps.one_sided or (is_invited and (allows is None or allows(plan.target, plan.nbytes)))
 
     def revoke(self, incarnation: Incarnation) -> bool:
         """Give up an incarnation's pages. True, and a fence, only when the owner places the bytes itself."""

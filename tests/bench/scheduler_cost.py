@@ -90,7 +90,7 @@ def in_engine(engine, home, rounds):
         variables = os.environ | {"PYTHONPATH": paths, "LD_PRELOAD": str(meter), "TMPDIR": folder}
         command = [*ALONE, home / "bin/python", __file__, engine, str(rounds)]
         ran = subprocess.run(command, env=variables, capture_output=True, text=True)
-    assert ran.returncode == 0, ran.stderr[-6000:]
+    assert ran.returncode == 0, ran.stdout[-3000:] + ran.stderr[-3000:]
     return json.loads(ran.stdout.splitlines()[-1])
 
 

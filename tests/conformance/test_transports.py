@@ -206,7 +206,33 @@ class ClosesUnseen(MemoryTransport):
         super().close()
 
 
+class InvitesNobody(MemoryTransport):
+    def invite(self, node, incarnation):
+        raise NotImplementedError
+
+
+class LetsGoForGood(MemoryTransport):
+    def let_go(self, node):
+        self.close()
+
+
+class FencesNobody(MemoryTransport):
+    def fence(self, node, epoch):
+        return True
+
+
+@pytest.mark.parametrize(("wrong", "ignored"), [("pages", "accept"), ("writer", "invite")])
+def test_an_owner_that_places_anything_is_caught(wrong, ignored):
+    careless = type("Careless", (MemoryTransport,), {ignored: lambda self, *given: self.descriptor})
+    suite = type("Suite", (OnFabric,), {"kind": careless, "one_sided": False})()
+    with pytest.raises(AssertionError, match="must be refused"):
+        suite.test_an_owner_places_only_what_it_has_published_to_that_writer(wrong)
+
+
 LIARS = [
+    (InvitesNobody, "test_two_endpoints_serve_a_request", "must serve a request|must end"),
+    (LetsGoForGood, "test_an_invited_writer_is_served_again_after_it_has_let_go", "must complete"),
+    (FencesNobody, "test_a_fenced_writer_places_nothing", "fence reported"),
     (DrainedTooSoon, "test_an_aborted_write_drains_and_is_quiet", "no byte may change after"),
     (DoneTooSoon, "test_pages_arrive_byte_by_byte_and_nothing_else_changes", "wrong or missing"),
     (FenceInWordsOnly, "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so", "revoke reported"),

@@ -17,9 +17,11 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 
+from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
 from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.runtime.transports.writing import posting as descriptors
+from kvpoll.spec.protocol import load
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing.party import Numbers, Party, SpawnedParty
@@ -55,11 +57,11 @@ class Stage:
         self._accepted: set[Incarnation] = set()
         self.peer = self.writer.connect(self.descriptor, OWNER, self.owner_epoch)
 
-    def accept(self, incarnation: Incarnation) -> None:
+    def accept(self, incarnation: Incarnation, below: int = 1 << 62) -> None:
         """Have the owner publish its memory for an incarnation; only once, so that a revoked one stays revoked."""
         if not self.caps.one_sided and incarnation not in self._accepted:
             self._accepted.add(incarnation)
-            self.owner.accept(incarnation)
+            self.owner.accept(incarnation, below)
 
     def post(self, copies: Ranges, *, attempt: int = 0, peer: int | None = None) -> int:
         """Post a write for this attempt of room 1, and return its handle. peer: by default the latest owner."""
@@ -354,6 +356,53 @@ class TransportConformance:
             stage.expect_delivery(copies, attempt=self.catch_attempts)
             progress = stage.writer.poll(former)
             assert progress.state == "failed", f"the older attempt must stay failed: it is {progress}"
+
+    # --- what an endpoint relies on ----------------------------------------------------------------
+
+    def test_two_endpoints_serve_a_request(self) -> None:
+        with self.stage() as stage, BootstrapServer(load(), load().profile("reference"), port=0) as server:
+            parties, until_s = (stage.writer, stage.owner), time.monotonic() + self.limit_s
+            for party in parties:
+                party.serve(server.address, party is stage.writer)
+            while None in (problems := [party.served() for party in parties]) and not any(problems):
+                assert time.monotonic() < until_s, f"a request must end within {self.limit_s:g} s"
+                time.sleep(0.002)
+            assert not any(problems), f"two endpoints must serve a request: {next(filter(None, problems))}"
+
+    def test_an_invited_writer_is_served_again_after_it_has_let_go(self) -> None:
+        with self.stage() as stage:
+            for attempt in range(2):
+                descriptor = stage.owner.call_transport("invite", WRITER, Incarnation(1, attempt, 1))
+                stage.peer = stage.writer.connect(descriptor, OWNER, 1)
+                stage.expect_delivery(self.scattered(stage.nbytes, 0.5, seed=attempt), attempt=attempt)
+                stage.writer.call_transport("let_go", OWNER)
+            assert not stage.owner.deaths(), "a writer that lets go may write again, so it must not be reported dead"
+
+    @pytest.mark.parametrize("wrong", ["pages", "writer"])
+    def test_an_owner_places_only_what_it_has_published_to_that_writer(self, wrong: str) -> None:
+        with self.stage() as stage:
+            if stage.caps.one_sided:
+                pytest.skip("the owner of a one-sided transport sees no write")
+            stage.peer = stage.writer.connect(
+                stage.owner.call_transport("invite", WRITER, Incarnation(1, 1, 1)), OWNER, 1
+            )
+            stage.owner.call_transport("invite", "another" if wrong == "writer" else WRITER, stage.caught)
+            stage.accept(stage.caught, self.page_bytes if wrong == "pages" else stage.nbytes)
+            second_page = np.array([self.page_bytes], np.int64)
+            progress = stage.ended(stage.post((second_page, second_page, second_page)))
+            assert progress.state == "failed" and not stage.owner.changed(), (
+                f"a write with the wrong {wrong} must be refused"
+            )
+            stage.expect_delivery(self.scattered(stage.nbytes, 0.5), attempt=1)
+
+    def test_a_fenced_writer_places_nothing(self) -> None:
+        """An endpoint asks only a one-sided transport. With any other it revokes the pages."""
+        with self.stage() as stage:
+            stage.expect_delivery(self.scattered(stage.nbytes, 0.5))
+            if stage.owner.call_transport("fence", WRITER, 1) and stage.caps.one_sided:
+                stage.owner.blank()
+                stage.ended(stage.post(self.scattered(stage.nbytes, 0.5), attempt=1))
+                assert not stage.owner.changed(), "fence reported that this writer places no more bytes"
 
     # --- epochs ------------------------------------------------------------------------------------
 

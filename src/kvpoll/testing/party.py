@@ -28,6 +28,7 @@ from kvpoll.runtime.pools.pool import bytes_of, to_host
 from kvpoll.runtime.transports.interface import Caps, Copies, Progress, Region, Tag, Transport, TransportError
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.harness.worker import Place, Report, Worker
+from kvpoll.testing.serving import Serving
 
 Bytes = NDArray[np.uint8]
 Numbers = NDArray[np.int64]
@@ -71,6 +72,7 @@ class Party:
         self._peers: list[Any] = []
         self._rang = threading.Event()
         self._rings = 0
+        self._serving: Serving | None = None
         self._deaths: list[tuple[str, int]] = []
         self._threads = set(threading.enumerate())
 
@@ -163,10 +165,24 @@ class Party:
 
     # --- as owner ----------------------------------------------------------------------------------
 
-    def accept(self, incarnation: Incarnation) -> None:
-        """Publish all memory for this incarnation."""
+    def accept(self, incarnation: Incarnation, below: int = 1 << 62) -> None:
+        """Publish the memory below an offset, by default all, for this incarnation."""
         if hasattr(self._made, "accept"):  # a transport written for the first release accepts everything
-            self._made.accept(incarnation, lambda target, nbytes: True)
+            self._made.accept(incarnation, lambda target, nbytes: bool((target + nbytes <= below).all()))
+
+    def call_transport(self, method: str, *arguments: Any) -> Any:
+        """Call a method of the transport whose arguments and result are plain data."""
+        return getattr(self._made, method)(*arguments)
+
+    def serve(self, bootstrap: str, is_prefill: bool) -> None:
+        """Start an endpoint on a new transport, and one side of a request."""
+        self._serving = Serving(self._suite, bootstrap, is_prefill)
+
+    def served(self) -> str | None:
+        """Advance that request. Returns None until it has ended; then what went wrong, or ""."""
+        assert self._serving is not None, "call serve first"
+        self._suite.drive()
+        return self._serving.outcome()
 
     def revoke(self, incarnation: Incarnation) -> bool:
         """Revoke an incarnation. Returns whether that fenced it; if so, all memory is blanked at once, as if reused."""
@@ -234,6 +250,8 @@ class Party:
     def close(self) -> tuple[float, list[str]]:
         """Close the transport. Returns the seconds that took, and the names of its threads that still run."""
         began = time.monotonic()
+        if self._serving is not None:
+            self._serving.endpoint.close()
         if self._transport is not None:
             self._transport.close()
         took_s = time.monotonic() - began

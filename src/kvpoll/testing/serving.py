@@ -1,0 +1,60 @@
+"""One side of a request between two endpoints on a transport that is being tested."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import numpy as np
+
+from kvpoll.runtime import DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime.pools.pool import to_host
+from kvpoll.runtime.transports.interface import Death, Wake
+
+LAYOUT: Final = Layout((0,), pages=64, page_tokens=4, heads=1, head_dim=32, rows=2)
+SENT: Final = range(40)
+PUBLISHED: Final = range(63, 23, -1)
+TOKEN: Final = 7
+
+
+class Serving:
+    """An endpoint with the transport and the memory of a ``TransportConformance``."""
+
+    def __init__(self, suite: Any, bootstrap: str, is_prefill: bool) -> None:
+        class Tested:
+            """``Settings`` takes a class."""
+
+            def __new__(cls, node: str, epoch: int, wake: Wake, on_death: Death) -> Any:
+                return suite.make(node, epoch, wake, on_death)
+
+            def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
+                """It has no options."""
+
+        self._pool, self._is_prefill = KVPool(LAYOUT, [suite.allocate(LAYOUT.total_bytes)]), is_prefill
+        self._has_begun = False
+        self.endpoint: PrefillEndpoint | DecodeEndpoint
+        self._transfer: Any
+        if is_prefill:
+            for page in SENT:
+                self._pool.put(0, "v", page, np.full(LAYOUT.page_bytes, page + 1, np.uint8))
+            self.endpoint = PrefillEndpoint(Settings(LAYOUT, pool=self._pool, transport=Tested, bootstrap=bootstrap))
+            self._transfer = self.endpoint.admit(1)
+        else:
+            self.endpoint = DecodeEndpoint(Settings(LAYOUT, pool=self._pool, transport=Tested))
+            self._transfer = self.endpoint.admit(1, bootstrap)
+
+    def outcome(self) -> str | None:
+        """Take the request's next step. Returns None until it has ended; then what went wrong, or ""."""
+        transfer, poll = self._transfer, self._transfer.poll()
+        if poll is KVPoll.WaitingForInput and not self._has_begun:
+            self._has_begun = True
+            transfer.send(SENT, last=True, first_token=TOKEN) if self._is_prefill else transfer.publish(PUBLISHED)
+        if problem := "; ".join(self.endpoint.health()["defects"]) or transfer.failure:
+            return str(problem)
+        if poll is not KVPoll.Success:
+            return None
+        return "" if self._is_prefill or self._has_arrived() else "wrong bytes at Success"
+
+    def _has_arrived(self) -> bool:
+        row, pairs = self._transfer.aux(), zip(SENT, PUBLISHED, strict=True)
+        is_right = all((to_host(self._pool.get(0, "v", page)) == sent + 1).all() for sent, page in pairs)
+        return is_right and row is not None and row.first_token == TOKEN
