@@ -9,13 +9,13 @@ from __future__ import annotations
 import time
 from bisect import bisect_left
 from collections import Counter, deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import cached_property
 from itertools import accumulate
 from typing import Any, Final, Protocol
 
 from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
 from kvpoll.runtime.api.transfer import FAILED, SUCCESS, TRANSFERRING, WAITING, KVPoll, Owner, Transfer
@@ -98,7 +98,7 @@ class EndpointMetrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Every metric, as it is now. Any thread."""
-        node, status = self._endpoint.node, self._endpoint.last_status()
+        node = self._endpoint.node
         for name, when, count in (
             ("bootstrap", "before", self._bootstrap_failed),
             ("transfer", "after", self._transfer_failed),
@@ -109,24 +109,21 @@ class EndpointMetrics(Collector):
             yield failed
         yield self._bootstrap_ms.family("sglang:kv_transfer_bootstrap_ms", "From admission to WaitingForInput.", node)
         yield self._latency_ms.family("sglang:kv_transfer_latency_ms", "From WaitingForInput to Success.", node)
-        help_text = "Transfers that ended, by first cause ('ok' for Success)."
-        outcomes = CounterMetricFamily("kvpoll_transfers", help_text, labels=["node", "cause"])
-        for cause, count in list(self._outcomes.items()):
-            outcomes.add_metric([node, cause], count)
-        yield outcomes
-        for name, help_text, value in self._gauges(status):
-            gauge = GaugeMetricFamily(name, help_text, labels=["node"])
-            gauge.add_metric([node], value)
-            yield gauge
-        dropped = GaugeMetricFamily("kvpoll_messages_dropped", "Control messages dropped.", labels=["node", "reason"])
-        for reason, count in list(self._endpoint.host.plane.dropped.items()):
-            dropped.add_metric([node, reason], count)
-        yield dropped
+        for kind, name, help_text, label, values in self.own():
+            family = Metric(name, help_text, kind)
+            for key, value in values.items():
+                family.add_sample(name + "_total" * (kind == "counter"), labels_of(node, label, key), value)
+            yield family
+
+    def own(self) -> Iterator[tuple[str, str, str, str, Mapping[str, float]]]:
+        """The ``kvpoll_*`` metrics as plain data: type, name, help text, a label or "", and the values by that label."""
+        host, help_text = self._endpoint.host, "Transfers that ended, by first cause ('ok' for Success)."
+        yield "counter", "kvpoll_transfers", help_text, "cause", dict(self._outcomes)
+        for name, help_text, value in self._gauges(self._endpoint.last_status()):
+            yield "gauge", name, help_text, "", {"": value}
+        yield "gauge", "kvpoll_messages_dropped", "Control messages dropped.", "reason", host.plane.dropped.copy()
         help_text = "Writes that this rank received and did not place."
-        discarded = GaugeMetricFamily("kvpoll_writes_discarded", help_text, labels=["node", "reason"])
-        for reason, count in self._endpoint.host.capabilities.discards().items():
-            discarded.add_metric([node, reason], count)
-        yield discarded
+        yield "gauge", "kvpoll_writes_discarded", help_text, "reason", dict(host.capabilities.discards())
 
     def _gauges(self, status: health.Status) -> Iterator[tuple[str, str, float]]:
         endpoint, host = self._endpoint, self._endpoint.host
@@ -176,6 +173,11 @@ class EndpointMetrics(Collector):
     def text(self) -> bytes:
         """Everything, in Prometheus' text format."""
         return generate_latest(self.registry)
+
+
+def labels_of(node: str, label: str, key: str) -> dict[str, str]:
+    """The labels of one value of ``EndpointMetrics.own``."""
+    return {"node": node, label: key} if label else {"node": node}
 
 
 def serve(

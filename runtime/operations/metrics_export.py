@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import prometheus_client
 
-from kvpoll.runtime.api.metrics import MILLISECONDS, EndpointMetrics
+from kvpoll.runtime.api.metrics import MILLISECONDS, EndpointMetrics, labels_of
 
 LATENCY: Final = "kvpoll_transfer_latency_ms"
 
@@ -25,12 +25,11 @@ Snapshot = list[tuple[str, str, str, dict[str, str], float]]
 
 
 def snapshot(metrics: EndpointMetrics, node: str) -> Snapshot:
-    """The current values, and the latencies since the last snapshot."""
+    """The current values, and the latencies since the last snapshot. vLLM takes one whenever a request ends."""
     found: Snapshot = [
-        (family.type, family.name, family.documentation, sample.labels, sample.value)
-        for family in metrics.collect()
-        if family.name.startswith("kvpoll_")
-        for sample in family.samples
+        (kind, name, help_text, labels_of(node, label, key), value)
+        for kind, name, help_text, label, values in metrics.own()
+        for key, value in values.items()
     ]
     help_text, latencies = "From WaitingForInput to Success.", metrics.latencies_ms
     return found + [

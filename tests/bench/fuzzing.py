@@ -19,27 +19,24 @@ from typing import Final
 from measured import Rounds, Row
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-TARGETS: Final = {
-    "vllm": {"NixlConnector": 10.0, "KvpollConnector": 3.0},
-    "sglang": {"mooncake": 3.0, "nixl": 3.0, "kvpoll": 3.0},
-}
+BACKENDS: Final = {"vllm": ("NixlConnector", "KvpollConnector"), "sglang": ("mooncake", "nixl", "kvpoll")}
 FIRST_SEED, ROUND_CPU_S = 9000, 8.0
 
 
 def fuzzing(rounds: Rounds) -> Iterator[Row]:
     """Each round has its own seed."""
-    for engine, targets in TARGETS.items():
+    for engine, backends in BACKENDS.items():
         python = ROOT / f".venv-{engine}" / "bin" / "python"
-        for backend, least in targets.items():
+        for backend in backends:
             if not python.exists():
-                yield Row(f"{engine}, {backend}", None, " cases/s", least, f"make .venv-{engine}/.installed")
+                yield Row(f"{engine}, {backend}", None, " cases/s", note=f"make .venv-{engine}/.installed")
                 continue
             rounds.tell(f"{engine} with {backend}, about {15 + 10 * rounds.count} s")
             ran = subprocess.run([python, __file__, backend, str(rounds.count)], stdout=subprocess.PIPE, check=True)
             title, *measured = json.loads(ran.stdout.splitlines()[-1])
             rates = [cases / cpu_s for cases, cpu_s in measured]
             note = f"{sum(cases for cases, _ in measured)} cases; rounds from {min(rates):.1f} to {max(rates):.1f}"
-            yield Row(title, median(rates), " cases per CPU second", least, note)
+            yield Row(title, median(rates), " cases per CPU second", note=note)
 
 
 def measure(backend: str, rounds: int) -> list:

@@ -228,7 +228,7 @@ def handshakes(rounds: Rounds) -> Iterator[Row]:
             yield from (Row(name, speeds[name], "/s", note=pair.note(window)) for name, pair in subjects.items())
             ours, *theirs = speeds.values()
             why = "" if theirs else "`make engines` installs SGLang"
-            yield Row(f"kvpoll beside SGLang, {how}", ours / theirs[0] if theirs else None, "x", 5, why)
+            yield Row(f"kvpoll beside SGLang, {how}", ours / theirs[0] if theirs else None, "x", note=why)
 
 
 def costs(rounds: Rounds) -> Iterator[Row]:

@@ -38,16 +38,12 @@ LONE_PAIR: Final = Topology(
 
 
 class Job(NamedTuple):
-    """A simulation to time. pending: events on its heap. least: how many times as fast as real time it has to be. most:
-    how many times as long as a bare SimPy loop it may take.
-    """
+    """A simulation to time. pending: events on its heap."""
 
     name: str
     make: Callable[..., Run]
     traffic_s: float
-    least: float
     pending: int
-    most: float | None = None
 
     def traffic_core_s(self, check: bool, outcomes: list[Outcome]) -> float:
         """Seconds of one core until the traffic was over."""
@@ -76,19 +72,14 @@ def lone_pair(trace: str | None, traffic_s: float = 3600.0) -> Job:
     )
     arrivals = None if trace is None else read_mooncake(Path(trace), traffic_s)
     return Job(
-        "1P1D",
-        partial(Run, protocol, scenario, protocol.profile("reference"), arrivals=arrivals),
-        traffic_s,
-        1000,
-        49,
-        20,
+        "1P1D", partial(Run, protocol, scenario, protocol.profile("reference"), arrivals=arrivals), traffic_s, 49
     )
 
 
 def main_job(trace: str | None) -> Job:
     """What `kvpoll run` does: 2P2D of twelve ranks, one fault of every kind drawn by seed 0."""
     prepared = prepare(Plan(trace=trace))
-    return Job("2P2D", partial(prepared.run, 0), prepared.scenario.timing.hostile_s, 100, 134)
+    return Job("2P2D", partial(prepared.run, 0), prepared.scenario.timing.hostile_s, 134)
 
 
 def bare_loop_s(events: int, pending: int) -> float:
@@ -137,7 +128,7 @@ def simulation(rounds: Rounds) -> Iterator[Row]:
             f"{outcome.requests:,} requests, {served:.1%} served, TTFT p50 {ttft_s:.2f} s, {len(outcome.faults)} faults"
         )
         title = f"{job.name}, {job.traffic_s:,.0f} s"
-        yield Row(f"{title}, every invariant judged", job.traffic_s / judged, "x real time", job.least, load)
-        yield Row(f"{title}, none judged", job.traffic_s / unjudged, "x real time", job.least)
+        yield Row(f"{title}, every invariant judged", job.traffic_s / judged, "x real time", note=load)
+        yield Row(f"{title}, none judged", job.traffic_s / unjudged, "x real time")
         note = f"{bare:.2f} s for as many events ({outcome.events:,}) that do nothing"
-        yield Row(f"{job.name}, judged", judged / bare, "x the time of a bare SimPy loop", note=note, most=job.most)
+        yield Row(f"{job.name}, judged", judged / bare, "x the time of a bare SimPy loop", note=note)

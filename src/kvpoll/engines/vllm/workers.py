@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
@@ -59,8 +59,8 @@ class Orders(KVConnectorMetadata):
 
     def take(self) -> Orders:
         """Return the orders so far, and start again with none."""
-        taken = replace(self)
-        self.__dict__.update(vars(Orders()))
+        taken = Orders()
+        taken.__dict__, self.__dict__ = self.__dict__, taken.__dict__
         return taken
 
 
