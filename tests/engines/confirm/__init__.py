@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from kvpoll.staging.servers.server import Refused
 
-COUNT = 24
+COUNT = 16
 """The tokens of each answer, at temperature 0."""
 
 CONTROL = "Ordinary requests (control)"

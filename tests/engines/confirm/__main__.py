@@ -15,10 +15,13 @@ from pathlib import Path
 from confirm import CONTROL, COUNT
 
 
-async def counted(probe, pair, single):
+async def counted(probe, pair, single, references):
     counts = Counter(right=0, wrong=0, failed=0)
-    async for prompt, got in probe(pair):
-        wanted = pair.tokens(await single.complete(prompt, COUNT))
+    answers = {tuple(prompt): got async for prompt, got in probe(pair)}
+    new = [prompt for prompt in answers if prompt not in references]
+    references.update(zip(new, await asyncio.gather(*(single.complete(each, COUNT) for each in new)), strict=True))
+    for prompt, got in answers.items():
+        wanted = pair.tokens(references[prompt])
         counts["failed" if isinstance(got, str) else "right" if got == wanted else "wrong"] += 1
         if isinstance(got, str):
             print(f"    {got[:160]}", flush=True)
@@ -27,6 +30,7 @@ async def counted(probe, pair, single):
 
 def rows(deployment, connectors, folder):
     deployment.make(model := folder / "model")
+    references = {}
     with closing(deployment.single(model, folder)) as single:
         single.wait_ready()
         for connector in connectors:
@@ -35,7 +39,7 @@ def rows(deployment, connectors, folder):
             with closing(deployment.pair(model, logs, connector)) as pair:
                 pair.wait_ready()
                 for title, probe in deployment.probes[connector].items():
-                    yield connector, title, asyncio.run(counted(probe, pair, single))
+                    yield connector, title, asyncio.run(counted(probe, pair, single, references))
 
 
 def main(engine, results, *chosen):

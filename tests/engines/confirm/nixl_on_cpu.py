@@ -1,8 +1,10 @@
-"""Imported by an SGLang server, so that its NIXL backend registers host memory."""
+"""Imported by a server, so that NIXL takes device memory for host memory, and its progress thread sleeps when idle."""
+
+import os
 
 from nixl import _api
 
 from kvpoll.testing import sglang_backends
 
-sglang_backends.Nixl().classes()
+os.environ.update(UCX_TLS="self,tcp,sm", UCX_NET_DEVICES="lo")
 sglang_backends._adapt_nixl(_api.nixl_agent, _api.nixl_agent.__init__.__globals__["nixlBind"])

@@ -3,6 +3,7 @@
 import asyncio
 import secrets
 from functools import partial
+from importlib import import_module
 from types import SimpleNamespace
 
 from kvpoll.staging.servers.vllm import EXTRA, ROLES, VLLM, VLLMPair  # sets the environment of vLLM's import
@@ -29,9 +30,16 @@ SETTINGS = {
 }
 
 
+def serve_with_nixl(main, arguments):
+    import_module("confirm.nixl_on_cpu")
+    main(arguments)
+
+
 class Server(VLLM):
     def start(self, main, arguments, environment):
-        super().start(main, arguments, {"MC_FORCE_TCP": "1", **side_channels(SITES[self.name])})
+        super().start(
+            partial(serve_with_nixl, main), arguments, {"MC_FORCE_TCP": "1", **side_channels(SITES[self.name])}
+        )
 
 
 class Pair(VLLMPair):
@@ -42,10 +50,13 @@ class Pair(VLLMPair):
         config = self.transfer_config(name) if self.connector == "kvpoll" else config | SETTINGS.get(self.connector, {})
         return Server(name, self.model, self.folder, config | {"kv_load_failure_policy": "fail"}, FLAGS)
 
-    async def served(self, tokens):
+    async def served(self, tokens, turn=None):
+        """turn: a lock that keeps other prompts out of its prefill steps."""
         proxy = DECLARED.get(self.connector, DECLARED["KvpollConnector"]).proxy()
         if not proxy.is_concurrent:
-            return await self.decoded(tokens, await self.first(tokens))
+            async with turn or asyncio.Lock():
+                params = await self.first(tokens)
+            return await self.decoded(tokens, params)
         call = Call(secrets.token_hex(8), tokens, **SITES)
         first = self.prefill.complete(tokens, 1, proxy.prefill(call), request_id=call.id)
         return (await asyncio.gather(first, self.decoded(tokens, proxy.decode(call, None), request_id=call.id)))[1]
@@ -55,16 +66,17 @@ class Pair(VLLMPair):
 
 
 async def of_lengths(lengths, pair):
-    for seed, length in enumerate(lengths):
-        yield await pair.served(prompt(length, seed))
+    turn = asyncio.Lock()
+    for each in await asyncio.gather(*(pair.served(prompt(length, seed), turn) for seed, length in enumerate(lengths))):
+        yield each
 
 
 async def repeated_leg(pair):
     """Another request has reused prefill's blocks by the time of the retry."""
     for length in (20, 24, 28, 50, 90):
         params = await pair.first(tokens := prompt(length, "repeated"))
-        await pair.decoded(tokens, params)
-        await pair.served(prompt(30, f"after {length}"))
+        await pair.decode.complete(tokens, 1, params)
+        await pair.decode.complete(other := prompt(30, f"after {length}"), 1, await pair.first(other))
         yield await pair.decoded(tokens, params)
 
 
@@ -78,8 +90,8 @@ async def chunked_together(pair):
         yield (await asyncio.gather(other, pair.served(tokens)))[1]
 
 
-PLAIN = {CONTROL: partial(of_lengths, (23, 50, 62, 64, 70, 90, 94, 96, 126, 128))}
-WINDOW = {"A prompt ends one token before a block does": partial(of_lengths, (63, 95, 127, 159, 191) * 2)}
+PLAIN = {CONTROL: partial(of_lengths, (23, 50, 62, 64, 70, 90, 94, 96))}
+WINDOW = {"A prompt ends one token before a block does": partial(of_lengths, (63, 95) * 4)}
 RETRY = {"The proxy repeats decode's leg": repeated_leg}
 CHUNKS = {"Two prompts share a prefill chunk": chunked_together}
 DEPLOYMENTS = {

@@ -36,6 +36,9 @@ _TIMING: Final = re.compile(
 _CACHING: Final = re.compile("prefix_cache|shared prefix")
 _SIZES: Final = re.compile("(prefill|decode) [tp]p")
 _LENGTHS: Final = re.compile(r"prompt just .*|whole pages")
+_FACT: Final = re.compile(r"\w+ (?=brought a cleared room|moved the room)")
+"""Only says how a status was observed."""
+
 SEVERE: Final = ("S1", "S5", "S7", "S10", "S12")
 
 Symptom = tuple[str, str]
@@ -64,7 +67,8 @@ class Cause(Data, frozen=True):
 
     def is_same(self, other: Cause) -> bool:
         """Whether the other has this rule, side and code."""
-        return self.key == other.key and self.code in (None, other.code)
+        is_alike = self.invariant == other.invariant and _FACT.sub("", self.symptom) == _FACT.sub("", other.symptom)
+        return is_alike and self.code in (None, other.code)
 
     def explains(self, other: Cause) -> bool:
         """Whether the other is the same, in a run with at least these ingredients and warnings."""
@@ -183,6 +187,8 @@ def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Ca
     has, violations = ingredients(case) | circumstances(case), run.violations
     needs = has - ({*LIBRARY_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)
     needs |= {SEVERAL} if sum(isinstance(step, Request) for step in case.steps) > 1 else set()
+    if any(isinstance(each, trace.Stepped) and each.cause == "rejected" for each in run.events):
+        needs |= {"a scheduler rejects"}  # also a prompt that is too long for a small pool
     logs = tuple(sorted(set(map(without_line, run.logged))))
     stuck = [each for name in ("L1", "L4", "L8", "L10") for each in violations if each.invariant == name]
     hanging = [each for each in stuck if "has not ended" in each.text] or stuck[:1]

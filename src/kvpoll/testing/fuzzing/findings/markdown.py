@@ -7,6 +7,7 @@ import platform
 import re
 import shlex
 from collections.abc import Iterable, Iterator
+from itertools import groupby
 from typing import Any, Final
 
 import msgspec
@@ -14,10 +15,11 @@ import msgspec
 import kvpoll
 from kvpoll.reports.viewer import wording
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.case import describe
+from kvpoll.testing.fuzzing.case import ROOM_BASE, describe
 from kvpoll.testing.fuzzing.checks.calls import STORE
 from kvpoll.testing.fuzzing.findings.causes import broken_rule
 from kvpoll.testing.fuzzing.findings.finding import FORMATS, Finding
+from kvpoll.testing.fuzzing.playing.player import PROBE_ROOMS
 
 LINES_MAX: Final = 100
 """An issue on GitHub holds 65,536 characters."""
@@ -97,7 +99,13 @@ def _timeline(finding: Finding) -> Iterator[str]:
     kinds: tuple[type, ...] = SHOWN if has_calls else (*SHOWN, trace.Stepped)
     events: list[Any] = [each for each in finding.events if isinstance(each, kinds)]
     events = sorted([*(each for each in events if each.t <= end_t), *finding.violations], key=lambda each: each.t)
+    events = [each for each in events if not (isinstance(each, trace.WriteSettled) and each.ok)]
+    events = [
+        next(same) for _, same in groupby(events, lambda each: (each.node, _room(each), each.t, wording.label(each)))
+    ]
     rooms = {_room(each) for each in finding.violations}.union(*finding.evidence.left.values()) - {0}
+    if rooms and max(rooms) < ROOM_BASE + PROBE_ROOMS:
+        events = [each for each in events if _room(each) < ROOM_BASE + PROBE_ROOMS]
     if len(events) > LINES_MAX and rooms:
         events = [each for each in events if _room(each) in (0, *rooms)]
         yield "(only the affected requests)"

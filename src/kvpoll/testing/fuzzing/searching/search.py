@@ -242,7 +242,7 @@ class Search:
     def _finish(self) -> None:
         """Report one case of each symptom that no finding has. Raises BadInput if nothing has been tested."""
         report = self.report
-        report.outcomes = self._outcomes
+        report.outcomes, report.unexamined = self._outcomes, report.unexamined + len(self._worsened)
         for key in sorted(self._suspects, key=lambda key: -SEVERITY.get(key[0], 1)):
             suspects = sorted(self._suspects[key], key=_size)
             if suspects and not any(cause.key == key for finding in report.findings for cause in finding.causes):

@@ -13,7 +13,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
-from kvpoll.testing.backend import BackendConformance
+from kvpoll.testing.backend import BackendClasses, BackendConformance
 from kvpoll.testing.fuzzing.case import Case, Node
 from kvpoll.testing.fuzzing.given import parse_flags
 from kvpoll.testing.fuzzing.sglang import events, host, options
@@ -31,11 +31,11 @@ class Started(BaseException):
     """Leaves SGLang's launcher with the scheduler, before its event loop begins."""
 
 
-def install(suite: BackendConformance) -> None:
+def install(suite: BackendConformance, classes: BackendClasses) -> None:
     """Make SGLang use the suite's classes, whatever backend its flags name."""
     server_args.ServerArgs.add_cli_args(PARSER)
     events.install()
-    classes, own = suite.classes(), SimpleNamespace(is_mla=False)
+    own = SimpleNamespace(is_mla=False)
     private.variable(own, "is_mla")
 
     def make_manager(kv_args: Any, mode: Any, arguments: Any, is_mla: bool) -> Any:

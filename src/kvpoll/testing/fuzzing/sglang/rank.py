@@ -216,7 +216,7 @@ class Rank:
 def install(suite: BackendConformance) -> None:
     """Adapt SGLang, and hook its classes and those of the backend."""
     host.install(model.Shell)
-    launch.install(suite)
+    launch.install(suite, classes := suite.classes())  # once, because it may define them
     private.variable(Rank, "own")
     receiver = host.find("managers.scheduler_components.request_receiver:SchedulerRequestReceiver") or Scheduler
     hooks: list[tuple[Any, str, Any]] = [
@@ -225,7 +225,7 @@ def install(suite: BackendConformance) -> None:
         (Scheduler, "run_batch", Rank._run_batch),
         (ModelRunner, "forward", Rank._forward),
     ]
-    for kind in suite.classes()[1:3]:
+    for kind in classes[1:3]:
         recorded = [name for name in contract.METHODS if hasattr(kind, name)]
         hooks += [(kind, name, functools.partial(Rank._record, called=name)) for name in recorded]
         methods = {"__init__": Rank._open, "failure_exception": Rank._fail, "abort": Rank._abort, "clear": Rank._clear}

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
+import torch
 from vllm.distributed import parallel_state
 from vllm.v1.executor.abstract import Executor
 
@@ -54,6 +55,12 @@ class Group:
         return self.all_gather_object(obj)[src]
 
     barrier = broadcast_object
+
+
+def all_reduce(tensor: Any, op: Any = torch.distributed.ReduceOp.SUM, group: Group | None = None) -> None:
+    """``torch.distributed.all_reduce`` over a ``cpu_group``."""
+    values = torch.tensor((group or parallel_state.get_world_group()).all_gather_object(tensor.tolist()))
+    tensor.copy_(getattr(values, {"MIN": "amin", "MAX": "amax", "SUM": "sum", "PRODUCT": "prod"}[op.name])(0))
 
 
 class Workers:
@@ -121,6 +128,7 @@ class VirtualExecutor(Executor):
         return True
 
     def _init_executor(self) -> None:
+        vars(torch.distributed)["all_reduce"] = all_reduce
         self.collective_rpc("load_model", args=(self.vllm_config,))
 
     def collective_rpc(self, method: Any, timeout: Any = None, args: Any = (), *_: Any, **more: Any) -> Any:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import mmap
+from collections.abc import Callable
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Final
+from unittest import mock
 
 import msgspec
 
 from kvpoll.testing.fuzzing.case import Case, Topology
 from kvpoll.testing.fuzzing.libraries import mori
+from kvpoll.testing.fuzzing.system.rebinding import around
 from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, NAME, Call, Config, Connector, Proxy, Site
 from kvpoll.testing.fuzzing.vllm.transfer_connectors import at_most
 
@@ -41,9 +45,8 @@ class WriteProxy(Proxy):
     def prefill(self, call: Call) -> Config:
         return _params(call, call.decode)
 
-    def decode(self, call: Call, answer: Config | None) -> Config:
-        passed = ("remote_engine_id", "remote_block_ids", "transfer_id")
-        return _params(call, call.prefill) | {key: each for key, each in (answer or {}).items() if key in passed}
+    def decode(self, call: Call, answer: Config | None) -> Config | None:
+        return _params(call, call.prefill)
 
 
 class ReadProxy(WriteProxy):
@@ -51,11 +54,26 @@ class ReadProxy(WriteProxy):
 
     is_concurrent = False
 
+    def decode(self, call: Call, answer: Config | None) -> Config | None:
+        passed = ("remote_engine_id", "remote_block_ids", "transfer_id")
+        return answer and _params(call, call.prefill) | {key: answer[key] for key in passed}
+
 
 def _params(call: Call, peer: Site) -> Config:
     roles = {f"do_remote_{side}": side == peer.side for side in ("prefill", "decode")}
     remote = {"remote_engine_id": None, "remote_block_ids": None, "remote_dp_size": 1, "remote_tp_size": peer.tp}
     return {**roles, **remote, "transfer_id": f"tx-{call.id}"}
+
+
+def _as_on_rocm(allocate: Callable[..., object], *arguments: object) -> object:
+    """There the KV cache consists of whole pages of memory, which the connector of vLLM 0.32 relies on."""
+    torch = import_module("torch")
+
+    def zeros(size: int, dtype: object, device: object) -> object:
+        return torch.frombuffer(mmap.mmap(-1, size + -size % mmap.PAGESIZE, mmap.MAP_PRIVATE), dtype=dtype)
+
+    with mock.patch.object(torch, "zeros", zeros):
+        return allocate(*arguments)
 
 
 class MoRIIO(Connector):
@@ -73,6 +91,7 @@ class MoRIIO(Connector):
         """Prefill keeps unread blocks for an hour, which no setting changes."""
         common = import_module("vllm.distributed.kv_transfer.kv_connector.v1.moriio.moriio_common")
         common.MoRIIOConstants.VLLM_MORI_READ_ABORT_REQUEST_TIMEOUT = Case().timeout_s
+        around(import_module("kvpoll.testing.fuzzing.vllm.worker"), "allocate_kv_cache", _as_on_rocm)
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
         """These are refused by the connector itself, some only at the first transfer."""
