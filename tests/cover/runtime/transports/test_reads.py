@@ -1,10 +1,12 @@
 """Offers and reads between two transports over the double of NIXL."""
 
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from dataclasses import replace
 
 import pytest
+from support.emulated_cuda.mutants import mutated
 from support.endpoint_stage import LAYOUT, LIMIT_S, until
 from support.nixl_double import OPTIONS, Library
 
@@ -15,9 +17,11 @@ from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.agents import agent_peer
 from kvpoll.runtime.transports.gpu import bounce
-from kvpoll.runtime.transports.interface import DONE, Tag
+from kvpoll.runtime.transports.interface import DONE, Tag, TransportError
 from kvpoll.runtime.transports.nixl import transport as nixl
+from kvpoll.runtime.transports.reading import paths, reads
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.reads import FENCED
 
 HALF, PROMPT = replace(LAYOUT, tp_size=2), range(0, 20, 2)
 
@@ -93,3 +97,83 @@ def test_offers_are_taken_within_the_port_range_of_the_library(library, monkeypa
     monkeypatch.setenv("UCX_TCP_PORT_RANGE", "14000-14999")
     with connected() as (decode, _, offer):
         assert offer(1) == DONE and 14000 <= decode.reader.receiver.port <= 14999
+
+
+# -- what the transport adds to the decisions of statemachine/ranks/reads.py, each with a mutant
+
+
+def the_answer_follows_the_last_copy(library, patch):
+    def scatter_late(self, staging, scatters, start=bounce.Bounce.start_staging):
+        return lambda: start(self, staging, scatters)()
+
+    patch.setattr(bounce.Bounce, "start_staging", scatter_late)
+    with connected() as (_, memory, offer):
+        assert offer(1) == DONE and memory.any()
+
+
+def a_failed_read_fails_its_offer(library, patch):
+    patch.setattr(library, "outcome", "ERR")
+    with connected() as (_, _, offer):
+        assert offer(1).state == "failed"
+
+
+def a_stopped_room_takes_neither_offers_nor_bytes(library, patch):
+    patch.setattr(nixl.NixlTransport, "_find_links", lambda *given: ())
+    with connected() as (decode, memory, offer):
+        assert offer(1) == DONE
+        decode.reader.stop(Incarnation(1, 0, 0))
+        memory[:] = 0
+        assert offer(1, published=()).state == "failed" and not memory.any()
+        assert decode.discards.counts["revoked"] == 1
+
+
+def a_closing_generation_starts_no_read(library, patch):
+    with connected() as (decode, memory, offer):
+        decode.reader.end_peers(0)
+        assert FENCED in str(offer(1).reason) and not memory.any()
+
+
+def a_fence_waits_for_a_thread_inside_the_library(library, patch):
+    entered, returns = threading.Event(), threading.Event()
+    patch.setattr(paths, "STOP_LIMIT_S", 0.05)
+    with connected() as (decode, _, offer), ThreadPoolExecutor() as pool:
+        assert offer(1) == DONE
+        patch.setattr(decode.reading_agent(0), "start", lambda *given: (entered.set(), returns.wait(LIMIT_S), 1 / 0))
+        pool.submit(offer, 2)
+        entered.wait(LIMIT_S)
+        decode.open_generation(1)
+        refusal = pool.submit(decode.close_generation, 0).exception()
+        returns.set()
+        assert isinstance(refusal, TransportError) and "has not returned" in str(refusal)
+
+
+def queued_copies_end_before_and_after_the_unmapping(library, patch):
+    patch.setattr(library, "outcome", "ERR")
+    with connected() as (decode, _, offer):
+        offer(1), decode.open_generation(1)
+        is_mapped = []
+        patch.setattr(decode, "_await_device", lambda: is_mapped.append(0 in decode.agents))
+        decode.close_generation(0)
+        assert is_mapped == [True, False]
+
+
+CLOSE = paths.TwoPathTransport.close_generation
+GUARDS = [
+    (the_answer_follows_the_last_copy, agent_peer._copy, "while not", "while not scatters and not"),
+    (a_failed_read_fails_its_offer, reads.Reader.read, "peer.submit(write)", "read.answer(None)"),
+    (a_failed_read_fails_its_offer, reads.Reader._report, "progress.reason", "None"),
+    (a_stopped_room_takes_neither_offers_nor_bytes, reads.Reader.stop, "self.receiver.revoke(incarnation)", ""),
+    (a_closing_generation_starts_no_read, reads.Reader.end_peers, "self._table.close(generation)", ""),
+    (a_closing_generation_starts_no_read, reads.Reader.read, "read.answer(refusal)", "read.answer(None)"),
+    (a_fence_waits_for_a_thread_inside_the_library, CLOSE, "if not all(", "if False and all("),
+    (queued_copies_end_before_and_after_the_unmapping, CLOSE, "if has_copies:", "if False:"),
+    (queued_copies_end_before_and_after_the_unmapping, CLOSE, "if has_copies or", "if"),
+]
+
+
+@pytest.mark.parametrize(("check", "function", "old", "new"), GUARDS)
+def test_a_guard_holds_and_its_mutant_is_caught(library, check, function, old, new):
+    with pytest.MonkeyPatch.context() as patch:
+        check(library, patch)
+    with pytest.MonkeyPatch.context() as patch, mutated(function, old, new), pytest.raises(AssertionError):
+        check(library, patch)
