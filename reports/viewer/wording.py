@@ -68,7 +68,7 @@ def label(event: Any) -> str:
         case trace.Reserved():
             return f"reserves {pages_of(event.pool, event.pages)}"
         case trace.Released():
-            return f"releases {pages_of(event.pool, event.pages)}"
+            return f"releases {pages_of(event.pool, event.pages) if event.pages else 'the request'}"
         case trace.WriteLanded():
             return f"write lands in {pages_of('kv', event.pages)}"
         case trace.WriteSettled():

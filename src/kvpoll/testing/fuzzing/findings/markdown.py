@@ -15,7 +15,7 @@ import msgspec
 import kvpoll
 from kvpoll.reports.viewer import wording
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.case import ROOM_BASE, describe
+from kvpoll.testing.fuzzing.case import ROOM_BASE, WINDOW_TOKENS, describe
 from kvpoll.testing.fuzzing.checks.calls import STORE
 from kvpoll.testing.fuzzing.findings.causes import broken_rule
 from kvpoll.testing.fuzzing.findings.finding import FORMATS, Finding
@@ -41,6 +41,22 @@ TITLES: Final = {
     "L10": "a request fails or stalls because of another one's fault",
     "R1": "ended requests leak memory",
 }
+OPTIONS: Final = {
+    "window": f"some of the model's layers have a sliding window of {WINDOW_TOKENS} tokens",
+    "mamba": "some of the model's layers have a Mamba state",
+    "mla": "the model uses MLA",
+    "hybrid_mla": "the model has MLA layers beside others",
+    "one_head": "the model has one KV head",
+    "one_kv_head": "the model has one KV head",
+    "host_buffer": "KV is staged in host memory, as with kv_buffer_device=cpu on an accelerator",
+    "saving_partner": "a second connector saves asynchronously, so its request_finished returns True",
+    "kernel_blocks": "the attention kernel's blocks are smaller than the scheduler's",
+    "blocks_first": "the KV cache layout has all layers of a block side by side",
+    "permuted": "prefill and decode have different KV cache layouts",
+    "device_lag": "the device runs behind the host, as a GPU does",
+}
+"""The options of a case that the flags do not show."""
+
 SHOWN: Final = (
     trace.Called, trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.WriteLanded, trace.WriteSettled,
     trace.Lost, trace.Resulted, trace.GivenUp,
@@ -65,6 +81,7 @@ def report(finding: Finding, backend: str) -> str:
         "Versions and flags": [
             f"{finding.tested or backend}; {versions}. The model is a stub that checks the KV that it reads.",
             f"\nDeployment: {deployment}.",
+            *(f"- `{each}`: {OPTIONS[each]}." for each in finding.case.setup.options if each in OPTIONS),
             *_block("sh", (f"# {side}\n{_wrapped(words)}" for side, words in sorted(evidence.commands.items())[::-1])),
         ],
         "Requests and faults": [
