@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-import kvpoll
+from kvpoll.spec import RELEASE
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.testing.fuzzing.case import Case, Data
@@ -48,7 +48,7 @@ class Known(Data, frozen=True):
 
 def digest(tested: str, case: Case) -> str:
     """Identifies a case of a connector, in any release of its engine. Another kvpoll may play it differently."""
-    text = msgspec.json.encode([kvpoll.__version__, tested.partition(", ")[2], repr(case)])
+    text = msgspec.json.encode([RELEASE, tested.partition(", ")[2], repr(case)])
     return hashlib.blake2b(text, digest_size=6).hexdigest()
 
 

@@ -12,9 +12,8 @@ from typing import Any, Final
 
 import msgspec
 
-import kvpoll
 from kvpoll.reports.viewer import wording
-from kvpoll.spec import trace
+from kvpoll.spec import RELEASE, trace
 from kvpoll.testing.fuzzing.case import ROOM_BASE, WINDOW_TOKENS, describe
 from kvpoll.testing.fuzzing.checks.calls import STORE
 from kvpoll.testing.fuzzing.findings.causes import broken_rule
@@ -67,7 +66,7 @@ def report(finding: Finding, backend: str) -> str:
     """The report of a finding that has violations. backend: the arguments of ``kvpoll fuzz`` that name its code."""
     first, evidence, (deployment, *steps) = finding.violations[0], finding.evidence, describe(finding.case)
     case = json.dumps({"kvpoll_fuzz": FORMATS[-1], "case": msgspec.to_builtins(finding.case)})
-    versions = f"Python {platform.python_version()}; found by the fuzzer of kvpoll {kvpoll.__version__}, on a CPU"
+    versions = f"Python {platform.python_version()}; found by the fuzzer of kvpoll {RELEASE}, on a CPU"
     sections = {
         "What happens": [
             *(
