@@ -1,0 +1,9 @@
+# Searches of the fuzzer for mistakes that are planted in the transformers example and in vLLM's cache connectors.
+
+.PHONY: test-planted
+help::
+	@echo '  make test-planted     fuzz the transformers example and the cache connectors, with planted mistakes'
+
+test-planted: $(FULL_STAMP) $(TRANSFORMERS)/.unpacked $(VLLM)/releases/0.36.0/.unpacked
+	@PYTHONPATH='$(abspath $(TRANSFORMERS))' $(RUN) pytest tests/engines/test_example_search.py $(ARGS)
+	@$(call ON_VLLM,0.36.0) $(VLLM)/bin/python -P -m pytest -s tests/engines/test_cache_search.py $(ARGS)
