@@ -70,12 +70,16 @@ def test_a_transfer_that_does_not_wait_for_the_lagging_device_sends_wrong_kv():
     assert [each.broken for each in replay_all(IgnoresEvents, cases)] == [["S5"], [], []]
 
 
-def test_a_request_that_prefill_has_lost_times_out_while_another_waits_for_its_pages():
-    """Prefill took the waiting request for work, and kept the lost one alive."""
+def test_a_request_that_prefill_has_lost_or_that_never_fits_times_out_while_another_waits():
+    """Keep-alives renewed both without end."""
     steps = Request(1, tokens=65, route="prefill_lost"), Request(2, tokens=97)
-    found = replay("kvpoll", Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10)))
-    results = [(each.rid, each.cause) for each in found.events if isinstance(each, Resulted)]
-    assert (found.broken, results[:2]) == ([], [("r0", "waiting_timeout"), ("r1", None)])
+    lost = Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10))
+    too_long = Case(steps=(Request(1, tokens=73), Request(2)), setup=Setup(decode_pages=5, options=("window",)))
+    for found, cause in zip(
+        replay_all("kvpoll", [lost, too_long]), ("waiting_timeout", "admission_timeout"), strict=True
+    ):
+        results = {each.rid: each.cause for each in found.events if isinstance(each, Resulted)}
+        assert not found.broken and cause in results["r0"] and results["r1"] is None, found
 
 
 def test_window_pages_that_were_not_transferred_stay_out_of_decodes_prefix_cache():

@@ -50,6 +50,7 @@ from sglang.srt.runtime_context import (
 from kvpoll.engines import identity, options, readiness, recipes
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import caches, dynamo, health, hooks, recompute, releases, retraction, timeouts
+from kvpoll.engines.sglang.admission import Admission
 from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.endings import Endings
 from kvpoll.engines.sglang.groups import STATES
@@ -141,6 +142,7 @@ class Manager(BaseKVManager):
         else:
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
         self.endings.endpoint = self.endpoint
+        self._admission = Admission(self.quarantine.watched, self.endpoint.profile.number("admission_timeout_s"))
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
         self.admin = options.begin([self.endpoint], given, place)
         if board:
@@ -263,8 +265,9 @@ class Manager(BaseKVManager):
         with logged("looking for weight updates"):
             self.updates.step(received)
         with logged("reporting the scheduler's progress"):
-            if not releases.is_paused(scheduler):
+            if not (is_paused := releases.is_paused(scheduler)):
                 self.endpoint.progressed()
+            self._admission.step(is_paused)
         if self.stages is not None:
             with logged("merging the pipeline stages"):
                 received = self.stages.step(received)

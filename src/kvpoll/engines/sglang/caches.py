@@ -26,6 +26,7 @@ from kvpoll.engines.sglang.groups import (
     Source,
     State,
     buffers,
+    check_complete,
     order_traits,
     paged,
     segmented,
@@ -85,6 +86,7 @@ def adopt(args: Any, server_args: Any, model: Any, given: dict[str, Any], is_mla
         groups = [Group(attention, {}, Source(None))]
         traits += order_traits(order, tp[1])
     groups += [*_states(args, model, is_mla), *_draft(args, server_args, given)]
+    check_complete(args, groups)
     for layout, addresses, _ in groups:
         planes |= {(layer, layout.parts[0]): memory(at, layout.plane_bytes) for layer, at in addresses.items()}
     layout = replace(

@@ -124,6 +124,8 @@ def segmented(name: str, args: Any, component: int, tp: tuple[int, int]) -> Iter
     is three tensors side by side; a contiguous slice of that would be wrong, so it needs equal TP sizes.
     """
     layers, dims = args.state_layer_ids[component], args.state_dim_per_tensor[component]
+    if not layers and (pool := getattr(args, "kvpoll_state_pool", None)):  # SGLang lists none beside a window pool
+        layers = pool.get_state_layer_ids()
     blocks = args.state_conv_shard_groups[component] or [None] * len(layers)
     repeats = args.state_slice_outer_counts[component] or [1] * len(layers)
     is_described = bool(dims) and (any(blocks) or len(set(layers)) == len(layers))
@@ -143,6 +145,17 @@ def segmented(name: str, args: Any, component: int, tp: tuple[int, int]) -> Iter
         if layout.kind == "kv" and not layout.segments:
             layout = replace(layout, traits=(("TP size (this Mamba state cannot be resharded)", str(tp[1])),))
         yield Group(layout, addresses, Source(component, False))
+
+
+def check_complete(args: Any, groups: Sequence[Group]) -> None:
+    """Raises BadInput if a state buffer is in no group. Decode would otherwise run on a state that was never sent."""
+    sent = {address for _, addresses, _ in groups for address in addresses.values()}
+    for component, kind in enumerate(args.state_types):
+        listed = zip(args.state_data_ptrs[component], args.state_item_lens[component], strict=True)
+        if any(size and address not in sent for address, size in listed):
+            raise BadInput(
+                f"kvpoll cannot map all buffers of this model's {kind.value} state; use another transfer backend"
+            )
 
 
 def _segments(slot_bytes: int, dim: int, blocks: Sequence[int] | None, repeats: int, tp_size: int) -> tuple[int, ...]:

@@ -74,6 +74,7 @@ def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any
     if _is_selected():
         kv_args, pool, *_ = *arguments, *more.values()
         kv_args.kvpoll_draft_pool = arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
+        kv_args.kvpoll_state_pool = releases.state_pool(pool, more.get("req_to_token_pool"))
         kv_args.kvpoll_pool = releases.kv_pool(pool)
     return original(*arguments, **more)
 

@@ -279,6 +279,12 @@ def kv_pool(given: Any) -> Any:
     return given.view(given.owner) if hasattr(given, "owner") else given
 
 
+def state_pool(given: Any, requests: Any) -> Any:
+    """The pool of recurrent states, or None. It belongs to the pool of requests, and in SGLang 1.0 to the storage."""
+    state = getattr(getattr(given, "_allocator", None), "state", None)
+    return getattr(state, "pool", getattr(requests, "mamba_pool", None))
+
+
 # -- the scheduler
 
 

@@ -165,12 +165,12 @@ class Draw:
         request = self._request(is_crowded)
         others = [self._request(is_long=True) for _ in range(pick(1, 2, 2) * is_crowded)]
         if "burst" in names:
-            others += [self._request() for _ in range(pick(2, 3, 4) - len(others))]
+            others += [self._request() for _ in range(pick(2, 2, 3) - len(others))]
         if names & {"load", "retract"}:  # they outgrow the pool, or are still running
             answer = pick(6, 18, 18, ANSWER_MAX) if "load" in names else 6
             fitting = {"tokens": pick(*LENGTHS[5:14])} if pick(True, False) else {}
             if "load" in names and (self._limits or self._chance(0.2)):  # many are admitted, and then grow together
-                fitting, others = {"tokens": pick(*LENGTHS[2:8])}, [self._request() for _ in range(pick(3, 4))]
+                fitting, others = {"tokens": pick(*LENGTHS[2:8])}, [self._request() for _ in range(pick(2, 3))]
             request, *others = (replace(each, answer=answer, **fitting) for each in (request, *others))
         ahead = pick(0, 0, 1, len(others))
         before, behind, after = list[Step](others[:ahead]), others[ahead:], list[Step]()

@@ -48,6 +48,9 @@ TICK_MAX_S, IDLE_TICK_MAX_S = 1.0, 4.0
 HANG_S, HANG_TICK_S = 20.0, 6.0
 """When nothing has happened for the timeout and the first of these, that time grows to the second, whatever is due."""
 
+SETTLED_S, SETTLED_TICK_S = 12.0, 2.0
+"""The same after a shorter silence, by which every prompt reaction is overdue and only timeouts remain."""
+
 BUSY_TURNS: Final = 300
 """If no leg ends in so many steps that do something, the time between them grows too. That shortens a livelock."""
 
@@ -234,8 +237,10 @@ class Player:
         longest_s = TICK_MAX_S if self._quiet_turns > (QUICK_TURNS if engines else 0) else TURN_S
         if longest_s > TURN_S and cluster.is_only_polling and self._processes.clock.is_virtual:
             longest_s = min(max(TICK_MAX_S, self._processes.next_alarm() - self._now), IDLE_TICK_MAX_S)
-        if longest_s > TURN_S and engines and self._now > cluster.events[-1].t + cluster.case.timeout_s + HANG_S:
-            longest_s = HANG_TICK_S if self._processes.clock.is_virtual else longest_s
+        if longest_s > TURN_S and engines and self._processes.clock.is_virtual:
+            silent_s = self._now - cluster.events[-1].t
+            longest_s = max(longest_s, SETTLED_TICK_S * (silent_s > SETTLED_S))
+            longest_s = HANG_TICK_S if silent_s > cluster.case.timeout_s + HANG_S else longest_s
         cluster.is_broken |= self._now > self._end_t
         self._tick_s = min(3 * self._tick_s, longest_s)
         if engines and engines.busy:

@@ -46,7 +46,7 @@ class SchedulerCluster(EngineCluster):
 
     invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
     routes = ("prefill_lost", "decode_lost", "prefill_rejects", "decode_rejects")
-    pipelines, batch, has_limits = True, 16, True
+    pipelines, batch, has_limits = True, 20, True
     fields, implied = options.FIELDS, options.IMPLIED
     warm_up = (
         *EngineCluster.warm_up,

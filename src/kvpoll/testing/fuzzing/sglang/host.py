@@ -132,7 +132,8 @@ def _skip_slow_work() -> None:
 
 def _as_gpt_oss(original: Callable[..., Any], architectures: list[str], *rest: Any) -> Any:
     if rest and hasattr(rest[0], "kinds"):  # the configuration of a Mamba model has its own layer_types
-        rest = (SimpleNamespace(layer_types=rest[0].kinds, num_hidden_layers=len(rest[0].kinds)),)
+        count = rest[0].num_hidden_layers
+        rest = (SimpleNamespace(layer_types=rest[0].kinds[:count], num_hidden_layers=count),)
     return original(["GptOssForCausalLM"] if options.WINDOWED in architectures else architectures, *rest)
 
 

@@ -33,8 +33,8 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
         "linear_key_head_dim": MAMBA_HEAD_DIM, "linear_value_head_dim": MAMBA_HEAD_DIM,
     },
     "mamba+window": {
-        "architectures": [WINDOWED], "model_type": "qwen3_next", "num_hidden_layers": 8, "layer_types": None,
-        "kinds": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"] * 2,
+        "architectures": [WINDOWED], "model_type": "qwen3_next", "layer_types": None,
+        "kinds": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"] * 4,
     },
     "mla": {
         "architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "num_key_value_heads": 4,
@@ -117,7 +117,9 @@ def model(case: Case) -> str:
     options = case.setup.options
     heads = {"num_key_value_heads": 1} if "one_kv_head" in options else {}
     kinds = [each for name, each in MODELS.items() if {*name.split("+")} <= {*options}]
-    return json.dumps(merged(LLAMA, heads, *kinds))
+    found = merged(LLAMA, heads, *kinds)
+    found["num_hidden_layers"] *= case.topology.prefill.pp if "kinds" in found else 1  # each stage has all pools
+    return json.dumps(found)
 
 
 def api_port(node: Node) -> int:

@@ -10,7 +10,7 @@ from kvpoll.testing.fuzzing.case import PAGE_TOKENS
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.sglang.model import Model
-from kvpoll.testing.fuzzing.virtual.kernel import current
+from kvpoll.testing.fuzzing.virtual.kernel import current, running
 
 
 class Pools:
@@ -58,7 +58,8 @@ class Pools:
         return found
 
     def _holders(self, pool: str, page: int) -> list[Job] | None:
-        moment = self._process.kernel.clock.now, self._process.main.runs, self._memory.posts
+        main = self._process.main  # only this thread allocates, and it may do so between two of its own posts
+        moment = self._process.kernel.clock.now, main.runs, self._memory.posts * (running.task is main)
         if pool not in self._known or self._known[pool][0] != moment:
             held: dict[int, list[Job]] = {}
             for request, job in self._requests():

@@ -49,7 +49,7 @@ class VllmCluster(EngineCluster):
     targets = SIDES
     faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")  # no engine starts with a peer
     has_rooms, has_limits, implied = False, True, IMPLIED
-    batch, lookup_s = 16, 20.0
+    batch, lookup_s = 20, 20.0
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
