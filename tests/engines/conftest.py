@@ -17,6 +17,7 @@ collect_ignore_glob += (
     else []
 )
 collect_ignore = ["day"] if find_spec("vllm") is None and find_spec("sglang") is None else []
+collect_ignore += ["test_example_search.py"] if find_spec("transformers") is None else []
 if find_spec("sglang") is not None:  # before transformers, which remembers a missing torchvision that SGLang 1.0 needs
     import kvpoll.staging.servers.cpu_stubs  # noqa: F401
 # Servers import their injected faults from here, and kvpoll from where the tests do.

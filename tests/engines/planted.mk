@@ -6,4 +6,4 @@ help::
 
 test-planted: $(FULL_STAMP) $(TRANSFORMERS)/.unpacked $(VLLM)/releases/0.36.0/.unpacked
 	@PYTHONPATH='$(abspath $(TRANSFORMERS))' $(RUN) pytest tests/engines/test_example_search.py $(ARGS)
-	@$(call ON_VLLM,0.36.0) $(VLLM)/bin/python -P -m pytest -s tests/engines/test_cache_search.py $(ARGS)
+	@$(call ON_VLLM,0.36.0) $(VLLM)/bin/python -P -m pytest -s tests/engines/test_planted_vllm_caches.py $(ARGS)

@@ -7,5 +7,5 @@ Read in this order:
 * ``vllm`` and ``sglang``: the drivers of the engines. They run on ``virtual`` processes over stand-in ``libraries``.
 * ``backend``: the driver of an SGLang backend without schedulers, in the real processes of ``system``.
 * ``searching``: runs many cases. ``findings``: its results, their causes and their files.
-* ``api``: ``fuzz`` and ``replay``. ``targets`` chooses their driver.
+* ``api``: ``fuzz``, ``replay`` and the declarations. ``targets`` chooses a driver, and ``given`` has the user's flags.
 """
