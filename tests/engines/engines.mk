@@ -158,7 +158,7 @@ engines: $(SGLANG)/.installed
 	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
 
 soak-hosts: $(SGLANG)/.installed
-	@for transport in tcp nixl mooncake; do PYTHONPATH=tests $(SGLANG)/bin/python -P -m support.host_soak $$transport $(ARGS) || exit 1; done
+	@for transport in tcp nixl mooncake 'mooncake --reads'; do PYTHONPATH=tests $(SGLANG)/bin/python -P -m support.host_soak $$transport $(ARGS) || exit 1; done
 
 # An environment without torch, whose import takes minutes under emulation.
 RDMA := .venv-rdma
@@ -218,5 +218,5 @@ test-day: $(DAY_NEEDS)
 
 .PHONY: log-messages
 LOGGING := $(addprefix $(SGLANG)/releases/,0.5.10 0.5.13 0.5.23 1.0.1) $(addprefix $(VLLM)/releases/,0.29.0 0.36.0)
-log-messages: $(FULL_STAMP) $(LOGGING:%=%/.unpacked)
-	@$(VENV_PYTHON) -P tests/upstream/log_sources.py $(LOGGING)
+log-messages: $(FULL_STAMP) $(LOGGING:%=%/.unpacked) $(VENV)/cuda-libraries/.unpacked
+	@$(VENV_PYTHON) -P tests/upstream/log_sources.py $(LOGGING) $(VENV)/cuda-libraries

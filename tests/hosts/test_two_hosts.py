@@ -144,13 +144,14 @@ def test_without_a_fence_only_pages_that_a_writer_could_have_started_on_wait_for
     settled(pair.decode)
 
 
-@ONE_SIDED
-def test_when_decode_reads_every_page_comes_back_after_a_pause_a_cut_and_a_kill_of_either_side(pair, transport):
+@pytest.mark.parametrize(("transport", "way"), [("mooncake", "reads"), ("nixl", "tcp")])
+def test_when_prefill_offers_every_page_comes_back_after_a_pause_a_cut_and_a_kill_of_either_side(pair, transport, way):
+    """UCX cannot read safely over TCP. NIXL reads between two hosts in test_qualification.py, on the mock driver."""
     options = {"reads": True} | ({"progress_thread": False} if transport == "nixl" else {})  # as on GPUs with NVLink
     settings, prefill, decode = {"numbers": QUICK, "monitored": True, "options": options}, pair.prefill, pair.decode
     decode.environment["MC_TRANSFER_TIMEOUT"] = "5"
     pair.start(transport, **settings)
-    assert [pair.serve(1), pair.serve(2, LONG)] == ["ok", "ok"] and decode.call("protections") == {"reads"}
+    assert [pair.serve(1), pair.serve(2, LONG)] == ["ok", "ok"] and decode.call("ways") == {way}
     faults = [
         (prefill.pause, [decode], prefill.resume),
         (decode.cut, [prefill, decode], lambda: (decode.reconnect(), decode.await_connections())),
@@ -165,7 +166,7 @@ def test_when_decode_reads_every_page_comes_back_after_a_pause_a_cut_and_a_kill_
         repair()
         assert strike == decode.kill or pair.end_of(room) != "ok"
         settled(prefill, decode)
-        assert pair.serve(10 + room, 100) == "ok"
+        assert pair.serve(10 + room, 100) == "ok" and decode.call("ways") == {way}
     settled(prefill, decode)
 
 
@@ -181,4 +182,4 @@ def test_an_engine_that_holds_the_gil_for_ten_seconds_loses_nothing(pair):
 
 @TRANSPORTS
 def test_a_short_soak(transport):
-    assert soak(transport, requests=600, faults=6)["outcomes"]["ok"] > 300
+    assert soak(transport, requests=600, faults=6, reads=transport == "mooncake")["outcomes"]["ok"] > 300

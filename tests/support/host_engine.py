@@ -97,6 +97,10 @@ class HostEngine(Engine):
         host = self.endpoint.host
         return {host.data_path(*each).protection for each in list(host.lookups.features)}
 
+    def ways(self):
+        """How KV has been observed to arrive at decode over NIXL or Mooncake."""
+        return {each["way"] for each in self.health()["paths"].values()}
+
     def declare_dead(self, name, epoch):
         self.endpoint.declare_dead(name, epoch)
 

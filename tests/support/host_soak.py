@@ -136,11 +136,19 @@ def soak(transport, requests, faults, seed=0, make_network=Network, pace=None, r
         outcomes, run.outcomes = run.outcomes, Counter()
         run.serve(PROBES)
         run.finish()
+        ways = run.decode.call("ways")
+        assert transport == "tcp" or ways == {"reads" if reads else "writes"}, f"the KV has taken {ways}"
         settled(*run.hosts.values())
         assert run.outcomes == {"ok": PROBES} and not run.wrong_pages, (run.outcomes, run.wrong_pages)
         assert outcomes.total() == requests and run.struck_writes > faults // 2, (outcomes, run.struck_writes)
         counts = {"faults": run.faults, "faults_during_writes": run.struck_writes, "outcomes": outcomes}
-        return {"transport": transport, "seed": seed, **counts, "seconds": round(time.monotonic() - began_s)}
+        return {
+            "transport": transport,
+            "reads": reads,
+            "seed": seed,
+            **counts,
+            "seconds": round(time.monotonic() - began_s),
+        }
 
 
 if __name__ == "__main__":
@@ -149,5 +157,5 @@ if __name__ == "__main__":
     parser.add_argument("--requests", type=int, default=10_000)
     parser.add_argument("--faults", type=int, default=50)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--reads", action="store_true", help="decode reads, as over NVLink")
+    parser.add_argument("--reads", action="store_true", help="decode reads, as over NVLink; needs mooncake here")
     print(json.dumps(soak(**vars(parser.parse_args()))))
