@@ -1,6 +1,7 @@
 """``kvpoll doctor --hosts`` between two network namespaces, with the real libraries, on host memory and emulated GPUs."""
 
 import json
+import os
 import re
 import shlex
 import subprocess
@@ -8,23 +9,29 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.emulated_cuda import launch
+from support.emulated_cuda import driver, launch
 from support.host_network import Network
 
 pytestmark = pytest.mark.engines
 
 PAGE = (Path(__file__).parents[2] / "docs" / "qualify.md").read_text()
-ARGUMENTS = shlex.split(re.search(r"^kvpoll doctor nixl (--hosts .*)$", PAGE, re.MULTILINE)[1])
-STEPS = ["bytes", "path", "speed", "abort", "pause prefill", "pause decode", "kill prefill", "kill decode"]
-ON_GPU = {"module": "support.emulated_cuda.real_nixl"}
+ARGUMENTS = shlex.split(re.search(r"^kvpoll doctor (--hosts \S+ \S+)", PAGE, re.MULTILINE)[1])
+STEPS = ["bytes", "path", "speed", "abort", "pause prefill", "pause decode", "kill prefill", "memory", "kill decode"]
+SERVER = {"host": "0.0.0.0", "secret_file": "secret", "token_file": "token"}
+GB200 = {"UCX_TLS": "cuda_copy,cuda_ipc,tcp", "UCX_CUDA_IPC_ENABLE_MNNVL": "y"}
+NO_IPC = {"UCX_TLS": "tcp,cuda_copy"}
+ON_GPUS = pytest.mark.skipif(not driver.FOLDER, reason="make engines builds the mock driver")
+LONG = pytest.mark.skipif("EVERY_SETUP" not in os.environ, reason="run `make test-doctor`")
 
-EMULATOR = (launch.HERE / "startup" / "sitecustomize.py").read_text()
+EMULATOR = "import support.doctor_on_gpus"
 IDLE_FENCE = """
 from kvpoll.runtime.transports.agents.generations import AgentTransport
 AgentTransport.close_generation = lambda self, generation: None
 """
 SHORT_COPY = """
 from kvpoll.runtime.transports.nixl import NixlAgent
+from kvpoll.runtime.transports.nixl.lists import Lists
+Lists.find = lambda *given: None
 whole = NixlAgent._ranges
 NixlAgent._ranges = lambda self, side, nbytes, device: whole(self, side, nbytes - (nbytes > 4096), device)
 """
@@ -40,25 +47,13 @@ class Hosts:
         (self.folder / "sitecustomize.py").write_text(
             f"import sys\nif 'forkserver' in sys.orig_argv[-1]: exec({code!r})"
         )
-        for host in self.both:
-            host.environment |= variables
-            host.environment["PYTHONPATH"] += f":{self.folder}:{launch.TESTS}"
+        for node, host in enumerate(self.both):
+            host.environment |= variables | {"MOCK_NODE": str(node)}
+            host.environment["PYTHONPATH"] += f":{self.folder}:{launch.TESTS}:{driver.FOLDER}"
 
-    def start(self, index, transport, *more):
+    def start(self, index, *more):
         host = self.both[index]
-        command = [
-            *host.enter,
-            sys.executable,
-            "-P",
-            "-m",
-            "kvpoll",
-            "doctor",
-            transport,
-            *ARGUMENTS,
-            "--mib",
-            "32",
-            *more,
-        ]
+        command = [*host.enter, sys.executable, "-P", "-m", "kvpoll", "doctor", *more, *ARGUMENTS, "--mib", "32"]
         streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         self.started.append(subprocess.Popen(command, env=host.environment, cwd=self.folder, **streams))
         return self.started[-1]
@@ -67,8 +62,16 @@ class Hosts:
         return json.loads((self.folder / f"kvpoll-doctor-{role}.json").read_text())
 
     def qualify(self, transport, options, *more):
+        """As ``run``, without a server's options."""
+        return self.run(transport, "--secret-file", "secret", "--options", json.dumps(options), *more)
+
+    def as_vllm(self, *more):
+        config = {"kv_connector": "KvpollConnector", "kv_connector_extra_config": SERVER | {"transport": "nixl"}}
+        return self.run("--kv-transfer-config", json.dumps(config), "--devices", "cuda:1", *more)
+
+    def run(self, *arguments):
         """The pairs of the report, on which both hosts must agree."""
-        commands = [self.start(index, transport, "--options", json.dumps(options), *more) for index in (0, 1)]
+        commands = [self.start(index, *arguments) for index in (0, 1)]
         outputs = [each.communicate(timeout=400)[0] for each in commands]
         report = self.report("decode")
         print(outputs[1], json.dumps([pair.get("logs") for pair in report["pairs"]], indent=1))
@@ -90,29 +93,69 @@ def hosts():
             each.wait()
 
 
-def assert_passed(pair, protection):
-    assert [(step["step"], step["result"]) for step in pair["steps"]] == [(name, "ok") for name in STEPS]
+def results(pair):
+    return {step["step"]: step["result"] for step in pair["steps"]}
+
+
+def assert_passed(pair, way):
+    assert results(pair) == {name: "ok" for name in STEPS if name != "memory" or pair["prefill"] != "cpu"}
     assert pair["steps"][1]["note"].startswith("eth0 to eth0")
-    assert pair["figures"]["protection"] == protection
+    assert pair["figures"]["way"] == way
     assert all(0 < pair["figures"][name] < 0.11 for name in ("gb_per_s", "bare_gb_per_s")), "faster than the link"
 
 
-def test_host_memory_qualifies_where_decode_reads(hosts):
-    [pair] = hosts.qualify("mooncake", {"allow_all_interfaces": True, "reads": True}, "--devices", "cpu")
-    assert_passed(pair, "reads")
+def test_an_sglang_server_fails_on_the_address_of_its_default_route_and_qualifies_with_the_right_one(hosts):
+    options, quick = {"allow_all_interfaces": True, "reads": True}, ("--devices", "cpu", "--limit-s", "3")
+    for number, host in enumerate(hosts.both, 1):
+        host.sh(
+            f"ip link add up0 type veth peer name up1; ip addr add 10.9.{number}.2/24 dev up0;"
+            "ip link set up0 up; ip link set up1 up; ip route replace default dev up0"
+        )
+    [pair] = hosts.qualify("mooncake", options, *quick)
+    assert results(pair) == {"bytes": "failed"} and re.match("10.9.1.2.*10.9.2.2.*advertise", pair["steps"][0]["note"])
+    for number, host in enumerate(hosts.both, 1):
+        server = json.dumps(SERVER | {"transport": "mooncake", "options": options})
+        host.environment |= {"KVPOLL_OPTIONS": server, "SGLANG_HOST_IP": f"10.0.0.{number}"}
+    assert_passed(*hosts.run("--devices", "cpu"), "reads")
 
 
+@ON_GPUS
+def test_vllms_gb200_recipe_reads_fabric_memory_over_nvlink(hosts):
+    hosts.at_startup(EMULATOR, **GB200)
+    [pair] = hosts.as_vllm()
+    assert results(pair) == dict.fromkeys(STEPS, "ok") and pair["figures"]["way"] == "reads"
+    assert "vllm-extensible" in pair["steps"][0]["note"] and pair["steps"][1]["note"].startswith("no NIC to no NIC")
+
+
+@ON_GPUS
+@LONG
+def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
+    hosts.at_startup(EMULATOR, **GB200, UCX_CUDA_IPC_CACHE="y")
+    [pair] = hosts.as_vllm("--limit-s", "8")
+    assert results(pair)["memory"] == "failed" and "UCX_CUDA_IPC_CACHE=n" in pair["steps"][-1]["note"]
+
+
+@ON_GPUS
+@LONG
+def test_memory_that_nvlink_cannot_reach_is_served_and_its_path_is_unproven(hosts):
+    hosts.at_startup(EMULATOR, **GB200)
+    [pair] = hosts.as_vllm("--memory", "torch")
+    assert results(pair) == dict.fromkeys(STEPS, "ok") | {"path": "unproven"} and pair["figures"]["way"] == "tcp"
+
+
+@ON_GPUS
 def test_gpu_memory_qualifies_with_the_fence(hosts):
-    hosts.at_startup(EMULATOR, UCX_TLS="tcp", MC_REDIS_PASSWORD="hidden")
-    [pair] = hosts.qualify("nixl", ON_GPU, "--devices", "cuda:1")
-    assert_passed(pair, "generations")
+    hosts.at_startup(EMULATOR, **NO_IPC, MC_REDIS_PASSWORD="hidden")
+    [pair] = hosts.qualify("nixl", {}, "--devices", "cuda:1")
+    assert_passed(pair, "writes")
     listed = hosts.report("decode")["hosts"]["prefill"]["environment"]
     assert "UCX_TLS" in listed and "MC_REDIS_PASSWORD" not in listed
 
 
+@ON_GPUS
 def test_a_broken_copy_fails_on_every_gpu(hosts):
-    hosts.at_startup(EMULATOR + SHORT_COPY)
-    pairs = hosts.qualify("nixl", ON_GPU)
+    hosts.at_startup(EMULATOR + SHORT_COPY, **NO_IPC)
+    pairs = hosts.qualify("nixl", {})
     assert len(pairs) == len(hosts.report("decode")["hosts"]["decode"]["gpus"]) > 1
     for index, pair in enumerate(pairs):
         [step] = pair["steps"]
@@ -124,16 +167,17 @@ def test_a_broken_copy_fails_on_every_gpu(hosts):
     [(IDLE_FENCE, {}, "late write"), ("", {"fence": False}, "has no fence")],
     ids=["idle", "off"],
 )
+@ON_GPUS
 def test_a_disabled_fence_fails(hosts, mistake, options, note):
-    hosts.at_startup(EMULATOR + mistake, UCX_TLS="tcp")
-    [pair] = hosts.qualify("nixl", ON_GPU | options, "--devices", "cuda:0", "--limit-s", "8")
+    hosts.at_startup(EMULATOR + mistake, **NO_IPC)
+    [pair] = hosts.qualify("nixl", options, "--devices", "cuda:0", "--limit-s", "8")
     assert pair["steps"][-1]["result"] == "failed" and note in pair["steps"][-1]["note"]
 
 
 def test_prefill_outlasts_a_wrong_secret_and_reports_a_decode_that_ends(hosts):
-    prefill = hosts.start(0, "tcp", "--devices", "cpu")
+    prefill = hosts.start(0, "tcp", "--secret-file", "secret", "--devices", "cpu")
     assert "rejects this secret" in hosts.start(1, "tcp", "--secret-file", "token").communicate(timeout=60)[0]
-    decode = hosts.start(1, "tcp", "--devices", "cpu")
+    decode = hosts.start(1, "tcp", "--secret-file", "secret", "--devices", "cpu")
     assert any(line.startswith("  abort") for line in decode.stdout)
     decode.kill()
     assert "failed: the other host's command has ended" in prefill.communicate(timeout=200)[0]

@@ -1,6 +1,10 @@
-.PHONY: read-guards
+.PHONY: read-guards test-doctor
 help::
 	@echo '  make read-guards      explore the read path and its mutants, also with two faults (3 minutes)'
+	@echo '  make test-doctor      kvpoll doctor --hosts between two namespaces, in every tested set-up'
 
 read-guards: $(FULL_STAMP)
 	@TWO_FAULTS=1 $(RUN) pytest -m '' tests/quality/test_read_guards.py $(ARGS)
+
+test-doctor:
+	@EVERY_SETUP=1 $(MAKE) engines ARGS='-k test_qualification'

@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from kvpoll.commands.options import lasting
 from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
-from kvpoll.engines import recipes
 from kvpoll.moved import forward
 from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_address, parse_host, resolve
 from kvpoll.runtime.system.own_host import own_secret
@@ -22,7 +21,9 @@ from kvpoll.runtime.transports.agents import setup_checks
 from kvpoll.spec.causes import known_causes
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.peer_check import PeerCheck
+from kvpoll.staging.qualification.allocators import KINDS
 from kvpoll.staging.qualification.rank import PORTS, Setup
+from kvpoll.staging.qualification.server import read_server
 from kvpoll.staging.qualification.session import GPU_MIB, HOST_MIB, Session
 from kvpoll.staging.transport_check import try_one
 
@@ -33,6 +34,7 @@ DEFAULTS: Final = ("shm", "tcp")
 LIMIT_S: Final = 60.0
 
 BETWEEN_HOSTS: Final = ("tcp", "nixl", "mooncake")
+OF_HOSTS: Final = ("devices", "mib", "port", "report", "memory", "kv-transfer-config", "disaggregation-ib-device")
 PORT: Final = 8990
 MIB_MAX: Final = 16_384
 REPORT: Final = "kvpoll-doctor-ROLE.json"
@@ -43,7 +45,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "Exit status: 1 if a named transport fails (without names, shm or tcp), or a step of --peer or --hosts."
     )
-    parser.add_argument("names", nargs="*", metavar="NAME", help="transports to test (default: all; with --hosts, tcp)")
+    parser.add_argument(
+        "names", nargs="*", metavar="NAME", help="transports to test (default: all; with --hosts, the server's)"
+    )
     parser.add_argument(
         "--limit-s",
         metavar="S",
@@ -57,14 +61,29 @@ def add(parser: argparse.ArgumentParser) -> None:
         help="from a decode host, check the prefill engine with this bootstrap server: network, secret, versions, data",
     )
     parser.add_argument("--secret-file", metavar="FILE", type=Path, help="with --peer or --hosts: the cluster's secret")
-    parser.add_argument("--host", metavar="ADDRESS", help="with --peer: listen here (default: on the route to it)")
-    parser.add_argument("--advertise", metavar="ADDRESS", help="with --peer: the address by which it reaches this host")
+    parser.add_argument(
+        "--host",
+        metavar="ADDRESS",
+        help="with --peer or --hosts: listen here (default: on the route to the peer; the server's option)",
+    )
+    parser.add_argument(
+        "--advertise",
+        metavar="ADDRESS",
+        help="with --peer or --hosts: the address by which the other reaches this host",
+    )
     parser.add_argument("--options", metavar="JSON", help="with --peer or --hosts: the transport's options")
     parser.add_argument(
         "--hosts",
         nargs=2,
         metavar="HOST",
         help="run on both of these hosts, prefill's first, to check each device: bytes, path, speed and late writes",
+    )
+    parser.add_argument(
+        "--kv-transfer-config", metavar="JSON", help="with --hosts: as given to vLLM (SGLang's KVPOLL_OPTIONS is read)"
+    )
+    parser.add_argument("--disaggregation-ib-device", metavar="NICS", help="with --hosts: as given to SGLang")
+    parser.add_argument(
+        "--memory", choices=KINDS, help="with --hosts: the GPU cache's allocator (default: the engine's)"
     )
     parser.add_argument(
         "--devices", metavar="LIST", help="with --hosts: such as cuda:0,cuda:1 (default: every GPU, or else cpu)"
@@ -82,8 +101,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the checks, print the results, and return the exit status."""
     if arguments.hosts:
         return _qualify(arguments, screen)
-    if any(each is not None for each in (arguments.devices, arguments.mib, arguments.port, arguments.report)):
-        raise BadInput("--devices, --mib, --port and --report need --hosts PREFILL DECODE")
+    if any(getattr(arguments, each.replace("-", "_")) is not None for each in OF_HOSTS):
+        raise BadInput(f"--{', --'.join(OF_HOSTS)} need --hosts PREFILL DECODE")
     if arguments.peer is not None:
         return _check_peer(arguments, screen)
     if any((arguments.secret_file, arguments.host, arguments.advertise, arguments.options)):
@@ -147,14 +166,19 @@ def _qualify(arguments: argparse.Namespace, screen: Screen) -> int:
     _check_arguments(arguments)
     hosts = dict(zip(("prefill", "decode"), (resolve(parse_host(each)) for each in arguments.hosts), strict=True))
     roles = [role for role, host in hosts.items() if is_own(host)]
-    setup = _setup(arguments, hosts, roles)
+    _check_hosts(hosts, roles)
+    *others, setup = (_setup(arguments, role, hosts[role], len(roles) == len(hosts)) for role in roles)
     path = arguments.report or Path(REPORT.replace("ROLE", setup.role))
     say = (lambda line: print(line, file=sys.stderr, flush=True)) if arguments.json else screen.say
+    server = setup.server
+    assumed = f"no KVPOLL_OPTIONS or --kv-transfer-config; assuming a server whose host is {server.options.get('host')}"
+    for line in (f"the server's options are from {server.source}" if server.source else assumed, *server.warnings):
+        say(line)
     with screen.status("starting") as tell:
         session = Session(setup, say, tell)
         _write(path, session.report)  # to fail before the checks, if at all
         try:
-            session.run(hosts["prefill"], len(roles) == len(hosts), arguments.mib)
+            session.run(hosts["prefill"], next(iter(others), None), arguments.mib)
         finally:
             _write(path, session.report)
     if arguments.json:
@@ -175,8 +199,8 @@ def _qualify(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _check_arguments(arguments: argparse.Namespace) -> None:
     """Raises BadInput for an argument that does not fit ``--hosts``."""
-    if any((arguments.peer, arguments.host, arguments.advertise)):
-        raise BadInput("--hosts starts its own processes at those addresses; leave out --peer, --host and --advertise")
+    if arguments.peer:
+        raise BadInput("--hosts starts its own processes at those addresses; leave out --peer")
     if len(arguments.names) > 1 or not set(arguments.names) <= set(BETWEEN_HOSTS):
         raise BadInput(f"--hosts tests one transport; name one of {', '.join(BETWEEN_HOSTS)}")
     for name, most in (("mib", MIB_MAX), ("port", 65_536 - len(PORTS))):
@@ -184,25 +208,32 @@ def _check_arguments(arguments: argparse.Namespace) -> None:
             raise BadInput(f"--{name} {value}: give a number from 1 to {most}")
 
 
-def _setup(arguments: argparse.Namespace, hosts: dict[str, str], roles: list[str]) -> Setup:
-    """This host's settings. roles: those whose address is its own. Raises BadInput."""
+def _check_hosts(hosts: dict[str, str], roles: list[str]) -> None:
+    """roles: those whose address is this machine's. Raises BadInput."""
     local = [is_loopback(host) for host in hosts.values()]
     if not roles or any(local) != all(local):
         problem = "one is a loopback address" if roles else "neither is an address of this machine"
         raise BadInput(f"--hosts {' '.join(hosts.values())}: {problem}; give those by which the two reach each other")
-    if arguments.secret_file is None and not all(local):
+
+
+def _setup(arguments: argparse.Namespace, role: str, host: str, is_alone: bool) -> Setup:
+    """The settings of one role on this host. Raises BadInput."""
+    flags = {"host": arguments.host, "advertise": arguments.advertise, "options": _options(arguments.options)}
+    flags |= {"transport": "".join(arguments.names), "secret_file": str(arguments.secret_file or "")}
+    flags = {name: value for name, value in flags.items() if value}
+    server = read_server(arguments.kv_transfer_config, arguments.disaggregation_ib_device, flags, host)
+    transport, secret_file = server.options["transport"], server.options.get("secret_file")
+    if transport not in BETWEEN_HOSTS:
+        raise BadInput(f"{server.source}: the transport is {transport!r}; --hosts tests {', '.join(BETWEEN_HOSTS)}")
+    checked(transport, server.options.get("options", {}))
+    if not secret_file and not is_loopback(host):
         raise BadInput("--hosts needs --secret-file, the same on both hosts; make one: openssl rand -hex 32 > secret")
     devices = tuple((arguments.devices or "").replace(",", " ").split())
     if not all(re.fullmatch("cpu|cuda:[0-9]{1,2}", each) for each in devices):
         raise BadInput(f"--devices {arguments.devices}: give cpu, or GPUs such as cuda:0,cuda:1")
-    [transport] = arguments.names or ["tcp"]
-    options = recipes.from_sglang({"transport": transport, "options": _options(arguments.options)}, None).options[
-        "options"
-    ]
-    checked(transport, options)
-    port = arguments.port or (0 if len(roles) == len(hosts) else PORT)
-    secret = _secret(arguments.secret_file) or own_secret()
-    return Setup(roles[-1], hosts[roles[-1]], port, secret, transport, options, devices, arguments.limit_s)
+    port = arguments.port or (0 if is_alone else PORT)
+    secret = _secret(Path(str(secret_file)) if secret_file else None) or own_secret()
+    return Setup(role, host, port, secret, server, devices, arguments.limit_s, arguments.memory)
 
 
 def _write(path: Path, report: dict[str, Any]) -> None:

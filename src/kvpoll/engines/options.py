@@ -15,7 +15,7 @@ from kvpoll.runtime import BootstrapServer, KVPool, Settings
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.operations.admin import Admin
-from kvpoll.runtime.system.addresses import Address, is_loopback, parse_host
+from kvpoll.runtime.system.addresses import WILDCARDS, Address, advertised, is_loopback, parse_address, parse_host
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
@@ -116,6 +116,15 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
 def host(given: Mapping[str, Any], option: str = "host") -> str:
     """The host that kvpoll listens on. It is independent of the engine's ``--host``, which API clients can reach."""
     return parse_host(str(given.get(option) or "127.0.0.1"), option)
+
+
+def bootstrap_hosts(given: Mapping[str, Any]) -> tuple[str, str]:
+    """The host on which prefill's bootstrap server listens, and the one that it advertises. Raises BadInput."""
+    named = None if given.get("bootstrap") is None else parse_address(str(given["bootstrap"]), 0).host
+    if named is not None and named not in WILDCARDS:
+        return named, named
+    listens = named or host(given)
+    return listens, advertised(given.get("host") or listens, given.get("advertise"))
 
 
 def check_node(given: Mapping[str, Any], first_machine: str) -> None:

@@ -14,7 +14,13 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.engines import options
 from kvpoll.runtime.system.addresses import WILDCARDS, is_loopback, is_own
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
+
+VARIABLE: Final = "KVPOLL_OPTIONS"
+"""Holds the options in SGLang."""
+
+VLLM_ONLY: Final = ("bootstrap", "group_by_heads")
 
 
 class Translation(NamedTuple):
@@ -105,6 +111,30 @@ VLLM: Final[Rules] = {
 
 LIBRARIES: Final = {"mooncake": "MC_.*", "nixl": "UCX_(?!HOME|VERSION|RCACHE_MAX_UNRELEASED).*"}
 """The variables that each transport's library reads by itself, without those that images and vLLM always set."""
+
+
+def json_object(text: str, where: str) -> dict[str, Any]:
+    """Parse options. where: their source, for messages. Raises BadInput."""
+    try:
+        given = json.loads(text)
+    except (ValueError, RecursionError) as error:
+        raise BadInput(f"{where} is no JSON: {error}") from None
+    if not isinstance(given, dict):
+        raise BadInput(f'{where} is no JSON object; give {{"NAME": VALUE, ...}}')
+    return given
+
+
+def of_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
+    """Check and complete the options of an SGLang server. Raises BadInput."""
+    options.check(given, VARIABLE)
+    return from_sglang({"transport": ADAPTERS["sglang"].transport, **given}, ib_device)
+
+
+def of_vllm(extra: Mapping[str, Any], **settings: Any) -> Recipe:
+    """Check and complete the ``kv_connector_extra_config`` of a vLLM server, given its other settings. Raises BadInput."""
+    own, theirs = split_vllm({"transport": ADAPTERS["vllm"].transport, **extra})
+    options.check(own, "kv_connector_extra_config", *VLLM_ONLY)
+    return carry_over(own, theirs | settings, VLLM)
 
 
 def from_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:

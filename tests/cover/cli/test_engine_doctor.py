@@ -79,6 +79,8 @@ LOCAL = "--hosts localhost localhost"
         (f"{LOCAL} --mib 999999", "from 1 to"),
         (f"{LOCAL} --devices gpu0", "cuda:0"),
         (f'{LOCAL} --options {{"nic":1}}', "no option 'nic'"),
+        (f"{LOCAL} --kv-transfer-config [", "is no JSON"),
+        (f'{LOCAL} --kv-transfer-config {{"transport":"nixl"}}', "whole value"),
         (f"{LOCAL} --report .", "cannot be written"),
     ],
 )

@@ -143,8 +143,8 @@ CARRIES_A_CAUSE = {"AbortRequested", "RouteUnavailable", "Status Failed", "leg_a
 
 RETURNS_A_CAUSE = {"_unknown", "conflict"}
 
-LOOKALIKES = {"announced", "first token"}
-"""Found by the search, but a timer's name and the label of an explorer step."""
+LOOKALIKES = {"announced", "first token", "revoked by its owner"}
+"""Found by the search, but a timer's name, the label of an explorer step and the refusal of an offer."""
 
 
 def name_of(node: ast.AST) -> object:

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 
 from kvpoll.runtime.system.addresses import listen
-from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.plans.parts import Part, Side
+from kvpoll.runtime.transports.reading.paths import TwoPathTransport
 from kvpoll.runtime.transports.writing.posting import decode
 from kvpoll.staging.qualification.pages import PLANES
 
@@ -19,7 +19,7 @@ from kvpoll.staging.qualification.pages import PLANES
 class BareLibrary:
     """One call of NIXL or Mooncake for contiguous memory, through the agent that an idle endpoint has made."""
 
-    def __init__(self, transport: AgentTransport, nbytes: int) -> None:
+    def __init__(self, transport: TwoPathTransport, nbytes: int) -> None:
         self._transport, self._nbytes = transport, nbytes
 
     def target(self) -> list[Any]:
@@ -41,9 +41,10 @@ class BareLibrary:
         own, size = transport.regions[0], self._nbytes // PLANES
         here = Side(np.array([own.address]), np.arange(PLANES) * size, own.kind == "cuda")
         there = Side(np.array([body.regions[0][0]]), here.columns, kind == "cuda")
+        agent = transport.reading_agent(max(transport.agents)) if is_read else transport.agent
         began_s = time.perf_counter()
-        ticket = transport.agent.start(body, Part(here, there, np.full(PLANES, size)), is_read)
-        while not transport.agent.landed(ticket):
+        ticket = agent.start(body, Part(here, there, np.full(PLANES, size)), is_read)
+        while not agent.landed(ticket):
             time.sleep(0)
         return time.perf_counter() - began_s
 
@@ -51,14 +52,15 @@ class BareLibrary:
 class BareSocket:
     """One TCP connection between host buffers."""
 
-    def __init__(self, host: str, port: int, nbytes: int) -> None:
+    def __init__(self, host: str, advertised: str, port: int, nbytes: int) -> None:
+        self._advertised = advertised
         self._address, self._buffer = (host, port), np.ones(nbytes, np.uint8).data
 
     def target(self) -> list[Any]:
         """Listen for one transfer. Returns what the other side passes to ``seconds``."""
         listener = listen(*self._address)
         threading.Thread(target=self._receive, args=(listener,), daemon=True).start()
-        return list(listener.getsockname()[:2])
+        return [self._advertised, listener.getsockname()[1]]
 
     def progress(self) -> bool:
         """False: the target has a thread."""

@@ -62,14 +62,22 @@ class Checks:
             "pause prefill": partial(self._fault, self._pause_prefill),
             "pause decode": partial(self._fault, self._pause_decode),
             "kill prefill": partial(self._fault, self._kill_prefill),
+            **({} if devices[0] == "cpu" else {"memory": self._memory}),
             "kill decode": self._kill_decode,
         }
 
     def _bytes(self) -> str:
         self._start_prefill()
         self._decode("start", self._devices[1], self._mib)
-        self._transfer()
-        return f"{self._mib} MiB in scattered pages are right, and no other page has changed"
+        prefill, decode = self._prefill("facts"), self._decode("facts")
+        ends = " to ".join(f"{each['address']} ({each['memory']} memory)" for each in (prefill, decode))
+        try:
+            self._transfer()
+        except Failed as error:
+            advice = "Each host must reach the other's address, which the options host and advertise set"
+            raise Failed(f"{ends}: {error}" + f". {advice}" * bool(self._decode("failure"))) from None
+        self._free_bytes = self._prefill("facts")["free"]  # after a transfer, which makes the library allocate
+        return f"{ends}: {self._mib} MiB are right, and no other page has changed"
 
     def _path(self) -> str:
         sides = self._prefill, self._decode
@@ -79,18 +87,20 @@ class Checks:
         for side, old in zip(sides, before, strict=True):
             names = [name for name, count in side("traffic").items() if count - old.get(name, count) >= least]
             used.append(", ".join(names) or "no NIC")
-        protection, reason = self._decode("path")
-        self.figures["protection"] = protection
+        protection, way, reason = self._decode("path")
+        self.figures |= {"protection": protection, "way": way}
+        if protection and way == "tcp":
+            raise Skipped(f"{used[0]} to {used[1]} over kvpoll's tcp, since the library cannot read: {reason}")
         how = f"{PROTECTIONS[protection]} ({reason})" if protection else "decode receives, and can refuse late bytes"
         return f"{used[0]} to {used[1]}; {how}"
 
     def _speed(self) -> str:
-        is_read = self.figures["protection"] == "reads"
-        caller, target = (self._decode, self._prefill) if is_read else (self._prefill, self._decode)
-        rounds = [(caller("bare_seconds", target("bare_target"), is_read), self._transfer()) for _ in range(ROUNDS)]
+        way = self.figures["way"]
+        caller, target = (self._decode, self._prefill) if way == "reads" else (self._prefill, self._decode)
+        rounds = [(caller("bare_seconds", target("bare_target", way), way), self._transfer()) for _ in range(ROUNDS)]
         bare, own = ((self._mib << 20) / statistics.median(each) / 1e9 for each in zip(*rounds, strict=True))
         self.figures |= {"gb_per_s": own, "bare_gb_per_s": bare}
-        return f"{own:.3g} GB/s; the bare {'library' if self.figures['protection'] else 'socket'} has {bare:.3g} GB/s"
+        return f"{own:.3g} GB/s; the bare {'socket' if way == 'tcp' else 'library'} has {bare:.3g} GB/s"
 
     # -- faults
 
@@ -135,6 +145,18 @@ class Checks:
         outcome = self._finish()
         self._start_prefill()
         return outcome
+
+    def _memory(self) -> str:
+        """A real prefill fills its GPU, so it cannot restart while decode keeps its predecessor's cache mapped."""
+        until_s = time.monotonic() + self._limit_s
+        while (lost_mib := (self._free_bytes - self._prefill("facts")["free"]) >> 20) >= self._mib:
+            if time.monotonic() > until_s:
+                raise Failed(
+                    f"{lost_mib:,} MiB of the killed prefill's GPU memory are still allocated, so a server could not "
+                    "restart; use nixl with UCX_CUDA_IPC_CACHE=n, or RDMA, and keep other processes off this GPU"
+                )
+            time.sleep(0.2)
+        return "the killed prefill's GPU memory is free again"
 
     def _kill_decode(self) -> str:
         for _ in range(ATTEMPTS):

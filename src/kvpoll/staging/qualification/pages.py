@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-import os
-from contextlib import nullcontext
+import math
+from collections.abc import Callable
 from typing import Any, Final
 
 import numpy as np
 
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.pool import bytes_of
-from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.gpu.cuda_device import torch_with_cuda
 from kvpoll.spec.source import BadInput
 
@@ -29,10 +28,11 @@ SHIFTS: Final = 4093
 class Pages:
     """A pool, and the scattered pages in it that every request uses. No byte of a request is zero.
 
-    device: "cpu" or "cuda:N". count: pages of a request. seed: for their order. Raises BadInput.
+    device: "cpu" or "cuda:N". count: pages of a request. seed: for their order. allocate: returns that many bytes on
+    the GPU, which is selected. Raises BadInput.
     """
 
-    def __init__(self, device: str, count: int, seed: int) -> None:
+    def __init__(self, device: str, count: int, seed: int, allocate: Callable[[Any, int], Any]) -> None:
         shape = PLANES, count + count // 4 + 1, PAGE_BYTES
         layout = Layout(tuple(range(PLANES // 2)), shape[1], 64, heads=8, head_dim=128, dtype="uint8", rows=4)
         order = np.random.default_rng(seed).permutation(layout.pages)
@@ -44,25 +44,24 @@ class Pages:
             self.pool = KVPool.on_host(layout)
             self._planes = bytes_of(self.pool.regions()[0])[: np.prod(shape)].reshape(shape)
         else:
-            self._planes = self._allocate(self._torch, device, shape)
+            self._select(self._torch, device)
+            self._planes = allocate(self._torch, math.prod(shape)).view(shape)
             self.pool = KVPool.adopt(layout, dict(zip(layout.planes, self._planes, strict=True)))
             arrays = [self._torch.from_numpy(each).to(device) for each in arrays]
         self._used, self._others, self._random = arrays
         self._marks = self._planes[:, :, MARK_STRIDE - 1 :: MARK_STRIDE]
         self.clear()
 
-    def _allocate(self, torch: Any, device: str, shape: tuple[int, ...]) -> Any:
-        """NVLink between machines reaches only fabric memory, which is selected as in SGLang."""
+    def _select(self, torch: Any, device: str) -> None:
         index = torch.device(device).index
         if index >= torch.cuda.device_count():
             raise BadInput(f"torch sees {torch.cuda.device_count()} GPUs, so there is no {device}; change --devices")
         torch.cuda.set_device(index)
-        self._fabric = None
-        if os.environ.get("SGLANG_MOONCAKE_CUSTOM_MEM_POOL", "").lower() in ("true", "nvlink"):
-            allocator = load_engine("mooncake.allocator", "mooncake").NVLinkAllocator.get_allocator(device)
-            self._fabric = torch.cuda.MemPool(allocator.allocator())
-        with nullcontext() if self._fabric is None else torch.cuda.use_mem_pool(self._fabric):
-            return torch.empty(shape, dtype=torch.uint8, device=device)
+
+    def free_bytes(self) -> int | None:
+        """The GPU's free memory, with what torch has reserved in this process; None on the host."""
+        cuda = None if self._torch is None else self._torch.cuda
+        return None if cuda is None else int(cuda.mem_get_info()[0] + cuda.memory_reserved())
 
     def fill(self, room: int) -> None:
         """Write the bytes of a request."""

@@ -6,16 +6,17 @@ import hashlib
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from kvpoll.engines.options import SWITCH_S
+from kvpoll.engines import options
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.system.addresses import Address
-from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.spec.protocol import REFERENCE, load
+from kvpoll.staging.qualification import allocators
 from kvpoll.staging.qualification.bare import BareLibrary, BareSocket
 from kvpoll.staging.qualification.pages import Pages
+from kvpoll.staging.qualification.server import Server
 
 NUMBERS: Final = {"drain_timeout_s": 1, "heartbeat_interval_s": 0.5, "heartbeat_max_silent": 60}
 """Shorter waits than the defaults. They change when pages return, but not the proof that is needed."""
@@ -26,16 +27,24 @@ PORTS: Final = ("link", "bootstrap", "prefill", "decode", "socket")
 
 @dataclass(frozen=True)
 class Setup:
-    """What a host's own command line decides. first_port: of ``PORTS``, or 0 for any. limit_s: of each wait."""
+    """What a host's own command line decides.
+
+    host: its address in ``--hosts``. first_port: of ``PORTS``, or 0 for any. limit_s: of each wait. memory: one of
+    ``allocators.KINDS``, or None for the engine's default.
+    """
 
     role: str
     host: str
     first_port: int
     secret: bytes = field(repr=False)
-    transport: str
-    options: dict[str, Any]
+    server: Server
     devices: tuple[str, ...]
     limit_s: float
+    memory: str | None = None
+
+    @property
+    def transport(self) -> str:
+        return str(self.server.options["transport"])
 
     def port(self, use: str) -> int:
         """The port for one of ``PORTS``."""
@@ -46,39 +55,49 @@ class Rank:
     """What a ``Worker`` serves. It reports its bootstrap address, or "" on decode, when it is ready."""
 
     def __init__(self, report: Callable[[str], None], setup: Setup, device: str, mib: int) -> None:
-        sys.setswitchinterval(SWITCH_S)
+        sys.setswitchinterval(options.SWITCH_S)
         self._limit_s, self._is_prefill = setup.limit_s, setup.role == "prefill"
-        self._pages = Pages(device, mib, seed=self._is_prefill)
-        token, bootstrap = hashlib.sha256(b"kvpoll doctor" + setup.secret).hexdigest(), ""
-        if self._is_prefill:
-            self._server = BootstrapServer(
-                load(), load().profile(REFERENCE), setup.host, setup.port("bootstrap"), token
-            )
-            bootstrap = str(Address(setup.host, self._server.start().port))
-        settings = Settings(
-            self._pages.pool.layout,
-            bootstrap,
-            name="" if self._is_prefill else "doctor",
-            pool=self._pages.pool,
-            numbers=dict(NUMBERS),
-            host=setup.host,
-            port=setup.port(setup.role),
-            transport=setup.transport,
-            options=setup.options,
-            token=token,
-            secret=setup.secret,
-        )
+        self._memory, self._setup, self._device = "host", setup, device
+        self._pages = Pages(device, mib, self._is_prefill, self._allocate)
+        settings, bootstrap = self._settings(setup)
         self._endpoint: Any = (PrefillEndpoint if self._is_prefill else DecodeEndpoint)(settings)
         if isinstance(self._endpoint, PrefillEndpoint):
             self._endpoint.wait_registered(setup.limit_s)
-        transport = self._endpoint.host.transport
-        self._bare = (
-            BareLibrary(transport, mib << 20)
-            if isinstance(transport, AgentTransport)
-            else BareSocket(setup.host, setup.port("socket"), mib << 20)
-        )
+        self._socket: BareSocket | None = None
+        self._nbytes = mib << 20
         self._is_bare_target = self._is_reclaimed = False
         report(bootstrap)
+
+    def _allocate(self, torch: Any, nbytes: int) -> Any:
+        setup = self._setup
+        self._memory = setup.memory or allocators.default_kind(setup.server.engine, setup.transport)
+        tensor, self._allocator = allocators.allocate(torch, self._memory, setup.transport, self._device, nbytes)
+        return tensor
+
+    def _settings(self, setup: Setup) -> tuple[Settings, str]:
+        """The server's settings with short timeouts, and the address of the bootstrap server that prefill starts."""
+        given = {**setup.server.options, "numbers": dict(NUMBERS), "trace": None}
+        given["port"] = setup.first_port and (given.get("port") or setup.port(setup.role))
+        token, own, routed = options.read(given, "token"), "", ""
+        if not setup.server.source:
+            token = hashlib.sha256(b"kvpoll doctor" + setup.secret).hexdigest()
+        if self._is_prefill:
+            listens, reachable = options.bootstrap_hosts(given)
+            self._server = BootstrapServer(load(), load().profile(REFERENCE), listens, setup.port("bootstrap"), token)
+            own = str(Address(reachable, self._server.start().port))
+            # vLLM's prefill names the address in its response. SGLang's router names the host of its own list.
+            routed = own if setup.server.engine == "vllm" else str(Address(setup.host, self._server.port))
+        settings = options.settings(given, self._pages.pool, own, "doctor")
+        return replace(settings, token=token, secret=settings.secret if setup.server.source else setup.secret), routed
+
+    def facts(self) -> dict[str, Any]:
+        """The address that this rank advertises, the kind of its memory, and the free memory of its GPU."""
+        settings = self._endpoint.settings
+        return {
+            "address": settings.advertise or settings.host,
+            "memory": self._memory,
+            "free": self._pages.free_bytes(),
+        }
 
     # -- a request
 
@@ -153,18 +172,30 @@ class Rank:
     # -- the path
 
     def path(self) -> list[str]:
-        """Decode's protection from the prefill rank, and the reason for it."""
+        """Decode's protection from the prefill rank, the way that the bytes have taken, and the reason for it."""
         host = self._endpoint.host
-        return list(host.data_path(*next(iter(host.lookups.features)))[:2])
+        protection, reason, _ = host.data_path(*next(iter(host.lookups.features)))
+        taken = next(iter(self._endpoint.health().get("paths", {}).values()), {"way": "tcp", "reason": reason})
+        return [protection, taken["way"], taken["reason"] if taken["way"] == "tcp" else reason]
 
-    def bare_target(self) -> list[Any]:
+    def _bare_of(self, way: str) -> BareLibrary | BareSocket:
+        """A library that kvpoll has stopped using is not called: its read may be emulated, or stale."""
+        if way != "tcp":
+            return BareLibrary(self._endpoint.host.transport, self._nbytes)
+        settings = self._endpoint.settings
+        self._socket = self._socket or BareSocket(
+            settings.host, settings.advertise or settings.host, self._setup.port("socket"), self._nbytes
+        )
+        return self._socket
+
+    def bare_target(self, way: str) -> list[Any]:
         """Become the target of a transfer without kvpoll, until the next request."""
-        self._is_bare_target = True
+        self._is_bare_target, self._bare = True, self._bare_of(way)
         return self._bare.target()
 
-    def bare_seconds(self, target: list[Any], is_read: bool) -> float:
+    def bare_seconds(self, target: list[Any], way: str) -> float:
         """The duration of a transfer without kvpoll."""
-        return self._bare.seconds(target, is_read)
+        return self._bare_of(way).seconds(target, way == "reads")
 
     def step(self) -> None:
         """Called between two calls."""

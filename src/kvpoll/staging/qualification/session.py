@@ -5,12 +5,12 @@ from __future__ import annotations
 import tempfile
 from collections.abc import Callable
 from contextlib import ExitStack, closing
-from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.runtime.system.addresses import Address
+from kvpoll.spec.causes import cause_in
 from kvpoll.staging.peer_check import Failed, Skipped
 from kvpoll.staging.qualification import link
 from kvpoll.staging.qualification.checks import Checks
@@ -41,16 +41,16 @@ class Session:
             "pairs": [],
         }
 
-    def run(self, prefill_host: str, is_alone: bool, mib: int | None) -> None:
-        """Play this host's role; with ``is_alone``, prefill's too. Raises BadInput if the hosts do not meet."""
+    def run(self, prefill_host: str, both: Setup | None, mib: int | None) -> None:
+        """Play this host's role; with ``both``, prefill's too. Raises BadInput if the hosts do not meet."""
         setup, address = self._setup, Address(prefill_host, self._setup.port("link"))
         with ExitStack() as stack:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvpoll-doctor-")))
             own = Side(setup, folder)
             stack.callback(own.kill)
             try:
-                if is_alone:
-                    prefill = Side(replace(setup, role="prefill", host=prefill_host), folder)
+                if both is not None:
+                    prefill = Side(both, folder)
                     stack.callback(prefill.kill)
                     self._lead(prefill, own, mib)
                     return
@@ -110,6 +110,10 @@ class Session:
         for side in sides.values():
             side("kill")
         pair["logs"] = {role: side("log") for role, side in sides.items()}
+        # Once faults have been injected, the libraries' errors are expected.
+        for role, lines in pair["logs"].items() if len(pair["steps"]) == 1 else ():
+            if (cause := cause_in("\n".join(lines))) is not None:
+                self._show(f"  From {role}'s log: {cause.means} Check: {cause.check}. Remedy: {cause.remedy}.")
 
     def steps(self, result: str) -> list[str]:
         """The steps that had this result, each with decode's device."""

@@ -1,0 +1,57 @@
+"""GPU memory from the allocator that the engine takes its KV cache from. NVLink and RDMA cannot reach every kind."""
+
+from __future__ import annotations
+
+import os
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any, Final
+
+from kvpoll.spec.source import BadInput
+
+KINDS: Final = ("torch", "mooncake-nvlink", "mooncake-barex", "vllm-cumem", "vllm-extensible")
+SGLANG_POOLS: Final = {"true": "mooncake-nvlink", "NVLINK": "mooncake-nvlink", "BAREX": "mooncake-barex"}
+
+
+def default_kind(engine: str, transport: str) -> str:
+    """The kind that the installed engine chooses without further flags. The GPU must be selected."""
+    if engine == "sglang":
+        pool = os.environ.get("SGLANG_MOONCAKE_CUSTOM_MEM_POOL", "")
+        return SGLANG_POOLS.get(pool) or SGLANG_POOLS.get(pool.lower(), "torch")
+    if not find_spec("vllm") or not find_spec("vllm.utils.vmm_driver"):
+        return "torch"
+    driver = import_module("vllm.utils.vmm_driver")
+    if not hasattr(driver, "imex_channel_available"):
+        raise BadInput("this vLLM's choice of an allocator is not known; name it with --memory")
+    handles = _handle_types(transport)
+    is_off = (handles and not driver.imex_channel_available()) or driver.vmm_unavailable_reason(handles)
+    return "torch" if is_off else "vllm-extensible"
+
+
+def allocate(torch: Any, kind: str, transport: str, device: str, nbytes: int) -> tuple[Any, object]:
+    """A tensor of bytes, and what must live as long as it does. Raises BadInput if the allocator is not installed."""
+    try:
+        if kind == "vllm-extensible":
+            make = import_module("vllm.utils.extensible_tensor").ExtensibleTensor
+            owner = make(nbytes, device=device, export_handle_types=_handle_types(transport))
+            owner.resize_per_segment_(nbytes)
+            return owner.full_view(), owner
+        if kind == "vllm-cumem":
+            owner = import_module("vllm.device_allocator.cumem").CuMemAllocator.get_instance()
+            scope = owner.use_memory_pool(tag="kv_cache")
+        elif kind != "torch":
+            pools = import_module("mooncake.allocator")
+            pool = pools.NVLinkAllocator if kind == "mooncake-nvlink" else pools.BarexAllocator
+            owner = torch.cuda.MemPool(pool.get_allocator(device).allocator())
+            scope = torch.cuda.use_mem_pool(owner)
+        else:
+            owner, scope = None, torch.cuda.device(device)
+    except ImportError as error:
+        raise BadInput(f"{kind} memory: {error}; run this in the server's environment, or change --memory") from None
+    with scope:
+        return torch.empty(nbytes, dtype=torch.uint8, device=device), owner
+
+
+def _handle_types(transport: str) -> int:
+    """What the vLLM adapter asks for: only NIXL exports fabric handles."""
+    return int(import_module("vllm.utils.vmm_driver").MEM_HANDLE_TYPE_FABRIC) if transport == "nixl" else 0
