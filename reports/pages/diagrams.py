@@ -286,6 +286,30 @@ def _text(x: int, y: int, text: str, size: int, colour: str, family: str, weight
 # The page
 # ----------------------------------------------------------------------------------------------------
 
+ALLOWANCES: Final = {
+    "S6": "Its clock restarts when a fault that cut off one of the request's ranks ends.",
+    "S9": "A later cause may come first after a broken link, or with prefill first. Without attempt numbers, it may "
+    "be the cause of another request in the same room.",
+    "L1": "Time in which an engine is paused or cut off from the router does not count for the client, only for ranks"
+    " that have the request. The router's own timeout is not simulated.",
+    "L2": "Its clock restarts after a broken link, after an outage of a bootstrap server that decode still needs, and"
+    " one `heartbeat_interval_s` after a lost message. With prefill first, it starts when decode has found "
+    "prefill.",
+    "L3": "Checked only in runs with an engine mechanism or hooks.",
+    "L5": "Not explored.",
+    "L6": "Not explored.",
+    "L7": "Not explored. A broken link explains a timeout. Decode has two seconds after finding prefill to report "
+    "that it waits for memory.",
+    "L8": "Explored only until the first fault. Exempt are requests admitted within four seconds after a fault on "
+    "their own ranks or links, or before all ranks of their prefill have registered again.",
+    "L9": "A write that has started is ignored; `waiting_timeout_s` limits it.",
+    "L10": "Not explored. The exemptions of no-needless-failure apply, and after a fault a write may take a minute.",
+    "R1": "Its clock restarts after a broken link. It allows a whole timeout instead of ten seconds if one of the "
+    "request's ranks has stopped, or decode had to refuse its room.",
+    "R3": "Not explored.",
+}
+"""What the check of an invariant lets pass, in short. The docstring of its monitor states it exactly."""
+
 PREFACE: Final = f"""# Protocol reference
 
 <!-- Generated from spec/ by `{COMMAND}`; edit the files there and run it again. -->
@@ -316,8 +340,8 @@ def page(protocol: Protocol) -> str:
         for defect in protocol.defects.values()
     ]
     invariants = [
-        (name, invariant.name, invariant.klass, invariant.sentence, ", ".join(_breakers(protocol, name)))
-        for name, invariant in INVARIANTS.items()
+        (name, each.name, each.klass, each.sentence, ALLOWANCES.get(name, ""), ", ".join(_breakers(protocol, name)))
+        for name, each in INVARIANTS.items()
     ]
     parts = [
         PREFACE.rstrip(),
@@ -327,7 +351,7 @@ def page(protocol: Protocol) -> str:
         DEFECTS,
         markdown(("defect", "what happens", "violates", "source"), defects),
         "## Invariants",
-        markdown(("id", "name", "class", "what must hold", "violated by"), invariants),
+        markdown(("id", "name", "class", "what must hold", "allowances", "violated by"), invariants),
     ]
     return "\n\n".join(parts) + "\n"
 
