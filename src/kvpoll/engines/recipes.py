@@ -131,7 +131,7 @@ def of_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
 
 
 def of_vllm(extra: Mapping[str, Any], **settings: Any) -> Recipe:
-    """Check and complete the ``kv_connector_extra_config`` of a vLLM server, given its other settings. Raises BadInput."""
+    """Check and complete the ``kv_connector_extra_config`` of a vLLM server with these settings. Raises BadInput."""
     own, theirs = split_vllm({"transport": ADAPTERS["vllm"].transport, **extra})
     options.check(own, "kv_connector_extra_config", *VLLM_ONLY)
     return carry_over(own, theirs | settings, VLLM)
