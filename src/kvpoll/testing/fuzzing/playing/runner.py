@@ -124,7 +124,8 @@ class Runner:
         self.warmed: list[tuple[Case, Run]] = []
         if issubclass(driver, EngineCluster):
             patches.install()
-            for number, case in enumerate(() if real_time else driver.warm_up):
+            supported = [each for each in driver.warm_up if not obstacle(driver, each)]
+            for number, case in enumerate(() if real_time else supported):
                 may_lack_a_feature = contextlib.suppress(*[BadInput] * bool(number))
                 with self._disk.scratch(), watchdog.watching(), may_lack_a_feature:
                     self.warmed.append((case, self._started(case).play(case, is_traced=False)))

@@ -38,7 +38,9 @@ def check(body: dict[str, Any]) -> None:
     for key in filter(REFUSED.fullmatch, (*body, *(sampling if isinstance(sampling, dict) else ()))):
         raise BadInput(f"the request field {key!r} is generated, or needs a tokenizer or a model; leave it out")
     for key in body.keys() - {*parameters, "cache_salt"}:
-        raise BadInput(f"the request field {key!r} does not reach SGLang's scheduler{nearest(key, parameters)}")
+        is_sampling = key in host.parameters_of(SamplingParams)
+        hint = "; put it into sampling_params" if is_sampling else nearest(key, parameters)
+        raise BadInput(f"the request field {key!r} does not reach SGLang's scheduler{hint}")
     for key in body.keys() & parameters.keys() - {"sampling_params"}:
         if type(body[key]).__name__ not in (kind := str(parameters[key].annotation).lower()):
             raise BadInput(f"the request field {key!r} is {body[key]!r}; give a value of type {kind}")

@@ -139,7 +139,7 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
         "tp-size": engine.tp * engine.dp,
         "pp-size": engine.pp,
         "attn-dp-size" if has_attention_dp else "dp-size": engine.dp,
-        "max-total-tokens": setup.pages(side) * PAGE_TOKENS,
+        "max-total-tokens": setup.pages(side) * max(PAGE_TOKENS, case.given.number(side, ["--page-size"]) or 0),
         "swa-full-tokens-ratio": min(1.0, max(share, round(WINDOW_PAGES_MIN[side] / setup.pages(side) + 0.005, 2))),
         "max-running-requests": setup.slots * engine.dp,
     }

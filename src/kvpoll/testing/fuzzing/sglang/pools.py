@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
+from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import PAGE_TOKENS
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.playing.cluster import Job
@@ -43,7 +44,11 @@ class Pools:
         sizes = [self._sizes[pool] for pool in ("kv", "window") if pool in self._sizes]
         queue = getattr(self._scheduler, "disagg_prefill_bootstrap_queue", None)
         sizes.append(getattr(queue, "max_input_len", sizes[0]))
-        return int(min(self._scheduler.max_req_input_len, *sizes) - max(PAGE_TOKENS, self._scheduler.page_size))
+        page = max(PAGE_TOKENS, self._scheduler.page_size)
+        limit = int(min(self._scheduler.max_req_input_len - PAGE_TOKENS, min(sizes) - page))
+        if limit < PAGE_TOKENS:  # even the probes would be refused, which looks like an outage
+            raise BadInput("a generated pool holds no request with this page size or pool ratio")
+        return limit
 
     def used(self) -> dict[str, int]:
         """How much of each pool is neither free, nor in the prefix cache and unlocked."""
