@@ -210,7 +210,8 @@ class Draw:
         """The clients of all, or all but one, of the latest requests leave within a step or two."""
         sides, gap = self._pick(self._sides, self._sides[:1], self._sides[-1:]), Wait(self._pick(0, 0, 1))
         for back in self._random.sample(range(count), count - self._pick(0, 1)):
-            yield from (*(Abort(side, back) for side in sides), gap)
+            yield from (Abort(side, back) for side in sides)
+            yield gap
 
     def _queued(self, kind: str, whom: Any) -> list[Step]:
         """A request waits for the pages of a long answer on decode, and is disturbed meanwhile."""
