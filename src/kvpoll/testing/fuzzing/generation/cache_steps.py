@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PAGE_TOKENS, PROMPT_MAX, Case, Fault, Request, Step, Wait
+from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PAGE_TOKENS, PROMPT_MAX, Case, Fault, Request, Reset, Step, Wait
 from kvpoll.testing.fuzzing.generation.steps import Draw, Kind
 
 WEIGHTS: Final = {"abort": 4, "load": 5, "retract": 3, "reset": 3, "burst": 2, "flush": 1, "crash": 1, "pause": 1}
@@ -39,7 +39,9 @@ class CacheDraw(Draw):
         pick, steps = self._pick, list[Step]([self._delay()] * self._chance(0.2))
         for _ in range(pick(0, 1, 1, 1, 1, 2, 2, 3)):
             steps += [self._new_text(pick(1, 2, 2, 3, 6, 18)), Wait(pick(0, 1, 4, 4, 8), until="answer")]
-        if steps and self._chance(0.65):
+        if steps and self._chance(0.5 if lead in LIBRARY_FAULTS else 0.15):  # only a lower tier keeps them
+            steps += [Wait(for_s=DELAYS_S[-1]), *map(Reset, self._sides), Wait(2)]
+        elif steps and self._chance(0.65):
             steps += [Fault("flush", side, 0.0) for side in self._sides]
         elif steps:
             steps += [self._new_text(1), Wait(pick(0, 3), until="answer")]
