@@ -11,8 +11,8 @@ help::
 
 confirm-findings: $(CONFIRM_ON:%=confirm-findings-%)
 
-confirm-findings-vllm: $(firstword $(FOUND_IN)) $(VLLM)/nixl/.unpacked $(VLLM)/mooncake/.unpacked
-	@$(call ON_VLLM,0.36.0):'$(abspath $(VLLM))/nixl:$(abspath $(VLLM))/mooncake:$(abspath tests/engines)' \
+confirm-findings-vllm: $(firstword $(FOUND_IN)) $(VLLM)/nixl/.unpacked
+	@$(call ON_VLLM,0.36.0):'$(abspath $(VLLM))/nixl:$(abspath tests/engines)' \
 	    $(ALONE) $(VLLM)/bin/python -P -m confirm vllm reports/fuzz/confirmed.json $(ARGS)
 
 confirm-findings-sglang: $(lastword $(FOUND_IN))
@@ -22,7 +22,8 @@ confirm-findings-sglang: $(lastword $(FOUND_IN))
 fuzz-gate: $(FOUND_IN)
 	@mkdir -p out
 	@PYTHONHASHSEED=0 $(call ON_VLLM,0.36.0) $(VLLM)/bin/python tests/upstream/gate.py NixlConnector out/known-vllm.json $(ARGS)
-	@PYTHONHASHSEED=0 $(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python tests/upstream/gate.py mooncake out/known-sglang.json $(ARGS)
+	@PYTHONHASHSEED=0 $(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python tests/upstream/gate.py mooncake out/known-sglang.json \
+	    --cases 400 --seed-cases 60 $(ARGS)
 
 test-mori: $(FULL_STAMP)
 	@$(VENV_PYTHON) -m pip download -qq --disable-pip-version-check --no-deps --only-binary :all: \

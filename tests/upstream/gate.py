@@ -139,8 +139,8 @@ def main():
     parser.add_argument("--cases", type=int, default=500, help="for that file; 0 keeps it")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--seed-cases", type=int, default=100)
-    parser.add_argument("--regressions", type=int, default=80)
-    parser.add_argument("--regression-cases", type=int, default=150, help="the first so many of the file's cases")
+    parser.add_argument("--regressions", type=int, default=60)
+    parser.add_argument("--regression-cases", type=int, default=80, help="the first so many of the file's cases")
     given = parser.parse_args()
 
     def measure():

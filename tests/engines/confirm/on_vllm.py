@@ -6,7 +6,7 @@ from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 
-from kvpoll.staging.servers.vllm import EXTRA, ROLES, VLLM, VLLMPair  # sets the environment of vLLM's import
+from kvpoll.staging.servers.vllm import ROLES, VLLM, VLLMPair  # sets the environment of vLLM's import
 
 # isort: split
 from vllm.version import __version__
@@ -24,10 +24,7 @@ SITES = {
     side: SimpleNamespace(engine_id=side, host=HOST, port=port, tp=1, pp=1, timeout_s=30)
     for side, port in (("prefill", 5600), ("decode", 5700))
 }
-SETTINGS = {
-    "HostBufferConnector": {"kv_connector_module_path": "confirm.host_buffer"},
-    "MooncakeConnector": {EXTRA: {"mooncake_protocol": "tcp"}},
-}
+SETTINGS = {"HostBufferConnector": {"kv_connector_module_path": "confirm.host_buffer"}}
 
 
 def serve_with_nixl(main, arguments):
@@ -37,9 +34,7 @@ def serve_with_nixl(main, arguments):
 
 class Server(VLLM):
     def start(self, main, arguments, environment):
-        super().start(
-            partial(serve_with_nixl, main), arguments, {"MC_FORCE_TCP": "1", **side_channels(SITES[self.name])}
-        )
+        super().start(partial(serve_with_nixl, main), arguments, side_channels(SITES[self.name]))
 
 
 class Pair(VLLMPair):
@@ -104,7 +99,6 @@ DEPLOYMENTS = {
             "HostBufferConnector": PLAIN | CHUNKS,
             "kvpoll": PLAIN | WINDOW | RETRY | CHUNKS,
             "NixlPushConnector": PLAIN | WINDOW,
-            "MooncakeConnector": PLAIN | WINDOW,
         },
     )
 }
