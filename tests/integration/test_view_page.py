@@ -217,4 +217,5 @@ def test_a_hundred_thousand_events_keep_the_document_small(view):
 def test_a_finding_without_a_request_opens_on_the_events_before_it(view):
     page = view(Path(__file__).parents[2] / "reports/fuzz/nixl-pipeline.jsonl")
     expect(page.locator(SELECTED)).to_contain_text("S10 violated")
-    assert page.locator("#request").input_value() == "-1" and page.locator(".row").count() > 10
+    assert page.locator("#request").input_value() == "-1"
+    assert "admits the request" in page.locator(".row .label").all_inner_texts()

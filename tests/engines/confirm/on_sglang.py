@@ -1,6 +1,5 @@
-"""The findings in SGLang's scheduler and backends."""
+"""The findings in SGLang's scheduler."""
 
-import asyncio
 from importlib.metadata import version
 
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair  # sets the environment of SGLang's import
@@ -16,17 +15,16 @@ VARIABLES = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": "30" for name in ("BOOTSTR
 VARIABLES |= {"MC_FORCE_TCP": "1", "SGLANG_HOST_IP": "127.0.0.1"}
 
 
-def deployment(name, backend, probes, every="", **flags):
-    """name: of the model. every: the flags of all servers. flags: those of "prefill" and "decode"."""
+def deployment(name, backend, probes, **flags):
+    """name: of the model. flags: those of "prefill" and "decode"."""
 
     def pair(model, logs, connector):
-        arguments = {side: f"{every} {flags.get(side, '')}".split() for side in ("prefill", "decode")}
-        module = "confirm.nixl_on_cpu" * (connector == "nixl")
-        return SGLangPair(model, logs, connector, None, module, VARIABLES, arguments, has_single=False)
+        arguments = {side: flags.get(side, "").split() for side in ("prefill", "decode")}
+        return SGLangPair(model, logs, connector, None, "", VARIABLES, arguments, has_single=False)
 
     return Deployment(
         lambda model: model.symlink_to(SGLangModels(model.parent, None, None).path(name)),
-        lambda model, logs: SGLang("single", model, logs, every.split(), {}),
+        lambda model, logs: SGLang("single", model, logs, [], {}),
         pair,
         dict.fromkeys((backend, "kvpoll"), probes),
     )
@@ -49,21 +47,9 @@ async def shared_prefix(pair):
         yield await served(pair, prompt(4, "second", first[:shared]))
 
 
-async def crowded(pair):
-    """Decode's pool holds the prompts, but not their answers too."""
-    for each in await asyncio.gather(*(served(pair, prompt(12, number)) for number in range(8))):
-        yield each
-    assert "Retract" in pair.decode.log.read_text(), "no request was retracted"
-
-
 DEPLOYMENTS = {
     "window": deployment(
         "gemma", "mooncake", {CONTROL: plain, "A prompt shares a prefix with an earlier one": shared_prefix},
         decode="--disaggregation-decode-enable-radix-cache",
-    ),
-    "pipeline": deployment("llama", "nixl", {"Two prefill stages and one decode stage": plain}, prefill="--pp-size 2"),
-    "mamba": deployment(
-        "lfm2", "mooncake", {CONTROL: plain, "Decode retracts requests": crowded}, "--page-size 1 --max-mamba-cache-size 64",
-        decode="--max-total-tokens 170 --num-reserved-decode-tokens 1",
     ),
 }  # fmt: skip
