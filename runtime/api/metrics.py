@@ -116,7 +116,7 @@ class EndpointMetrics(Collector):
             yield family
 
     def own(self) -> Iterator[tuple[str, str, str, str, Mapping[str, float]]]:
-        """The ``kvpoll_*`` metrics as plain data: type, name, help text, a label or "", and the values by that label."""
+        """The ``kvpoll_*`` metrics as plain data: type, name, help text, a label or "", and values by that label."""
         host, help_text = self._endpoint.host, "Transfers that ended, by first cause ('ok' for Success)."
         yield "counter", "kvpoll_transfers", help_text, "cause", dict(self._outcomes)
         for name, help_text, value in self._gauges(self._endpoint.last_status()):

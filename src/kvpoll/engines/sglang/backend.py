@@ -17,7 +17,6 @@ Rules that no signature of SGLang shows:
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import socket
@@ -63,7 +62,6 @@ from kvpoll.runtime.operations.metrics_export import Exporter, snapshot
 from kvpoll.runtime.system import logs
 from kvpoll.runtime.system.addresses import Address, advertised, parse_address
 from kvpoll.runtime.transports.gpu.cuda_device import selector
-from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.mapping import Sizes
@@ -73,7 +71,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-VARIABLE: Final = "KVPOLL_OPTIONS"
+VARIABLE: Final = recipes.VARIABLE
 """The environment variable that holds the options as JSON. SGLang has no setting for a backend's options."""
 
 EXPORT_S: Final = 1.0
@@ -338,16 +336,10 @@ def read_options() -> dict[str, Any]:
 
 
 def _read_recipe() -> recipes.Recipe:
-    try:
-        given = json.loads(os.environ.get(VARIABLE, "{}"))
-    except ValueError as error:
-        raise BadInput(f"{VARIABLE} is no JSON: {error}") from None
-    if not isinstance(given, dict):
-        raise BadInput(f'{VARIABLE} is no JSON object; give {{"NAME": VALUE, ...}}')
+    given = recipes.json_object(os.environ.get(VARIABLE, "{}"), VARIABLE)
     options.check(given, VARIABLE)
     numbers = timeouts.numbers(given.get("numbers", {}))
-    given = {"transport": ADAPTERS["sglang"].transport, **given, "numbers": numbers}
-    return recipes.from_sglang(given, getattr(get_disagg(), "disaggregation_ib_device", None))
+    return recipes.of_sglang(given | {"numbers": numbers}, getattr(get_disagg(), "disaggregation_ib_device", None))
 
 
 def prompt_digest(req: Any, scheduler: Any) -> bytes:

@@ -61,7 +61,7 @@ from kvpoll.runtime.bootstrap.server import PORT
 from kvpoll.runtime.operations.admin import Admin
 from kvpoll.runtime.operations.metrics_export import Snapshot, snapshot
 from kvpoll.runtime.system import logs
-from kvpoll.runtime.system.addresses import WILDCARDS, Address, advertised, parse_address
+from kvpoll.runtime.system.addresses import Address, parse_address
 from kvpoll.runtime.system.own_host import next_epoch
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
@@ -130,12 +130,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def _read_options(self, role: KVConnectorRole) -> dict[str, Any]:
         """The options, completed from the settings of vLLM's own connectors. Raises BadInput."""
         config = self._kv_transfer_config
-        own, theirs = recipes.split_vllm({"transport": ADAPTERS["vllm"].transport, **config.kv_connector_extra_config})
-        options.check(own, "kv_connector_extra_config", "bootstrap", vllm_caches.GROUP_BY_HEADS)
-        for name in ("kv_buffer_device", "enable_permute_local_kv"):
-            if getattr(config, name, None) != getattr(type(config)(), name, None):
-                theirs[name] = getattr(config, name)
-        recipe = recipes.carry_over(own, theirs, recipes.VLLM)
+        given = {name: getattr(config, name, None) for name in ("kv_buffer_device", "enable_permute_local_kv")}
+        changed = {name: value for name, value in given.items() if value != getattr(type(config)(), name, None)}
+        recipe = recipes.of_vllm(config.kv_connector_extra_config, **changed)
         for warning in recipe.warnings if role is KVConnectorRole.SCHEDULER else ():
             logger.warning("%s", warning)
         return recipe.options
@@ -163,9 +160,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     def _reachable(self, port: int) -> str:
         """The address of the bootstrap server as decode is to use it; "" while its port is not known."""
-        host = self._listens_at().host
-        if host in WILDCARDS or "bootstrap" not in self.extra:
-            host = advertised(self.extra.get("host") or host, self.extra.get("advertise"))
+        _, host = options.bootstrap_hosts(self.extra)
         return str(Address(host, port)) if port else ""
 
     # -- beside the scheduler

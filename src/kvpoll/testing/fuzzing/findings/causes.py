@@ -11,6 +11,7 @@ import re
 from collections.abc import Set
 from typing import Final
 
+from kvpoll.moved import forward
 from kvpoll.spec import trace
 from kvpoll.spec.trace import Violated
 from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, Request, circumstances, ingredients
@@ -238,3 +239,6 @@ def _served(run: Run) -> set[int]:
     """The rooms whose requests have all succeeded undisturbed."""
     results = [each for each in run.events if isinstance(each, trace.Resulted | trace.GivenUp)]
     return {each.pair[0] for each in results} - {each.pair[0] for each in results if not getattr(each, "ok", False)}
+
+
+__getattr__ = forward(__name__)
