@@ -95,6 +95,12 @@ def test_kv_passes_through_the_network(tmp_path, recipe, way):
             assert [each.call("count", name) for each in (prefill, decode)] == [0, 0], name
 
 
+def test_fabric_memory_is_read_with_the_default_transports_of_ucx(tmp_path):
+    with Cluster(tmp_path, "nixl", {"UCX_CUDA_IPC_ENABLE_MNNVL": "y"}) as cluster:
+        prefill, decode = cluster.prefill(**FABRIC), cluster.decode(**NEIGHBOUR)
+        assert cluster.serve(prefill, decode) == {"ok"} and decode.call("count", "peer_bytes") == REQUEST_BYTES
+
+
 def without_handshakes():
     from kvpoll.runtime.transports.agents import agent_peer
     from kvpoll.runtime.transports.nixl import NixlAgent
