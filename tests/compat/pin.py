@@ -175,7 +175,7 @@ def write_stores() -> list[dict[str, Any]]:
 def copy_findings() -> list[dict[str, Any]]:
     """Files of `kvpoll fuzz`. Returns the steps of each, and what `kvpoll validate` reports for it."""
     from kvpoll.testing.fuzzing.case import describe
-    from kvpoll.testing.fuzzing.findings.finding import read_case
+    from kvpoll.testing.fuzzing.finding import read_case
 
     found = []
     for name in FINDINGS:
@@ -188,7 +188,7 @@ def copy_findings() -> list[dict[str, Any]]:
 
 def list_known() -> list[dict[str, Any]]:
     """Files of known findings. Returns how many causes the release reads from each."""
-    from kvpoll.testing.fuzzing.findings.known import read_known
+    from kvpoll.testing.fuzzing.causes import read_known
 
     return [{"file": path.name, "causes": len(read_known(path))} for path in sorted(Path().glob("known-*.json"))]
 
