@@ -13,12 +13,12 @@ from typing import Any
 
 import msgspec
 import pytest
+from kvpoll.testing.fuzzing.causes import add_known, read_known
+from kvpoll.testing.fuzzing.finding import read_case
 from snapshot import run_json
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace
-from kvpoll.testing.fuzzing.causes import add_known, read_known
-from kvpoll.testing.fuzzing.finding import read_case
 
 Json = dict[str, Any]
 MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))

@@ -131,7 +131,7 @@ sys.exit(main(sys.argv[1:]))
 @pytest.mark.parametrize(
     ("words", "status", "said"),
     [
-        ("doctor shm", 0, "the default transports work"),
+        ("doctor shm", 0, "the named transports work"),
         ("list numbers profiles defects decisions invariants --set request_timeout_s=3601", 0, "3601"),
         (
             "run happy",
