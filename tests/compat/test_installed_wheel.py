@@ -74,6 +74,11 @@ strict = true
 [mypy-torch.*,transformers.*]
 follow_imports = skip
 ignore_missing_imports = true
+# vLLM is not installed here, and fastlink is the library for which that example has a stand-in.
+[mypy-vllm.*,fastlink]
+ignore_missing_imports = true
+[mypy-ticket_connector]
+disallow_subclassing_any = false
 """
 """transformers is not installed here, and checking torch would take most of the time."""
 

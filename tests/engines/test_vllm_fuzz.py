@@ -33,7 +33,8 @@ def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     found = replay(CONNECTORS[name], Case(Topology(Engine(tp=2)), (Request(tokens=70),), setup=setup))
     assert not found.violations
     own = [each for each in found.events if getattr(each, "incarnation", (0,))[0] == 7001]
-    assert {each.node for each in own if isinstance(each, trace.WritePosted)} == {"P0/tp0", "P0/tp1"}
+    writes = {(each.node, each.target) for each in own if isinstance(each, trace.WritePosted)}  # a cache has some too
+    assert {node for node, target in writes if target == "D0" != node} == {"P0/tp0", "P0/tp1"}
     assert [each.chunk for each in own if isinstance(each, trace.Computed) and each.node == "D0"] == [2]
 
 

@@ -31,7 +31,7 @@ def write_one_head(name, reads, results):
     writer.register(pools[0].regions())
     descriptor, room = owner.register(pools[1].regions()), Incarnation(1, 0, 0)
     if reads:
-        writer.links = owner.links = ("tcp",)  # nobody vanishes here
+        owner.reading_agent = owner.agents.get  # which lets UCX emulate reads over TCP; nobody vanishes here
         descriptor = owner.invite_offers("P", room)
         owner.accept(room, Published(TARGET, theirs, 0))
     agent = (owner if reads else writer).agent
