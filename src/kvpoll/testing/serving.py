@@ -8,6 +8,7 @@ import numpy as np
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.pool import to_host
+from kvpoll.runtime.transports.gpu.cuda_device import index_of, torch_with_cuda
 from kvpoll.runtime.transports.interface import Death, Wake
 
 LAYOUT: Final = Layout((0,), pages=64, page_tokens=4, heads=1, head_dim=32, rows=2)
@@ -33,9 +34,11 @@ class Serving:
         self._has_begun = False
         self.endpoint: PrefillEndpoint | DecodeEndpoint
         self._transfer: Any
+        for page in SENT if is_prefill else ():
+            self._pool.put(0, "v", page, np.full(LAYOUT.page_bytes, page + 1, np.uint8))
+        if self._pool.kind == "cuda":  # transports copy on streams of their own
+            torch_with_cuda("CUDA memory").cuda.synchronize(index_of(self._pool.regions()))
         if is_prefill:
-            for page in SENT:
-                self._pool.put(0, "v", page, np.full(LAYOUT.page_bytes, page + 1, np.uint8))
             self.endpoint = PrefillEndpoint(Settings(LAYOUT, pool=self._pool, transport=Tested, bootstrap=bootstrap))
             self._transfer = self.endpoint.admit(1)
         else:
