@@ -14,7 +14,7 @@ from support.host_network import Host, Network
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.pool import bytes_of
-from kvpoll.runtime.transports.nixl import transport as nixl
+from kvpoll.runtime.transports.nixl import agent as nixl
 from kvpoll.spec.protocol import load
 from kvpoll.staging.harness.worker import Report
 from kvpoll.statemachine.mapping import Sizes
