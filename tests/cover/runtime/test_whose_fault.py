@@ -13,7 +13,7 @@ from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
 from kvpoll.runtime.hosting import outages, silences
 from kvpoll.runtime.hosting.outages import LASTING_S, REMEMBERED_S, Outages
 from kvpoll.runtime.hosting.silences import LOOK_S, Silences
-from kvpoll.runtime.transports.nixl import transport as nixl
+from kvpoll.runtime.transports import nixl
 from kvpoll.statemachine.ranks import backlog
 
 PEER, OTHER = ("D0", 1), ("D1", 1)
@@ -90,7 +90,8 @@ def test_engines_on_one_host_are_no_evidence_that_the_fault_is_this_ranks(host, 
 
 def test_a_call_into_nixl_that_does_not_return_is_an_obstacle(monkeypatch):
     library, may_return = Library(monkeypatch), threading.Event()
-    monkeypatch.setattr(nixl, "STUCK_S", 0.2)
+    for module in (nixl.agent, nixl.transport):
+        monkeypatch.setattr(module, "STUCK_S", 0.2)
     with Stage(transport="nixl", options=OPTIONS, numbers=SOON) as stage:
         source, target = stage.ready()
         library.on_call = lambda: may_return.wait(LIMIT_S)

@@ -7,7 +7,10 @@ from typing import ClassVar
 
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Transport, Wake
+from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing import TransportConformance
+
+PRELOAD.append("torch")  # NIXL imports it, which would take seconds in every process
 
 
 class Slow(TransportConformance):
