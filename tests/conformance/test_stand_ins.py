@@ -325,11 +325,13 @@ def store_calls(_):
     yield store.setup("127.0.0.1", "P2PHANDSHAKE", 1 << 24, 1 << 24, "tcp", "", "127.0.0.1:50051")
     yield store.register_buffer(at, pool.nbytes)
     yield put(["a", "b"], [[at + 8, at], [at + 16]], [[4, 4], [8]]), put(["a"], [[at + 100]], [[8]])
-    yield put(["large"], [[at + (n << 20) for n in range(32)]], [[1 << 20] * 32])
-    yield store.batch_is_exist(["a", "c", "large"])
+    yield store.batch_is_exist(["a", "c"])
     yield get(["a", "c", "b"], [[at + 300, at + 304], [at + 310], [at + 320]], [[2, 6], [8], [4]])
     yield get(["b"], [[at + 330]], [[12]]), pool[300:342].tolist()
     yield store.remove_all(), store.remove_all(force=True), store.batch_is_exist(["a"])
+    # Last, because the real master then evicts other objects in the background, at no fixed time.
+    yield put(["large"], [[at + (n << 20) for n in range(32)]], [[1 << 20] * 32])
+    yield store.batch_is_exist(["large"])
     yield store.unregister_buffer(at), store.unregister_buffer(at), store.close()
 
 
