@@ -55,9 +55,9 @@ class Pair:
         settled(self.prefill, self.decode)
         self.is_healthy = True
 
-    def in_the_middle_of_a_write(self, **options: Any) -> int:
+    def in_the_middle_of_a_write(self, mbit: float = 8, **options: Any) -> int:
         self.start(**options)
-        self.decode.limit(8)
+        self.decode.limit(mbit)
         before, room = packets(), self.admit(LONG)
         until(lambda: packets() > before + 100 and self.decode.call("arrived", room), "the first bytes")
         return room
@@ -122,7 +122,7 @@ def test_a_paused_writer_is_fenced(pair: Pair) -> None:
 
 @NEEDS_SWITCH
 def test_decode_aborts_a_write_that_goes_on(pair: Pair) -> None:
-    room = pair.in_the_middle_of_a_write()
+    room = pair.in_the_middle_of_a_write(mbit=2)  # or it can end before a busy guest has aborted it
     pair.decode.limit(0.3)
     pair.decode.call("abort", {room})
     assert pair.end_of(room) != "ok"
