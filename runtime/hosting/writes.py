@@ -271,9 +271,9 @@ class Writes:
     ) -> tuple[Any, Any]:
         reach: Reach = destination.memory
         known = self._copier(reach.layout)
-        plan: Any = (
-            known.copies if self.can.plans == "listed" else partial(known.plan, may_list=self.can.plans != "grids")
-        )
+        plan: Any = known.copies if self.can.plans == "listed" else known.plan
+        if self.can.plans == "grids":
+            plan = partial(plan, may_list=False)
         peer = self.transport.connect(reach.descriptor, destination.node, reach.epoch)
         if row is None or destination.row is None:
             return peer, plan(pages, targets)
