@@ -57,8 +57,9 @@ def regressions(ours: Episode, theirs: Episode, slower_s: float = SLOWER_S) -> I
     for operation, seconds in ours.took.items():
         if seconds > theirs.took.get(operation, seconds) * SLOWER_FACTOR + slower_s:
             yield f"{operation}: {seconds:g} s instead of {theirs.took[operation]:g}"
+    has_pause = "pause" in ours.name or ours.name == "RL cycle"  # a probe may hit only one fleet's short pause
     for route in ours.failed_probes.keys() - theirs.failed_probes.keys():
-        if route != "/ready" or "pause" not in ours.name:  # a paused server may well be not ready
+        if route != "/ready" or not has_pause:  # a paused server may well be not ready
             yield f"{route} has failed {ours.failed_probes[route]} times"
     yield from (f"{server} has exited" for server in ours.ended)
     if ours.error:
