@@ -1,4 +1,4 @@
-"""Where the rooms of the package are, which pyproject.toml cannot say for every checkout.
+"""Where the rooms of the package are, which pyproject.toml cannot say for every checkout, and what a wheel leaves out.
 
 src/kvpoll has a symbolic link to each room. Git writes a link as a small file where it may not make links
 (core.symlinks=false, downloads as zip), and a source distribution made there has not even that: then the rooms are
@@ -8,6 +8,24 @@ taken from where they really are.
 from pathlib import Path
 
 from setuptools import Extension, find_packages, setup
+from setuptools.command.build_py import build_py
+
+# They only build this repository's pages and pictures. An editable install, which the Makefile uses, still has them.
+DOC_TOOLS = {
+    "kvpoll.commands": ("picture", "reference"),
+    "kvpoll.reports.pages": ("day", "defect_pages", "engines", "race_list"),
+    "kvpoll.reports.viewer": ("screenshot",),
+}
+
+
+class BuildWithoutDocTools(build_py):
+    """Leaves out single modules; setuptools' options exclude only whole packages."""
+
+    def find_package_modules(self, package: str, package_dir: str) -> list[tuple[str, str, str]]:
+        """The package, name and file of each module to ship."""
+        found = super().find_package_modules(package, package_dir)
+        return [each for each in found if each[1] not in DOC_TOOLS.get(package, ())]
+
 
 packages = find_packages("src")
 folders = {"": "src"}
@@ -29,5 +47,9 @@ extensions = [
     for source in ("runtime/transports/plans/_memcpy.c", "sim/explorer/_freezer.c", "sim/explorer/_search.c")
 ]
 setup(
-    packages=packages, package_dir=folders, ext_modules=extensions, options={"bdist_wheel": {"py_limited_api": "cp311"}}
+    packages=packages,
+    package_dir=folders,
+    ext_modules=extensions,
+    cmdclass={"build_py": BuildWithoutDocTools},
+    options={"bdist_wheel": {"py_limited_api": "cp311"}},
 )
