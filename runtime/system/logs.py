@@ -17,7 +17,7 @@ request has ``room``, ``attempt``, ``rid``; a failure has its first ``cause``. E
     messages_dropped                       control messages (``reason``, ``count``, the ``last`` one); rate-limited
     write_discarded                        decode did not place a write (``peer``, ``reason``, ``count``); rate-limited
     data_path                              how KV arrives over NIXL or Mooncake (``peer``, ``way``, ``reason``)
-    mappings_kept                          the library cannot unmap a dead peer's GPU memory (``remedy``)
+    mappings_refused, mappings_kept        the library cannot unmap a dead peer's GPU memory
     violated                               an invariant (``invariant``, ``text``), in monitored mode
     closed                                 the endpoint has ended
     note                                   anything else that is logged below this logger (``text``)

@@ -122,8 +122,43 @@ def test_mooncakes_nvlink_refuses_to_be_written_to(tmp_path):
         assert "decode must read" in decode.place.log.read_text()
 
 
+def with_ucx_started():
+    from nixl_cu12._api import nixl_agent, nixl_agent_config
+
+    return nixl_agent("another connector", nixl_agent_config(enable_prog_thread=False))
+
+
+def with_nvlink_between_nodes():
+    """The x86 wheel lacks it, and moves the bytes over TCP. So only kvpoll's choice is tested."""
+    import mooncake.engine
+
+    mooncake.engine.SUPPORT_MNNVL = True
+
+
+@pytest.mark.parametrize(
+    ("recipe", "prepare"),
+    [
+        (("nixl", {"UCX_CUDA_IPC_CACHE": "y"}), int),
+        (ONE_NODE, with_ucx_started),
+        (("mooncake", {"MC_FORCE_MNNVL": "1"}), with_nvlink_between_nodes),
+    ],
+    ids=["cached", "ucx-started-first", "mooncake-gb200"],
+)
+def test_memory_that_could_not_be_unmapped_is_mapped_only_with_keep_mappings(tmp_path, recipe, prepare):
+    with Cluster(tmp_path, *recipe) as cluster:
+        prefill, safe = cluster.prefill(prepare=prepare), cluster.decode(prepare=prepare)
+        keeping = cluster.decode(prepare=prepare, settings={"options": {"keep_mappings": True}})
+        assert cluster.serve(prefill, safe) == cluster.serve(prefill, keeping) == {"ok"}
+        assert (paths(safe), paths(keeping), safe.call("count", "imports")) == (["tcp"], ["reads"], 0)
+        assert "keep_mappings=true" in safe.place.log.read_text() and "mappings_kept" in keeping.place.log.read_text()
+        if recipe[0] == "nixl":
+            prefill.kill()
+            until(lambda: 0 not in keeping.call("generations"), "the fence")
+            assert keeping.call("count", "imported_bytes") >= LAYOUT.kv_bytes
+
+
 def without_claims():
-    from kvpoll.runtime.transports.reading import claims
+    from kvpoll.statemachine.ranks import claims
 
     claims.Claims.take = lambda *given: None
 
@@ -132,7 +167,7 @@ def without_any_check():
     from kvpoll.runtime.transports.reading import proving_peer
 
     without_claims()
-    proving_peer.ProvingPeer._differs = lambda *given: False
+    proving_peer.ProvingPeer.differs = lambda *given: False
 
 
 @pytest.mark.parametrize(
@@ -149,7 +184,7 @@ def test_a_successor_with_the_same_pid_and_addresses_is_not_read_through_a_stale
     tmp_path, variables, prepare, way, ends
 ):
     with Cluster(tmp_path, "nixl", GB200[1] | variables) as cluster:
-        decode = cluster.decode(prepare=prepare, **NEIGHBOUR)
+        decode = cluster.decode(prepare=prepare, settings={"options": {"keep_mappings": True}}, **NEIGHBOUR)
         decode.call("health")
         first = cluster.prefill(node=1, **FABRIC)
         assert cluster.serve(first, decode) == {"ok"}

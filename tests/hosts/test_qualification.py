@@ -65,8 +65,9 @@ class Hosts:
         """As ``run``, without a server's options."""
         return self.run(transport, "--secret-file", "secret", "--options", json.dumps(options), *more)
 
-    def as_vllm(self, *more):
-        config = {"kv_connector": "KvpollConnector", "kv_connector_extra_config": SERVER | {"transport": "nixl"}}
+    def as_vllm(self, *more, **options):
+        extra = SERVER | {"transport": "nixl", "options": options}
+        config = {"kv_connector": "KvpollConnector", "kv_connector_extra_config": extra}
         return self.run("--kv-transfer-config", json.dumps(config), "--devices", "cuda:1", *more)
 
     def run(self, *arguments):
@@ -131,8 +132,8 @@ def test_vllms_gb200_recipe_reads_fabric_memory_over_nvlink(hosts):
 @LONG
 def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
     hosts.at_startup(EMULATOR, **GB200, UCX_CUDA_IPC_CACHE="y")
-    [pair] = hosts.as_vllm("--limit-s", "8")
-    assert results(pair)["memory"] == "failed" and "UCX_CUDA_IPC_CACHE=n" in pair["steps"][-1]["note"]
+    [pair] = hosts.as_vllm("--limit-s", "8", keep_mappings=True)
+    assert results(pair)["memory"] == "failed" and "keep_mappings" in pair["steps"][-1]["note"]
 
 
 @ON_GPUS

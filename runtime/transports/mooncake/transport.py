@@ -28,7 +28,6 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import fcntl
-import logging
 import os
 import socket
 import struct
@@ -47,7 +46,7 @@ from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.plans.memcpy import sums
 from kvpoll.runtime.transports.plans.parts import Part
-from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, process_id
+from kvpoll.runtime.transports.reading.paths import Mapper, TwoPathTransport, process_id
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp.owner import keep_alive
 from kvpoll.runtime.transports.writing.posting import Body, Places, one_line
@@ -283,8 +282,8 @@ class MooncakeTransport(TwoPathTransport):
 
     host, advertise: the address that peers are given is ``advertise``, or else ``host``. protocol, device: as
     ``TransferEngine.initialize`` takes them; device may be a table from GPU number to its NICs. allow_all_interfaces:
-    start although the engine's ports are open to other machines. fence, reads: see ``TwoPathTransport``.
-    nics: like device, but checked; see ``nics.of_gpu``.
+    start although the engine's ports are open to other machines. fence, reads, keep_mappings: see
+    ``TwoPathTransport``. nics: like device, but checked; see ``nics.of_gpu``.
     """
 
     name = "mooncake"
@@ -312,8 +311,9 @@ class MooncakeTransport(TwoPathTransport):
         fence: bool | None = None,
         reads: bool | None = None,
         nics: str | Mapping[Any, str] = "",
+        keep_mappings: bool = False,
     ) -> None:
-        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads)
+        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads, keep_mappings)
         if not allow_all_interfaces:
             refuse_open_interfaces()
         self._host, self._protocol = resolve(advertised(host, advertise)), protocol
@@ -331,16 +331,19 @@ class MooncakeTransport(TwoPathTransport):
             self._device = ",".join(chosen(self._wanted_nics, gpu, other)) or nics_of(self._devices, gpu)
             self.start_agent()
             self.reaches_host = not (any(each.kind == "cuda" for each in regions) and self._uses_nvlink())
-            if self.is_written_to and not self.reaches_host and "MC_INTRANODE_NVLINK" not in os.environ:
-                self._log("mappings_kept", level=logging.WARNING, remedy="use the transport nixl", text=KEPT)
+            if not self.reaches_host and not self._is_selected("MC_INTRANODE_NVLINK"):
+                self._note_leak("use the transport nixl")
         return super()._export(regions, generation)
 
     def _make_agent(self) -> MooncakeAgent:
         return MooncakeAgent(self._host, self._protocol, self._device)
 
+    def _is_selected(self, setting: str) -> bool:
+        return setting in os.environ and getattr(self._module, NVLINK[setting], True)
+
     def _uses_nvlink(self) -> bool:
         """A build with NVLink between machines also takes it when it finds no NIC."""
-        is_asked = any(name in os.environ and getattr(self._module, built, True) for name, built in NVLINK.items())
+        is_asked = any(map(self._is_selected, NVLINK))
         is_default = getattr(self._module, "SUPPORT_MNNVL", False) and not self._nics
         return "MC_FORCE_TCP" not in os.environ and (is_asked or is_default)
 

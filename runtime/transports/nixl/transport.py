@@ -42,7 +42,7 @@ from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
-from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, machine
+from kvpoll.runtime.transports.reading.paths import Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writing.posting import Body, one_line
 
@@ -80,7 +80,7 @@ class NixlTransport(TwoPathTransport):
 
     module: the NIXL package; by default the one that is installed. device: number of the GPU; by default that of the
     memory. backend, parameters: as ``create_backend`` takes them. host: on a loopback address, UCX listens only there.
-    advertise, fence, reads: see ``TwoPathTransport``. nics: see ``nics.of_gpu``.
+    advertise, fence, reads, keep_mappings: see ``TwoPathTransport``. nics: see ``nics.of_gpu``.
     progress_thread: whether a prefill rank starts NIXL's progress thread; by default only for host memory.
     """
 
@@ -110,8 +110,9 @@ class NixlTransport(TwoPathTransport):
         advertise: str | None = None,
         reads: bool | None = None,
         nics: str | Mapping[Any, str] = "",
+        keep_mappings: bool = False,
     ) -> None:
-        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads)
+        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads, keep_mappings)
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
         module = module or next(filter(_is_installed, MODULES), MODULES[0])
         self._api = load_engine(f"{module}._api", "nixl")
@@ -141,8 +142,8 @@ class NixlTransport(TwoPathTransport):
         if not self._setting("CUDA_IPC_CACHE") and b"/libuct_cuda" not in Path("/proc/self/maps").read_bytes():
             os.environ["UCX_CUDA_IPC_CACHE"] = "n"
         self.keeps_mappings = self._setting("CUDA_IPC_CACHE").lower() not in OFF
-        if self.keeps_mappings and self.is_written_to:
-            self._log("mappings_kept", level=logging.WARNING, remedy="set UCX_CUDA_IPC_CACHE=n", text=KEPT)
+        if self.keeps_mappings:
+            self._note_leak("start decode with UCX_CUDA_IPC_CACHE=n")
 
     def reading_agent(self, generation: int) -> Agent:
         """Started at the generation's first read, since it registers the memory again."""

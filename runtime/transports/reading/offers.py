@@ -32,13 +32,10 @@ from kvpoll.runtime.transports.tcp.transport import TcpPeer
 from kvpoll.runtime.transports.writing.posting import Hello, Write
 from kvpoll.runtime.transports.writing.writer_thread import Refused
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.proofs import next_step
 
 ITEMS_MAX: Final = 1 << 14
 """The most pages or listed ranges in one offer."""
-
-UNPROVED: Final = "the path is not proved; repeat the offer with samples"
-SEND: Final = "decode cannot read this; send the bytes"
-"""The two answers after which an offer is repeated. It has not failed, and nothing of it has been read."""
 
 PROGRESS_S: Final = 0.001
 LATE_READS_S: Final = 10.0
@@ -94,6 +91,10 @@ class _Ticket:
     frames: range | None
     answer: str = ""
 
+    @property
+    def step(self) -> str:
+        return next_step(self.answer, self.write.is_pending)
+
     def __iter__(self) -> Iterator[int]:
         return iter(self.frames or ())
 
@@ -145,13 +146,13 @@ class OfferPeer(SendingPeer):
 
     def landed(self, ticket: Any) -> bool:
         if ticket.frames is None:
-            if not ticket.write.is_pending or self._connection is None:
+            if ticket.step == "fail" or self._connection is None:
                 raise Refused(f"the offer to {self._owner} was withdrawn")
             return False
         try:
             return super().landed(ticket.frames)
         except Refused as refusal:
-            if str(refusal) not in (UNPROVED, SEND):
+            if next_step(str(refusal)) == "fail":
                 raise
             ticket.frames, ticket.answer = None, str(refusal)
             self._repeats.append(ticket)
@@ -166,7 +167,7 @@ class OfferPeer(SendingPeer):
         for part in self._repetition(ticket):
             if self._connection is None:
                 self._writes.fail(ticket.write, self._lost[1])
-            if not ticket.write.is_pending:
+            if ticket.step == "fail":
                 break
             super().begin(part, ticket.write.tag)
         ticket.frames, self._samples = range(first, self._sent + 1), None
@@ -174,7 +175,7 @@ class OfferPeer(SendingPeer):
 
     def _repetition(self, ticket: _Ticket) -> Iterator[Any]:
         own = self._transport
-        if ticket.answer == SEND:
+        if ticket.step == "send":
             return super().frames(CompactPlan(ticket.part, own.space, self.space))
         self._samples = samples.take(ticket.part, own.space, own.regions, self._source.device)
         return iter([ticket.part])
@@ -183,7 +184,7 @@ class OfferPeer(SendingPeer):
         super()._note(answers)
         for answer in answers:
             if answer.number in self._offered:
-                self._withdraw(answer.number, has_failed=answer.refusal not in (None, UNPROVED, SEND))
+                self._withdraw(answer.number, has_failed=next_step(answer.refusal) == "fail")
 
     def _lose(self, reason: str) -> None:
         super()._lose(reason)

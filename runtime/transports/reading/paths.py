@@ -41,7 +41,7 @@ GPU_ONLY: Final = "reaches_only_gpu_memory"
 MACHINE: Final = "machine="
 """Features in a prefill rank's registration."""
 
-KEPT: Final = "the GPU memory of a prefill that has died may stay allocated until this decode restarts"
+KEPT: Final = "the GPU memory of a prefill that has died stays allocated until this decode restarts"
 
 STOP_LIMIT_S: Final = 90.0
 """How long a fence waits for reading threads. Mooncake can block one for a minute."""
@@ -76,12 +76,15 @@ class TwoPathTransport(AgentTransport):
 
     listens: the host and the advertised address at which decode takes offers. fence: False never replaces decode's
     agent, which reads need too; True declares that no writer maps the memory. reads: always or never read.
+    keep_mappings: read even through mappings that the library never releases.
 
     keeps_mappings: an agent's ``disconnect`` does not unmap a peer's memory. read_bytes_min: it reads no shorter range.
+    leak: why decode must map no memory, if that is so.
     """
 
     keeps_mappings = True
     read_bytes_min = 0
+    leak = ""
 
     def __init__(
         self,
@@ -92,10 +95,11 @@ class TwoPathTransport(AgentTransport):
         listens: tuple[str, str | None],
         fence: bool | None,
         reads: bool | None,
+        keep_mappings: bool = False,
     ) -> None:
         self.reader: Reader | None = None
         super().__init__(node, epoch, wake, on_death)
-        for option, value in (("fence", fence), ("reads", reads)):
+        for option, value in (("fence", fence), ("reads", reads), ("keep_mappings", keep_mappings)):
             if value not in (None, True, False):
                 raise TransportError(f"{self.name}: the option {option} is {value!r}; give true or false")
         self.can_fence = fence is None or bool(fence)
@@ -103,6 +107,7 @@ class TwoPathTransport(AgentTransport):
             raise TransportError(f"{self.name}: only the fence ends a failed read; leave out fence=false or reads=true")
         self.always_reads, self._may_read = bool(reads), self.can_fence and (reads is None or bool(reads))
         self._listens, self._is_never_mapped = listens, bool(fence)
+        self._may_leak = keep_mappings
         self._mapper: Mapper | None = None
         self.links: tuple[str, ...] = ()
         self._writer = os.urandom(8)
@@ -137,6 +142,15 @@ class TwoPathTransport(AgentTransport):
     def reading_agent(self, generation: int) -> Agent:
         """The agent through which a generation reads. May block. Raises TransportError if it must not read."""
         return self.agents[generation]
+
+    def _note_leak(self, remedy: str) -> None:
+        """The library would keep each mapping until this process ends, so that a dead prefill could not restart."""
+        if self.is_written_to and self._may_leak:
+            self._log("mappings_kept", level=logging.WARNING, remedy=remedy, text=KEPT)
+        elif self.is_written_to:
+            remedy += ", or accept that with the transport option keep_mappings=true"
+            self.leak = f"the library would keep a dead prefill's GPU memory allocated; {remedy}"
+            self._log("mappings_refused", level=logging.WARNING, text=f"tcp replaces NVLink and CUDA IPC: {self.leak}")
 
     # -- the path to a peer
 
@@ -220,7 +234,7 @@ class TwoPathTransport(AgentTransport):
         assert self.reader is not None, "this transport does not read"
         self.reader.invite(node, incarnation, generation)
         receiver, on_device = self.reader.receiver, tuple(np.flatnonzero(self.on_device).tolist())
-        links = () if node in self._unreadable else self.links
+        links = () if self.leak or node in self._unreadable else self.links
         place = self._advertised, receiver.port, receiver.secret_of(node)
         return encode(
             self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_device, links, True)

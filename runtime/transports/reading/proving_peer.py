@@ -1,12 +1,11 @@
 """Decode's reads from one agent of prefill, each through a path that has been proved (docs/decisions/0017-fences.md).
 
-A region is proved when a sample of it, read through the library, equals the bytes that prefill has sent. Until then its
-offers are answered with ``UNPROVED``, and prefill repeats them with samples. If the library cannot read, or reads other
-bytes, the answer is ``SEND``, and prefill sends the KV itself. Neither answer places a byte or fails the request.
+``statemachine/ranks/proofs.py`` decides. This module makes the calls into the library that it asks for.
 """
 
 from __future__ import annotations
 
+import threading
 import time
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, Protocol
@@ -18,21 +17,21 @@ from kvpoll.runtime.transports.gpu.cuda_device import peek
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
 from kvpoll.runtime.transports.plans.compact import CompactPlan
 from kvpoll.runtime.transports.plans.parts import Part, Side
-from kvpoll.runtime.transports.reading.claims import CLAIMS, Claim
-from kvpoll.runtime.transports.reading.offers import SEND, UNPROVED
 from kvpoll.runtime.transports.reading.samples import Samples
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
+from kvpoll.statemachine.ranks.claims import Claim, Claims
+from kvpoll.statemachine.ranks.proofs import Facts, Proof
 
-RETRY_S: Final = 1.0
-RETRY_MAX_S: Final = 600.0
-"""A path that has failed is tried again after a pause, which doubles between these limits."""
+CLAIMS: Final = Claims(threading.Lock())
+"""One table for the process, like UCX's cache."""
 
 
 class Library(Protocol):
     """What a ``ProvingPeer`` needs of its transport; see ``TwoPathTransport``."""
 
     keeps_mappings: bool
+    leak: str
     read_bytes_min: int
 
     def reading_agent(self, generation: int) -> Agent: ...
@@ -61,74 +60,57 @@ class ProvingPeer(AgentPeer):
     """One agent of prefill, as one generation of decode reads it."""
 
     test_limit_s = 10.0  # prefill must have time left to send the bytes
+    errors = Refused, Broken, TransportError
 
     def __init__(self, transport: Any, body: Any, reads: PostedWrites, generation: int) -> None:
         super().__init__(transport, body, reads, transport.agents[generation])
-        self._library: Library = transport
-        self._own_generation = generation
-        self._proved: set[int] = set()
-        self._claim: Claim | None = None
-        self._retry_at_s, self._pause_s = 0.0, RETRY_S
-        self._has_differed = self._is_departed = False
+        library: Library = transport
+        self._library, self._own_generation = library, generation
+        self._is_departed, self._claim = False, self._mapped_memory()
+        facts = Facts(bool(body.process), self._claim, library.keeps_mappings, library.leak, library.read_bytes_min)
+        self._proof = Proof[Samples](self, CLAIMS, facts)
+
+    def _mapped_memory(self) -> Claim | None:
+        body = self.body
+        if (key := self._library.mapping_key(body, self._own_generation)) is None:
+            return None
+        regions = tuple(each for each, on_device in zip(body.regions, self._on_device, strict=True) if on_device)
+        return Claim(key, body.process, regions or tuple(body.regions), self._owner)
 
     def connect(self) -> None:
         """Answer the next offer at once unless its path is proved."""
         if self._current is not None:
-            if not self._proved:
+            if not self._proof.may_continue():
                 self._writes.fail(self._current, f"the connection to {self._owner} has broken during the read")
             return
         read = self._queue[0]
         assert isinstance(read, Read)
         self._is_departed = False
-        try:
-            answer = SEND if time.monotonic() < self._retry_at_s else self._prove(read)
-        except (Refused, Broken, TransportError) as error:
-            answer = SEND
-            self._retry_at_s, self._pause_s = time.monotonic() + self._pause_s, min(2 * self._pause_s, RETRY_MAX_S)
-            self._library.note_path(self.body.node, self.body.epoch, "tcp", one_line(error))
-            if not self.body.process:
-                self._library.withhold_links(self.body.node)
-            self._unmap()
-        if answer is not None:
+        if (answer := self._proof.answer(read.regions, read.shortest, read.samples)) is not None:
             self._writes.fail(read, answer)
 
-    def _prove(self, read: Read) -> str | None:
-        """The answer to an offer that must not be read, or None. Raises if the path does not work."""
-        is_old = not self.body.process  # a prefill of 0.3.0 neither takes samples nor repeats an offer
-        if read.shortest < self._library.read_bytes_min:
-            if is_old:
-                raise Refused(f"ranges of {read.shortest} bytes are too short for the NIC")
-            return SEND
+    # -- the ``Path`` of the proof
+
+    def now_s(self) -> float:
+        return time.monotonic()
+
+    def open(self) -> bool:
         self._reader = self._library.reading_agent(self._own_generation)
-        self._take_claim()
         super().connect()
-        if read.regions <= self._proved or not read.is_pending:
-            return None
-        if read.samples is None and not is_old:
-            return UNPROVED
-        if read.samples is not None and self._differs(read.samples):
-            if self._has_differed:
-                raise Refused("the library reads other bytes than prefill holds, probably through a stale mapping")
-            self._has_differed = True  # prefill may have withdrawn the offer, and reused its pages
-            return UNPROVED
-        if self._library.mapping_key(self.body, self._own_generation) is not None:
+        return self._queue[0].is_pending
+
+    def on_proved(self, reason: str) -> None:
+        if self._claim is not None and self._reader is not None:
             self._reader.keep_mapped(self.body)
-        self._proved |= read.regions
-        self._pause_s, self._has_differed = RETRY_S, False
-        reason = "prefill is too old to send samples" if is_old else "samples of prefill's memory were read back"
         self._library.note_path(self.body.node, self.body.epoch, "reads", reason)
-        return None
 
-    def _take_claim(self) -> None:
-        body = self.body
-        if self._claim is None and (key := self._library.mapping_key(body, self._own_generation)):
-            regions = tuple(each for each, on_device in zip(body.regions, self._on_device, strict=True) if on_device)
-            claim = Claim(key, body.process, regions or tuple(body.regions), self._owner)
-            if (other := CLAIMS.take(claim)) is not None:
-                raise Refused(f"the library would take its memory for that of {other.node}: both have {key}")
-            self._claim = claim
+    def on_failed(self, error: Exception) -> None:
+        self._library.note_path(self.body.node, self.body.epoch, "tcp", one_line(error))
+        if not self.body.process:
+            self._library.withhold_links(self.body.node)
+        self._unmap()
 
-    def _differs(self, samples: Samples) -> bool:
+    def differs(self, samples: Samples) -> bool:
         """Read the samples into scratch memory, and compare them. Raises Refused or Broken."""
         offsets, lengths = np.array(samples.offsets), np.array(samples.lengths)
         regions, scratch = (
@@ -145,7 +127,7 @@ class ProvingPeer(AgentPeer):
         return peek([scratch], self.transport.bounces.device) != samples.content
 
     def _disconnected(self) -> None:
-        self._proved.clear()
+        self._proof.disconnected()
 
     # -- the end of the mappings
 
@@ -166,7 +148,4 @@ class ProvingPeer(AgentPeer):
 
     def close(self) -> None:
         super().close()
-        self._proved.clear()
-        claim, self._claim = self._claim, None
-        if claim is not None:
-            CLAIMS.release(claim, self._library.keeps_mappings)
+        self._proof.closed()

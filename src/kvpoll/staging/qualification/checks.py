@@ -153,7 +153,7 @@ class Checks:
             if time.monotonic() > until_s:
                 raise Failed(
                     f"{lost_mib:,} MiB of the killed prefill's GPU memory are still allocated, so a server could not "
-                    "restart; use nixl with UCX_CUDA_IPC_CACHE=n, or RDMA, and keep other processes off this GPU"
+                    "restart; leave out the transport option keep_mappings, and keep other processes off this GPU"
                 )
             time.sleep(0.2)
         return "the killed prefill's GPU memory is free again"

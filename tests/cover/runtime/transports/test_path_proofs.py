@@ -10,7 +10,8 @@ from kvpoll.runtime.transports.gpu import bounce
 from kvpoll.runtime.transports.nixl import agent as nixl_agent
 from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.runtime.transports.reading import proving_peer
-from kvpoll.runtime.transports.reading.claims import Claim, Claims
+from kvpoll.statemachine.ranks import proofs
+from kvpoll.statemachine.ranks.claims import Claim, Claims
 
 
 @pytest.fixture
@@ -30,7 +31,7 @@ def way_of_a_request(stage):
 
 
 def test_a_path_that_has_failed_is_read_again_once_it_works(library, monkeypatch):
-    monkeypatch.setattr(proving_peer, "RETRY_S", 0.05)
+    monkeypatch.setattr(proofs, "RETRY_S", 0.05)
     with reading() as stage:
         with monkeypatch.context() as broken:
             broken.setattr(Agent, "transfer", lambda *given: "ERR")
@@ -41,7 +42,7 @@ def test_a_path_that_has_failed_is_read_again_once_it_works(library, monkeypatch
 @pytest.mark.parametrize(("differences", "way"), [(0, "reads"), (1, "reads"), (2, "tcp")])
 def test_samples_are_compared_once_and_a_difference_must_repeat(library, monkeypatch, differences, way):
     peek, compared = proving_peer.peek, []
-    monkeypatch.setattr(proving_peer, "RETRY_S", 600)
+    monkeypatch.setattr(proofs, "RETRY_S", 600)
     monkeypatch.setattr(
         proving_peer, "peek", lambda *given: compared.append(1) or peek(*given)[len(compared) <= differences :]
     )

@@ -8,8 +8,8 @@ process is read under one key at overlapping addresses.
 
 from __future__ import annotations
 
-import threading
-from typing import Final, NamedTuple
+from contextlib import AbstractContextManager, nullcontext
+from typing import NamedTuple
 
 
 class Claim(NamedTuple):
@@ -21,18 +21,18 @@ class Claim(NamedTuple):
     node: str
 
     def collides(self, other: Claim) -> bool:
-        """Whether the library could confuse the two."""
-        if self.key != other.key or self.process == other.process:
+        """Whether the library could confuse the two. A prefill of 0.3.0 may report no key."""
+        if not self.key or self.key != other.key or self.process == other.process:
             return False
         return any(at < its + length and its < at + size for at, size in self.regions for its, length in other.regions)
 
 
 class Claims:
-    """The memory that may be mapped. Safe to use from any thread."""
+    """The memory that may be mapped. lock: is held during each call."""
 
-    def __init__(self) -> None:
+    def __init__(self, lock: AbstractContextManager[object] | None = None) -> None:
         self._held: list[Claim] = []
-        self._lock = threading.Lock()
+        self._lock = lock or nullcontext()
 
     def take(self, claim: Claim) -> Claim | None:
         """Add a claim, or return the one that it collides with. One process may have several."""
@@ -47,7 +47,3 @@ class Claims:
         with self._lock:
             if self._held.count(claim) > stays_mapped:
                 self._held.remove(claim)
-
-
-CLAIMS: Final = Claims()
-"""One table for the process, like UCX's cache."""
