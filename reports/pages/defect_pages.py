@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll.reports.pages.diagrams import markdown
+from kvpoll.reports.pages.invariant_names import named
 from kvpoll.sim import hooks
 from kvpoll.sim.hooks.loading import PARTS, steps_of
 from kvpoll.sim.inputs.message_fields import AUX_ROW, FIELDS, TYPES
@@ -83,7 +84,7 @@ def _methods(kind: type[hooks.Hooks]) -> str:
     found = []
     for heading, is_step in (("Step", True), ("Action or value", False)):
         rows = [
-            (f"`{_signature(name, member)}`", " ".join(str(member.__doc__).split()).replace("``", "`"))
+            (f"`{_signature(name, member)}`", named(" ".join(str(member.__doc__).split()).replace("``", "`")))
             for name, member in members.items()
             if (name in steps_of(kind)) == is_step
         ]

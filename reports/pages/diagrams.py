@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from xml.sax.saxutils import escape
 
 from kvpoll.reports.drawing import style
+from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol, load
 from kvpoll.spec.tables import Role
@@ -287,26 +288,26 @@ def _text(x: int, y: int, text: str, size: int, colour: str, family: str, weight
 # ----------------------------------------------------------------------------------------------------
 
 ALLOWANCES: Final = {
-    "S6": "Its clock restarts when a fault that cut off one of the request's ranks ends.",
-    "S9": "A later cause may come first after a broken link, or with prefill first. Without attempt numbers, it may "
-    "be the cause of another request in the same room.",
-    "L1": "Time in which an engine is paused or cut off from the router does not count for the client, only for ranks"
-    " that have the request. The router's own timeout is not simulated.",
-    "L2": "Its clock restarts after a broken link, after an outage of a bootstrap server that decode still needs, and"
-    " one `heartbeat_interval_s` after a lost message. With prefill first, it starts when decode has found "
-    "prefill.",
+    "S6": "The time limit restarts at the end of a fault that cut off one of the request's ranks.",
+    "S9": "The client may get a later cause after a broken link, or if the router calls prefill first, as in vLLM. "
+    "Without attempt numbers, it may get the cause of another request in the same room.",
+    "L1": "The client's time limit excludes time in which an engine is paused or cut off from the router. Ranks that "
+    "have the request must still end it on time. The router's own timeout is not simulated.",
+    "L2": "The time limit restarts after a broken link, after an outage of a bootstrap server that decode still needs, "
+    "and one `heartbeat_interval_s` after a lost message. If the router calls prefill first, it starts when decode has "
+    "found prefill.",
     "L3": "Checked only in runs with an engine mechanism or hooks.",
-    "L5": "Not explored.",
-    "L6": "Not explored.",
-    "L7": "Not explored. A broken link explains a timeout. Decode has two seconds after finding prefill to report "
-    "that it waits for memory.",
-    "L8": "Explored only until the first fault. Exempt are requests admitted within four seconds after a fault on "
-    "their own ranks or links, or before all ranks of their prefill have registered again.",
-    "L9": "A write that has started is ignored; `waiting_timeout_s` limits it.",
-    "L10": "Not explored. The exemptions of no-needless-failure apply, and after a fault a write may take a minute.",
-    "R1": "Its clock restarts after a broken link. It allows a whole timeout instead of ten seconds if one of the "
-    "request's ranks has stopped, or decode had to refuse its room.",
-    "R3": "Not explored.",
+    "L5": "Not checked by the explorer.",
+    "L6": "Not checked by the explorer.",
+    "L7": "Not checked by the explorer. A timeout due to a broken link is accepted. After finding prefill, decode has "
+    "two seconds to report that it waits for memory.",
+    "L8": "The explorer checks it only until the first fault. A request is exempt if it arrives within four seconds "
+    "after a fault on its own ranks or links, or before all ranks of its prefill have registered again.",
+    "L9": "A write in progress is ignored; `waiting_timeout_s` limits it.",
+    "L10": "Not checked by the explorer. The exemptions of L8 apply, and after a fault a write may take a minute.",
+    "R1": "The limit is ten seconds, and restarts after a broken link. It is a whole timeout if one of the request's "
+    "ranks has stopped or decode had to refuse its room, because then nobody may be able to notify the other rank.",
+    "R3": "Not checked by the explorer.",
 }
 """What the check of an invariant lets pass, in short. The docstring of its monitor states it exactly."""
 
@@ -314,13 +315,13 @@ PREFACE: Final = f"""# Protocol reference
 
 <!-- Generated from spec/ by `{COMMAND}`; edit the files there and run it again. -->
 
-[spec/protocol.toml](../spec/protocol.toml) defines the transitions. This page draws its [state machines](#machines)
-and lists the [defects](#defects) and [invariants](#invariants). The [glossary](glossary.md) explains the terms.
+[spec/protocol.toml](../spec/protocol.toml) defines the transitions. This page lists the [invariants](#invariants)
+and the known [defects](#defects), and draws the [state machines](#machines). The [glossary](glossary.md) explains the
+terms."""
 
-**Reading a diagram.** A box is a state, and its number is the KVPoll value. A double frame marks a terminal state, and
+LEGEND: Final = """A box is a state, and its number is the KVPoll value. A double frame marks a terminal state, and
 a dot the initial one. Each transition is labelled with the facts that trigger it, with guards in brackets. Transitions
-into the same state share a color. Facts listed under "stays on" are handled without leaving the state.
-"""
+into the same state share a color. Facts listed under "stays on" are handled without leaving the state."""
 
 DEFECTS: Final = """A defect is a diff of the protocol, stored in [spec/defects](../spec/defects). A
 [profile](races.md#profiles) is a list of defects, and `kvpoll run NAME --defect DEFECT` adds one to a run. Some defects
@@ -332,32 +333,26 @@ def page(protocol: Protocol) -> str:
     roles = protocol.profile(REFERENCE).roles.values()
     machines = (
         f"### {role.name}\n\n{role.title[:1].upper()}{role.title[1:]}.\n\n"
-        f"![{role.title}](diagrams/{role.name}.svg)\n\n[Mermaid source](diagrams/{role.name}.mmd)"
+        f"![State diagram](diagrams/{role.name}.svg)\n\n[Mermaid source](diagrams/{role.name}.mmd)"
         for role in roles
     )
     defects = [
         (f"[{defect.name}](../spec/defects/{defect.name}.toml)", defect.title, ", ".join(defect.breaks), defect.source)
         for defect in protocol.defects.values()
     ]
-    invariants = [
-        (name, each.name, each.klass, each.sentence, ALLOWANCES.get(name, ""), ", ".join(_breakers(protocol, name)))
-        for name, each in INVARIANTS.items()
-    ]
+    invariants = [(name, each.klass, each.sentence, ALLOWANCES.get(name, "")) for name, each in INVARIANTS.items()]
     parts = [
-        PREFACE.rstrip(),
-        "## Machines",
-        *machines,
+        PREFACE,
+        "## Invariants",
+        markdown(("invariant", "class", "what must hold", "what the check allows"), invariants),
         "## Defects",
         DEFECTS,
         markdown(("defect", "what happens", "violates", "source"), defects),
-        "## Invariants",
-        markdown(("id", "name", "class", "what must hold", "allowances", "violated by"), invariants),
+        "## Machines",
+        LEGEND,
+        *machines,
     ]
-    return "\n\n".join(parts) + "\n"
-
-
-def _breakers(protocol: Protocol, invariant: str) -> list[str]:
-    return [defect.name for defect in protocol.defects.values() if invariant in defect.breaks]
+    return named("\n\n".join(parts)) + "\n"
 
 
 def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -9,6 +9,7 @@ long, and what memory requests held when all was answered.
 from __future__ import annotations
 
 import json
+import re
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -105,7 +106,7 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         f"finished requests after {', '.join(map(str, LOOKS_S))} s. `right` is a correct response, `refused` an error, "
         "and `left` a client that disconnected. A `tie` differs from a single server's response, but each of its "
         "tokens is within 0.001 of the best logit in float64. Clients time out after two minutes. "
-        "Four more requests must succeed "
+        f"Beyond {MANY} requests, `not` counts all that got no response or an error. Four more requests must succeed "
         "after each incident; a note marks the cells where they did not, or where a server crashed.",
         "",
         "![What clients got](figures/engines.png)",
@@ -124,7 +125,7 @@ def whole(cell: Mapping[str, Any] | None, notes: dict[str, int]) -> str:
     """The Markdown text of one table cell. notes: footnote text -> its number; new ones are added."""
     found = said(cell)
     if cell is None or found.look == "none":
-        return f"- [{note(notes, 'not measured' if cell is None else cell['why_not'])}]"
+        return f"- [{note(notes, 'not measured' if cell is None else without_advice(cell['why_not']))}]"
     reasons = {each["told"] for each in cell["answers"] if "no answer" not in each["told"]} - SHORT.keys()
     held = " / ".join(f"{held_at(cell, look):,}" for look in range(len(LOOKS_S)))
     harm = [
@@ -132,6 +133,11 @@ def whole(cell: Mapping[str, Any] | None, notes: dict[str, int]) -> str:
     ]
     marks = "".join(f" [{note(notes, text)}]" for text in harm)
     return f"{found.answers}{''.join(f' `{text}`' for text in sorted(reasons))}; held {held}{marks}"
+
+
+def without_advice(error: str) -> str:
+    """The reason in the error of a fault that cannot be injected, so that rows with one reason share a note."""
+    return re.sub(r"^cannot inject fault '\w+': |; remove it.*", "", error)
 
 
 def note(notes: dict[str, int], text: str) -> int:

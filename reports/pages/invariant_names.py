@@ -7,7 +7,7 @@ from typing import Final
 
 from kvpoll.spec.invariants import INVARIANTS
 
-VERBATIM: Final = r"^```.*?^```$|`[^`]*`|\]\([^)]*\)"
+VERBATIM: Final = r"^```.*?^```$|^ {4}[^\n]*|`[^`]*`|\]\([^)]*\)"
 """Code blocks, code spans and link targets."""
 
 WITH_NAME: Final = "|".join(rf"{code}[\s(|,]+{each.name}|{each.name}\s\({code}\)" for code, each in INVARIANTS.items())

@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll import sim, spec, statemachine
 from kvpoll.reports.pages import presets
+from kvpoll.reports.pages.invariant_names import named
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import UNENDED, Limits, explore
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
@@ -329,7 +330,7 @@ def page(matrix: Mapping[str, Any]) -> str:
         "",
         *_candidates(by_profile),
     ]
-    return "\n".join(lines) + "\n"
+    return named("\n".join(lines)) + "\n"
 
 
 def _as(adapter: str) -> str:

@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from kvpoll.reports.pages.invariant_names import named
 from kvpoll.sim.inputs.scenario import SCENARIOS, find
 from kvpoll.sim.outcomes.catalogue import Race, known_races, link
 from kvpoll.spec.protocol import load
@@ -29,7 +30,7 @@ def tables() -> str:
         "|---|---|---|---|---|",
         *map(_row, races),
     ]
-    return "\n".join(lines)
+    return named("\n".join(lines))
 
 
 def _row(race: Race) -> str:

@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from kvpoll.judge import Trace, judge
+from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec.protocol import load
 from kvpoll.testing.backend_cluster import Cluster, Request, until
 from kvpoll.testing.sglang_backends import BUILT_IN
@@ -29,7 +30,7 @@ HEAD = """# Conformance of SGLang's KV-transfer backends
 [The backend conformance suite](../docs/library.md#testing-an-sglang-backend) with one rank on each side, on
 a CPU and on loopback. Mooncake {mooncake} uses TCP and NIXL {nixl} uses UCX, both under SGLang's unmodified classes.
 
-There is no router. In a deployment, a router that cancels the other leg of a failed request hides some of the abort failures.
+There is no router. In a deployment, a router that cancels the other half of a failed request hides some of the abort failures.
 Timeouts are SGLang's defaults, so a side that is still waiting here would fail after 300 s.
 After an abort in Success, kvpoll's adapter polls Failed, as SGLang 0.5.23's backends do, although its own transfer stays Success.
 On decode, that poll is SGLang's only way to drop the aborted request.
@@ -89,17 +90,26 @@ def test_a_recorded_trace_of_sglang_is_explained_and_shows_its_resurrected_room(
 
 
 def page(results):
-    tables = (table(results["checks"], release, failures) for release, failures in results["failures"].items())
-    return HEAD.format(**results["versions"]) + "\n".join(tables)
+    """One table for all releases. A failure refers to its message, which many cells share."""
+    checks, messages = results["checks"], {}
+    columns = {
+        f"{title}, {release}": failures[backend]
+        for release, failures in results["failures"].items()
+        for backend, title in zip(BACKENDS, ("kvpoll", "Mooncake", "NIXL"), strict=True)
+    }
 
+    def cell(failure):
+        return f"**fails** [{messages.setdefault(failure, len(messages) + 1)}]" if failure else "passes"
 
-def table(checks, release, failures):
-    rows = [f"## SGLang {release}", "", "| Check | kvpoll | Mooncake | NIXL |", "|---|---|---|---|"]
-    for name, title in checks.items():
-        cells = [failures[backend].get(name) for backend in BACKENDS]
-        rows.append(f"| {title} | {' | '.join(f'**fails**: {cell}' if cell else 'passes' for cell in cells)} |")
-    passed = " | ".join(str(len(checks) - len(failures[backend])) for backend in BACKENDS)
-    return "\n".join([*rows, f"| Passed, of {len(checks)} | {passed} |", ""])
+    rows = [
+        ["Check, by backend and SGLang release", *columns],
+        ["---"] * (1 + len(columns)),
+        *([named(title), *(cell(each.get(name)) for each in columns.values())] for name, title in checks.items()),
+        [f"Passed, of {len(checks)}", *(str(len(checks) - len(each)) for each in columns.values())],
+    ]
+    table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
+    notes = "".join(f"{number}. {message}\n" for message, number in messages.items())
+    return f"{HEAD.format(**results['versions'])}{table}\n{notes}"
 
 
 class Collector:

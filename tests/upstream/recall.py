@@ -18,6 +18,7 @@ from pathlib import Path
 
 import msgspec
 
+from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.case import Case, describe, ingredients
@@ -107,7 +108,7 @@ def with_tables(page, results):
         lines += [
             f"## {half.capitalize()}",
             "",
-            "| Bug | Kind | Has it, fixes it | Seed: CPU time | Smallest case |",
+            "| Bug | Kind | Release with the bug, with the fix | Seed: CPU time | Smallest case |",
             "|---|---|---|---|---|",
         ]
         lines += [*(row(bug, results.get(bug["title"], {})) for bug in bugs), ""]
@@ -123,9 +124,10 @@ def row(bug, results):
         for each in results.values()
         if "case" in each
     ]
+    smallest = named(min(cases, key=len, default="")).replace("prefill with one rank, decode with one rank", "1P1D")
     title = bug["title"] + (f" (#{bug['pr']})" if "pr" in bug else "")
     releases = f"{NAMES[bug['engine']]} {bug['present']}, {bug['absent']}; {bug.get('connector', bug['backend'])}"
-    return f"| {title} | {bug['kind']} | {releases} | {', '.join(times) or 'not run'} | {min(cases, key=len, default='')} |"
+    return f"| {title} | {bug['kind']} | {releases} | {', '.join(times) or 'not run'} | {smallest} |"
 
 
 def main(seed, *words):

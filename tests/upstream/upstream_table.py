@@ -18,6 +18,7 @@ from upstream_races import RACES
 from upstream_search import BUDGET_S, FOLDER, driver, store, stored
 
 from kvpoll import sim
+from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec import invariants
 from kvpoll.spec.protocol import load
 from kvpoll.testing.fuzzing.api import replay, replay_all
@@ -100,7 +101,7 @@ def row(number, results):
         f"#{number}, {race.title}",
         f"{race.present}, {race.absent}",
         *(
-            " ".join(names) or "none"
+            ", ".join(names) or "none"
             for when in ("before", "after")
             for names in (predicted(number, when), results[when]["observed"])
         ),
@@ -130,7 +131,7 @@ def page():
             f"{place}. {step}\n" for place, step in enumerate(steps or ["a plain request to each DP rank"], 1)
         )
         text += f"\n{RACES[number].remark}\n" * bool(RACES[number].remark)
-    return text
+    return named(text)
 
 
 def main():

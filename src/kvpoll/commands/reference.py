@@ -50,13 +50,20 @@ def _section(name: str) -> Iterator[str]:
     parser = parser_of(name)
     actions = [action for action in parser._actions if action.dest not in ("help", "json")]
     usage = " ".join([parser.prog, *(_spelling(each) for each in actions if not each.option_strings), "[options]"])
-    yield from ("", f"## {parser.prog}", "", VERBS[name], "", f"Usage: `{usage}`", "")
+    yield from ("", f"## {parser.prog}", "", f"Usage: `{usage}`", "")
     yield from ("| argument | meaning |", "|---|---|")
-    for action in actions:
-        yield f"| `{_spelling(action)}` | {action.help} |"
+    of_run = {_row(action) for action in parser_of("run")._actions} if name != "run" else set()
+    shared = [action for action in actions if action.option_strings and _row(action) in of_run]
+    yield from (_row(action) for action in actions if action not in shared)
+    if shared:
+        yield f"| {', '.join(f'`{each.option_strings[0]}`' for each in shared)} | as for [`run`](#kvpoll-run) |"
     if parser.notes:
         yield from ("", parser.notes)
     yield from ("", "```sh", *EXAMPLES[name], "```")
+
+
+def _row(action: argparse.Action) -> str:
+    return f"| `{_spelling(action)}` | {action.help} |"
 
 
 def _spelling(action: argparse.Action) -> str:
