@@ -198,7 +198,8 @@ class Played(NamedTuple):
 
     rows: the number of rows in the file. from_first_row: time counts from the earliest row, not from 0. without_output:
     rows with 0 output tokens, which are played with one. without_prompt: rows with 0 prompt tokens, which are skipped.
-    unit_note: the rate that an assumed unit of time gives, and how to change the unit.
+    unit_note: the rate that an assumed unit of time gives, and how to change the unit. is_unit_doubtful: that rate
+    is implausible.
     """
 
     arrivals: list[Arrival]
@@ -211,6 +212,7 @@ class Played(NamedTuple):
     without_output: int
     without_prompt: int
     unit_note: str = ""
+    is_unit_doubtful: bool = False
 
     def as_json(self) -> dict[str, object]:
         """The fields, with the number of played rows in place of the arrivals."""
@@ -272,6 +274,7 @@ class WorkloadFile:
             sum(not rows.outputs[place] for place in places),
             len(inside) - len(places),
             rows.unit_note,
+            rows.is_unit_doubtful,
         )
 
 

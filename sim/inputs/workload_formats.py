@@ -33,7 +33,7 @@ PLAUSIBLE_PER_S: Final = 1_000
 PLAUSIBLE_GAP_S: Final = 600
 """So may one whose requests are further apart on average."""
 
-ROWS_MIN: Final = 100
+ROWS_MIN: Final = 20
 """Fewer rows say too little about a rate."""
 
 SESSION_LISTS: Final = ("requests", "subrequests", "turns")
@@ -57,6 +57,9 @@ FORMATS: Final = (
     Format("LLMServingSim", ("arrivaltimens", "inputtoks", "outputtoks"), "ns"),
     Format("Weka", ("t", "in", "out", "requests"), "s"),
 )
+
+RAGPULSE: Final = Format("RAGPulse", ("timestamp", "inputlength", "outputlength"), "s")
+"""It has Mooncake's columns, so only its values tell it apart."""
 
 _TIMES: Final = ("timestamp", "time", "arrival", "arrivaltime", "arrivaltimestamp", "arrivedat", "at", "t", "ts")
 _UNIT_OF_COLUMN: Final = {name + unit: unit or None for unit in (*TIME_UNITS, "") for name in _TIMES}
@@ -93,7 +96,8 @@ def named_format(fields: str) -> Format:
 class Requests:
     """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they were dates.
 
-    unit_note: the rate that the unit gives, if it was taken from the column names.
+    unit_note: the rate that the unit gives, if it was taken from the column names. is_unit_doubtful: that rate is
+    implausible.
     """
 
     format: str = ""
@@ -104,11 +108,12 @@ class Requests:
     inputs: array[int] = field(default_factory=lambda: array("i"))
     outputs: array[int] = field(default_factory=lambda: array("i"))
     unit_note: str = ""
+    is_unit_doubtful: bool = False
 
 
 def read_requests(path: Path, time_unit: str | None = None, fields: str | None = None) -> Requests:
     """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load. Raises BadInput."""
-    found, known, clock, is_foreign = Requests(), None, _Clock(), False
+    found, known, clock, is_ragpulse = Requests(), None, _Clock(), True
     named = None if fields is None else named_format(fields)
 
     def recognized(names: Collection[str]) -> Format | None:
@@ -116,7 +121,7 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
 
     for found.container, (number, row) in read_rows(path, lambda names: recognized(names) is not None):
         try:
-            is_foreign |= isinstance(row.get("hashids"), dict)  # Mooncake's is a list
+            is_ragpulse = is_ragpulse and _is_ragpulse(row)
             if known is None or not all(map(row.__contains__, known.columns)):
                 row = flattened(row)
             known = known or recognized(row) or next(filter(None, map(recognized, name_sets(row))), None)
@@ -138,11 +143,25 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
     if clock.doubtful and not clock.has_decimal_comma:
         problem = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
         raise BadInput(f"{path}: {problem}; write times with a decimal point and no separator")
+    if is_ragpulse and known.name == "Mooncake" and time_unit is None and _fit_seconds(found.times):
+        known = RAGPULSE
     found.format = known.name
     found.unit, found.is_absolute = (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
     if time_unit is None and not found.is_absolute:
-        _question_unit(path, found, is_foreign and known.name == "Mooncake")
+        _question_unit(path, found)
     return found
+
+
+def _is_ragpulse(row: Fields) -> bool:
+    """Whether a row has RAGPulse's groups of hashes, and its time as text."""
+    hashes = row.get("hashids")
+    return isinstance(hashes, dict) and "passages_ids" in hashes and isinstance(row.get("timestamp"), str)
+
+
+def _fit_seconds(times: array[float]) -> bool:
+    """Whether relative times are plausible as seconds. Those of a copy that was converted to milliseconds are not."""
+    is_converted = all(time % 1000 == 0 for time in times) or max(times) >= UNIX_TIMES_S[0]
+    return not is_converted and (max(times) - min(times)) / len(times) <= PLAUSIBLE_GAP_S
 
 
 def _unit(path: Path, known: Format, times: array[float], given: str | None) -> tuple[str, bool]:
@@ -164,19 +183,18 @@ def _unit(path: Path, known: Format, times: array[float], given: str | None) -> 
     raise BadInput(f"{path}: {doubt}; {SETTLE_IT}")
 
 
-def _question_unit(path: Path, found: Requests, is_foreign: bool) -> None:
-    """Note the rate that an assumed unit gives. Raises BadInput if the file also does not look like its format."""
+def _question_unit(path: Path, found: Requests) -> None:
+    """Note the rate that an assumed unit gives. Raises BadInput for dense, fractional milliseconds."""
     count, span_s = len(found.times), (max(found.times) - min(found.times)) / TIME_UNITS[found.unit]
     if not span_s:
         return
     rate = f"{count:,} requests in {span_s:.6g} s, {float(f'{count / span_s:.3g}'):,g} a second"
     is_dense = count / span_s > PLAUSIBLE_PER_S
-    if is_foreign:
-        raise BadInput(f"{path}: has Mooncake's names but other hash_ids; as milliseconds, it has {rate}; {SETTLE_IT}")
     if is_dense and found.unit == "ms" and not all(time.is_integer() for time in found.times):
         raise BadInput(f"{path}: as milliseconds, its fractional times give {rate}; {SETTLE_IT}")
     is_short = found.unit == "ms" and span_s < 60
-    if count >= ROWS_MIN and (is_dense or is_short or span_s / count > PLAUSIBLE_GAP_S):
+    found.is_unit_doubtful = count >= ROWS_MIN and (is_dense or is_short or span_s / count > PLAUSIBLE_GAP_S)
+    if found.is_unit_doubtful:
         found.unit_note = f"Are the times really in {found.unit}? That gives {rate}; to settle it, {SETTLE_IT}"
     else:
         found.unit_note = f"The file has {rate}; --time-unit changes the unit"

@@ -6,12 +6,18 @@ import argparse
 from dataclasses import fields
 
 from kvpoll.moved import forward
-from kvpoll.sim.campaigns.plan import Plan
+from kvpoll.sim.campaigns.plan import Plan, Prepared
 
 
 def plan_of(arguments: argparse.Namespace) -> Plan:
     """The plan that the options describe; they are named like its fields."""
     return Plan(**{field.name: vars(arguments)[field.name] for field in fields(Plan) if field.name in arguments})
+
+
+def doubts(prepared: Prepared) -> list[str]:
+    """The warnings to print before a run: that its workload's unit of time is implausible."""
+    played = prepared.played
+    return [f"{played.path}: {played.unit_note}"] if played is not None and played.is_unit_doubtful else []
 
 
 __getattr__ = forward(__name__)

@@ -24,7 +24,7 @@ from kvpoll.commands.options import (
     lasting,
     open_to_write,
 )
-from kvpoll.commands.plan import plan_of
+from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Advance, Screen, plural
 from kvpoll.commands.verdict import show_answers, show_view_command, show_violations
 from kvpoll.sim.campaigns.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
@@ -94,6 +94,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     with screen.status("reading the input"):
         prepared = prepare(plan)
     prepared.require_requests([arguments.seed])
+    screen.warn(*doubts(prepared))
     if arguments.engine is not None:
         from kvpoll.commands import engine
 

@@ -6,6 +6,7 @@ import argparse
 import os
 from contextlib import closing
 
+from kvpoll.commands.plan import doubts
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
 from kvpoll.compat.stores import open_released_store
 from kvpoll.moved import forward
@@ -22,6 +23,7 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
     prepared = prepare(plan)
     wanted = range(arguments.seed, arguments.seed + arguments.seeds)
     prepared.require_requests(wanted)
+    screen.warn(*doubts(prepared))
     if prepared.played is not None and not arguments.json:
         screen.prose(str(prepared.played))
     identity = prepared.identity

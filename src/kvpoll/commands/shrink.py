@@ -10,7 +10,7 @@ from typing import Final
 
 from kvpoll import sim
 from kvpoll.commands.options import lasting, open_to_write
-from kvpoll.commands.plan import plan_of
+from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.replay import parse_line, parse_recorded
 from kvpoll.commands.run import add_arguments
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, Screen, plural, seconds
@@ -49,6 +49,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run, shrink, save the scenario, and print the sizes before and after."""
     given = _given(arguments)
     prepared = prepare(plan_of(given))
+    screen.warn(*doubts(prepared))
     path = Path(arguments.out or "shrunk.toml")
     if path.suffix != ".toml" or (arguments.out and path.resolve() == Path(prepared.scenario.source.name).resolve()):
         raise BadInput(f"--out {path}: must end in .toml and differ from the input file")

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvpoll.commands.options import PROFILE_HELP, add_changes, add_profile, add_seed, lasting, repeated, whole
-from kvpoll.commands.plan import plan_of
+from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import Screen
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.inputs.faults import Fault, kinds
@@ -76,6 +76,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Run the cluster and check it. The runtime is imported only after all input has been validated."""
     prepared = wanted(arguments)
+    screen.warn(*doubts(prepared))
     from kvpoll.commands.live import watch
 
     return watch(prepared, arguments, line(arguments), screen)

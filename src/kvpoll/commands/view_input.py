@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvpoll.commands.plan import plan_of
+from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import Screen
 from kvpoll.judge import Traces, judge
 from kvpoll.judge.excerpt import Excerpt, Salvaged
@@ -69,6 +69,7 @@ def simulated(arguments: argparse.Namespace, screen: Screen) -> Subject:
     plan = replace(plan_of(arguments), scenario=name if Path(name).is_file() else name.replace("#", "-"))
     first, other = prepare(plan), arguments.compare
     scenario = first.scenario
+    screen.warn(*doubts(first))
     breaking = [said.profile.name for said in scenario.expectations if said.violates]
     holding = [said.profile.name for said in scenario.expectations if not said.violates]
     if breaking and scenario.profile == REFERENCE and not (plan.profile or plan.defects or plan.changes or plan.hooks):

@@ -218,9 +218,28 @@ def test_an_assumed_unit_comes_with_its_rate_and_an_implausible_one_is_questione
     assert "--time-unit" not in str(WorkloadFile(path, "s").played())
 
 
-def test_mooncakes_unit_is_not_assumed_for_another_format_with_its_names(tmp_path):
-    rows = [{"timestamp": at, "input_length": 9, "output_length": 9, "hash_ids": {"system": [1]}} for at in (0, 100)]
+@pytest.mark.parametrize(
+    ("group", "time", "at_s"),
+    [
+        ("system", 100, 0.1),
+        ("system", "100", 0.1),
+        ("passages_ids", 100, 0.1),
+        ("passages_ids", "1000", 1),
+        ("passages_ids", "85500", 85.5),
+        ("passages_ids", "85", 85),
+    ],
+)
+def test_mooncakes_names_mean_milliseconds_except_in_ragpulse_as_published(tmp_path, group, time, at_s):
+    rows = [{"timestamp": at, "input_length": 9, "output_length": 9, "hash_ids": {group: [1]}} for at in ("0", time)]
     (path := tmp_path / "w.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    with pytest.raises(BadInput, match="20 a second; pass --time-unit"):
-        WorkloadFile(path).played()
-    assert WorkloadFile(path, "s").played().arrivals[-1][0] == 100
+    assert WorkloadFile(path).played().arrivals[-1][0] == at_s
+
+
+@pytest.mark.parametrize("words", [["run", "--json"], ["view", "--out", "w.html"]])
+def test_a_command_warns_of_an_implausible_unit_until_it_is_given(tmp_path, monkeypatch, capsys, words):
+    monkeypatch.chdir(tmp_path)
+    Path("s.toml").write_text('title = "t"\ntiming.hostile_s = 1\nworkload = { kind = "file", path = "w.csv" }')
+    Path("w.csv").write_text("timestamp,input_length,output_length\n" + "".join(f"{at}00,9,1\n" for at in range(20)))
+    for unit in ([], ["--time-unit", "ms"]):
+        assert main([*words, "./s.toml", "--trace", "w.csv", *unit]) == 0
+        assert ("10.5 a second; to settle it, pass --time-unit" in capsys.readouterr().err) == (not unit)
