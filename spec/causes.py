@@ -14,7 +14,7 @@ GAP: Final = "{}"
 
 KINDS: Final = {
     "address": "addresses and ports",
-    "settings": "unequal settings",
+    "settings": "unequal or unusable settings",
     "rdma": "RDMA and NVLink set-up",
     "build": "wrong builds",
     "limit": "resource limits",
@@ -34,6 +34,7 @@ class Cause(NamedTuple):
     breaks: Sequence[str] = ()
     is_symptom: bool = False
     is_general: bool = False
+    is_per_request: bool = False
 
 
 @functools.cache
@@ -50,9 +51,9 @@ def regex_of(text: str) -> re.Pattern[str]:
 
 
 def cause_in(output: str) -> Cause | None:
-    """The first cause that the output of a failed program names. A hint counts only if there is nothing better."""
+    """The first cause that the output of a failed program names: by a text, else by a hint, else a general one."""
     found = [
-        (is_hint, cause.is_general, match.start(), cause.name)
+        (cause.is_general, is_hint, match.start(), cause.name)
         for cause in known_causes().values()
         for is_hint, by_program in enumerate((cause.texts, cause.hints))
         for texts in by_program.values()

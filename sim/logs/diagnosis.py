@@ -5,60 +5,19 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from kvpoll.sim.logs.errors import ANCHORS, Error, Scanner, is_routine, is_source, is_tolerated, printable
+from kvpoll.sim.logs.errors import ANCHORS, PROCESSES_MAX, Error, Form, is_routine, is_source, is_tolerated, printable
+from kvpoll.sim.logs.history import DEADLY, REAL, TRACEBACK_LINES, Log, Sighting
 from kvpoll.sim.logs.messages import LogMessage, Pattern, known_messages, patterns
-from kvpoll.sim.logs.reading import COLOUR, LogFile, unwrapped
+from kvpoll.sim.logs.reading import COLOUR, CONTAINER, LogFile, unwrapped
 from kvpoll.sim.outcomes.catalogue import Race
 
-ERRORS_MAX: Final = 4
-"""How many different errors of each form are kept for one log."""
+SKEW_S: Final = 60
+"""How much later than its consequence in another log an error may be dated. Clocks differ, and a crash takes time."""
 
-TRACEBACK_LINES: Final = 200
 RAY_REPEATS: Final = re.compile(r"\[repeated (\d{1,9})x across cluster\].*")
-
-
-class Sighting(NamedTuple):
-    """An error in a log. names: the known messages in its line. time: see ``Scanner``."""
-
-    error: Error
-    place: str
-    line: int
-    time: str
-    names: tuple[str, ...]
-
-
-@dataclass
-class Log:
-    """One log while it is read. seen: its first errors by form, and by their text without numbers."""
-
-    name: str
-    scanner: Scanner = field(default_factory=Scanner)
-    seen: dict[str, dict[str, Sighting]] = field(default_factory=dict)
-
-    def add(self, error: Error, line: int, names: tuple[str, ...]) -> None:
-        """Keep an error, unless it repeats one."""
-        if len(own := self.seen.setdefault(error.form, {})) < ERRORS_MAX:
-            key = " ".join(names) or re.sub(r"\w*\d\w*|\s", "", error.text)
-            own.setdefault(key, Sighting(error, self.place(line), line, self.scanner.time, names))
-
-    def survived(self) -> None:
-        """The server has started in spite of its unknown errors so far, so they explain nothing by themselves."""
-        errors = self.seen.get("error", {})
-        unknown = {key: errors.pop(key) for key in list(errors) if not errors[key].names}
-        self.seen["logged"] = {
-            key: each._replace(error=each.error._replace(form="logged")) for key, each in unknown.items()
-        }
-
-    def place(self, line: int) -> str:
-        """FILE:LINE, or "" for pasted text."""
-        return self.name and f"{self.name}:{line}"
-
-    def errors(self, *forms: str) -> list[Sighting]:
-        """The errors of these forms, in order."""
-        return sorted((each for form in forms for each in self.seen.get(form, {}).values()), key=lambda each: each.line)
 
 
 @dataclass
@@ -69,6 +28,7 @@ class Group:
     example: str
     log: Log
     line: int
+    time_s: int = 0
     count: int = 0
     is_hint: bool = False
 
@@ -93,7 +53,12 @@ class Diagnosis:
     def __init__(self) -> None:
         self.groups: dict[str, Group] = {}
         self.files: list[LogFile] = []
-        self._logs: list[Log] = []
+        self._logs: dict[tuple[str, str], Log] = {}
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no file was read, and nothing was recognized in pasted text."""
+        return not (self.files or self.groups or self.first_errors() or self.survived_errors())
 
     def read(self, name: str, advance: Callable[[int], None] = lambda nbytes: None) -> None:
         """Add a log file, or standard input for "-". Raises BadInput."""
@@ -101,8 +66,12 @@ class Diagnosis:
         for each in patterns():
             by_anchor.setdefault(each.anchor, []).append(each)
         self.files.append(file := LogFile(name))
-        self._logs.append(log := Log(name))
         for number, line, anchors in file.lines_with(by_anchor, advance):
+            log, line = self._log_of(name, line)
+            if not anchors:
+                log.scanner.read_time(line)
+                log.note_time()
+                continue
             possible = [each for anchor in anchors for each in by_anchor[anchor]]
             for part in unwrapped(line).splitlines():
                 self._add(part, log, number, possible)
@@ -110,82 +79,143 @@ class Diagnosis:
     def paste(self, text: str) -> None:
         """Add pasted lines. They may be wrapped, or only a part of a message."""
         text = COLOUR.sub(b"", text.encode(errors="replace")).decode()
-        self._logs.append(log := Log(""))
-        lines = [part for line in text.splitlines() for part in unwrapped(line).splitlines()]
-        for number, line in enumerate(lines):
-            self._add(line, log, number, patterns())
-        text = " ".join(text.split())
+        lines = [self._log_of("", line) for line in text.splitlines() if not is_routine(line)]
+        parts = [(log, part) for log, line in lines for part in unwrapped(line).splitlines()]
+        for number, (log, part) in enumerate(parts):
+            self._add(part, log, number, patterns())
+        log, text = self._log_of("", " ".join(word for _, line in lines for word in line.split()))
         unseen = [each for each in patterns() if each.message.name not in self.groups and not each.message.is_general]
-        self._group(text, log, len(lines), [each for each in unseen if each.message.cause is None or not self.groups])
+        self._group(text, log, len(parts), [each for each in unseen if each.message.cause is None or not self.groups])
         if not self.groups and len(text) >= 12:
             for each in (each for each in patterns() if text.lower() in each.anchor and each.message.cause is None):
-                self.groups[each.message.name] = Group(each.message, text, log, 0, 1)
+                self.groups[each.message.name] = Group(each.message, text, log, 0, count=1)
+
+    def _log_of(self, name: str, line: str) -> tuple[Log, str]:
+        """The log to which a line of this file belongs, and the line without its container's prefix."""
+        prefix = CONTAINER.match(line) if len(self._logs) < PROCESSES_MAX else None
+        key = name, printable(prefix[1] or prefix[2]) if prefix else ""
+        if key not in self._logs:
+            self._logs[key] = Log(*key)
+        return self._logs[key], line[prefix.end() :] if prefix else line
 
     def _add(self, line: str, log: Log, number: int, possible: Iterable[Pattern]) -> None:
         if is_routine(line):
             return
-        starts, error = log.scanner.starts, log.scanner.error_in(line)
-        if not starts and log.scanner.starts and not log.scanner.has_died:
-            log.survived()
-        example, messages = self._group(line, log, number, possible)
-        if any(each.is_error for each in messages) and not is_source(line):
-            is_whole = error is not None and error.form in ("crash", "error") and len(error.text) >= len(example)
-            error = error if is_whole else Error("error", example)
-        elif error is not None and error.form != "crash" and messages:
-            # A general message may carry an unknown reason, as in "Scheduler hit an exception: KeyError: 3".
-            has_reason = error.form == "error" and all(each.is_general or each.has_traceback for each in messages)
-            error = error if has_reason and "KVTransferError" not in error.text else None
+        error = log.scanner.error_in(RAY_REPEATS.sub("", line))
+        if log.scanner.is_ready and not log.has_started:
+            self._doubt(log.started())
+        if error is not None and error.frame:  # for NIXL's bare statuses, only the call tells what has failed
+            line, possible = f"{line} (raised at {error.frame})", patterns()
+        is_survived = error is not None and error.form == "survived"
+        example, messages = self._group(line, log, number, possible, is_survived)
+        if messages and not is_survived:
+            error = _known_error(error, example, [] if is_source(line) else messages)
+        is_transfer = any(not each.is_normal for each in messages)
+        if is_transfer or (error is not None and error.form != "survived"):
+            self._doubt(log.failed(number, error is not None and error.form in DEADLY, is_transfer))
         if error is not None:
-            log.add(error, number, tuple(each.name for each in messages))
+            log.add(error, number, tuple(each.name for each in messages if each.is_error))
+        log.note_time()
 
-    def _group(self, line: str, log: Log, number: int, possible: Iterable[Pattern]) -> tuple[str, list[LogMessage]]:
+    def _doubt(self, survived: list[Sighting]) -> None:
+        """Turn the set-up faults that these errors name into hints."""
+        for seen in survived:
+            for group in (self.groups[cause.name] for cause in seen.causes):
+                group.is_hint |= group.log is seen.log
+
+    def _group(
+        self, line: str, log: Log, number: int, possible: Iterable[Pattern], is_survived: bool = False
+    ) -> tuple[str, list[LogMessage]]:
         """Count the known messages in a line. Returns the line from the first of them on, and all but the hints."""
-        found = [(match.start(), each) for each in possible if (match := each.regex.search(line))]
+        lowered = line.lower()
+        found = [
+            (match.start(), each) for each in possible if each.anchor in lowered and (match := each.regex.search(line))
+        ]
         if not found:
             return "", []
         example = printable(RAY_REPEATS.sub("", line[min(start for start, _ in found) :]))
-        repeats, messages = RAY_REPEATS.search(line), []
-        named = [each for _, each in found if not each.message.is_general] or [found[0][1]]
-        for name, each in {each.message.name: each for each in reversed(named)}.items():
-            is_hint = each.is_hint or (each.message.cause is not None and (is_tolerated(line) or is_source(line)))
-            if name not in self.groups or (self.groups[name].is_hint and not is_hint):
+        repeats, messages, time_s = RAY_REPEATS.search(line), [], log.scanner.time_s
+        is_mild = is_survived or is_tolerated(line) or is_source(line)
+        for each in _most_telling([each for _, each in found]):
+            name, is_hint = each.message.name, each.is_hint or (each.message.cause is not None and is_mild)
+            old = self.groups.get(name)
+            if old is None or (old.is_hint and not is_hint):
                 self.groups.pop(name, None)
-                self.groups[name] = Group(each.message, example, log, number, is_hint=is_hint)
+                self.groups[name] = Group(each.message, example, log, number, time_s, is_hint=is_hint)
+            elif old.log is not log and old.is_hint == is_hint and 0 < time_s < old.time_s:
+                self.groups[name] = Group(each.message, example, log, number, time_s, old.count, is_hint)
             self.groups[name].count += int(repeats[1]) if repeats else 1
             messages += [] if is_hint else [each.message]
         return example, messages
 
     def first_errors(self) -> list[Sighting]:
-        """The first crash or error of each log, by time if all have one. Without any, the first lesser error."""
+        """The first crash or error of each log, the earliest first. Without any, the first lesser error."""
         has_symptom = any(each.message.is_symptom for each in self.groups.values())
-        for forms in (("crash", "error"), ("logged",), () if has_symptom else ("symptom",)):
-            if found := [each for log in self._logs for each in log.errors(*forms)[:1]]:
-                return sorted(found, key=lambda each: each.time) if all(each.time for each in found) else found
+        lesser: list[Form] = ["logged"] if has_symptom else ["logged", "symptom", "notice"]
+        for forms in (REAL, *zip(lesser)):
+            if found := [each for log in self._logs.values() for each in log.errors(*forms)[:1]]:
+                is_dated = all(each.time_s for each in found)
+                return sorted(found, key=lambda each: (each.time_s * is_dated, not each.is_conclusive))
         return []
 
     def later_errors(self) -> list[Sighting]:
         """The next errors that have no group. They are kept because a harmless exception can precede the crash."""
-        return [each for log in self._logs for each in log.errors("crash", "error")[1:] if not each.names]
+        found: dict[str, Sighting] = {}
+        for first, *others in filter(None, (log.errors(*REAL) for log in self._logs.values())):
+            for each in (each for each in others if not each.names and each.error.text != first.error.text):
+                found.setdefault(each.error.text, each)
+        return list(found.values())
+
+    def survived_errors(self) -> list[Sighting]:
+        """The first error of each log that was set aside, because the server went on."""
+        return [each for log in self._logs.values() for each in log.errors("survived")[:1]]
+
+    def following_errors(self) -> list[Sighting]:
+        """The first timeout or broken connection of each log that has no group, if it follows an error."""
+        found = [[each for each in log.errors("symptom") if self._errors_before(each)] for log in self._logs.values()]
+        return [each[0] for each in found if each]
 
     def is_consequence(self, group: Group) -> bool:
-        """Whether a timeout, an abort or a lost peer follows an error in its own log, or stands beside another's."""
-        cause = group.message.cause
-        if group.message.is_error and not (cause and cause.is_symptom):
-            return False
-        errors = self._errors_before(group)
-        return any(map(_is_conclusive, errors)) if cause else bool(errors)
+        """Whether an earlier error, in any log, probably accounts for a message."""
+        cause, errors = group.message.cause, self._errors_before(group)
+        if not group.message.is_error:
+            return bool(errors)
+        errors = [each for each in errors if group.message.name not in each.names]
+        own = [each for each in errors if each.log is group.log]
+        if cause is None or cause.is_symptom:
+            return any(each.is_conclusive for each in errors) or any(each.causes for each in own)
+        if cause.is_general and any(each.causes for each in own):
+            return True
+        # Like the port that a crashed server has left taken. Nearby lines may still be the report of the crash.
+        return any(each.error.form in DEADLY and _is_well_before(each, group) for each in own)
 
-    def _errors_before(self, group: Group) -> list[Sighting]:
-        found = [(log, each) for log in self._logs for each in log.errors("crash", "error")]
-        end = group.line + TRACEBACK_LINES * group.message.has_traceback
-        return [each for log, each in found if log is not group.log or each.line < end]
+    def _errors_before(self, later: Group | Sighting) -> list[Sighting]:
+        end = later.line + TRACEBACK_LINES * (isinstance(later, Group) and later.message.has_traceback)
+        return [
+            each
+            for log in self._logs.values()
+            for each in log.errors(*REAL)
+            if not each.is_per_request
+            if (each.line < end if log is later.log else not later.time_s or each.time_s <= later.time_s + SKEW_S)
+        ]
 
     def known(self) -> list[Group]:
-        """The groups: set-up faults first, consequences last. In a file, hints count only if something has failed."""
-        groups = list(self.groups.values())
-        if self.files and not self.first_errors() and all(each.is_hint or each.message.is_normal for each in groups):
-            groups = [each for each in groups if not each.is_hint]
-        return sorted(groups, key=lambda each: (self.is_consequence(each), not each.message.cause, each.is_hint))
+        """The groups: set-up faults first, consequences last.
+
+        In a file, hints count only if something has failed, and not beside an unrelated exception that was fatal.
+        """
+        groups, firsts = list(self.groups.values()), self.first_errors()
+        is_healthy = not firsts and all(each.is_hint or each.message.is_normal for each in groups)
+        needs_no_hint = is_healthy or any(each.error.form == "fatal" and not each.names for each in firsts[:1])
+        if self.files:
+            groups = [each for each in groups if not (each.is_hint and (needs_no_hint or each.message.is_general))]
+        is_dated = len({each.log for each in groups}) > 1 and all(each.time_s for each in groups)
+
+        def order(group: Group) -> tuple[int, ...]:
+            is_vague = group.message.cause is not None and group.message.is_general
+            return self.is_consequence(group), group.is_hint, not group.message.cause, is_vague, group.time_s * is_dated
+
+        return sorted(groups, key=order)
 
     def candidates(self, races: Sequence[Race]) -> list[Candidate]:
         """The races with a specific message that no earlier crash or set-up fault explains, the best match first.
@@ -197,7 +227,7 @@ class Diagnosis:
         specific = {
             name
             for name, group in self.groups.items()
-            if group.message.is_specific and not any(map(_is_conclusive, self._errors_before(group)))
+            if group.message.is_specific and not any(each.is_conclusive for each in self._errors_before(group))
         }
         for race in races:
             evidence = [name for name in race.logs if name in self.groups]
@@ -208,7 +238,25 @@ class Diagnosis:
         return sorted(found, key=lambda each: (-each.score, len(each.missing)))
 
 
-def _is_conclusive(seen: Sighting) -> bool:
-    """Whether an error is a set-up fault or an unexplained crash, which accounts for what follows."""
-    causes = [known_messages()[name].cause for name in seen.names]
-    return any(each and not each.is_symptom for each in causes) or (seen.error.form == "crash" and not seen.names)
+def _most_telling(found: list[Pattern]) -> Iterable[Pattern]:
+    """One pattern for each message in a line. A general message counts only if the line has nothing better."""
+    named = [each for each in found if not each.message.is_general]
+    if not any(each.message.cause for each in named):
+        named += [each for each in found if each.message.cause][:1]
+    return {each.message.name: each for each in reversed(named or found[:1])}.values()
+
+
+def _known_error(error: Error | None, example: str, messages: list[LogMessage]) -> Error | None:
+    """The error in a line with known messages. error: what its form alone suggests."""
+    real = error if error is not None and error.form in REAL else None
+    if any(each.is_error for each in messages):
+        return real if real is not None and (real.frame or len(real.text) >= len(example)) else Error("error", example)
+    if real is None or real.form in DEADLY:
+        return real
+    # A general message may carry an unknown reason, as in "Transfer worker failed: KeyError: 3".
+    has_reason = all(each.is_general or each.has_traceback for each in messages)
+    return real if has_reason and "KVTransferError" not in real.text else None
+
+
+def _is_well_before(seen: Sighting, group: Group) -> bool:
+    return seen.line < group.line - TRACEBACK_LINES or 0 < seen.until_s < group.time_s - SKEW_S

@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import re
+from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-Form = Literal["crash", "error", "logged", "symptom"]
-"""error: an exception, or an error of a native library. logged: any other line at the level ERROR, which often only
-announces a traceback. symptom: what a process reports when another has failed, or when it is shut down."""
+Form = Literal["crash", "fatal", "thread", "error", "logged", "symptom", "notice", "survived"]
+"""fatal, thread: an exception that has ended a process, or a thread. error: any other, or an error of a native library.
+logged: any other line at the level ERROR. symptom: what a process reports when another has failed, or when it is shut
+down. notice: it only announces a traceback. survived: the server went on, as after a request that it has rejected."""
 
 ANCHORS: Final = (
     "error", "exception", "fatal", "critical", "fail", "signal", "segmentation", "segfault", "core dumped", "killed",
     "what():", "terminate called", "panicked", "assert", "exit code", ", line ", ".cpp:", ".cc:", "sigsegv", "sigabrt",
-    "fired up", "startup complete",
+    "fired up", "startup complete", "traceback", "stopiteration", "queue.", ".timeout", "httpx.", "double free", "(): ",
+    "sigbus", "illegal instruction", "keyboardinterrupt",
 )  # fmt: skip
-"""Each line that matters here contains one of these, in lower case."""
+"""Each line that matters here contains one of these in lower case."""
 
 CHARACTERS_MAX: Final = 400
+PROCESSES_MAX: Final = 1000
 
 _GLOG: Final = r"\d{4,8} [\d:.]{8,} +\w+ \S+:\d+\]"
 _FORMS: Final[dict[Form, re.Pattern[str]]] = {
@@ -24,30 +28,55 @@ _FORMS: Final[dict[Form, re.Pattern[str]]] = {
         rf"Fatal Python error|Caught signal (?:4|6|7|8|11)\b|Segmentation fault|[Ss]egfault (?:enc|at)|Bus error"
         rf"|Illegal instruction|Aborted +\(core|\bSIG(?:SEGV|ABRT|BUS)\b(?! handler)|what\(\): |panicked at|\bF{_GLOG}"
         r"|terminate called without|Assertion [`'].* failed|exit code:? -(?:4|6|7|9|11)\b|(?:^|\d )Killed(?:$|  )"
+        r"|(?<= )Fatal: |double free or corruption|\b(?:free|malloc)\(\): (?:invalid|corrupt|double|unaligned)"
     ),
     "error": re.compile(
         rf"\bE{_GLOG}|\bUCX +(?:ERROR|FATAL)|\b(?:CUDA|HIP|NCCL) error\b|(?<!\S)\S{{1,40}}: error: "
-        r"|(?<!\S)(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|exceptions)\.\w+)(?:: |:?$)"
+        r"|\[error\] |(?<=\d )error \d+ pid\["  # spdlog, as in mori; Ascend's transfer engine
+        r"|(?<![^\s:\]])(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|exceptions)\.\w+|StopIteration"
+        r"|(?:socket|struct)\.(?:\w*error|timeout)|httpx\.\w+Timeout|_?queue\.(?:Empty|Full))(?:: |:?$)"
     ),
     "logged": re.compile(
         r"\b(?:ERROR|CRITICAL|FATAL)\b(?!['\"=,]|$|[^]]*\](?:   |$))|\bevent=failed|(?:^|(?<=\] ))Error\b"
     ),
 }
-_LEVEL: Final = re.compile(rf"\b(?:(INFO|DEBUG|WARN|WARNING|[IW]{_GLOG}|\w+Warning(?=:)|Ignor(?:e|ing))|ERROR)(?!\w)")
-_SOURCE: Final = re.compile(r"(?:^|\s\s)(?:raise|except|class|return) |Traceback \(most|\bserver_args=")
+_LEVEL: Final = re.compile(
+    rf"\b(?:(INFO|DEBUG|TRACE|WARN|WARNING|[IW]{_GLOG}|(?<=\[)W\d{{3,4}}|\w*Warning(?=:)|Ignor(?:e|ing)"
+    r"|disabled(?=:))|ERROR)(?!\w)"
+)
+_SOURCE: Final = re.compile(r"(?:^|\s\s)(?:raise|except|class|return) |Traceback \(most")
 _FRAME: Final = re.compile(r'File "([^"]+)", line (\d+), in (\S+)')
 _ASSERTION: Final = re.compile(r"(?:^|(?<=\s\s))assert .*")
 _SYMPTOM: Final = re.compile(
     r"CancelledError|EngineDeadError|EOFError|BrokenPipeError|TimeoutError|ClientPayloadError|ServerDisconnectedError"
     r"|TransferEncodingError|Connection (?:closed|reset) by peer|[Ss]ee root cause above|died unexpectedly"
-    r"|(?i:work request flushed)"
+    r"|(?i:work request flushed)|ReadTimeout|RemoteProtocolError|RuntimeError: cancelled|server returned error status"
+    r"|See stack trace for root cause"
 )
-_ROUTINE: Final = re.compile(r"Local segment descriptor not found|Found ulimit of|Ignore import error")
-"""What Mooncake and the engines log at a normal start."""
+_REJECTION: Final = re.compile(
+    r"maximum (?:context|allowed|model) length|model's context length|VLLMValidationError|The model `.*` does not exist"
+    r"|400 Bad Request|Request is disconnected|ClientDisconnect|cause=(?:bad_request|aborted|client_left|declined)"
+    r"|\[http_server\] Error: (?!.*KVTransferError)"
+)
+_ROUTINE: Final = re.compile(
+    r"Local segment descriptor not found|Found ulimit of|Ignore import error|Unable to register cu\w+ factory"
+    r"|\bserver_args=|non-default args: |obj=\w+ReqInput\(|Received request \S+ prompt|\] Dumping (?:input|scheduler)"
+)
+"""What is logged at a normal start, and lines that quote settings or prompts, which may contain any text."""
 
 _READY: Final = re.compile(r"The server is fired up|Application startup complete")
-_DEATH: Final = re.compile(r"hit an exception|failed to start|encountered a fatal error|Exception in thread")
-_TIME: Final = re.compile(r"(\d\d)-?(\d\d)[ T](\d\d:\d\d:\d\d)")
+_ANNOUNCEMENTS: Final[dict[Form, re.Pattern[str]]] = {
+    "fatal": re.compile(r"hit an exception|(?:EngineCore|WorkerProc) failed|encountered a fatal error"),
+    "thread": re.compile(r"Exception in thread"),
+    "survived": re.compile(r"Exception ignored|Error in preprocessing prompt|freeze_gc failed|--- Logging error"),
+    "error": re.compile(r"output_handler failed|Exception in ASGI application|Error in .*stream generator"),
+}
+"""The form of an exception, by the line that introduces its traceback."""
+
+_CHAINED: Final = re.compile(r"The above exception was the direct cause|During handling of the above exception")
+_PROCESS: Final = re.compile(r"\bpid=\d+(?=[,)])|\[rank\d+\]|^ *\d+: ")
+_TIME: Final = re.compile(r"(0[1-9]|1[0-2])[-/]?([0-3]\d)[ T](\d\d):(\d\d):(\d\d)")
+_DAYS_BEFORE: Final = (0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334)
 
 
 class Error(NamedTuple):
@@ -58,40 +87,81 @@ class Error(NamedTuple):
     frame: str = ""
 
 
-class Scanner:
-    """Follows the lines of one log. time: the latest time that a line has shown, in a form that sorts.
+@dataclass
+class _Traceback:
+    """What one process has printed of a traceback. form: of the exception to come. last_form: of the one before."""
 
-    starts: how often the server has become ready. has_died: an exception has ended a process or a thread.
+    form: Form = "error"
+    last_form: Form = "error"
+    frame: str = ""
+    assertion: str = ""
+
+    def end(self, text: str) -> Error:
+        if text == "AssertionError" and self.assertion:
+            text += f": {self.assertion}"
+        error = Error(self.form, text, printable(self.frame))
+        self.last_form, self.form, self.frame, self.assertion = self.form, "error", "", ""
+        return error
+
+
+class Scanner:
+    """Follows the lines of one log. time_s: the latest time that it has shown, within the year; 0 before the first.
+
+    has_time, is_ready: whether the last line has a time, and whether it reports the end of the server's startup.
     """
 
     def __init__(self) -> None:
-        self.time = self._frame = self._assertion = ""
-        self.starts, self.has_died = 0, False
+        self.time_s, self.has_time, self.is_ready = 0, False, False
+        self._tracebacks: dict[str, _Traceback] = {}
 
     def error_in(self, line: str) -> Error | None:
         """The error that a line reports, if any."""
         line = line[: 10 * CHARACTERS_MAX].rstrip()
-        if time := _TIME.search(line):
-            self.time = "".join(time.groups())
-        self.starts += _READY.search(line) is not None
-        self.has_died |= _DEATH.search(line) is not None
-        if 'File "' in line and (frame := _FRAME.search(line)):
-            self._frame, self._assertion = f"{'/'.join(frame[1].split('/')[-2:])}:{frame[2]} in {frame[3]}", ""
+        self.read_time(line)
+        self.is_ready = _READY.search(line) is not None
+        if is_tolerated(line):
+            return None
+        traceback = self._traceback_of(line)
+        announced = next((form for form, regex in _ANNOUNCEMENTS.items() if regex.search(line)), None)
+        traceback.form = announced or traceback.form
+        if _CHAINED.search(line):
+            traceback.form = traceback.last_form
+        elif "KeyboardInterrupt" in line:
+            traceback.end("")
+        elif frame := _FRAME.search(line):
+            traceback.frame, traceback.assertion = f"{'/'.join(frame[1].split('/')[-2:])}:{frame[2]} in {frame[3]}", ""
         elif assertion := _ASSERTION.search(line):
-            self._assertion = assertion[0]
-        elif not is_source(line) and not is_tolerated(line):
+            traceback.assertion = assertion[0]
+        elif not is_source(line):
             for form, regex in _FORMS.items():
                 if found := regex.search(line):
-                    return self._error(form, line[found.start() :])
+                    if form == "logged" and announced:
+                        form = "survived" if announced == "survived" else "notice"
+                    return _error(form, line, found.start(), traceback)
         return None
 
-    def _error(self, form: Form, text: str) -> Error:
-        frame = ""
-        if form == "error" and re.match(r"[\w.]+(:|$)", text):
-            if text == "AssertionError" and self._assertion:
-                text += f": {self._assertion}"
-            frame, self._frame, self._assertion = self._frame, "", ""
-        return Error("symptom" if _SYMPTOM.search(text) else form, printable(text), printable(frame))
+    def read_time(self, line: str) -> None:
+        """Take the time from a line, if it has one."""
+        time = _TIME.search(line, 0, CHARACTERS_MAX)
+        self.has_time = time is not None
+        if time is not None:
+            month, day, hour, minute, second = map(int, time.groups())
+            self.time_s = (((_DAYS_BEFORE[month - 1] + day) * 24 + hour) * 60 + minute) * 60 + second
+
+    def _traceback_of(self, line: str) -> _Traceback:
+        """Ranks print their tracebacks at the same time, so each prefix has its own."""
+        if len(self._tracebacks) > PROCESSES_MAX:
+            self._tracebacks.clear()
+        return self._tracebacks.setdefault("".join(_PROCESS.findall(line, 0, 120)), _Traceback())
+
+
+def _error(form: Form, line: str, start: int, traceback: _Traceback) -> Error:
+    text = line[start:]
+    is_exception = form == "error" and re.match(r"[\w.]+(:|$)", text)
+    form, text, frame = traceback.end(text) if is_exception else (form, text, "")
+    if form in ("error", "logged") and _REJECTION.search(line):
+        form = "survived"
+    return Error("symptom" if form != "survived" and _SYMPTOM.search(text) else form, printable(text), frame)
 
 
 def is_routine(line: str) -> bool:
@@ -100,14 +170,16 @@ def is_routine(line: str) -> bool:
 
 
 def is_source(line: str) -> bool:
-    """Whether a line quotes code or arguments, as in a traceback, and so reports nothing itself."""
+    """Whether a line quotes code, as in a traceback, and so reports nothing itself."""
     return _SOURCE.search(line) is not None
 
 
 def is_tolerated(line: str) -> bool:
     """Whether the program that wrote a line has given it a level below ERROR."""
     found = _LEVEL.search(line)
-    return found is not None and found[1] is not None and not re.search("Error|Exception", line[: found.start()])
+    if found is None or found[1] is None or "event=failed" in line:
+        return False
+    return not re.search("Error|Exception| error", line[: found.start()])
 
 
 def printable(text: str) -> str:

@@ -23,6 +23,9 @@ LINE_BYTES_MAX: Final = 1 << 22
 OVERLAP_BYTES: Final = 100
 OTHER_ARCHIVES: Final = (b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9", b"7z\xbc\xaf")
 COLOUR: Final = re.compile(rb"(?:\x1b|\\{1,8}(?:u001[bB]|x1[bB]|033)|#033|\^\[)\[[0-9;]{0,40}[mK]")
+CONTAINER: Final = re.compile(r"\[pod/(\S+)\] |([a-z][\w.-]*) +\| ")
+"""The prefixes of ``kubectl logs --prefix`` and ``docker compose logs``."""
+
 _LETTERS: Final = bytes(each if each in range(ord("a"), ord("z") + 1) else ord(" ") for each in range(256))
 
 
@@ -37,6 +40,7 @@ class LogFile:
     ) -> Iterator[tuple[int, str, list[str]]]:
         """The lines that contain any of these lower-case texts, with their numbers and those texts.
 
+        The lines next to them come too, without texts, because they may have the time that an error's line lacks.
         advance: is told how many bytes of the file have been read. Raises BadInput.
         """
         is_line_open = False
@@ -52,6 +56,11 @@ class LogFile:
                 while (at := lowered.find(sought, end)) >= 0:
                     end = block.find(b"\n", at) + 1 or len(block)
                     hits.setdefault((block.rfind(b"\n", 0, at) + 1, end), []).append(anchor)
+            for start, end in [*hits, (len(block), 0)]:  # a block's last and first lines may be next to another's hit
+                if start:
+                    hits.setdefault((block.rfind(b"\n", 0, start - 1) + 1, start), [])
+                if end < len(block):
+                    hits.setdefault((end, block.find(b"\n", end) + 1 or len(block)), [])
             for (start, end), found in sorted(hits.items()):
                 self.lines, counted = self.lines + block.count(b"\n", counted, start), start
                 yield self.lines + 1, block[start:end].decode(errors="replace"), found
@@ -100,18 +109,36 @@ class LogFile:
         yield pending
 
 
+def is_binary(path: Path) -> bool:
+    """Whether a file is neither text nor gzip, like a core dump or a checkpoint."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        start = file.read(4096).lstrip(b"\0")  # a log that was truncated while open starts with zeros
+        return start.count(0) > 3 and not start.startswith((b"\x1f\x8b", codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return False
+
+
 def unwrapped(line: str) -> str:
     """A line in which a JSON object is replaced by its strings, one per line. Log collectors nest such objects."""
-    if found := re.search(r'\{\s*"', line):
+    found = re.search(r'\{\s*"', line)
+    if found and not re.search(r"INFO|DEBUG|WARN|ERROR|Error|obj=", line[: found.start()]):  # or a message quotes it
         with contextlib.suppress(ValueError, RecursionError):
             value, end = json.JSONDecoder(strict=False).raw_decode(line, found.start())
             return "\n".join([line[: found.start()], *_strings(value), line[end:]])
+    if escape := re.search(r"most recent call last\):(\\n|#012)", line):
+        return line.replace(escape[1], "\n")
     return line
 
 
 def _strings(value: Any) -> Iterator[str]:
+    """The strings in a JSON value. A log record's time comes first, and its level stands before its message."""
     if isinstance(value, str):
         yield unwrapped(value)
-    elif isinstance(value, dict | list):
-        for each in value.values() if isinstance(value, dict) else value:
+    elif isinstance(value, list):
+        for each in value:
             yield from _strings(each)
+    elif isinstance(value, dict):
+        level = str(value.get("levelname") or value.get("level") or "").upper()
+        for key in sorted(value, key=lambda key: "time" not in key and key != "ts"):
+            is_message = key in ("message", "msg") or (key == "exc_info" and level.startswith("WARN"))
+            for text in _strings(value[key]):
+                yield from (f"[{level}] {each}" for each in text.splitlines()) if level and is_message else [text]

@@ -15,7 +15,7 @@ from kvpoll.spec.causes import GAP
 SOURCES = {
     "SGLang": ("sglang/srt/**/*.py",),
     "vLLM": ("vllm/distributed/kv_transfer/**/*.py", "vllm/v1/**/*.py", "vllm/config/*.py"),
-    "NIXL": ("*nixl*/**/libnixl*.so", "*nixl*/**/libplugin_UCX.so", "nixl*/_bindings*.so"),
+    "NIXL": ("*nixl*/**/libnixl*.so", "*nixl*/**/libplugin_[UL]*.so", "nixl*/_bindings*.so"),
     "UCX": ("nixl*/**/libuc*.so*",),
     "Mooncake": ("mooncake/engine*.so",),
 }
@@ -27,6 +27,10 @@ READ_IN_SOURCE = {
     "cuMemImportFromShareableHandle failed": "Mooncake's nvlink_transport.cpp, which the x86 wheels leave out",
     "cuMemExportToShareableHandle failed": "the same",
     "is not allocated by cuMemCreate": "the same",
+    "cannot p2p access device": "the same",
+    "failed to enable p2p access": "the same",
+    "Failed to get segment descriptor for segment": "Mooncake's transfer_metadata_dump.cpp",
+    "NIXL_ERR_REMOTE_DISCONNECT": "NIXL's nixl_enum_strings.cpp",
 }
 
 
@@ -34,7 +38,7 @@ def texts_of(program):
     for name, message in known_messages().items():
         if cause := message.cause:
             yield from ((name, text) for table in (cause.texts, cause.hints) for text in table.get(program, ()))
-        elif message.engine == program and not message.written_by:
+        elif (message.written_by or message.engine) == program:
             yield from ((name, text) for text in message.texts)
 
 

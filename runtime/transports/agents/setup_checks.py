@@ -23,6 +23,7 @@ CAP_IPC_LOCK: Final = 14
 LOCKED_BYTES_MIN: Final = 1 << 30
 SHARED_BYTES_MIN: Final = 128 << 20
 OPEN_FILES_MIN: Final = 4096
+SEE_LOG: Final = "the library's own message is in the log above"
 
 
 def observed() -> dict[str, str]:
@@ -35,12 +36,12 @@ def advice(call: Literal["start", "register", "register_gpu"], error: str = "") 
 
     That is the cause that the error names, or else those that this machine shows, or else all that break this call.
     """
-    if (named := cause_in(error)) is not None:
+    if (named := cause_in(error)) is not None and not named.is_general:
         return named.remedy
     usual = [cause for cause in known_causes().values() if call in cause.breaks]
     seen = [f"{found}: {cause.remedy}" for cause in usual if (found := CHECKS.get(cause.name, str)())]
     remedies = "; ".join(f"({number}) {cause.remedy}" for number, cause in enumerate(usual, 1))
-    return "; ".join(seen) or f"the library's own message is in the log above; the usual remedies: {remedies}"
+    return "; ".join(seen) or f"{SEE_LOG}; the usual remedies: {remedies}"
 
 
 def _variable(is_wrong: Callable[[str], object], *names: str) -> str:

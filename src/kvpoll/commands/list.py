@@ -87,7 +87,7 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
     found = [race for race in races if race.matches(words)]
     if words and (any(map(list_logs.exists, words)) or not found):
         logs = list_logs.diagnosis_of(words, screen)
-        if logs.files or logs.groups or logs.first_errors():
+        if not logs.is_empty:
             screen.json(list_logs.as_json(logs, races)) if as_json else list_logs.show(logs, races, screen)
             return HOLDS
     if as_json:

@@ -9,9 +9,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.commands.screen import Screen, plural
-from kvpoll.sim.logs.diagnosis import Candidate, Diagnosis, Group, Sighting
+from kvpoll.sim.logs.diagnosis import Candidate, Diagnosis, Group
+from kvpoll.sim.logs.history import REAL, Sighting
+from kvpoll.sim.logs.reading import is_binary
 from kvpoll.sim.outcomes.catalogue import Race, link
 from kvpoll.spec.causes import KINDS
+from kvpoll.spec.source import BadInput
 
 SHOWN: Final = 5
 """How many candidates are described. The others are only named."""
@@ -21,16 +24,19 @@ FILE_NAME: Final = re.compile(r"-|\.{0,2}/\S+|\S+\.(log|txt|out|err|jsonl?|gz)(\
 
 def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
     """Read the words as log files and folders, or else as a pasted message. Raises BadInput."""
-    found, are_files = Diagnosis(), [_is_file(word) for word in words]
-    if not all(are_files):
-        found.paste(" ".join(words))
-        if found.groups or found.first_errors() or not (are_files[0] or any(map(exists, words))):
-            return found
-    names = [word for word in words if _is_file(word)]
+    found, names = Diagnosis(), [word for word in words if _is_file(word)]
     if others := [word for word in words if word not in names]:
-        screen.warn(f"left out, since no such file exists: {', '.join(others)}; to search, quote the words together")
-    for name in dict.fromkeys(name for word in names for name in _files_of(word)):
-        _read(found, name, screen)
+        found.paste(" ".join(words))
+        if not found.is_empty:  # in a message, "-", "/" and "." are punctuation
+            names = [word for word in names if exists(word) and word.strip("-/.")]
+        elif _is_file(words[0]) or any(map(exists, names)):
+            screen.warn(
+                f"left out, since no such file exists: {', '.join(others)}; to search, quote the words together"
+            )
+        else:
+            return found
+    for name in names:
+        (_read_folder if exists(name) and Path(name).is_dir() else _read)(found, name, screen)
     return found
 
 
@@ -45,12 +51,24 @@ def _is_file(word: str) -> bool:
     return exists(word) or FILE_NAME.fullmatch(word) is not None
 
 
-def _files_of(word: str) -> list[str]:
-    is_folder = _is_file(word) and Path(word).is_dir()
-    return (is_folder and sorted(str(each) for each in Path(word).rglob("*") if each.is_file())) or [word]
+def _read_folder(found: Diagnosis, name: str, screen: Screen) -> None:
+    """Read the logs in a folder. One that cannot be read does not cost the others. Raises BadInput if there is none."""
+    files = sorted(each for each in Path(name).rglob("*") if each.is_file())
+    logs = [each for each in files if not is_binary(each)]
+    if not logs and found.is_empty:
+        raise BadInput(f"{name}: the folder has no text or gzip file; name one with logs")
+    if len(logs) < len(files):
+        screen.warn(f"{name}: left out {plural(len(files) - len(logs), 'binary file')}; only text and gzip are read")
+    for path in logs:
+        try:
+            _read(found, str(path), screen)
+        except BadInput as error:
+            screen.warn(str(error))
 
 
 def _read(found: Diagnosis, name: str, screen: Screen) -> None:
+    if any(each.name == name for each in found.files):
+        return
     size = f" of {Path(name).stat().st_size / 1e6:,.0f}" if _is_file(name) and Path(name).is_file() else ""
     with screen.status(f"reading {name}", in_logs=True) as tell:
         found.read(name, lambda nbytes: tell(f"reading {name}: {nbytes / 1e6:,.0f}{size} MB"))
@@ -64,6 +82,8 @@ def as_json(found: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
         "files": [{"name": each.name, "lines": each.lines, "truncated": each.is_truncated} for each in found.files],
         "first_errors": [*map(_error_as_json, found.first_errors())],
         "later_errors": [*map(_error_as_json, found.later_errors())],
+        "following_errors": [*map(_error_as_json, found.following_errors())],
+        "survived_errors": [*map(_error_as_json, found.survived_errors())],
         "errors": [
             {key: getattr(each.message, key) for key in ("name", "engine", "means", "look_at")}
             | {"count": each.count, "example": each.example, "place": each.place or None}
@@ -86,27 +106,26 @@ def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
     """Print the first error of each log, the known errors, their consequences, and the candidates."""
     read = plural(sum(each.lines for each in found.files), "line") if found.files else "this text"
     firsts, groups = found.first_errors(), found.known()
-    if not firsts and not groups:
-        screen.say(f"No known transfer error, crash or exception in {read}.")
-        screen.say("Races that return wrong tokens usually log nothing: kvpoll list races S5")
-        return
     _show_errors("First error" + " of each log" * (len(firsts) > 1), firsts, screen)
     consequences = [each for each in groups if found.is_consequence(each)]
     for group in groups[: len(groups) - len(consequences)]:
         _show_group(group, screen)
     _show_errors("Later errors", found.later_errors(), screen)
-    if consequences:
-        screen.say("Probably consequences", "bold")
-        for group in consequences:
-            otherwise = f". If not, look at {group.message.look_at}." * group.message.is_symptom
-            screen.wrap(f"{group.message.name}{_occurrences(group)}{otherwise}", 4, 6)
-        screen.say()
-    forms = {each.error.form for each in firsts}
-    if forms <= {"logged", "symptom"} and (forms or not all(each.message.is_normal or each.is_hint for each in groups)):
+    _show_consequences(consequences, found.following_errors(), screen)
+    _show_errors("Probably harmless, since the server went on", found.survived_errors(), screen)
+    if not firsts and not groups:
+        screen.say(f"No known transfer error, crash or fatal exception in {read}.")
+        screen.say("Races that return wrong tokens usually log nothing: kvpoll list races S5")
+        return
+    if firsts and firsts[0].error.form in REAL:
+        if not firsts[0].names and not any(each.message.cause for each in groups if each not in consequences):
+            screen.wrap("The first error is no known set-up fault. Search the engine's issues for its text.")
+    elif firsts or not all(each.message.is_normal or each.is_hint for each in groups):
         screen.wrap(
-            f"No crash or set-up fault in {read} explains this. Add the other side's log and the router's, from their "
-            "start and with standard error. If no request has ever worked, check the path with `kvpoll doctor --hosts`"
-            "; if only some fail, check both sides' queues and free KV memory."
+            f"No crash or set-up fault in {read} explains this. Add the other side's log and the router's if they are "
+            "missing, from their start and with standard error. If a log just ends, look for a kill in `dmesg` or "
+            "`kubectl describe pod`. If no request has ever worked, check the path with `kvpoll doctor --hosts`; if "
+            "only some fail, check both sides' queues and free KV memory."
         )
     candidates = found.candidates(races)
     if not candidates:
@@ -125,11 +144,28 @@ def _show_errors(title: str, errors: list[Sighting], screen: Screen) -> None:
         return
     screen.say(title, "bold")
     for each in errors[: 2 * SHOWN]:
-        screen.wrap(f"{each.place}: " * bool(each.place) + each.error.text, 4, 6)
+        screen.wrap(_quoted(each), 4, 6)
         if each.error.frame:
             screen.wrap(f"raised at {each.error.frame}", 6, 6, "dim")
     if left := errors[2 * SHOWN :]:
         screen.say(f"    and {len(left)} more; see --json")
+    screen.say()
+
+
+def _quoted(seen: Sighting) -> str:
+    return ": ".join(filter(None, (seen.place, seen.log.container, seen.error.text)))
+
+
+def _show_consequences(groups: list[Group], errors: list[Sighting], screen: Screen) -> None:
+    if not groups and not errors:
+        return
+    screen.say("Probably consequences", "bold")
+    for group in groups:
+        message = group.message
+        otherwise = f". If not, look at {message.look_at}." * (message.is_symptom or message.is_error)
+        screen.wrap(f"{message.name}{_occurrences(group)}{f': {group.example}' if message.cause else otherwise}", 4, 6)
+    for each in errors[:SHOWN]:
+        screen.wrap(_quoted(each), 4, 6)
     screen.say()
 
 
@@ -139,7 +175,8 @@ def _occurrences(group: Group) -> str:
 
 def _show_group(group: Group, screen: Screen) -> None:
     message, cause = group.message, group.message.cause
-    title = "" if cause is None else "Warning that may be related: " if group.is_hint else "Likely cause: "
+    title = "" if cause is None else "Possible cause: " if cause.is_symptom or cause.is_general else "Likely cause: "
+    title = "Warning that may be related: " if group.is_hint else title
     screen.wrap(
         f"{title}{message.name} ({KINDS[cause.kind] if cause else message.engine}){_occurrences(group)}", 0, 4, "bold"
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 import tempfile
 import time
@@ -12,6 +13,7 @@ import numpy as np
 
 from kvpoll.runtime.system.linux import leave_network
 from kvpoll.runtime.transports import make
+from kvpoll.runtime.transports.agents.setup_checks import SEE_LOG
 from kvpoll.runtime.transports.interface import Copies, Tag
 from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
@@ -27,6 +29,7 @@ TO_KNOW: Final = {
 
 
 NBYTES: Final = 64 << 10
+LIBRARY_ERROR: Final = re.compile(r"(?:UCX +ERROR|^E\d{4,8} .*?\]) (.*)", re.MULTILINE)
 
 
 class Finding(NamedTuple):
@@ -55,9 +58,18 @@ def try_one(name: str, limit_s: float) -> Finding:
     if status < 0 or not is_told:
         how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
         why = f"the test process {how}" + (f": {last}" if last else "")
-    if (cause := cause_in(output)) is not None and cause.remedy not in why:  # the library has printed the reason
-        why += f". {cause.means} Remedy: {cause.remedy}"
-    return Finding(name, False, why)
+    return Finding(name, False, explained(why, output))
+
+
+def explained(why: str, output: str) -> str:
+    """A transport's error, with the reason that its library has printed. The user does not see that output."""
+    cause, own = cause_in(output), LIBRARY_ERROR.search(output)
+    logged = f"the library logged: {' '.join(own[1].split())[:300]}" if own else "the library logged no error"
+    if cause is None or cause.is_general:
+        return why.replace(SEE_LOG, logged)
+    if SEE_LOG in why:  # the list of usual remedies follows
+        why = why.partition(SEE_LOG)[0] + logged
+    return why if cause.remedy in why else f"{why}. {cause.means} Remedy: {cause.remedy}"
 
 
 def use(name: str) -> None:

@@ -8,6 +8,7 @@ import pytest
 
 from kvpoll.runtime.transports.agents import nics, setup_checks
 from kvpoll.spec.causes import KINDS, known_causes
+from kvpoll.staging.transport_check import explained
 
 PORT = "sys/class/infiniband/mlx5_0/ports/1"
 HEALTHY = {
@@ -70,9 +71,18 @@ def test_every_check_has_a_cause_and_a_test():
 def test_advice_names_what_the_error_or_the_host_shows_and_else_all_usual_causes(host):
     host({"sys/module/nvidia_peermem": None})
     assert setup_checks.advice("register_gpu").startswith("nvidia_peermem is not loaded: load")
+    assert "is not loaded" in setup_checks.advice("register_gpu", "Failed to register memory")
     assert "ulimit -n" in setup_checks.advice("register_gpu", "Too many open files")
     host({})
     assert not setup_checks.observed()
     assert all(
         each in setup_checks.advice("register_gpu") for each in ("peermem", "expandable", "CUDA build", "memlock")
     )
+
+
+@pytest.mark.parametrize(("logged", "is_known"), [("no usable transports/devices", True), ("something new", False)])
+def test_doctor_quotes_the_library_and_lists_the_usual_remedies_only_for_an_unknown_error(host, logged, is_known):
+    host({})
+    note = explained(setup_checks.advice("start"), f"a.c:1 UCX  ERROR {logged}")
+    assert logged in note and "log above" not in note and "/dev/infiniband" in note
+    assert ("memlock" in note) != is_known

@@ -138,6 +138,103 @@ def test_a_word_that_names_a_folder_is_read(listed, words):
     assert "waiting-timeout" in listed(*words)
 
 
+def at(time, *lines):
+    """Lines as SGLang logs them: only the first has a time."""
+    return f"[2026-01-02 {time}:00 TP0] " + "".join(f"{each}\n" for each in lines)
+
+
+def serving(time):
+    return at(time, "Decode batch, #running-req: 1") * 300
+
+
+HEADER = "Traceback (most recent call last):"
+DEATH = (f"Scheduler hit an exception: {HEADER}", '  File "/x/a.py", line 1, in step', "KeyError: 3")
+REFUSED = "Error fetching prefill server info from bootstrap: Connection refused"
+NO_ENDPOINT = "Could not fetch bootstrap info for rank 0"
+
+
+def leads(found):
+    return [each["name"] for each in found["errors"] if not each["consequence"] and not each["hint"]]
+
+
+HARMLESS = {
+    "a prompt": at("10:00", "Receive: obj=GenerateReqInput(text='why RuntimeError: CUDA out of memory?')"),
+    "a rejected request": at("10:00", HEADER, "ValueError: This model's maximum context length is 9 tokens"),
+    "a handled chain": at("10:00", "freeze_gc failed", "ConnectionRefusedError: 111", "During handling of the above exception", "OSError: 1"),
+    "an optional import": at("10:00", "ImportError: a.so: undefined symbol: b", "Application startup complete."),
+    "a warning in JSON": json.dumps({"message": "skipped: OSError: Too many open files", "level": "warning"}) + "\n",
+    "JSON in a message": 'INFO 01-02 10:00:00 answered {"text": "ValueError: no"}\n',
+    "old exceptions": at("08:00", *(f"ValueError: {each}" for each in "abcdef")) + serving("08:00"),
+    "a stray request": at("10:00", "Disaggregated request received without room") + serving("10:00"),
+    "a late prefill": at("08:00", REFUSED) + serving("08:00"),
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("before", HARMLESS)
+def test_what_a_server_has_survived_is_not_its_first_error(listed, before):
+    Path("a").write_text(HARMLESS[before] + at("10:01", *DEATH, "asyncio.exceptions.CancelledError"))
+    found = listed("a", "--json")
+    assert [each["text"] for each in found["first_errors"]] == ["KeyError: 3"]
+    assert not any(each["kind"] for each in found["errors"])
+    assert re.search(r"consequences.*CancelledError.*no known set-up fault", listed("a"), re.DOTALL)
+
+
+@pytest.mark.parametrize(
+    "before",
+    [
+        at("08:00", "OSError: first, Address already in use") + serving("08:00"),
+        at("08:00", "Exception in thread T:", "OSError: first") + serving("08:00"),
+        at("08:00", "OSError: first") + serving("08:00") + at("09:59", "OSError: first") + serving("09:59"),
+        at("08:00", "OSError: first") + at("08:05", "Session a:1 failed.") + serving("08:05"),
+        at("08:00", "idle", "UCX  ERROR first") + serving("10:00"),
+        json.dumps({"levelname": "ERROR", "exc_info": f"{HEADER}\nOSError: first"}) + "\n",
+        f"syslog: {HEADER}#012  raise e#012socket.gaierror: first\n",
+    ],
+    ids=["a set-up fault", "a dead thread", "recurring", "followed by a failure", "undated", "JSON", "one line"],
+)
+def test_an_error_that_can_still_matter_stays_first(listed, before):
+    Path("a").write_text(before + at("10:01", *DEATH))
+    assert "first" in listed("a", "--json")["first_errors"][0]["text"]
+
+
+@pytest.mark.parametrize("is_merged", [False, True])
+@pytest.mark.parametrize("time", ["10:00", "11:00"])
+def test_a_peers_death_explains_only_what_happened_after_it(listed, time, is_merged):
+    logs = {"decode": at("10:01", REFUSED, NO_ENDPOINT), "prefill": at(time, *DEATH)}
+    if is_merged:
+        logs = {"all": "".join(re.sub(r"(?m)^(?=.)", f"[pod/{name}/main] ", text) for name, text in logs.items())}
+    for name, text in logs.items():
+        Path(name).write_text(text)
+    found, is_explained = listed(*logs, "--json"), time == "10:00"
+    assert (found["first_errors"][0]["text"] == "KeyError: 3") == is_explained
+    assert bool(leads(found)) == bool(found["races"]) != is_explained
+
+
+def test_a_fault_of_the_restart_is_not_the_cause_of_the_crash(listed):
+    Path("a").write_text(at("10:00", *DEATH) + serving("10:00") + at("10:05", "OSError: Address already in use"))
+    assert leads(listed("a", "--json")) == [] and "Address already in use" in listed("a")
+
+
+def test_a_bare_status_is_named_by_the_call_of_its_own_rank_unless_the_library_has_said_more(listed):
+    text = """\
+(Worker pid=1)   File "/x/nixl/_api.py", line 1, in register_memory
+(Worker pid=2)   File "/x/nixl/_api.py", line 2, in create_backend
+(Worker pid=1) nixl._bindings.nixlBackendError: NIXL_ERR_BACKEND
+"""
+    assert leads(listed(text, "--json")) == ["registration-failed"]
+    assert leads(listed("UCX  ERROR Please set max locked memory\n" + text, "--json")) == ["locked-memory"]
+
+
+def test_a_folder_may_hold_other_files_and_stand_beside_a_message(listed):
+    Path("logs").mkdir()
+    assert "no text or gzip file" in listed("logs", status=2)
+    for name, data in {"a.zip": b"PK\x03\x04", "core": b"ELF\0\0\0\0 Bus error", "z": TIMEOUT.encode()}.items():
+        Path("logs", name).write_bytes(data)
+    printed = listed("KV checksum mismatch", "-", "logs")
+    assert all(each in printed for each in ("wrong-kv", "waiting-timeout", "1 binary file", "unpack this archive"))
+    assert "Bus error" not in printed
+
+
 def each_line(change):
     return lambda text: "".join(change(line) + "\n" for line in text.split("\n")).encode()
 
@@ -189,8 +286,10 @@ def test_a_truncated_file_is_read_with_a_warning_and_an_unreadable_one_is_refuse
     assert "cannot be read" in listed("gone.log", status=2)
 
 
-def test_a_long_log_is_streamed_with_progress():
-    Path("long").write_text(DECODE * 300)
+def test_a_long_log_is_streamed_with_progress(monkeypatch):
+    monkeypatch.setattr(reading, "BLOCK_BYTES", 1 << 13)
+    Path("long").write_text(DECODE * 30)
+    Diagnosis().paste(TIMEOUT)  # loads the tables
     found, told = Diagnosis(), []
     tracemalloc.start()
     try:
@@ -198,4 +297,4 @@ def test_a_long_log_is_streamed_with_progress():
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert found.groups["aborted"].count == 300 and len(told) > 10 and peak < len(DECODE) * 100
+    assert found.groups["aborted"].count == 30 and len(told) > 10 and peak < len(DECODE) * 10

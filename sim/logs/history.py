@@ -1,0 +1,132 @@
+"""The errors of one server's log in order, and which of them the server has survived."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+
+from kvpoll.sim.logs.errors import Error, Form, Scanner
+from kvpoll.sim.logs.messages import known_messages
+from kvpoll.spec.causes import Cause
+
+ERRORS_MAX: Final = 4
+"""How many different errors of each form are kept for one log."""
+
+TRACEBACK_LINES: Final = 200
+QUIET_S: Final = 900
+"""An error that has not recurred for this long explains no later failure. The engines' timeouts are shorter."""
+
+DEADLY: Final[tuple[Form, ...]] = ("crash", "fatal")
+REAL: Final[tuple[Form, ...]] = (*DEADLY, "thread", "error")
+
+
+@dataclass(eq=False)
+class Sighting:
+    """The first occurrence of an error. names: the known messages in its line. time_s: see ``Scanner``.
+
+    last_line: of its last occurrence. until_s: the first time that the log shows from there on, or 0.
+    has_consequence: a transfer or a process has failed soon after it.
+    """
+
+    error: Error
+    log: Log
+    line: int
+    time_s: int
+    names: tuple[str, ...]
+    last_line: int = 0
+    until_s: int = 0
+    has_consequence: bool = False
+
+    @property
+    def place(self) -> str:
+        """Its file and line."""
+        return self.log.place(self.line)
+
+    @property
+    def causes(self) -> list[Cause]:
+        """The set-up faults that it names."""
+        return [cause for name in self.names if (cause := known_messages()[name].cause)]
+
+    @property
+    def is_per_request(self) -> bool:
+        """Whether it has failed only its own request."""
+        return self.error.form == "error" and any(each.is_per_request for each in self.causes)
+
+    @property
+    def is_conclusive(self) -> bool:
+        """Whether it is a set-up fault or the end of a process, which accounts for what follows."""
+        return any(not each.is_symptom for each in self.causes) or self.error.form in DEADLY
+
+
+@dataclass(eq=False)
+class Log:
+    """One server's lines while they are read. container: its prefix, in a file that several share.
+
+    seen: its first errors by form, and by their text without numbers.
+    """
+
+    name: str
+    container: str = ""
+    scanner: Scanner = field(default_factory=Scanner)
+    seen: dict[Form, dict[str, Sighting]] = field(default_factory=dict)
+    has_started: bool = False
+    _undated: set[Sighting] = field(default_factory=set)
+
+    def add(self, error: Error, line: int, names: tuple[str, ...]) -> None:
+        """Keep an error, or note that it has recurred."""
+        key = " ".join(names) or re.sub(r"\w*\d\w*|\s", "", error.text)
+        if key in (own := self.seen.setdefault(error.form, {})) or names or len(own) < ERRORS_MAX:
+            seen = own.setdefault(key, Sighting(error, self, line, self.scanner.time_s, names))
+            seen.last_line, seen.until_s = line, 0
+            self._undated.add(seen)
+
+    def note_time(self) -> None:
+        """Date the errors since the previous line with a time. Tracebacks and UCX's lines have none of their own."""
+        while self.scanner.has_time and self._undated:
+            self._undated.pop().until_s = self.scanner.time_s
+
+    def started(self) -> list[Sighting]:
+        """Set aside the unknown errors and failed imports in spite of which the server is ready. Returns them."""
+        self.has_started = True
+        if self.errors(*DEADLY, "thread"):
+            return []
+        for each in self.seen.pop("logged", {}).values():
+            self.add(each.error._replace(form="survived"), each.line, each.names)
+        return self._set_aside(lambda each: not each.names or any(cause.kind == "build" for cause in each.causes))
+
+    def failed(self, line: int, is_deadly: bool, is_transfer: bool) -> list[Sighting]:
+        """Set aside the errors that ended long before a failure at this line. Returns them.
+
+        is_deadly, is_transfer: what has failed is the process, or a transfer. Any recent error then stays for good.
+        """
+
+        def is_old(each: Sighting) -> bool:
+            if each.has_consequence:
+                return False
+            if each.is_per_request:
+                return is_deadly and each.last_line < line - TRACEBACK_LINES
+            # Lines count too, because the libraries in one log may use different time zones.
+            is_far = 0 < each.until_s < self.scanner.time_s - QUIET_S and each.last_line < line - TRACEBACK_LINES
+            return is_far and (not each.names or (is_deadly and not each.is_conclusive))
+
+        survived = self._set_aside(is_old)
+        for each in self.seen.get("error", {}).values():
+            each.has_consequence |= is_deadly or (is_transfer and not each.names)
+        return survived
+
+    def _set_aside(self, is_survived: Callable[[Sighting], bool]) -> list[Sighting]:
+        errors = self.seen.get("error", {})
+        survived = [errors.pop(key) for key in list(errors) if is_survived(errors[key])]
+        for each in survived:
+            self.add(each.error._replace(form="survived"), each.line, each.names)
+        return survived
+
+    def place(self, line: int) -> str:
+        """FILE:LINE, or "" for pasted text."""
+        return self.name and f"{self.name}:{line}"
+
+    def errors(self, *forms: Form) -> list[Sighting]:
+        """The errors of these forms, in order."""
+        return sorted((each for form in forms for each in self.seen.get(form, {}).values()), key=lambda each: each.line)
