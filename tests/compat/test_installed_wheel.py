@@ -11,7 +11,6 @@ import sys
 import sysconfig
 from pathlib import Path
 
-import grimp
 import pytest
 from snapshot import ATTRIBUTES
 
@@ -67,18 +66,6 @@ def venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_an_installed_wheel_reproduces_the_races(venv: Path, tmp_path: Path) -> None:
     rows = json.loads(run(venv / "bin" / "kvpoll", "reproduce", "--json", cwd=tmp_path))["rows"]
     assert {row["verdict"] for row in rows if row["scenario"] == "sglang-24772"} == {"breaks", "holds"}
-
-
-@pytest.mark.slow
-def test_the_wheel_lacks_only_the_doc_tools_and_nothing_in_it_imports_them(venv: Path) -> None:
-    [packages] = venv.glob("lib/*/site-packages")
-    files = (path.relative_to(packages).with_suffix("") for path in packages.glob("kvpoll/**/*.py"))
-    checkout = grimp.build_graph("kvpoll", cache_dir=None)
-    absent = checkout.modules - {".".join(path.parts).removesuffix(".__init__") for path in files}
-    tools = {"commands.picture", "commands.reference", "reports.viewer.screenshot"}
-    tools |= {f"reports.pages.{name}" for name in ("day", "defect_pages", "engines", "race_list")}
-    assert absent == {f"kvpoll.{name}" for name in tools}
-    assert {user for name in absent for user in checkout.find_modules_that_directly_import(name)} <= absent
 
 
 MYPY_CONFIG = """

@@ -18,6 +18,7 @@ from graphlib import TopologicalSorter
 from pathlib import Path, PurePosixPath
 from urllib.parse import unquote
 
+import grimp
 import pytest
 
 from kvpoll.sim.simulator.collector import collecting_rarely
@@ -418,9 +419,14 @@ def packaged(path: Path) -> str:
     return (inside.relative_to("src") if inside.parts[0] == "src" else Path("kvpoll") / inside).as_posix()
 
 
-def test_the_wheel_holds_every_module(wheel_names: set[str]) -> None:
+def test_the_wheel_holds_every_module_but_the_doc_tools_which_nothing_imports(wheel_names: set[str]) -> None:
     """setuptools must follow the package links, and every folder with code needs an __init__.py."""
-    assert {packaged(ROOT / path) for path in SOURCES} - wheel_names == set()
+    tools = {"kvpoll.commands.picture", "kvpoll.commands.reference", "kvpoll.reports.viewer.screenshot"}
+    tools |= {f"kvpoll.reports.pages.{name}" for name in ("day", "defect_pages", "engines", "race_list")}
+    absent = {packaged(ROOT / path) for path in SOURCES} - wheel_names
+    assert absent == {name.replace(".", "/") + ".py" for name in tools}
+    graph = grimp.build_graph("kvpoll", cache_dir=None)
+    assert {user for name in tools for user in graph.find_modules_that_directly_import(name)} <= tools
     assert "kvpoll/statemachine/__init__.py" in wheel_names
     assert "kvpoll/py.typed" in wheel_names
 
