@@ -223,17 +223,11 @@ def marks_of(name, faults=1, until=None):
     return marks
 
 
+@pytest.mark.parametrize("faults", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", SETUPS)
-def test_the_unchanged_code_holds_and_takes_the_expected_paths(name):
+def test_the_unchanged_code_holds_and_takes_the_expected_paths(name, faults):
     unused = {"sent"} if SETUPS[name].is_healthy else {"read"} if name in ("no link", "never unmapped") else set()
-    assert marks_of(name) == SAFE - unused
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", SETUPS)
-def test_two_faults_at_worst_make_a_healthy_path_pause(name):
-    """Samples of two withdrawn offers in a row look like a stale mapping."""
-    assert marks_of(name, faults=2) - SAFE == ({"healthy path given up"} if name == "healthy" else set())
+    assert marks_of(name, faults) == SAFE - unused
 
 
 @pytest.mark.parametrize(
