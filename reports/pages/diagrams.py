@@ -344,6 +344,8 @@ def page(protocol: Protocol) -> str:
     parts = [
         PREFACE,
         "## Invariants",
+        "A *room* is the number of a request, an *epoch* identifies one run of a process, and an *incarnation* is one "
+        "attempt to use a room in one epoch.",
         markdown(("invariant", "class", "what must hold", "what the check allows"), invariants),
         "## Defects",
         DEFECTS,

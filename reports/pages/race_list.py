@@ -26,7 +26,7 @@ def tables() -> str:
         f"Of these {len(races)} scenarios, {len(races) - analogues} model the mechanism of their report. Those marked "
         "*analogue* share only its symptom.",
         "",
-        "| Report | Symptom | Cause | Violates | Command |",
+        "| Report | Symptom | Cause | Violates | Scenario |",
         "|---|---|---|---|---|",
         *map(_row, races),
     ]
@@ -37,7 +37,7 @@ def _row(race: Race) -> str:
     file = f"../sim/scenarios/{find(race.name).relative_to(SCENARIOS).as_posix()}"
     cause = race.cause + (f" *Analogue:* {race.analogue}." if race.analogue else "")
     symptom = f"[{race.symptom[0].upper()}{race.symptom[1:]}]({file})"
-    return f"| {_linked(race.upstream)} | {symptom} | {cause} | {', '.join(race.invariants)} | `{race.command}` |"
+    return f"| {_linked(race.upstream)} | {symptom} | {cause} | {', '.join(race.invariants)} | `{race.name}` |"
 
 
 def _linked(upstream: str) -> str:
