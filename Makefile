@@ -184,12 +184,11 @@ echo '+ lint-imports'; $(VENV)/bin/lint-imports --no-cache --no-logo || failed="
 echo '+ mypy -p kvpoll'; $(RUN) mypy -p kvpoll || failed="$$failed mypy"
 endef
 
-# Every check runs even if an earlier one failed, so one run shows all failures. pytest's summary comes last.
+# The checks run beside the tests, which leave some CPU time, and one run shows the failures of both.
 test: $(FULL_STAMP)
-	@$(CHECKS); \
-	test -z "$$failed" || echo "lint failed:$$failed (the tests still run; make test will fail)"; \
-	echo '+ pytest -n $(WORKERS) -m "$(MARKERS)" $(ARGS)'; $(PYTEST) -m '$(MARKERS)' $(ARGS) || failed="$$failed pytest"; \
-	test -z "$$failed"
+	@$(MAKE) --no-print-directory lint >$(VENV)/lint.log 2>&1 & \
+	echo '+ make lint, and pytest -n $(WORKERS) -m "$(MARKERS)" $(ARGS)'; $(PYTEST) -m '$(MARKERS)' $(ARGS); status=$$?; \
+	wait $$! || { cat $(VENV)/lint.log; exit 1; }; exit $$status
 
 test-slow: $(FULL_STAMP)
 	@$(PYTEST) -m 'slow and not engines' $(ARGS)

@@ -15,8 +15,8 @@ from kvpoll.runtime import BootstrapServer
 from kvpoll.spec.protocol import load
 
 HERE = Path(__file__).parent
-PROGRAMS = sorted(HERE.glob("*/programs/*.py"))
-CONFORMANCE = [path for path in PROGRAMS if "TransportConformance" in path.read_text(encoding="utf-8")]
+ALL = sorted(HERE.glob("*/programs/*.py"))
+CONFORMANCE = [path for path in ALL if "TransportConformance" in path.read_text(encoding="utf-8")]
 README_ADDRESS = "127.0.0.1:8998"
 
 RACES = {
@@ -54,6 +54,14 @@ SLOW |= {f"8503b66d/programs/{name}.py" for name in ("library_4", "toy_engine")}
 
 def name_of(path: Path) -> str:
     return path.relative_to(HERE).as_posix()
+
+
+def how_it_runs(path: Path) -> str:
+    return repr((path.read_bytes(), RACES.get(name_of(path)), PRINTS.get(name_of(path))))
+
+
+PROGRAMS = {how_it_runs(path): path for path in ALL}.values()
+"""A program that several releases share runs once."""
 
 
 def python(*words: str | Path, cwd: Path, **environment: str) -> str:

@@ -95,11 +95,10 @@ test-deployments: $(SGLANG)/.deployments $(SGLANG)/releases/1.0.1/.unpacked $(VL
 	@$(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python -P -m pytest \
 	    tests/engines/test_*_sglang.py 'tests/engines/test_sglang.py::test_requests_that_decode_retracts_are_computed_again[tp2]' $(ARGS)
 
-# A -k in ARGS replaces the selection.
 test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@for release in $(VLLM_RELEASES); do echo "+ vLLM $$release"; \
 	    $(call ON_VLLM,$$release) $(VLLM)/bin/python -P -m pytest tests/engines/test_releases_vllm.py tests/engines/test_vllm.py \
-	    tests/engines/test_caches_vllm.py -k 'releases or caches_vllm or knows_it or refused' $(ARGS) || exit 1; done
+	    tests/engines/test_caches_vllm.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
 	@for release in $(SGLANG_RELEASES); do echo "+ SGLang $$release"; \
 	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py tests/engines/test_sglang_releases.py \
 	    $(ARGS) || exit 1; done
@@ -152,8 +151,9 @@ sameness-simulations: $(FULL_STAMP) $(COVERAGE)/.unpacked
 sameness-report: $(VENV)/pyvenv.cfg
 	@$(SAMENESS) report out/sameness.json
 
+ENGINES_MARKERS ?= engines
 engines: $(SGLANG)/.installed
-	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) -m engines $(ARGS) \
+	@$(ALONE) $(SGLANG)/bin/python -P -m pytest -n $(WORKERS) --dist worksteal -m '$(ENGINES_MARKERS)' $(ARGS) \
 	    tests/hosts tests/integration tests/conformance tests/compat/test_mixed_pair.py
 	@test -n '$(subst ',,$(ARGS))' || $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
 

@@ -23,6 +23,7 @@ import pytest
 import torch
 import vllm_cache_sets as sets
 import vllm_models
+from support.markers import in_ci
 from unsent_layers import leaving_out
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.model_executor.layers.mamba import mamba_utils
@@ -152,7 +153,8 @@ def groups_of(engine: Engine) -> list[tuple[tuple[int, ...], set[str]]]:
     ]
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.ci_newest
+@pytest.mark.parametrize("name", in_ci(CASES, "deepseek-v4-tp1-to-tp2", "deepseek-v4-mtp-tp2-to-tp1", "deepseek-v4.1"))
 def test_every_group_arrives_and_one_that_is_not_sent_is_seen(start: Start, name: str) -> None:
     pair = start(CASES[name])
     connector = pair.decode.scheduler.connector
@@ -234,6 +236,7 @@ def test_states_that_do_not_fit_are_named(start: Start, case: Case, conv: str, r
     assert reason in mismatch(layout_of(prefill), layout_of(decode))
 
 
+@pytest.mark.ci_newest
 @pytest.mark.parametrize(
     ("feature", "name"),
     [

@@ -14,6 +14,7 @@ from deployments import BEGIN, COUNT, PROMPTS, ROOMS, running
 from sglang_legs import leg, until
 from sglang_models import SGLangModels
 from sglang_probe import compared, pieces_of
+from support.markers import in_ci
 
 from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair
@@ -87,7 +88,8 @@ def check(pair, wanted, lists, **more):
     return rooms
 
 
-@pytest.mark.parametrize("row", TABLE)
+@pytest.mark.ci
+@pytest.mark.parametrize("row", in_ci(TABLE, "dsa+mtp"))
 def test_every_group_arrives(models, tmp_path, row):
     name, prefill, decode, lists = TABLE[row]
     if name == "gemma" and version("sglang").startswith("0."):

@@ -13,6 +13,7 @@ import requests
 from asking import alone, answered, counting
 from deployments import BEGIN, COUNT, MODELS, PROMPTS, running, served
 from images import chat, make_placing
+from support.markers import in_ci
 
 from kvpoll.engines.vllm import releases
 from kvpoll.spec.source import BadInput
@@ -23,7 +24,8 @@ from kvpoll.staging.servers.vllm import VLLMPair
 KINDS = {"attention": "llama", "all-windows": "window", "some-windows": "some-windows", "mamba": "granite"}
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.ci_newest
+@pytest.mark.parametrize("kind", in_ci(KINDS, "attention", "some-windows", "mamba"))
 def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
     """The prompt of 128 tokens fills its last block, whose hash prefill must drop when it leaves a token to decode."""
     make(tmp_path / "model", **MODELS[KINDS[kind]])
@@ -57,6 +59,7 @@ def test_an_image_that_only_prefill_has_is_served_where_vllm_passes_on_its_posit
         assert "takes its positions (M-RoPE)" in pair.decode.log.read_text()
 
 
+@pytest.mark.ci_newest
 def test_a_release_without_the_hook_that_sends_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     from kvpoll.engines.vllm import connector, internals
 
@@ -65,6 +68,7 @@ def test_a_release_without_the_hook_that_sends_is_refused(monkeypatch: pytest.Mo
         internals.check_hooks(connector.KvpollConnector)
 
 
+@pytest.mark.ci_newest
 def test_no_feature_is_off() -> None:
     releases.check()
     assert {
@@ -72,6 +76,7 @@ def test_no_feature_is_off() -> None:
     } == {}
 
 
+@pytest.mark.ci_newest
 def test_a_plain_model_serves_on_a_build_that_has_moved_the_internals_of_every_feature(
     model: Path, tmp_path: Path
 ) -> None:

@@ -20,6 +20,7 @@ import requests
 from asking import alone, answered, is_free
 from page_bytes import SEEN, compare_pages
 from sglang_legs import traced, until
+from support.markers import in_ci
 
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
@@ -44,6 +45,7 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair
         found.close()
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("length", [5, 16, 100, 301])
 def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> None:
     """Pages have 16 tokens, and prefill computes and sends 128 at a time."""
@@ -52,6 +54,7 @@ def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> Non
     until(lambda: len(traced(pair.folder, "decode", "Committed")) == before + 1)
 
 
+@pytest.mark.ci
 def test_only_the_answer_of_a_single_server_is_within_rounding_of_the_best(pair: Pair) -> None:
     asked = prompt(100)
     right = alone(pair, asked, COUNT)
@@ -101,6 +104,7 @@ def test_a_room_comes_back_and_is_one_request_at_a_time(pair: Pair) -> None:
         assert long.result() == alone(pair, prompt(pair.LONGEST, 3), COUNT)
 
 
+@pytest.mark.ci
 def test_kv_of_another_prompt_is_not_used(pair: Pair) -> None:
     """Two requests had one room, and each side took another one of them; both prompts have as many pages."""
     meeting = pair.meeting()
@@ -129,7 +133,8 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
     assert is_free(pair.decode, 5) and is_free(pair.prefill)
 
 
-@pytest.mark.parametrize("tp", [1, 2], ids=["tp1", "tp2"])
+@pytest.mark.ci
+@pytest.mark.parametrize("tp", in_ci([1, 2], 1), ids=["tp1", "tp2"])
 def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_decode: Any, tp: int) -> None:
     """As in a weight update: decode drops the KV of what it runs, and asks prefill itself for it."""
     other_decode("--tp-size", str(tp), "--admin-api-key", "sesame")  # SGLang 1.0 pauses only with a key
@@ -191,6 +196,7 @@ def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(pair: Pair, other_
     assert is_free(pair.decode) and is_free(pair.prefill)
 
 
+@pytest.mark.ci
 def test_prefill_is_killed_the_client_hears_soon_and_the_next_request_succeeds(pair: Pair) -> None:
     result = Result("prefill-killed", "sglang", "kvpoll")
     stage(pair, prepare(Plan("prefill-killed")), 0, result)
@@ -208,6 +214,7 @@ def test_a_second_prefill_at_the_same_bootstrap_port_says_so_and_ends(pair: Pair
     assert answered(pair, prompt(50, 9), COUNT) == alone(pair, prompt(50, 9), COUNT)
 
 
+@pytest.mark.ci
 def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     from sglang.srt.disaggregation.base.conn import StateType
 
@@ -252,6 +259,7 @@ def test_the_digest_of_a_prompt_covers_its_adapter_and_images() -> None:
     assert len({digest(), digest("a"), digest("b"), digest(image=1), digest(image=2)}) == 5
 
 
+@pytest.mark.ci
 def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler() -> None:
     """The device is a double whose copy finishes late. After an abort, what is still waiting is never sent."""
     import torch
@@ -283,6 +291,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
     assert sent == [([7, 8], True, {"payload": bytes(3), "optional_payload": b"", "stamp": "stamp", "after": forward})]
 
 
+@pytest.mark.ci
 def test_a_mistake_of_the_client_is_http_400(pair: Pair) -> None:
     asked, meeting = prompt(20), pair.meeting()
     samples = {"sampling_params": {"n": 2, "max_new_tokens": 2}}
@@ -301,6 +310,7 @@ def test_decode_with_other_rope_settings_is_told_so(pair: Pair, other_decode: An
     assert "RoPE configuration differs" in answered(pair, prompt(60, 12), COUNT)
 
 
+@pytest.mark.ci
 def test_a_hook_that_sglang_skips_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     """SGLang's registry silently skips a function that it has already hooked for another plugin."""
     from sglang.srt.plugins.hook_registry import HookRegistry
@@ -351,6 +361,7 @@ UNUSED_PARAMETERS = {"dest_tp_ranks", "pp_rank"}
 """SGLang 0.5.21 passes these to a sender, by keyword."""
 
 
+@pytest.mark.ci
 def test_sglang_is_as_the_adapter_knows_it() -> None:
     """None of this is promised by SGLang; here it says when it has moved."""
     from sglang import version

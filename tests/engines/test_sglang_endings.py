@@ -103,18 +103,21 @@ def ends_both(pair: Any, side: str, wrong: dict[str, Any], status: int, room: in
         assert statuses(pair, meeting) == [200, 200]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 @pytest.mark.parametrize("place", IN_THE_SCHEDULER)
 def test_a_rejection_in_the_scheduler_ends_the_other_leg(pair: Any, place: str, side: str) -> None:
     ends_both(pair, side, IN_THE_SCHEDULER[place], 500 if place == "priority" else 400)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 @pytest.mark.parametrize("place", IN_THE_API)
 def test_a_rejection_in_the_api_ends_the_other_leg(pair: Any, place: str, side: str) -> None:
     ends_both(pair, side, IN_THE_API[place], 400)
 
 
+@pytest.mark.ci
 def test_a_batch_that_the_api_rejects_in_the_middle_ends_all_other_legs(pair: Any) -> None:
     meetings = pair.meeting(), pair.meeting()
     batch = {name: [each[name] for each in meetings] for name in meetings[0]}
@@ -126,6 +129,7 @@ def test_a_batch_that_the_api_rejects_in_the_middle_ends_all_other_legs(pair: An
         assert any(cause in waiting[0].result(SOON_S).text for cause in ("aborted", "bad_request"))
 
 
+@pytest.mark.ci
 def test_a_call_without_the_api_key_ends_nothing(pair: Any) -> None:
     meeting = pair.meeting()
     with ThreadPoolExecutor(1) as pool:
@@ -157,6 +161,7 @@ def still_serves(pair: Any) -> None:
     until(lambda: not held(pair.prefill) and not held(pair.decode), SOON_S)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ROWS)
 def test_no_field_ends_a_server(pair: Any, name: str) -> None:
     fields, status = ROWS[name]
@@ -164,6 +169,7 @@ def test_no_field_ends_a_server(pair: Any, name: str) -> None:
     still_serves(pair)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("fields", [{"bootstrap_host": None}, {"bootstrap_host": ""}, {"bootstrap_port": -1}], ids=str)
 def test_no_address_ends_decode(pair: Any, fields: dict[str, Any]) -> None:
     answer = post(pair.decode, pair.meeting() | fields)
@@ -171,12 +177,14 @@ def test_no_address_ends_decode(pair: Any, fields: dict[str, Any]) -> None:
     still_serves(pair)
 
 
+@pytest.mark.ci
 def test_an_overflow_that_was_not_foreseen_ends_no_server(pair: Any) -> None:
     """SGLang's fake backend fills the row too, and has no sender that could refuse the request."""
     post(pair.prefill, pair.meeting() | {"bootstrap_host": "2.2.2.2"} | ROWS["129 top logprobs"][0])
     still_serves(pair)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("kind", "is_open", "ends"), [("abort", True, 1), ("abort", False, 0), ("length", True, 0)])
 def test_a_transfer_that_sglang_leaves_open_ends_with_the_answer(kind: str, is_open: bool, ends: int) -> None:
     from kvpoll.engines.sglang import endings, hooks, transfers

@@ -6,6 +6,8 @@ from pathlib import Path
 import pytest
 from support.emulated_cuda import launch
 
+pytestmark = pytest.mark.ci
+
 
 @pytest.mark.skipif(find_spec("sglang") is None, reason="needs SGLang: make test-sglang")
 def test_the_backend_works_on_emulated_gpus():

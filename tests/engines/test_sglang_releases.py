@@ -32,6 +32,8 @@ from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
+pytestmark = pytest.mark.ci
+
 
 def manager_class() -> Any:
     """Ask the plugin for its manager, as the scheduler of a new process does."""

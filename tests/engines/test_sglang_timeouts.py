@@ -95,6 +95,7 @@ def test_a_request_waits_for_decodes_memory(pair: SGLangPair, wait_s: float = 1.
         assert occupant.result() == alone(pair, prompt(300, "occupant"), 44)
 
 
+@pytest.mark.ci
 def test_prefill_computes_for_longer_than_the_timeout(pair: SGLangPair, step_s: float = 1.5 * TIMEOUT_S) -> None:
     with slow_down(pair.prefill, step_s):
         assert served_s(pair, prompt(60, "computes")) > step_s
@@ -180,6 +181,7 @@ def test_heartbeat_variables_have_sglangs_lower_limits(
     assert (found["heartbeat_interval_s"], found["heartbeat_max_failure"]) == expected
 
 
+@pytest.mark.ci
 def test_a_bad_timeout_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(BadInput, match="waiting_timeout_s must be a non-negative number"):
         numbers_with(monkeypatch, {}, {"waiting_timeout_s": "soon"})

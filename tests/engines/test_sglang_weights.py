@@ -140,6 +140,7 @@ class TestUpdates:
             pair.prefill.wait_ready()
             assert says in outcome(pair, new)
 
+    @pytest.mark.ci
     def test_weights_from_tensors_and_from_a_trainer_match_their_checkpoint(self, pair: SGLangPair, new: Path) -> None:
         tensors = load_file(new / "model.safetensors")
         from_tensors(pair.decode, tensors)
@@ -152,6 +153,7 @@ class TestUpdates:
         from_disk(pair.prefill, new)
         assert outcome(pair, new) == "right"
 
+    @pytest.mark.ci
     def test_weights_that_kvpoll_cannot_see_need_a_version(self, pair: SGLangPair, model: Path) -> None:
         """A session without tensors is how SGLang takes weights that are written over RDMA."""
         for route in ("begin_weight_update", "end_weight_update"):
@@ -166,11 +168,13 @@ class TestUpdates:
         from_tensors(pair.decode, {"model.norm.weight": norm * 2}, load_format="direct")
         assert "decode has unknown weights" in outcome(pair, model)
 
+    @pytest.mark.ci
     def test_an_update_that_sglang_refuses_changes_nothing(self, pair: SGLangPair, model: Path) -> None:
         with pytest.raises(requests.HTTPError, match="must run between"):
             administer(pair.prefill, "update_weights_from_tensor", serialized_named_tensors=serialized([], 1))
         assert outcome(pair, model) == "right"
 
+    @pytest.mark.ci
     @pytest.mark.parametrize("moment", ["in transfer", "computing"])
     def test_an_update_of_both_servers_fails_a_request_that_has_old_kv(
         self, pair: SGLangPair, new: Path, moment: str
@@ -201,6 +205,7 @@ class TestUpdates:
             assert f"{DIFFERS}: {says}" in answer.result()
         assert outcome(pair, new) == "right"
 
+    @pytest.mark.ci
     def test_lora_adapters_of_one_name_are_told_apart(self, pair: SGLangPair, tmp_path: Path) -> None:
         for seed in (1, 2):
             lora(tmp_path / str(seed), seed)
@@ -213,6 +218,7 @@ class TestUpdates:
             got = answered(pair, prompt(40), COUNT, lora_path=name)
             assert len(got) == COUNT if name == "equal" else "the LoRA adapter differs" in got
 
+    @pytest.mark.ci
     def test_a_lora_adapter_is_what_was_loaded_whatever_its_files(self, pair: SGLangPair, tmp_path: Path) -> None:
         lora(tmp_path / "one")
         folder = repackaged(tmp_path / "one", tmp_path / "bin", "bin")
@@ -260,6 +266,7 @@ def test_a_prefill_pipeline_is_updated_like_one_stage(model: Path, new: Path, tm
         assert outcome(pair, new) == "right"
 
 
+@pytest.mark.ci
 def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes_it() -> None:
     """A paused decode pipeline polls, and takes nothing. The endpoint is a double."""
     from kvpoll.engines.sglang.backend import Receiver
@@ -301,6 +308,7 @@ def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging
         assert outcome(pair, tmp_path / "next") == "right" and "without comparing" not in pair.decode.log.read_text()
 
 
+@pytest.mark.ci
 def test_images_without_hashes_are_refused_unless_that_check_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     from kvpoll.engines.sglang import backend
     from kvpoll.spec.source import BadInput

@@ -63,6 +63,8 @@ def hooks_in(source: str) -> dict[str, list[str]]:
     return {each.name: [arg.arg for arg in each.args.args] for each in methods if each.name[0] != "_"}
 
 
+@pytest.mark.ci_newest
+@pytest.mark.ci
 def test_the_interface_is_as_the_connector_knows_it() -> None:
     """Fails for a hook that is new, gone or changed. ``make test-newest`` runs it on every release."""
     from vllm.distributed.kv_transfer.kv_connector.v1 import base
@@ -77,6 +79,8 @@ def test_the_interface_is_as_the_connector_knows_it() -> None:
     assert theirs.keys() - ours.keys() <= NOT_NEEDED
 
 
+@pytest.mark.ci_newest
+@pytest.mark.ci
 def test_a_hook_that_has_moved_is_refused_at_start(monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 
@@ -89,6 +93,8 @@ def test_a_hook_that_has_moved_is_refused_at_start(monkeypatch: pytest.MonkeyPat
         internals.check_hooks(vllm.KvpollConnector)
 
 
+@pytest.mark.ci_newest
+@pytest.mark.ci
 def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 
@@ -112,6 +118,7 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     assert "(use tcp, or --enable-cumem-allocator" in str(told.value)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("extra", "told"),
     [
@@ -124,6 +131,7 @@ def test_the_bootstrap_address_that_the_second_dp_rank_gives_to_decode(extra: di
     assert schedulers_half(extra).bootstrap == told
 
 
+@pytest.mark.ci
 def test_blocks_whose_pins_have_raised_are_not_given_back_to_vllm_until_they_are_pinned() -> None:
     from kvpoll.engines.vllm.workers import Quarantine
 
@@ -161,6 +169,8 @@ def schedulers_half(extra: dict[str, str]) -> Any:
     return KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[]))
 
 
+@pytest.mark.ci_newest
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("given", "admission_s"),
     [({}, 45), ({"bootstrap_timeout_s": 30}, 22.5), ({"bootstrap_timeout_s": "600"}, 45), (SHORT_HOLD, 29)],
@@ -184,6 +194,8 @@ def full_attention(layers: list[str], shape: dict[str, Any]) -> Any:
     return classes.KVCacheGroup(dict.fromkeys(layers, classes.AttentionSpec(**shape)), manager, shape["block_size"])
 
 
+@pytest.mark.ci_newest
+@pytest.mark.ci
 def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     """Attention on a GPU takes any layout, and vLLM's first choice is one whose pages are not in one piece. Some of it
     divides vLLM's blocks, or has another axis in place of the heads; some layers have two caches, or another's.
@@ -233,6 +245,7 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     assert caches().pool().layout.order == "NHD"
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("length", [20, 32, 100, 333])
 def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> None:
     asked = prompt(length)
@@ -259,6 +272,7 @@ def test_several_samples_of_one_prompt(pair: Pair) -> None:
     assert is_free(pair.prefill) and is_free(pair.decode)
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize("more", [{"n": 3, "temperature": 1, "top_k": 1}, {"prompt": [prompt(200, k) for k in "abc"]}])
 def test_samples_and_lists_of_prompts_strand_no_blocks_on_prefill(pair: Pair, more: dict[str, Any]) -> None:
     """A response names one room, and prefill held the blocks of the others for a minute."""
@@ -311,6 +325,7 @@ def test_a_room_number_that_a_client_gives_twice_brings_nobody_the_kv_of_another
             assert pair.tokens(asyncio.run(pair.decode.complete(each, COUNT, params))) == alone(pair, each, COUNT)
 
 
+@pytest.mark.ci
 def test_kv_of_another_prompt_is_not_used(pair: Pair) -> None:
     """A router has mixed up the answers of prefill; both prompts have as many blocks. Decode computes by itself."""
     asked = prompt(70, 14)

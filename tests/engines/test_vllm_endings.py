@@ -18,6 +18,8 @@ from deployments import running
 from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.vllm import VLLMPair
 
+pytestmark = pytest.mark.ci
+
 SOON_S = 2.0
 ASKED = prompt(40)
 

@@ -2,7 +2,10 @@
 
 from pathlib import Path
 
+import pytest
 from support.emulated_cuda import launch
+
+pytestmark = pytest.mark.ci
 
 
 def test_the_connector_works_on_emulated_gpus():

@@ -22,6 +22,8 @@ from vllm_without_model import LIMIT_S, Engine
 from kvpoll.staging.servers.server import Tokens, prompt
 from kvpoll.testing.fuzzing.vllm.connectors import PARTNER
 
+pytestmark = pytest.mark.ci
+
 BLOCK = 32
 THERE = {"do_remote_decode": True}
 

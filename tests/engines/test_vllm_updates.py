@@ -89,6 +89,7 @@ def refusal(pair: VLLMPair, asked: Tokens | None = None, told: Any = None) -> st
     return pair.decode.log.read_text()[before:].partition("its KV did not arrive: ")[2].partition("\n")[0]
 
 
+@pytest.mark.ci
 @pytest.mark.parametrize(("first", "update"), [("prefill", reload), ("decode", transfer), ("prefill", load_tensors)])
 def test_servers_match_when_both_have_the_new_weights_in_whatever_way(
     pair: VLLMPair, newer: Path, first: str, update: Callable[..., None]
@@ -109,6 +110,7 @@ def test_half_of_an_update_does_not_match_the_whole(pair: VLLMPair, newer: Path)
     assert is_served(pair)
 
 
+@pytest.mark.ci
 def test_kv_of_the_old_weights_is_refused_after_both_were_updated(pair: VLLMPair, newer: Path) -> None:
     told = asyncio.run(pair.first(asked := fresh()))
     for each in pair.servers:
@@ -171,6 +173,7 @@ def test_a_restarted_prefill_matches_only_with_the_new_checkpoint(
     assert is_served(pair)
 
 
+@pytest.mark.ci
 def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging(tmp_path: Path) -> None:
     """The published checkpoint has an MTP tensor and a tied head, and the trainer saves neither. Prefill is a pipeline."""
     for name, seed in (("first", 1), ("next", 2)):
@@ -194,6 +197,7 @@ def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging
         assert answered(pair, asked, COUNT) == wanted and "without comparing" not in pair.decode.log.read_text()
 
 
+@pytest.mark.ci
 def test_a_server_has_the_weights_that_it_loaded_whatever_its_link_names_afterwards(
     model: Path, newer: Path, tmp_path: Path
 ) -> None:

@@ -5,6 +5,7 @@ from functools import partial
 import pytest
 from support.fleet import MIDWAY, ONE_HOST, TRANSPORTS, Fleet
 from support.host_soak import settled, until
+from support.markers import in_ci
 
 pytestmark = pytest.mark.engines
 
@@ -51,7 +52,7 @@ def depart(fleet, prefill, decode, leaving, how):
     staying.call("abort", rooms)
 
 
-@pytest.mark.parametrize("transport", TRANSPORTS)
+@pytest.mark.parametrize("transport", in_ci(TRANSPORTS, "shm"))
 def test_all_that_peers_and_aborted_requests_held_comes_back(transport):
     """A host that has vanished closes no connection."""
     with Fleet(transport, SHORT_MEMORY, STALL_S=8, LOST_AFTER_S=4.0) as fleet:

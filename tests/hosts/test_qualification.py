@@ -1,7 +1,6 @@
 """``kvpoll doctor --hosts`` between two network namespaces, with the real libraries, on host memory and emulated GPUs."""
 
 import json
-import os
 import re
 import shlex
 import subprocess
@@ -21,7 +20,6 @@ SERVER = {"host": "0.0.0.0", "secret_file": "secret", "token_file": "token"}
 GB200 = {"UCX_TLS": "cuda_copy,cuda_ipc,tcp", "UCX_CUDA_IPC_ENABLE_MNNVL": "y"}
 NO_IPC = {"UCX_TLS": "tcp,cuda_copy"}
 ON_GPUS = pytest.mark.skipif(not driver.FOLDER, reason="make engines builds the mock driver")
-LONG = pytest.mark.skipif("EVERY_SETUP" not in os.environ, reason="run `make test-doctor`")
 
 EMULATOR = "import support.doctor_on_gpus"
 IDLE_FENCE = """
@@ -129,7 +127,7 @@ def test_vllms_gb200_recipe_reads_fabric_memory_over_nvlink(hosts):
 
 
 @ON_GPUS
-@LONG
+@pytest.mark.long
 def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
     hosts.at_startup(EMULATOR, **GB200, UCX_CUDA_IPC_CACHE="y")
     [pair] = hosts.as_vllm("--limit-s", "8", keep_mappings=True)
@@ -137,7 +135,7 @@ def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
 
 
 @ON_GPUS
-@LONG
+@pytest.mark.long
 def test_memory_that_nvlink_cannot_reach_is_served_and_its_path_is_unproven(hosts):
     hosts.at_startup(EMULATOR, **GB200)
     [pair] = hosts.as_vllm("--memory", "torch")

@@ -9,6 +9,7 @@ import pytest
 from support.fleet import MIDWAY, ONE_HOST, TRANSPORTS, Fleet
 from support.host_engine import LAYOUT
 from support.host_soak import settled, until
+from support.markers import in_ci
 
 pytestmark = pytest.mark.engines
 
@@ -20,7 +21,7 @@ SICK_PAGES = 42
 """A request for each aux row of the sick peer leaves 32 of prefill's 2,048 pages."""
 
 
-@pytest.mark.parametrize(("transport", "fault"), CASES)
+@pytest.mark.parametrize(("transport", "fault"), in_ci(CASES, ("nixl", "connecting"), ("mooncake", "connecting")))
 def test_a_sick_decode_delays_no_other_and_is_served_again_after_the_repair(transport, fault):
     with Fleet(transport) as fleet:
         prefill = fleet.add("prefill")
@@ -52,6 +53,7 @@ def test_a_sick_decode_delays_no_other_and_is_served_again_after_the_repair(tran
         settled(prefill, healthy, sick)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("transport", [each for each in TRANSPORTS if each not in ONE_HOST])
 def test_a_sick_prefill_delays_no_other(transport):
     with Fleet(transport) as fleet:
@@ -67,6 +69,7 @@ def test_a_sick_prefill_delays_no_other(transport):
         assert sick.has_dropped()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("transport", TRANSPORTS)
 def test_aborted_requests_do_not_wait_for_a_connection_to_get_their_pages_back(transport):
     with Fleet(transport) as fleet:
@@ -81,8 +84,8 @@ def test_aborted_requests_do_not_wait_for_a_connection_to_get_their_pages_back(t
         assert not fleet.outcomes(sick, [last])
 
 
-@pytest.mark.parametrize("side", ["prefill", "decode"])
-@pytest.mark.parametrize("transport", [each for each in TRANSPORTS if each not in ONE_HOST])
+@pytest.mark.parametrize("side", in_ci(["prefill", "decode"], "prefill"))
+@pytest.mark.parametrize("transport", in_ci([each for each in TRANSPORTS if each not in ONE_HOST], "tcp"))
 def test_a_rank_whose_data_path_fails_with_every_peer_is_not_ok_and_its_peers_are(transport, side):
     with Fleet(transport, LIMIT_S=1.0) as fleet:
         prefills = [fleet.add("prefill") for _ in range(1 if side == "prefill" else 2)]

@@ -187,6 +187,7 @@ def test_a_prefill_that_is_back_at_its_address_is_another_life(
             second.kill()
 
 
+@pytest.mark.slow
 def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer) -> None:
     """Its next life at the same address proved its end: of its 8 MiB, 4 came late into pages that were free. And decode
     forgot by which name it knew both when that one left: the pages never came back.
@@ -217,6 +218,7 @@ def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer
             second.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", ["shm", NIXL])
 def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(server: BootstrapServer, transport: str) -> None:
     """It was told of them and had not written yet: over shm nobody saw its end, over nixl nobody ever does.

@@ -26,6 +26,7 @@ exec "$@"
 """
 
 
+@pytest.mark.slow
 def test_names_in_every_address_family(tmp_path: Path) -> None:
     hosts = tmp_path / "hosts"
     hosts.write_text(HOSTS)

@@ -4,7 +4,7 @@ help::
 	@echo '  make test-doctor      kvpoll doctor --hosts between two namespaces, in every tested set-up'
 
 read-guards: $(FULL_STAMP)
-	@TWO_FAULTS=1 $(RUN) pytest -m '' tests/quality/test_read_guards.py $(ARGS)
+	@TWO_FAULTS=1 $(RUN) pytest -m '' tests/quality/test_read_guards.py tests/quality/test_proof_guards.py $(ARGS)
 
 test-doctor:
-	@EVERY_SETUP=1 $(MAKE) engines ARGS='-k test_qualification'
+	@$(MAKE) engines ARGS='-k test_qualification'

@@ -44,6 +44,7 @@ def test_reproduce_all_takes_in_the_field_races(capsys):
     assert main(["reproduce", "--all", "happy"]) == 2
 
 
+@pytest.mark.slow
 def test_a_profile_lists_the_races_that_its_release_has_not_fixed(capsys):
     def listed(profile):
         assert main(["list", "races", "--profile", profile, "--json"]) == 0

@@ -21,6 +21,7 @@ def overloaded(seed, adapter, **options):
     return sim.run(scenario, adapter=adapter, faults="swarm", seed=seed, **options)
 
 
+@pytest.mark.slow
 @CASES
 def test_the_index_of_deep_queues_changes_no_event(monkeypatch, seed, adapter):
     plain, indexed, used = [], [], []

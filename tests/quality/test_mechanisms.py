@@ -89,6 +89,7 @@ def test_the_defects_of_a_label_are_separated_by_plus_or_comma():
     assert plus == comma and len(plus.defects) == 2 and plus.number("waiting_timeout_s") == 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", sim.names_available("production"))
 def test_the_reference_holds_on_a_production_topology_under_random_faults(name):
     result = sim.run(name, faults="swarm")

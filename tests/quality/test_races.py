@@ -121,7 +121,7 @@ def play_changed(scenario: Scenario, said: Expectation, **fields: Any) -> Played
 
 
 @pytest.mark.parametrize("name, said", SAID, ids=[f"{name}: {said.profile.name}" for name, said in SAID])
-def test_a_race_is_exactly_what_its_file_says(name: str, said: Expectation) -> None:
+def test_a_race_is_exactly_what_its_file_says_whether_watched_or_not(name: str, said: Expectation) -> None:
     outcome, events = play(name, said.profile.name)
     assert sorted(outcome.violations) == sorted(said.violates)
     assert set(said.shows) <= set(outcome.violations)
@@ -130,6 +130,10 @@ def test_a_race_is_exactly_what_its_file_says(name: str, said: Expectation) -> N
     assert outcome.unfired == []
     assert not outcome.interrupted
     assert outcome.requests == len([event for event in events if type(event) is trace.Admitted]) > 0
+    # What nobody records is left out of the stream; what an invariant needs may not be (S12, R2).
+    unwatched = Run(PROTOCOL, SCENARIOS[name], said.profile)()
+    for seen in ("violations", "counts", "marks", "causes", "ttft_s", "events"):
+        assert getattr(unwatched, seen) == getattr(outcome, seen), seen
 
 
 def test_every_race_that_is_drawn_is_one_that_its_file_speaks_of() -> None:
@@ -554,15 +558,6 @@ def digest(name: str, label: str, seed: int = 0) -> str:
     found = Run(PROTOCOL, SCENARIOS[name], profile, seed, record=True)().digest
     assert found is not None
     return found
-
-
-@pytest.mark.parametrize("name, said", SAID, ids=[f"{name}: {said.profile.name}" for name, said in SAID])
-def test_watching_a_run_changes_nothing(name: str, said: Expectation) -> None:
-    """What nobody records is left out of the stream; what an invariant needs may not be (S12, R2)."""
-    alone = Run(PROTOCOL, SCENARIOS[name], said.profile)()
-    watched = play(name, said.profile.name).outcome
-    for seen in ("violations", "counts", "marks", "causes", "ttft_s", "events"):
-        assert getattr(alone, seen) == getattr(watched, seen), seen
 
 
 @pytest.mark.parametrize("name, label", REPEATED)

@@ -12,6 +12,7 @@ import pytest
 from fabric import NEEDS_SWITCH, PACKET_BYTES_MAX, packets, switch
 from rdma_hosts import NUMBERS, WHOLE, Engine, Group, RdmaNetwork
 from support.host_soak import settled, until
+from support.markers import in_ci
 
 LONG = 300
 PAGE_BYTES = Engine.layout.kv_bytes // Engine.layout.pages
@@ -68,7 +69,10 @@ class Pair:
         self.serve(50)
 
 
-@pytest.fixture(scope="module", params=["mooncake", "nixl", "mooncake-reads", "nixl-reads"])
+PATHS = ["mooncake", "nixl", "mooncake-reads", "nixl-reads"]
+
+
+@pytest.fixture(scope="module", params=PATHS)
 def shared_pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
     with RdmaNetwork() as network:
         yield Pair(network, *request.param.split("-"))
@@ -83,10 +87,12 @@ def pair(shared_pair: Pair) -> Iterator[Pair]:
         shared_pair.decode.limit(0)
 
 
+@pytest.mark.ci
 def test_the_guide_moves_the_bytes_over_rdma(pair: Pair) -> None:
     pair.start()
     pair.serve(LONG)
     assert pair.decode.call("protections") == {"reads" if pair.options else "generations"}
+    assert pair.decode.call("ways") == {"reads" if pair.options else "writes"}
 
 
 def test_nixl_without_a_progress_thread_on_prefill_as_on_a_gpu(pair: Pair) -> None:
@@ -121,6 +127,8 @@ def test_a_paused_writer_is_fenced(pair: Pair) -> None:
 
 
 @NEEDS_SWITCH
+@pytest.mark.ci
+@pytest.mark.parametrize("shared_pair", in_ci(PATHS, "mooncake", "mooncake-reads"), indirect=True)
 def test_decode_aborts_a_write_that_goes_on(pair: Pair) -> None:
     room = pair.in_the_middle_of_a_write(mbit=2)  # or it can end before a busy guest has aborted it
     pair.decode.limit(0.3)

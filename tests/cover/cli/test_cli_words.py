@@ -32,6 +32,7 @@ def test_every_invariant_has_its_own_symptom() -> None:
     assert SYMPTOMS.keys() == INVARIANTS.keys() and len(set(SYMPTOMS.values())) == len(SYMPTOMS)
 
 
+@pytest.mark.slow
 def test_the_demo_is_narrow_and_leads_with_the_five_races_in_words(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -419,7 +419,7 @@ def packaged(path: Path) -> str:
     return (inside.relative_to("src") if inside.parts[0] == "src" else Path("kvpoll") / inside).as_posix()
 
 
-def test_the_wheel_holds_every_module_but_the_doc_tools_which_nothing_imports(wheel_names: set[str]) -> None:
+def test_the_wheel_holds_every_module_and_data_file_but_the_doc_tools(wheel_names: set[str]) -> None:
     """setuptools must follow the package links, and every folder with code needs an __init__.py."""
     tools = {"kvpoll.commands.picture", "kvpoll.commands.reference", "kvpoll.reports.viewer.screenshot"}
     tools |= {f"kvpoll.reports.pages.{name}" for name in ("day", "defect_pages", "engines", "race_list")}
@@ -429,14 +429,11 @@ def test_the_wheel_holds_every_module_but_the_doc_tools_which_nothing_imports(wh
     assert {user for name in tools for user in graph.find_modules_that_directly_import(name)} <= tools
     assert "kvpoll/statemachine/__init__.py" in wheel_names
     assert "kvpoll/py.typed" in wheel_names
-
-
-@pytest.mark.parametrize("package", ["spec", "sim"])
-def test_the_wheel_holds_every_data_file(wheel_names: set[str], package: str) -> None:
-    """The table, the scenarios and the workloads are read from beside the code that reads them."""
     suffixes = {".toml", ".tla", ".cfg"}
-    data = {packaged(path) for path in (ROOT / package).rglob("*") if path.suffix in suffixes}
+    data = {packaged(path) for name in ("spec", "sim") for path in (ROOT / name).rglob("*") if path.suffix in suffixes}
     assert data - wheel_names == set()
+    assert {name for name in wheel_names if not name.startswith(("kvpoll/", "kvpoll-"))} == set()
+    assert any(name.endswith("/licenses/LICENSE") for name in wheel_names)
 
 
 @pytest.mark.slow
@@ -445,9 +442,3 @@ def test_a_source_distribution_of_a_checkout_without_symbolic_links_builds_the_s
 ) -> None:
     """It had 37 of 282 files, and nobody was told."""
     assert built(tmp_path_factory, "sdist", has_links=False) == wheel_names
-
-
-def test_the_wheel_holds_nothing_else(wheel_names: set[str]) -> None:
-    others = {name for name in wheel_names if not name.startswith(("kvpoll/", "kvpoll-"))}
-    assert others == set()
-    assert any(name.endswith("/licenses/LICENSE") for name in wheel_names)

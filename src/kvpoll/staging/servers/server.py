@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
 import multiprocessing
 import os
 import random
@@ -65,6 +66,7 @@ def prompt(length: int, seed: int | str = 0, begin: Tokens | None = None) -> Tok
 
 def _run(main: Callable[..., None], log: Path, arguments: list[str], environment: Mapping[str, str], more: Any) -> None:
     """The main process of a server, from which its other processes are forked."""
+    gc.freeze()  # or each collection would walk, and so copy, all that the fork server has imported
     os.setsid()
     out = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644)
     os.dup2(out, 1)

@@ -31,7 +31,7 @@ QUIET: Final = {
     "VLLM_LOGGING_LEVEL": "WARNING",
     "PYTHONWARNINGS": "ignore",
 }
-"""The environment: one thread and one GiB of KV cache for each server, and no outside network access."""
+"""The environment: one thread and at most one GiB of KV cache for each server, and no outside network access."""
 
 IMPORTED: Final = [
     __name__,
@@ -39,6 +39,7 @@ IMPORTED: Final = [
     "vllm.v1.engine.core",
     "vllm.v1.worker.cpu_worker",
     "vllm.model_executor.models.llama",
+    "vllm.model_executor.layers.quantization.online.base",
     "kvpoll.engines.vllm.connector",
 ]
 """The modules that the fork server imports, in this order."""
@@ -50,6 +51,8 @@ IMPORTER.set_forkserver_preload(IMPORTED)
 ROLES: Final = {"prefill": "kv_producer", "decode": "kv_consumer"}
 EXTRA: Final = "kv_connector_extra_config"
 BLOCK: Final = 32
+CACHE: Final = ("--kv-cache-memory-bytes", str(256 << 20))
+"""Zeroing a whole GiB would take a third of the startup."""
 
 EAGER_PIPELINE: Final = ("-cc", '{"backend": "eager"}', "--kernel-config", '{"enable_jit_warmup": false}')
 """In place of ``--enforce-eager``, which hangs a pipeline on a CPU."""
@@ -60,6 +63,8 @@ def serve(arguments: list[str]) -> None:
     from vllm.entrypoints.launchers.api_server import entry
     from vllm.model_executor.models.llama import LlamaForCausalLM
 
+    if CACHE[0] in arguments:
+        os.environ.pop("VLLM_CPU_KVCACHE_SPACE", None)  # it would override the flag
     LlamaForCausalLM.forward = delayed(LlamaForCausalLM.forward)
     vllm_on_cpu.install(arguments)
     fork = multiprocessing.get_context("fork")
@@ -99,6 +104,7 @@ class VLLM(Server):
             str(BLOCK),
             "--max-num-seqs",
             "8",
+            *CACHE,
             *more,
         ]
         is_pipeline, node = flag(more, "--pipeline-parallel-size") > 1, flag(more, "--node-rank", 0)

@@ -315,6 +315,7 @@ def first_run_with(symptom: str) -> Run:
     return run
 
 
+@pytest.mark.slow
 def test_it_finds_an_attempt_that_is_chosen_in_the_engines_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Metadata that arrives between the choice and the opening of the room fails a healthy request."""
     choose, post = RankClient._choose_pair, RankClient._open

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
 import random
 import shlex
@@ -75,6 +76,7 @@ def shrunk(numbers: Iterable[int], fails: Callable[[set[str]], bool]) -> set[str
     return {*found.document.get("order", ())}
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.sets(st.integers(0, 40)), st.data())
 def test_what_is_needed_is_found_exactly(parts: set[int], data: st.DataObject) -> None:
@@ -82,6 +84,7 @@ def test_what_is_needed_is_found_exactly(parts: set[int], data: st.DataObject) -
     assert shrunk(parts, lambda kept: needed <= kept) == needed
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(st.sets(st.integers(0, 30), min_size=1), st.integers(1, 7))
 def test_without_any_one_part_it_does_not_fail_any_more(parts: set[int], modulus: int) -> None:
@@ -368,7 +371,9 @@ def test_what_was_set_is_kept_in_the_label(tell: Any) -> None:
 
 
 @pytest.mark.slow
-def test_faults_that_a_seed_drew_become_faults_of_the_file(tell: Any) -> None:
+def test_faults_that_a_seed_drew_become_faults_of_the_file(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = mock.Mock(monotonic=itertools.count(0, 0.5).__next__)  # the budget counts runs, whatever the machine's load
+    monkeypatch.setattr("kvpoll.sim.campaigns.shrink.time", clock)
     status, out, _ = tell("shrink", "--minutes", "0.3", "--profile", "sglang-0.5.23", "--budget", "9", "--json")
     said = json.loads(out)
     assert status == 0

@@ -272,6 +272,7 @@ TOLD_ONCE = "reference+dp-rank-is-told-once"
 """Otherwise prefill says it again, and decode need not ask for long."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 6])
 def test_rooms_that_nobody_knows_are_asked_for_together(count: int) -> None:
     """R3, swarm seed 6 of sglang-21299: after seven seconds without a server 36 registrations were lost, and every
