@@ -102,8 +102,8 @@ class Diagnosis:
         if is_routine(line):
             return
         error = log.scanner.error_in(RAY_REPEATS.sub("", line))
-        if log.scanner.is_ready and not log.has_started:
-            self._doubt(log.started())
+        if log.scanner.is_ready and log.ready_line is None:
+            self._doubt(log.started(number))
         if error is not None and error.frame:  # for NIXL's bare statuses, only the call tells what has failed
             line, possible = f"{line} (raised at {error.frame})", patterns()
         is_survived = error is not None and error.form == "survived"
@@ -202,13 +202,17 @@ class Diagnosis:
     def known(self) -> list[Group]:
         """The groups: set-up faults first, consequences last.
 
-        In a file, hints count only if something has failed, and not beside an unrelated exception that was fatal.
+        In a file, a hint does not count beside an unrelated fatal exception, or if the server has started in spite of
+        it and nothing has failed. A server that hangs logs nothing else.
         """
         groups, firsts = list(self.groups.values()), self.first_errors()
         is_healthy = not firsts and all(each.is_hint or each.message.is_normal for each in groups)
-        needs_no_hint = is_healthy or any(each.error.form == "fatal" and not each.names for each in firsts[:1])
-        if self.files:
-            groups = [each for each in groups if not (each.is_hint and (needs_no_hint or each.message.is_general))]
+        is_explained = any(each.error.form == "fatal" and not each.names for each in firsts[:1])
+
+        def is_noise(hint: Group) -> bool:
+            return is_explained or hint.message.is_general or (is_healthy and hint.line < (hint.log.ready_line or 0))
+
+        groups = [each for each in groups if not (self.files and each.is_hint and is_noise(each))]
         is_dated = len({each.log for each in groups}) > 1 and all(each.time_s for each in groups)
 
         def order(group: Group) -> tuple[int, ...]:
@@ -241,7 +245,7 @@ class Diagnosis:
 def _most_telling(found: list[Pattern]) -> Iterable[Pattern]:
     """One pattern for each message in a line. A general message counts only if the line has nothing better."""
     named = [each for each in found if not each.message.is_general]
-    if not any(each.message.cause for each in named):
+    if not any(each.message.cause or each.message.is_normal or each.message.is_specific for each in named):
         named += [each for each in found if each.message.cause][:1]
     return {each.message.name: each for each in reversed(named or found[:1])}.values()
 

@@ -15,7 +15,7 @@ ANCHORS: Final = (
     "error", "exception", "fatal", "critical", "fail", "signal", "segmentation", "segfault", "core dumped", "killed",
     "what():", "terminate called", "panicked", "assert", "exit code", ", line ", ".cpp:", ".cc:", "sigsegv", "sigabrt",
     "fired up", "startup complete", "traceback", "stopiteration", "queue.", ".timeout", "httpx.", "double free", "(): ",
-    "sigbus", "illegal instruction", "keyboardinterrupt",
+    "sigbus", "illegal instruction", "keyboardinterrupt", "corrupted size",
 )  # fmt: skip
 """Each line that matters here contains one of these in lower case."""
 
@@ -27,14 +27,16 @@ _FORMS: Final[dict[Form, re.Pattern[str]]] = {
     "crash": re.compile(
         rf"Fatal Python error|Caught signal (?:4|6|7|8|11)\b|Segmentation fault|[Ss]egfault (?:enc|at)|Bus error"
         rf"|Illegal instruction|Aborted +\(core|\bSIG(?:SEGV|ABRT|BUS)\b(?! handler)|what\(\): |panicked at|\bF{_GLOG}"
-        r"|terminate called without|Assertion [`'].* failed|exit code:? -(?:4|6|7|9|11)\b|(?:^|\d )Killed(?:$|  )"
+        r"|terminate called without|Assertion [`'].* failed|[Ee]xit code:? -(?:4|6|7|9|11)\b|(?:^|\d )Killed(?:$|  )"
         r"|(?<= )Fatal: |double free or corruption|\b(?:free|malloc)\(\): (?:invalid|corrupt|double|unaligned)"
+        r"|LLVM ERROR: |corrupted size vs"
     ),
     "error": re.compile(
         rf"\bE{_GLOG}|\bUCX +(?:ERROR|FATAL)|\b(?:CUDA|HIP|NCCL) error\b|(?<!\S)\S{{1,40}}: error: "
         r"|\[error\] |(?<=\d )error \d+ pid\["  # spdlog, as in mori; Ascend's transfer engine
         r"|(?<![^\s:\]])(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|exceptions)\.\w+|StopIteration"
         r"|(?:socket|struct)\.(?:\w*error|timeout)|httpx\.\w+Timeout|_?queue\.(?:Empty|Full))(?:: |:?$)"
+        r"|(?<=[\]:] )\w{1,80}Error\((?:\)$|['\"])"  # its repr
     ),
     "logged": re.compile(
         r"\b(?:ERROR|CRITICAL|FATAL)\b(?!['\"=,]|$|[^]]*\](?:   |$))|\bevent=failed|(?:^|(?<=\] ))Error\b"
@@ -51,7 +53,7 @@ _SYMPTOM: Final = re.compile(
     r"CancelledError|EngineDeadError|EOFError|BrokenPipeError|TimeoutError|ClientPayloadError|ServerDisconnectedError"
     r"|TransferEncodingError|Connection (?:closed|reset) by peer|[Ss]ee root cause above|died unexpectedly"
     r"|(?i:work request flushed)|ReadTimeout|RemoteProtocolError|RuntimeError: cancelled|server returned error status"
-    r"|See stack trace for root cause"
+    r"|See stack trace for root cause|: worker died"
 )
 _REJECTION: Final = re.compile(
     r"maximum (?:context|allowed|model) length|model's context length|VLLMValidationError|The model `.*` does not exist"

@@ -64,14 +64,14 @@ class Sighting:
 class Log:
     """One server's lines while they are read. container: its prefix, in a file that several share.
 
-    seen: its first errors by form, and by their text without numbers.
+    seen: its first errors by form, and by their text without numbers. ready_line: where its startup has ended.
     """
 
     name: str
     container: str = ""
     scanner: Scanner = field(default_factory=Scanner)
     seen: dict[Form, dict[str, Sighting]] = field(default_factory=dict)
-    has_started: bool = False
+    ready_line: int | None = None
     _undated: set[Sighting] = field(default_factory=set)
 
     def add(self, error: Error, line: int, names: tuple[str, ...]) -> None:
@@ -87,9 +87,9 @@ class Log:
         while self.scanner.has_time and self._undated:
             self._undated.pop().until_s = self.scanner.time_s
 
-    def started(self) -> list[Sighting]:
+    def started(self, line: int) -> list[Sighting]:
         """Set aside the unknown errors and failed imports in spite of which the server is ready. Returns them."""
-        self.has_started = True
+        self.ready_line = line
         if self.errors(*DEADLY, "thread"):
             return []
         for each in self.seen.pop("logged", {}).values():

@@ -131,7 +131,7 @@ def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
     if not candidates:
         screen.say("No known race matches: none of these errors is specific to one.")
         return
-    screen.wrap("Candidates among the known races, best match first:")
+    screen.wrap("Candidates among the known races, best match first. Other bugs can log the same messages.")
     for place, each in enumerate(candidates[:SHOWN], 1):
         _show_candidate(place, each, screen)
     if others := [each.race.name for each in candidates[SHOWN:]]:

@@ -95,6 +95,7 @@ INFO:     Application startup complete.
             "ValueError",
             "unequal-cache",
         ),
+        ([WORKER + "KeyError('a')"], "KeyError('a')", None),
         (["[host:7 :0:7] Caught signal 11 (Segmentation fault)"], "Caught signal 11", None),
         ([WORKER + each for each in TRACEBACK], "AssertionError: assert a == b", None),
         (["[TP0] Scheduler hit an exception: Traceback (most recent call last):", "KeyError: 3"], "KeyError: 3", None),
@@ -166,6 +167,7 @@ HARMLESS = {
     "JSON in a message": 'INFO 01-02 10:00:00 answered {"text": "ValueError: no"}\n',
     "old exceptions": at("08:00", *(f"ValueError: {each}" for each in "abcdef")) + serving("08:00"),
     "a stray request": at("10:00", "Disaggregated request received without room") + serving("10:00"),
+    "a retry": at("10:00", "Prefill register attempt 1 failed: Failed to establish a new connection"),
     "a late prefill": at("08:00", REFUSED) + serving("08:00"),
 }  # fmt: skip
 
@@ -208,6 +210,12 @@ def test_a_peers_death_explains_only_what_happened_after_it(listed, time, is_mer
     found, is_explained = listed(*logs, "--json"), time == "10:00"
     assert (found["first_errors"][0]["text"] == "KeyError: 3") == is_explained
     assert bool(leads(found)) == bool(found["races"]) != is_explained
+
+
+@pytest.mark.parametrize("end", ["", "Application startup complete."])
+def test_a_warning_is_shown_if_the_server_hangs_after_it(listed, end):
+    Path("a").write_text(f"[W102 10:00:00.1 socket.cpp:1] gai error: Name or service not known\n{end}")
+    assert ("unresolved-name" in listed("a")) == (not end)
 
 
 def test_a_fault_of_the_restart_is_not_the_cause_of_the_crash(listed):
