@@ -1,6 +1,6 @@
 """``python -m confirm ENGINE RESULTS [DEPLOYMENT or CONNECTOR ...]`` compares each answer with a single server's.
 
-It fails if a control is not served correctly, or if kvpoll gives a wrong answer.
+It fails if a control or a request to kvpoll is not served correctly, or if a finding does not show.
 """
 
 import asyncio
@@ -44,6 +44,7 @@ def rows(deployment, connectors, folder):
 
 def main(engine, results, *chosen):
     module, path, is_ok = import_module(f"confirm.on_{engine}"), Path(results), True
+    shown = Counter()
     for name, deployment in module.DEPLOYMENTS.items():
         if connectors := [each for each in deployment.probes if not chosen or {name, each} & {*chosen}]:
             for connector, title, counts in rows(deployment, connectors, Path(tempfile.mkdtemp(prefix="confirm-"))):
@@ -51,9 +52,13 @@ def main(engine, results, *chosen):
                 found = json.loads(path.read_text()) if path.exists() else {}
                 found.setdefault(f"{module.TITLE}, {name}", {}).setdefault(title, {})[connector] = counts
                 path.write_text(json.dumps(found, indent=1) + "\n")
-                is_ok &= title != CONTROL or counts["right"] == counts.total()
-                is_ok &= connector != "kvpoll" or not counts["wrong"]
-    return not is_ok
+                if title != CONTROL and connector != "kvpoll":
+                    shown[title] += counts["wrong"] + counts["failed"]
+                else:
+                    is_ok &= counts["right"] == counts.total()
+    for title in (missing := [title for title, count in shown.items() if not count]):
+        print(f"not confirmed with these connectors: {title}")
+    return bool(missing) or not is_ok
 
 
 if __name__ == "__main__":
