@@ -329,9 +329,10 @@ def store_calls(_):
     yield get(["a", "c", "b"], [[at + 300, at + 304], [at + 310], [at + 320]], [[2, 6], [8], [4]])
     yield get(["b"], [[at + 330]], [[12]]), pool[300:342].tolist()
     yield store.remove_all(), store.remove_all(force=True), store.batch_is_exist(["a"])
-    # Last, because the real master then evicts other objects in the background, at no fixed time.
+    yield put(["leased", "idle"], [[at], [at]], [[8], [8]]), store.batch_is_exist(["leased"])
     yield put(["large"], [[at + (n << 20) for n in range(32)]], [[1 << 20] * 32])
-    yield store.batch_is_exist(["large"])
+    time.sleep(2)  # the master evicts every 10 ms; polling for that would lease the object
+    yield store.batch_is_exist(["large", "leased", "idle"])
     yield store.unregister_buffer(at), store.unregister_buffer(at), store.close()
 
 

@@ -15,6 +15,7 @@ from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
 from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology, Wait
 
+PATHS = [(), ("reads",), ("mooncake",), ("mooncake", "reads")]
 RECIPE = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cuda"}
 OFFLOADING = {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"cpu_bytes_to_use": 10**11}}
 MEMBERS = {"connectors": [OFFLOADING, {"kv_connector": "KvpollConnector"}]}
@@ -22,12 +23,13 @@ CONNECTORS = {
     "pull": RECIPE,
     "push": "NixlPushConnector",
     "mooncake": "MooncakeConnector",
-    "kvpoll": "KvpollConnector",
+    "layerwise": {"kv_connector": "KvpollConnector", "kv_connector_extra_config": {"transfer_mode": "layerwise"}},
     "multi": {"kv_connector": "MultiConnector", "kv_connector_extra_config": MEMBERS},
 }
 
 
 @pytest.mark.parametrize("name", CONNECTORS)
+@pytest.mark.ci
 def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     setup = Setup(options=("async_scheduling", "chunks", "window"))
     found = replay(CONNECTORS[name], Case(Topology(Engine(tp=2)), (Request(tokens=70),), setup=setup))
@@ -38,13 +40,23 @@ def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     assert [each.chunk for each in own if isinstance(each, trace.Computed) and each.node == "D0"] == [2]
 
 
-def test_kvpoll_reads_exactly_in_the_cases_with_that_option() -> None:
-    paths = [(), ("reads",), ("mooncake",), ("mooncake", "reads")]
-    cases = [Case(steps=(Request(tokens=40),), setup=Setup(options=each)) for each in paths]
-    runs = list(replay_all("KvpollConnector", cases))
+@pytest.fixture(scope="module")
+def ours() -> dict[Any, Any]:
+    """The runs of kvpoll's connector, which share one warm-up."""
+    steps = Fault("message_drop", "decode", 3), Request(), Wait(until="transfer"), Fault("crash", "prefill", 0)
+    cases: dict[Any, Any] = {each: Case(steps=(Request(tokens=40),), setup=Setup(options=each)) for each in PATHS}
+    cases["brief waits"] = Case(steps=steps, setup=Setup(options=("async_scheduling",)))
+    cases["stuck write"] = Path(__file__).parents[2] / "reports/fuzz/kvpoll-slow-write.jsonl"
+    return dict(zip(cases, replay_all("KvpollConnector", list(cases.values())), strict=True))
+
+
+@pytest.mark.ci
+def test_kvpoll_reads_exactly_in_the_cases_with_that_option(ours: dict[Any, Any]) -> None:
+    runs = [ours[each] for each in PATHS]
     assert [(each.broken, "reads from P0" in str(each.events)) for each in runs] == [([], False), ([], True)] * 2
 
 
+@pytest.mark.ci
 def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
     """NixlConnector's lease ends after 30 s. No other request has to reuse the blocks."""
     cases = [Case(steps=(Request(late="decode", late_s=late_s),)) for late_s in (20, 45)]
@@ -52,21 +64,24 @@ def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
     assert [each.broken for each in replay_all(RECIPE, cases)] == [[], ["S5"], ["L6"]]
 
 
-def test_brief_waits_in_many_steps_are_no_blocked_step() -> None:
-    steps = Fault("message_drop", "decode", 3), Request(), Wait(until="transfer"), Fault("crash", "prefill", 0)
-    assert not replay("KvpollConnector", Case(steps=steps, setup=Setup(options=("async_scheduling",)))).broken
+@pytest.mark.ci
+def test_brief_waits_in_many_steps_are_no_blocked_step(ours: dict[Any, Any]) -> None:
+    assert not ours["brief waits"].broken
 
 
-def test_a_stuck_write_to_a_decode_that_has_restarted_keeps_no_other_blocks() -> None:
-    assert not replay("KvpollConnector", Path(__file__).parents[2] / "reports/fuzz/kvpoll-slow-write.jsonl").broken
+@pytest.mark.ci
+def test_a_stuck_write_to_a_decode_that_has_restarted_keeps_no_other_blocks(ours: dict[Any, Any]) -> None:
+    assert not ours["stuck write"].broken
 
 
+@pytest.mark.ci
 def test_a_short_search_finds_nothing_in_kvpoll() -> None:
     report = fuzz("KvpollConnector", seed=1, cases=48)
     assert not report.findings and not report.refused
     assert report.loaded > 36
 
 
+@pytest.mark.ci
 def test_a_planted_bug_is_found_in_a_connector_from_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

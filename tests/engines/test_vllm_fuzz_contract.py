@@ -19,6 +19,7 @@ RULES = {
 }
 
 
+@pytest.mark.ci
 def test_each_broken_rule_is_a_cause_of_its_own_with_a_report():
     config = {"kv_connector": "BreaksRules", "kv_connector_module_path": "rule_breaker"}
     aborted = Case(steps=(Request(), Wait(until="transfer"), Abort("decode")), setup=Setup(options=("saving_partner",)))
@@ -33,6 +34,7 @@ def test_each_broken_rule_is_a_cause_of_its_own_with_a_report():
 
 
 @pytest.mark.parametrize("read_mode", [False, True])
+@pytest.mark.ci
 def test_moriio_moves_kv_over_the_stand_in(read_mode):
     config = {"kv_connector": "MoRIIOConnector", "kv_connector_extra_config": {"read_mode": read_mode}}
     (found,) = replay_all(config, [Case(steps=(Request(tokens=70),))])

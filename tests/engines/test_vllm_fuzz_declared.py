@@ -13,6 +13,9 @@ from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.api import configured, fuzz, replay, replay_all
 from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Reset, Setup, Topology, Wait
+from kvpoll.testing.fuzzing.libraries import device
+from kvpoll.testing.fuzzing.system.rebinding import around
+from kvpoll.testing.fuzzing.virtual.kernel import running
 from kvpoll.testing.fuzzing.vllm import catalogue
 
 ROOT = Path(__file__).parents[2]
@@ -29,6 +32,7 @@ def has_hit(found):
 
 
 @pytest.mark.parametrize("name", ["Offloading", "SimpleCPUOffload", "MooncakeStore"])
+@pytest.mark.ci
 def test_a_cache_reloads_a_prompt_unless_it_was_reset_or_evicted(name):
     cases = [
         Case(Topology(decode=Engine(tp=2), alone=True), (*EVICTED, AGAIN)),
@@ -38,6 +42,7 @@ def test_a_cache_reloads_a_prompt_unless_it_was_reset_or_evicted(name):
     assert list(map(has_hit, replay_all(f"{name}Connector", cases))) == [True, False, False]
 
 
+@pytest.mark.ci
 def test_the_file_tier_returns_what_was_evicted_and_an_ignored_read_error_shows():
     setup, failure = Setup(options=("file_tier", "tiny_cache")), Fault("transfer_fail", "decode", 0, part="cache")
     cases = [Case(ALONE, (*EVICTED, *faults, AGAIN), setup=setup) for faults in ((), (failure,))]
@@ -52,10 +57,22 @@ def test_shared_storage_serves_beside_a_transfer_connector():
     assert list(map(has_hit, replay_all(config, [Case(steps=(*STORED, local)), Case(steps=(local,))]))) == [True, False]
 
 
+@pytest.mark.ci
 def test_a_store_that_does_not_wait_for_the_lagging_device_saves_wrong_kv():
     assert replay(cache_mistakes.StoresBeforeThePass, Case(ALONE, STORED)).broken == ["S5"]
 
 
+def test_a_layer_that_is_sent_without_its_event_has_wrong_kv(monkeypatch):
+    """Only the model runner's wait for the whole pass is left. Another test runs the connector unchanged."""
+    for name in ("query", "synchronize"):
+        monkeypatch.setattr(device.Event, name, getattr(device.Event, name))  # to restore it
+        around(device.Event, name, lambda wait, event: wait(event) if running.task.is_main else True)
+    steps = Request(1), DONE, Request(2, tokens=100, late="prefill", late_s=0.1)
+    cases = [Case(steps=steps, setup=Setup(options=("async_scheduling",)), interleaving=each) for each in range(6)]
+    assert any("S5" in each.broken for each in replay_all("MoRIIOConnector", cases))
+
+
+@pytest.mark.ci
 def test_a_users_proxy_and_library_run_with_faults(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "examples" / "own_connector")
     declared = import_module("declared").Declared
@@ -73,6 +90,7 @@ def test_a_class_with_the_name_of_a_built_in_one_gets_the_proxy_of_its_base(tmp_
     assert not found.broken and "reads from P0" in str(found.events)
 
 
+@pytest.mark.ci
 def test_flags_and_fields_reach_the_engine_from_a_saved_finding(tmp_path):
     driver = configured(
         "NixlConnector",
@@ -84,6 +102,7 @@ def test_flags_and_fields_reach_the_engine_from_a_saved_finding(tmp_path):
     assert [each.chunk for each in passes if each.node == "P0"][:6] == [0, 1, 2] * 2  # logprobs skip the prefix cache
 
 
+@pytest.mark.ci
 def test_every_registered_connector_runs_or_is_refused_with_the_reason_in_the_manual():
     page = (ROOT / "docs" / "fuzz-own.md").read_text(encoding="utf-8")
     for name in KVConnectorFactory._registry:

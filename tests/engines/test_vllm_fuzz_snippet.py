@@ -2,6 +2,7 @@
 
 import shutil
 
+import pytest
 from support.snippets import ROOT, snippets
 
 CONNECTOR = """
@@ -13,6 +14,7 @@ class MyConnector(KvpollConnector):
 """
 
 
+@pytest.mark.ci
 def test_the_snippet_runs(tmp_path, monkeypatch):
     [code] = snippets("docs/fuzz.md", "py")
     monkeypatch.chdir(tmp_path)

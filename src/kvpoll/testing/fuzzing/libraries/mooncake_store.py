@@ -1,13 +1,15 @@
 """A stand-in for ``mooncake.store``. Each client lends a segment, whose objects are lost when its process ends.
 
 An object exists once its put has ended. A lookup or a get leases it for ``LEASE_S``. A put that finds no room evicts
-the objects whose leases ended first, and fails if that is not enough.
+the objects whose leases ended first, and fails if that is not enough. One that is larger than any segment fails,
+and still starts a round of eviction.
 """
 
 from __future__ import annotations
 
 import ctypes
 import itertools
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
@@ -20,6 +22,7 @@ from kvpoll.testing.fuzzing.virtual.kernel import running, switch_point
 
 NO_AVAILABLE_HANDLE, INVALID_PARAMS, NOT_READY, NOT_FOUND, TRANSFER_FAIL = -200, -600, -703, -704, -800
 LEASE_S: Final = 10.0
+EVICTION_RATIO: Final = 0.05
 
 Buffers = Sequence[Sequence[int]]
 """For each key, the addresses or the sizes of its parts."""
@@ -49,10 +52,18 @@ class _Master:
             for segment, capacity in self.segments.items():
                 if size + sum(len(each.data) for each in objects.values() if each.segment is segment) <= capacity:
                     return objects.setdefault(key, _Object(ctypes.create_string_buffer(size), segment, now))
-            if not (idle := [name for name, each in objects.items() if each.is_complete and each.leased_t <= now]):
+            if not self._evict(1):
                 break
-            del objects[min(idle, key=lambda name: objects[name].leased_t)]
+        self._evict(math.ceil(EVICTION_RATIO * len(objects)))
         return None
+
+    def _evict(self, count: int) -> bool:
+        """Remove up to so many objects without a lease. Returns whether there was any."""
+        now, objects = running.kernel.clock.now, self.objects
+        idle = [key for key, each in objects.items() if each.is_complete and each.leased_t <= now]
+        for key in sorted(idle, key=lambda key: objects[key].leased_t)[:count]:
+            del objects[key]
+        return bool(idle)
 
     def lease(self, key: str) -> _Object | None:
         if (found := self.objects.get(key)) and found.is_complete:

@@ -113,9 +113,10 @@ class Connectors:
         """The options of a case, and those that are always on."""
         return frozenset(options).union(*(each.required for each in self.all))
 
-    def may_lag(self, options: Collection[str]) -> bool:
+    @property
+    def may_lag(self) -> bool:
         """Whether a pass may run after the hooks of its step, as on a GPU. Copies by torch would have to lag too."""
-        return all(each.lags for each in self.all) and "host_buffer" not in options
+        return all(each.lags for each in self.all)
 
     def options(self, has_groups: bool) -> tuple[tuple[str, ...], ...]:
         """``Cluster.options``. has_groups: the connectors support several groups of caches."""

@@ -119,7 +119,7 @@ class VllmCluster(EngineCluster):
         os.environ.update(self.connectors.environment(site := self._site(*key)))
         if key not in self._engines:
             nodes = case.topology.ranks(node.side, engine=node.engine)
-            transfer, lags = self.connectors.complete(site, case.topology.alone), self.connectors.may_lag(site.options)
+            transfer, lags = self.connectors.complete(site, case.topology.alone), self.connectors.may_lag
             self._engines[key] = Engine(self, nodes, site, transfer, self._proxy, lags)
         return self._engines[key].start(node)
 

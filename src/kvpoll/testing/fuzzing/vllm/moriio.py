@@ -80,6 +80,7 @@ class MoRIIO(Connector):
     """MoRIIOConnector. Prefill writes, unless the configuration has ``read_mode``."""
 
     config = {NAME: "MoRIIOConnector"}
+    lags = True
     libraries = {**mori.LIBRARIES, **({} if find_spec("msgpack") else MSGPACK)}
 
     def __init__(self, given: Config) -> None:

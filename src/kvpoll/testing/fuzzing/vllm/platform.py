@@ -41,6 +41,7 @@ def _all_gather_object(object_list: list[Any], obj: Any, group: Any = None) -> N
 
 
 def _copy_blocks(source: Any, target: Any, source_blocks: Any, target_blocks: Any) -> None:
+    device.current_stream().synchronize()  # as a blocking copy between device and host does
     target[target_blocks] = source[source_blocks]
 
 
