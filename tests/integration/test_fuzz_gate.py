@@ -2,9 +2,14 @@
 
 import asyncio
 import json
+import os
 import re
 import shlex
+import signal
+import subprocess
+import sys
 import tempfile
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -48,12 +53,49 @@ def test_no_entry_excuses_a_case_that_used_to_hold(tmp_path):
     assert finding.held_before and not replay(KeepsRecordsOfAborts, finding.case).broken
 
 
+def test_a_deployment_that_used_to_start_must_still_start(tmp_path):
+    class Flexible(toy_engines.Correct):
+        options = (("window",),)
+
+    class Regressed(Flexible):
+        def start(self, node):
+            assert not self.case.setup.options
+            return super().start(node)
+
+    add_known(path := tmp_path / "known.json", [])
+    assert (never_started := fuzz(Regressed, cases=30, known=path)).refused and not never_started.findings
+    add_known(path, [], fuzz(Flexible, cases=30, known=path).outcomes)
+    (finding,) = (second := fuzz(Regressed, cases=30, known=path)).findings
+    assert finding.held_before and "no longer starts: AssertionError in start" in report(finding, "")
+    add_known(path, finding.causes, second.outcomes)
+    assert not fuzz(Regressed, cases=30, known=path).findings
+
+
+@pytest.mark.parametrize(("depth", "status", "text"), [(0, 130, "findings from"), (2, 2, "ended with status -15")])
+def test_sigterm_to_the_command_or_a_worker_is_no_internal_error(tmp_path, depth, status, text):
+    def descendant(pid, depth):
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        return pid if not depth else children and descendant(int(children[0]), depth - 1)
+
+    words = [sys.executable, "-P", "-m", "kvpoll", "fuzz", f"{toy_engines.__file__}:Correct", "--out", tmp_path]
+    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as command:
+        while command.poll() is None and not descendant(command.pid, 2):
+            time.sleep(0.05)
+        os.kill(descendant(command.pid, depth), signal.SIGTERM)
+        assert text in command.communicate()[0] and command.returncode == status
+
+
 def test_an_entry_of_the_first_format_still_applies_and_its_matches_are_printed(tmp_path, capsys):
-    entry = {"invariant": "R1", "symptom": "D: failure_records", "needs": ["decode abort"], "logs": ["gone (a/b.py)"]}
+    entry = {
+        "invariant": "R1",
+        "symptom": "D:\xa0failure_records ",
+        "needs": ["decode abort"],
+        "logs": ["gone (a/b.py)"],
+    }
     (path := tmp_path / "known.json").write_text(json.dumps({"kvpoll_known": 1, "known": [entry]}))
     words = f"{toy_engines.__file__}:KeepsRecords", "--cases", "24", "--known", str(path), "--out", str(tmp_path)
     assert perform(["fuzz", *words]) == 0
-    assert re.search(r"[1-9]\d*  R1 .*D: failure_records", capsys.readouterr().out)
+    assert re.search(r"[1-9]\d*  R1 .*D:\sfailure_records", capsys.readouterr().out)
 
 
 def test_wrong_kv_in_a_warm_up_case_is_reported():

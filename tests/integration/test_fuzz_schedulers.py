@@ -1,29 +1,67 @@
 """The fuzzer on the schedulers of the installed SGLang. The races of older releases are in tests/upstream."""
 
+import gc
 import json
-import subprocess
-import sys
+import tempfile
+from contextlib import closing
+from functools import partial
+from importlib import import_module
 from pathlib import Path
 
 import msgspec
 import pytest
 
+from kvpoll.commands.verbs import perform
 from kvpoll.spec.trace import Queued, Resulted
-from kvpoll.testing import fuzz, replay
-from kvpoll.testing.fuzzing.api import configured, replay_all
+from kvpoll.testing import fuzz
+from kvpoll.testing.fuzzing.api import configured, driver_of, replay_all
 from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
+from kvpoll.testing.fuzzing.findings.finding import finding_of, read_case
+from kvpoll.testing.fuzzing.libraries import modules
+from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
+from kvpoll.testing.fuzzing.system import namespace
+from kvpoll.testing.fuzzing.system.forks import Child
 from kvpoll.testing.sglang_backends import Kvpoll, Mooncake
 
 pytestmark = pytest.mark.engines
 
 
-def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(tmp_path):
+def _player(backend, batches):
+    namespace.enter()
+    prepare(driver := driver_of(backend))
+    runner = Runner(driver)
+    for cases in batches:
+        yield [finding_of(driver, case, runner.play(case)) for case in cases]
+
+
+def _importer(folder, requests):
+    tempfile.tempdir = str(folder)
+    gc.disable()
+    modules.install()
+    import_module("kvpoll.testing.fuzzing.sglang.rank")
+    ours = None
+    for backend, cases in requests:
+        if backend == "kvpoll":
+            ours = ours or Child(partial(_player, backend))
+            ours.send(cases)
+            yield ours.receive()
+        else:
+            yield backend() if cases is None else list(replay_all(backend, cases))
+
+
+@pytest.fixture(scope="module")
+def played(tmp_path_factory):
+    """``replay_all``, or a function without arguments, with one import of SGLang and one warm-up of kvpoll's backend."""
+    with closing(Child(partial(_importer, tmp_path_factory.mktemp("sglang")))) as child:
+        yield lambda backend, cases=None: child.send((backend, cases)) or child.receive()
+
+
+def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(played, tmp_path):
     case = Case(Topology(Engine(pp=2)), (Request(late="decode", late_s=3), Wait(4), Abort("prefill")))
     path = tmp_path / "case.jsonl"
     path.write_text(json.dumps({"kvpoll_fuzz": 1, "case": msgspec.to_builtins(case)}))
     words = ["fuzz", "kvpoll", "--schedulers", "--replay", path, "--out", tmp_path / "out"]
-    done = subprocess.run([sys.executable, "-P", "-m", "kvpoll", *words], capture_output=True, text=True, timeout=900)
-    assert done.returncode == 0, done.stdout + done.stderr
+    assert played(partial(perform, list(map(str, words)))) == 0
     _, *events = map(json.loads, next((tmp_path / "out").glob("*.jsonl")).read_text().splitlines())
 
     def having(kind, *keys):
@@ -36,16 +74,17 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(tmp_pat
     assert having("Surveyed", "node", "tables") == [("P0/pp0", []), ("P0/pp1", []), ("D0", [])]
 
 
-def test_a_short_search_of_kvpoll_finds_nothing():
-    report = fuzz("kvpoll", cases=32, seed=1)
+def test_a_short_search_of_kvpoll_finds_nothing(played):
+    report = played(partial(fuzz, "kvpoll", cases=32, seed=1))
     assert (report.findings, report.refused, report.cases, report.loaded) == ([], {}, 32, 32)
 
 
-def test_kvpoll_reads_all_three_pools_and_follows_the_users_flags_and_fields():
+def test_kvpoll_reads_all_three_pools_and_follows_the_users_flags_and_fields(played):
     paths = [(), ("reads",), ("mamba", "mooncake", "reads", "window")]
-    cases = [Case(steps=(Request(1, tokens=40), Request(2, tokens=90)), setup=Setup(options=each)) for each in paths]
     driver = configured("kvpoll", decode_flags="--context-length 80", fields={"sampling_params": {"temperature": 0.7}})
-    for options, found in zip(paths, replay_all(driver, cases), strict=True):
+    steps = Request(1, tokens=40), Request(2, tokens=90)
+    cases = [Case(steps=steps, setup=Setup(options=each), given=driver.given) for each in paths]
+    for options, found in zip(paths, played("kvpoll", cases), strict=True):
         results = {each.rid: each.ok for each in found.events if isinstance(each, Resulted)}
         assert (found.broken, results) == ([], {"r0": True, "r1": False, "r2": True})
         assert ("reads from P0" in str(found.events)) == ("reads" in options)
@@ -61,35 +100,33 @@ class IgnoresEvents(Mooncake):
             )
 
 
-def test_a_transfer_that_does_not_wait_for_the_lagging_device_sends_wrong_kv():
+def test_a_transfer_that_does_not_wait_for_the_lagging_device_sends_wrong_kv(played):
     steps = Request(1, tokens=40, shared=40), Request(2, tokens=40, shared=40)
     options = "async_scheduling", "chunks", "prefix_cache"
     lagging = Setup(options=(*options, "device_lag"))
     cases = [Case(steps=steps, setup=lagging), Case(steps=steps, setup=Setup(options=options))]
     cases.append(Case(steps=(Request(3), Request(4), Wait(until="answer"), *steps), setup=lagging))
-    assert [each.broken for each in replay_all(IgnoresEvents, cases)] == [["S5"], [], []]
+    assert [each.broken for each in played(IgnoresEvents, cases)] == [["S5"], [], []]
 
 
-def test_a_request_that_prefill_has_lost_or_that_never_fits_times_out_while_another_waits():
+def test_a_request_that_prefill_has_lost_or_that_never_fits_times_out_while_another_waits(played):
     """Keep-alives renewed both without end."""
     steps = Request(1, tokens=65, route="prefill_lost"), Request(2, tokens=97)
     lost = Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10))
     too_long = Case(steps=(Request(1, tokens=73), Request(2)), setup=Setup(decode_pages=5, options=("window",)))
-    for found, cause in zip(
-        replay_all("kvpoll", [lost, too_long]), ("waiting_timeout", "admission_timeout"), strict=True
-    ):
+    for found, cause in zip(played("kvpoll", [lost, too_long]), ("waiting_timeout", "admission_timeout"), strict=True):
         results = {each.rid: each.cause for each in found.events if isinstance(each, Resulted)}
         assert not found.broken and cause in results["r0"] and results["r1"] is None, found
 
 
-def test_window_pages_that_were_not_transferred_stay_out_of_decodes_prefix_cache():
+def test_window_pages_that_were_not_transferred_stay_out_of_decodes_prefix_cache(played):
     """The probe request shares the prefix, and read such pages."""
     setups = [Setup(options=("window", "decode_cache", *more)) for more in ((), ("page_size_1",))]
     cases = [Case(steps=(Request(tokens=tokens, shared=40),), setup=each) for each in setups for tokens in (63, 64)]
-    assert [each.broken for each in replay_all("kvpoll", cases)] == [[]] * 4
+    assert [each.broken for each in played("kvpoll", cases)] == [[]] * 4
 
 
-def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_transfer():
+def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_transfer(played):
     """SGLang saved a Mamba state one token ahead. And it never ended the transfer whose pages a retracted one needed."""
     mamba = Setup(decode_pages=10, options=("mamba", "async_scheduling"))
     requests = [Request(room, tokens=30, answer=36) for room in range(1, 7)]
@@ -97,22 +134,22 @@ def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_trans
         Case(Topology(decode=sizes), tuple(requests[:count]), setup=mamba)
         for sizes, count in ((Engine(), 3), (Engine(tp=2), 3), (Engine(dp=2), 5))
     ]
-    cases.append(Path(__file__).parents[2] / "reports" / "fuzz" / "kvpoll-retraction.jsonl")
-    for found in replay_all("kvpoll", cases):
+    cases.append(read_case(Path(__file__).parents[2] / "reports/fuzz/kvpoll-retraction.jsonl"))
+    for found in played("kvpoll", cases):
         assert not found.broken, found
         assert any(isinstance(each, Queued) and each.entered == "decode_retracted" for each in found.events), found
         assert all(each.ok for each in found.events if isinstance(each, Resulted))
 
 
-def test_each_dp_rank_of_a_pipeline_gets_its_own_verdicts():
-    found = replay("kvpoll", Case(Topology(Engine(dp=2, pp=2)), (Request(1), Request(2), Request(4))))
+def test_each_dp_rank_of_a_pipeline_gets_its_own_verdicts(played):
+    (found,) = played("kvpoll", [Case(Topology(Engine(dp=2, pp=2)), (Request(1), Request(2), Request(4)))])
     assert (found.broken, [each.ok for each in found.events if isinstance(each, Resulted)]) == ([], [True] * 5)
 
 
-def test_an_abort_reaches_a_request_that_waits_behind_a_long_answer():
+def test_an_abort_reaches_a_request_that_waits_behind_a_long_answer(played):
     running, waiting = Request(1, tokens=100, answer=36), Request(2, tokens=100)
     steps = running, waiting, Wait(6), Fault("busy", "decode", 45), Abort("prefill")
-    found = replay("kvpoll", Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10)))
+    (found,) = played("kvpoll", [Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10))])
     ended = {each.rid: each.t for each in found.events if isinstance(each, Resulted)}
     assert not found.broken and ended["r1"] < 10 and ended["r0"] > 30
 
@@ -132,12 +169,12 @@ def rejection(side, prefill=Engine(), decode=Engine(), balance="follow_bootstrap
     return Case(Topology(prefill, decode, balance, router_cancels=False), steps, setup=Setup(decode_pages=10))
 
 
-def test_a_rejection_that_stays_on_one_side_is_reported():
+def test_a_rejection_that_stays_on_one_side_is_reported(played):
     cases = [rejection("prefill"), rejection("decode")]
-    assert ["L2" in each.broken for each in replay_all(KeepsRejections, cases)] == [True, True]
+    assert ["L2" in each.broken for each in played(KeepsRejections, cases)] == [True, True]
 
 
-def test_a_rejection_reaches_the_other_side_and_a_late_leg_learns_of_an_abort():
+def test_a_rejection_reaches_the_other_side_and_a_late_leg_learns_of_an_abort(played):
     shapes = [(), (Engine(dp=2), Engine(tp=2), "round_robin"), (Engine(pp=2), Engine(pp=2))]
     cases = [rejection(side, *shape) for side in ("prefill", "decode") for shape in shapes]
     steps = Request(late="prefill", late_s=45), Wait(for_s=0.5), Abort("decode")
@@ -145,7 +182,7 @@ def test_a_rejection_reaches_the_other_side_and_a_late_leg_learns_of_an_abort():
     for kind in ("crash", "message_drop"):  # decode cannot find prefill meanwhile
         steps = Request(route="decode_rejects"), Fault(kind, "bootstrap", for_s=12)
         cases.append(Case(Topology(router_cancels=False), steps))
-    for found, limit_s in zip(replay_all("kvpoll", cases), [2] * 6 + [47, 17, 17], strict=True):
+    for found, limit_s in zip(played("kvpoll", cases), [2] * 6 + [47, 17, 17], strict=True):
         first, second, *_ = (each for each in found.events if isinstance(each, Resulted))
         assert not found.broken and (first.ok, second.ok) == (False, True) and first.t < limit_s, found
 
@@ -156,9 +193,9 @@ class ServesOnce(Mooncake):
             transfer.send = lambda *given, **named: None
 
 
-def test_an_outage_after_a_served_request_is_reported():
+def test_an_outage_after_a_served_request_is_reported(played):
     """The probes must not count as waiting behind that request."""
-    assert "L4" in replay(ServesOnce, Case(steps=(Request(),))).broken
+    assert "L4" in played(ServesOnce, [Case(steps=(Request(),))])[0].broken
 
 
 class IgnoresResults(Mooncake):
@@ -169,7 +206,7 @@ class IgnoresResults(Mooncake):
         return manager
 
 
-def test_an_ignored_transfer_result_shows_in_every_kind_of_cache():
+def test_an_ignored_transfer_result_shows_in_every_kind_of_cache(played):
     """Mooncake writes the full layers first, and then the others."""
     kinds = [("mla", 0, "KV"), ("window", 1, "window KV"), ("mamba", 1, "Mamba state")]
     cases = [
@@ -177,9 +214,7 @@ def test_an_ignored_transfer_result_shows_in_every_kind_of_cache():
         for model, spared, _ in kinds
         for faults in ([], [Fault("transfer_fail", "prefill", 0, spared=spared)])
     ]
-    found = [
-        [each.text.partition(" of token")[0] for each in run.violations] for run in replay_all(IgnoresResults, cases)
-    ]
+    found = [[each.text.partition(" of token")[0] for each in run.violations] for run in played(IgnoresResults, cases)]
     assert found == [texts for _, _, what in kinds for texts in ([], [f"wrong {what}"])]
 
 
@@ -193,7 +228,26 @@ class FreesEarly(Kvpoll):
         return manager
 
 
-def test_pages_that_are_freed_under_a_write_are_reported():
+def test_pages_that_are_freed_under_a_write_are_reported(played):
     steps = Fault("transfer_slow", "prefill", 0.5), Request(), Wait(until="transfer"), Abort("decode")
     cases = [Case(steps=steps, setup=Setup(options=options)) for options in ((), ("page_size_1",))]
-    assert [each.broken for each in replay_all(FreesEarly, cases)] == [[], ["S1"]]
+    assert [each.broken for each in played(FreesEarly, cases)] == [[], ["S1"]]
+
+
+def test_a_cause_is_where_the_request_is_left_and_not_what_has_triggered_it(played):
+    """Mooncake notifies nobody before the handshake, and decode looks up a request's DP rank without a timeout."""
+    waits, looks_up = (
+        Topology(router_cancels=False),
+        Topology(Engine(dp=2), balance="round_robin", router_cancels=False),
+    )
+    cases = [
+        Case(waits, (Request(route="prefill_rejects"),)),
+        Case(waits, (Request(late="decode", late_s=3), Wait(4), Abort("prefill"))),
+        Case(looks_up, (Request(route="prefill_lost"),)),
+        Case(looks_up, (Request(route="prefill_rejects"),)),
+    ]
+    rejected, aborted, lost, unregistered = (
+        {one.invariant: one for one in each.causes} for each in played("mooncake", cases)
+    )
+    assert rejected["L2"].matches(aborted["L2"]) and lost["L1"].matches(unregistered["L1"])
+    assert (lost["L1"].symptom, lost["L1"].code) == ("D", "the decode_prealloc queue with the status Bootstrapping")

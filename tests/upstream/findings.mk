@@ -3,6 +3,7 @@
 .PHONY: confirm-findings fuzz-gate test-mori
 FOUND_IN := $(VLLM)/releases/0.36.0/.unpacked $(SGLANG)/releases/1.0.1/.unpacked
 CONFIRM_ON ?= vllm sglang
+GATE_ON ?= vllm sglang
 
 help::
 	@echo '  make confirm-findings show the findings of the fuzzer on real servers, beside a single server and kvpoll'
@@ -19,9 +20,12 @@ confirm-findings-sglang: $(lastword $(FOUND_IN))
 	@$(call ON_SGLANG,1.0.1):'$(abspath tests/engines):$(abspath tests)' \
 	    $(ALONE) $(SGLANG)/bin/python -P -m confirm sglang reports/fuzz/confirmed.json $(ARGS)
 
-fuzz-gate: $(FOUND_IN)
-	@mkdir -p out
+fuzz-gate: $(GATE_ON:%=fuzz-gate-%)
+
+fuzz-gate-vllm: $(firstword $(FOUND_IN))
 	@PYTHONHASHSEED=0 $(call ON_VLLM,0.36.0) $(VLLM)/bin/python tests/upstream/gate.py NixlConnector out/known-vllm.json $(ARGS)
+
+fuzz-gate-sglang: $(lastword $(FOUND_IN))
 	@PYTHONHASHSEED=0 $(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python tests/upstream/gate.py mooncake out/known-sglang.json \
 	    --cases 400 --seed-cases 60 $(ARGS)
 

@@ -37,15 +37,21 @@ TRIES = 6
 
 
 def searched(driver, seed, cases, path):
-    """The report of one search. Its processes end with it."""
+    """Yields the progress of one search, and returns its report. Its processes end with it."""
 
     def serve(_):
-        *_, report = Search(driver, seed, time.monotonic(), math.inf, cases, known=load_known(path))
+        shown_s = 0.0
+        for report in Search(driver, seed, time.monotonic(), math.inf, cases, known=load_known(path)):
+            if report.elapsed_s > shown_s + 60:
+                shown_s = report.elapsed_s
+                yield f"  ... {report.cases} of {cases} cases, {report.runs} runs, {report.cpu_s:.0f} s of CPU"
         yield report
 
     child = Child(serve)
     try:
-        return child.receive()
+        while isinstance(answer := child.receive(), str):
+            yield answer
+        return answer
     finally:
         child.close()
 
@@ -54,7 +60,7 @@ def other_seeds(driver, seeds, cases, path):
     """A new finding with the rule, side and code of an entry may be a known cause. Its steps are printed to decide."""
     entries = load_known(path).known
     for seed in seeds:
-        report = searched(driver, seed, cases, path)
+        report = yield from searched(driver, seed, cases, path)
         yield f"seed {seed}: {report.cases} cases, {report.known} known violations, {len(report.findings)} new findings"
         for number, finding in enumerate(report.findings):
             finding.save(path.with_name(f"{path.stem}-{seed}-{number}.jsonl"))
@@ -147,10 +153,11 @@ def main():
         planter, path = Planter(FILES[given.backend]), given.known.resolve()
         prepare(driver := driver_of(given.backend))
         if given.cases:
+            path.parent.mkdir(exist_ok=True)
             path.unlink(missing_ok=True)
             add_known(path, [])
             yield f"{driver.title}: searching {given.cases} cases, which takes some minutes"
-            report = searched(driver, given.seed, given.cases, path)
+            report = yield from searched(driver, given.seed, given.cases, path)
             add_known(path, [cause for each in report.findings for cause in each.causes], report.outcomes)
         yield from map(describe_entry, load_known(path).known)
         yield from other_seeds(driver, range(given.seed + 1, given.seed + 1 + given.seeds), given.seed_cases, path)

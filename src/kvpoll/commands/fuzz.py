@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import shlex
+import signal
 import sys
 from collections import defaultdict
 from importlib import import_module
@@ -14,6 +15,7 @@ from kvpoll.commands.options import folder_to_write, lasting, whole
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
 from kvpoll.sim.inputs.user_files import importing_from, run_file
 from kvpoll.spec.source import BadInput, nearest
+from kvpoll.staging.signals import hearing
 
 if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.findings.finding import Finding
@@ -80,7 +82,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         backend = api.driver_of(backend, arguments.schedulers)
     if given := _given(arguments):
         backend = api.configured(backend, **given)
-    return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
+    with hearing(signal.default_int_handler, signal.SIGTERM):  # a CI job that times out still gets its summary
+        return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
 
 
 def _given(arguments: argparse.Namespace) -> dict[str, str]:

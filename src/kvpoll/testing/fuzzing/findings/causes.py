@@ -16,6 +16,7 @@ from kvpoll.spec import trace
 from kvpoll.spec.trace import Violated
 from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, Request, circumstances, ingredients
 from kvpoll.testing.fuzzing.checks.calls import STORE
+from kvpoll.testing.fuzzing.checks.places import AFTER_HANDSHAKE, WAITS_IN
 from kvpoll.testing.fuzzing.checks.sources import without_line
 from kvpoll.testing.fuzzing.checks.tags import FROM_FREED
 from kvpoll.testing.fuzzing.playing.player import Run
@@ -37,8 +38,12 @@ _TIMING: Final = re.compile(
 _CACHING: Final = re.compile("prefix_cache|shared prefix")
 _SIZES: Final = re.compile("(prefill|decode) [tp]p")
 _LENGTHS: Final = re.compile(r"prompt just .*|whole pages")
-_FACT: Final = re.compile(r"\w+ (?=brought a cleared room|moved the room)")
-"""Only says how a status was observed."""
+_DETAILS: Final = re.compile(
+    r"\w+ (?=brought a cleared room|moved the room)|(?<= landed on ).*|, the request runs on.*"
+)
+"""The parts of a symptom that vary for one mistake: how a status was observed, which pool a late write has hit, and
+what became of a request whose pages went to the wrong rank.
+"""
 
 SEVERE: Final = ("S1", "S5", "S7", "S10", "S12")
 
@@ -50,7 +55,8 @@ class Cause(Data, frozen=True):
 
     symptom: the violation's text without what varies. needs: the ``ingredients`` and ``circumstances`` of the case.
     logs: the functions of the tested code that logged a warning. note: for the reader of a file.
-    code: the connector's function that is responsible, if one is known. It is None in an entry of the first format.
+    code: the connector's function that is responsible, or the queue in which a request hangs, if one is known. It is
+    None in an entry of the first format.
     follows: an earlier violation of the run has probably led to it.
     """
 
@@ -68,8 +74,8 @@ class Cause(Data, frozen=True):
 
     def is_same(self, other: Cause) -> bool:
         """Whether the other has this rule, side and code."""
-        is_alike = self.invariant == other.invariant and _FACT.sub("", self.symptom) == _FACT.sub("", other.symptom)
-        return is_alike and self.code in (None, other.code)
+        ours, theirs = ((each.invariant, _gist(each.symptom)) for each in (self, other))
+        return ours == theirs and self.code in (None, other.code)
 
     def explains(self, other: Cause) -> bool:
         """Whether the other is the same, in a run with at least these ingredients and warnings."""
@@ -93,6 +99,8 @@ class Cause(Data, frozen=True):
         """This cause of a shrunk case, without the details in which another seed's case would differ."""
         needs = _families(self.needs) - {*_INCIDENTAL}
         faults = needs & FAMILIES.keys()
+        if "chunks" in needs:  # drafts take from a step's token budget, and so only move the ends of the chunks
+            needs -= {"speculation"}
         if faults and self.names_its_code:
             needs = needs & {FAILED} | {DISTURBED}
         elif faults or SEVERAL in self.needs:
@@ -133,8 +141,8 @@ class Cause(Data, frozen=True):
 
     @property
     def names_its_code(self) -> bool:
-        """Whether it is identified without its trigger. A late write names its call, and L2 the failure's source."""
-        return self.invariant in ("S1", "L2") or (self.names_its_place and self.invariant != "S5")
+        """Whether it is identified without its trigger. A late write names its call, and L2 the failure's stage."""
+        return bool(self.code) or self.invariant in ("S1", "L2") or (self.names_its_place and self.invariant != "S5")
 
     @property
     def is_listed(self) -> bool:
@@ -147,6 +155,12 @@ class Cause(Data, frozen=True):
         is_table = self.invariant == "R1" and "_" in self.symptom and not self.symptom.endswith("_queue")
         is_raised = self.invariant == "S10" and self.code != ""
         return is_table or is_raised or self.invariant in ("S3", "S4", "S6", "S12", "L6") or FROM_FREED in self.symptom
+
+
+@functools.cache
+def _gist(symptom: str) -> str:
+    """A symptom without its details. An entry that was pasted from a web page may have other spaces."""
+    return _DETAILS.sub("", " ".join(symptom.split()))
 
 
 @functools.cache
@@ -212,7 +226,14 @@ def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Ca
 
 
 def code_of(violated: Violated, run: Run) -> str:
-    """The place in the connector that has broken a rule, raised an exception, or stored the status in question."""
+    """The place in the connector that has broken a rule, raised an exception, or stored the status in question.
+
+    Before the handshake a side has nobody to notify, so which function has failed the request is only the trigger.
+    """
+    if violated.invariant == "L1":
+        return violated.text.partition(WAITS_IN)[2]
+    if violated.invariant == "L2" and not violated.text.endswith(AFTER_HANDSHAKE):
+        return ""
     if rule := broken_rule(violated):
         return run.evidence.blamed.get((violated.node, rule), "")
     if violated.invariant == "S10":
@@ -232,6 +253,8 @@ def _follows(violated: Violated, rooms: Set[int], earlier: list[Violated]) -> bo
         earlier = [each for each in earlier if each.invariant in SEVERE]
     elif any(each.invariant == "S10" for each in earlier):
         return True
+    elif violated.invariant == "L1" and any(each.invariant == "L1" for each in earlier):
+        return True  # it may wait for the pages of the first
     return bool(rooms) and rooms <= {each.pair[0] for each in earlier if each.pair}
 
 

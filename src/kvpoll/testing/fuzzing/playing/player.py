@@ -13,8 +13,6 @@ import random
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
-from msgspec.structs import replace
-
 from kvpoll.spec import invariants, trace
 from kvpoll.spec.invariants import Bounds
 from kvpoll.spec.protocol import load
@@ -35,6 +33,7 @@ from kvpoll.testing.fuzzing.case import (
 )
 from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.checks.message_events import with_messages
+from kvpoll.testing.fuzzing.checks.places import placed
 from kvpoll.testing.fuzzing.generation.interleavings import overlaps
 from kvpoll.testing.fuzzing.playing import router
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
@@ -94,16 +93,6 @@ def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
     return bounds._replace(
         end_s=end_s, isolates=True, heartbeat_s=GRACE_S - PROMPT_S, stall_s=2 * PROMPT_S, limit_s=0.9 * case.timeout_s
     )
-
-
-def _with_stage(violated: trace.Violated, events: list[Any]) -> trace.Violated:
-    """A failure that does not reach the other side (L2) has another cause once the two sides know each other."""
-    steps = (each for each in events if isinstance(each, trace.Stepped) and each.incarnation.pair == violated.pair)
-    before = itertools.takewhile(lambda each: each.poll_after != "Failed", steps)
-    met = {each.role for each in before if each.poll_after in ("WaitingForInput", "Transferring")}
-    if violated.invariant == "L2" and len(met) == 2:
-        return replace(violated, text=f"{violated.text} after the handshake")
-    return violated
 
 
 class Player:
@@ -167,8 +156,7 @@ class Player:
         if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:
             return Run([], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events))
         events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
-        violations = invariants.judge(events, bounds, cluster.invariants).violations
-        violations = sorted((_with_stage(each, events) for each in violations), key=lambda violated: violated.t)
+        violations = placed(invariants.judge(events, bounds, cluster.invariants).violations, events)
         return Run(events, violations, cluster.logged, cluster.has_loaded, frozenset(cluster.fired), cluster.evidence)
 
     def _is_up(self) -> bool:

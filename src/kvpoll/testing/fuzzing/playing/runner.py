@@ -152,13 +152,14 @@ class Runner:
         key = deployment(case)
         if key not in self._templates and len(self._templates) == TEMPLATES_MAX:
             self._templates.pop(next(iter(self._templates)))[0].close()
-        template = (
-            self._templates.pop(key)[0] if key in self._templates else Child(partial(self._serve, key), _copy_process)
-        )
+        is_started = key in self._templates
+        template = self._templates.pop(key)[0] if is_started else Child(partial(self._serve, key), _copy_process)
         try:
             template.send((case, is_traced, end_t))
             run, used_s = template.receive()
         except WorkerEnded:
+            if is_started:  # it only forks, so the tested code has not ended it
+                raise
             raise BadInput(f"the engines do not start: {_death(template.close())}") from None
         except BadInput:
             template.close()
@@ -202,8 +203,13 @@ class Runner:
             pass
         finally:
             status = child.close()
-        events = [trace.LoopStopped(0.0, router.NAME, "process", _death(status))]
-        return Run(events, invariants.judge(events, bounds_of(case), ["S10"]).violations, {}, False)
+        return stopped(case, _death(status))
+
+
+def stopped(case: Case, cause: str) -> Run:
+    """The run of a case whose engines have ended without leaving events."""
+    events = [trace.LoopStopped(0.0, router.NAME, "process", cause)]
+    return Run(events, invariants.judge(events, bounds_of(case), ["S10"]).violations, {}, False)
 
 
 def _death(status: int) -> str:

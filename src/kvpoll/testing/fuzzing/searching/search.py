@@ -23,7 +23,7 @@ from kvpoll.testing.fuzzing.generation.generator import batches
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.player import Run
-from kvpoll.testing.fuzzing.playing.runner import cpu_s
+from kvpoll.testing.fuzzing.playing.runner import cpu_s, stopped
 from kvpoll.testing.fuzzing.searching.worker import Answer, Suspect, Worker
 from kvpoll.testing.fuzzing.system.forks import Child
 
@@ -180,13 +180,24 @@ class Search:
         elif what == "worsened":
             self._add(value, is_shrunk=False).held_before = True
         elif what == "refused":
-            refused, reason = self.report.refused, value[0].partition("does not start: ")[2] or value[0]
-            refused[reason] = refused.get(reason, 0) + 1
-            self._cases_left += value[1] * (sum(refused.values()) < REFUSALS_MAX + self.report.cases)
+            self._refuse(*value)
         elif not self._is_explained(value):
             self._add(value, is_shrunk=what == "shrunk", is_repeatable=what != "unrepeatable")
         for suspects in self._suspects.values() if what != "ran" else ():
             suspects[:] = [each for each in suspects if not self._is_explained(each)]
+
+    def _refuse(self, error: str, count: int, case: Case) -> None:
+        """Replace the cases of a deployment that does not start. It is a finding if it used to start."""
+        refused, reason = self.report.refused, error.partition("does not start: ")[2] or error
+        refused[reason] = refused.get(reason, 0) + 1
+        name = digest(self._driver.title, case)
+        if not self._known or name not in self._known.cases:
+            self._cases_left += count * (sum(refused.values()) < REFUSALS_MAX + self.report.cases)
+        elif "S10" not in self._known.cases[name]:
+            self._outcomes[name], run = ["S10"], stopped(case, f"the deployment no longer starts: {reason}")
+            (cause,) = causes_of(case, run).values()
+            if not any(cause.is_same(each) for each in self._main):
+                self._add(Suspect(cause, case, run), is_shrunk=False).held_before = True
 
     def _examine(self, case: Case, run: Run) -> None:
         seen, recorded = [finding.seen for finding in self.report.findings], None

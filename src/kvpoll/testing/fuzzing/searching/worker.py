@@ -45,8 +45,8 @@ class Suspect(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """what: "ran" or "warmed" with a case and its run; "refused" with the reason and the number of cases; "shrunk",
-    "unshrunk", "unrepeatable" or "worsened" with a suspect; or "idle".
+    """what: "ran" or "warmed" with a case and its run; "refused" with the reason, the number of cases and the
+    first of them; "shrunk", "unshrunk", "unrepeatable" or "worsened" with a suspect; or "idle".
     runs, cpu_s: what this worker has used so far.
     """
 
@@ -108,7 +108,7 @@ class Worker:
                     batch.overlaps[case] = (run := self._play(case)).overlaps
                     yield self._answer("ran", (case, run))
             except BadInput as error:
-                yield self._answer("refused", (str(error), len(cases) - done))
+                yield self._answer("refused", (str(error), len(cases) - done, case))
                 return
 
     def _confirm(self, suspect: Suspect) -> Iterator[Answer]:

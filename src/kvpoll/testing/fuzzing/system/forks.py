@@ -9,7 +9,7 @@ from multiprocessing.connection import Connection
 from typing import Any, cast
 
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.harness.worker import Worker
+from kvpoll.staging.harness.worker import Worker, WorkerEnded
 
 Serve = Callable[[Iterable[Any]], Iterable[Any]]
 
@@ -24,7 +24,7 @@ class Child(Worker):
 
     def receive(self, during: str = "a case") -> Any:
         """Wait for the next answer. Raises the child's BadInput, RuntimeError for its other exceptions, StopIteration
-        if it has no more answers, and WorkerEnded if it has died.
+        if it has no more answers, and WorkerEnded if it or a child of its own has died.
         """
         error, value = super().receive(during)
         if error is not None:
@@ -43,6 +43,8 @@ def _stream(pipe: Connection, serve: Serve) -> None:
         for answer in serve(iter(pipe.recv, None)):
             pipe.send((None, answer))
         pipe.send((StopIteration, None))
+    except WorkerEnded as error:
+        pipe.send((WorkerEnded, str(error)))
     except BadInput as error:
         pipe.send((BadInput, str(error)))
     except BaseException:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import sys
 import tempfile
 from collections.abc import Callable, Generator, Iterable
@@ -15,6 +16,7 @@ from typing import Any, TypeVar
 
 from kvpoll.runtime.system.linux import leave_network
 from kvpoll.spec.source import BadInput
+from kvpoll.staging.harness.worker import WorkerEnded
 from kvpoll.testing.fuzzing.system.forks import Child
 
 Item = TypeVar("Item")
@@ -26,7 +28,8 @@ def isolated(
     """Yield what ``produce`` yields in the namespace. Its output goes to ``log``. Closing this kills all its processes,
     and removes its temporary files. tick: called after each second without an item.
 
-    Raises BadInput if no namespace can be made or ``produce`` raises it, and RuntimeError for its other exceptions.
+    Raises BadInput if no namespace can be made, a process is killed or ``produce`` raises it, and RuntimeError for its
+    other exceptions.
     """
     if sys.platform != "linux":
         raise BadInput("the fuzzer needs Linux, for its network namespace")
@@ -35,6 +38,7 @@ def isolated(
     def serve(_: Any) -> Iterable[Item]:
         tempfile.tempdir = folder
         os.setpgid(0, 0)  # Ctrl-C is for the parent
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
         output = os.open(log or os.devnull, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         os.dup2(output, 1)
         os.dup2(output, 2)
@@ -50,6 +54,9 @@ def isolated(
             yield child.receive()
     except StopIteration:
         return
+    except WorkerEnded as error:
+        advice = "a negative status is a signal. If nobody has sent it, read --log FILE, or lower --jobs to save memory"
+        raise BadInput(f"{error}; {advice}") from None
     finally:
         child.close()
         shutil.rmtree(folder, ignore_errors=True)
