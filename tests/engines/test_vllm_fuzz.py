@@ -23,7 +23,7 @@ CONNECTORS = {
     "pull": RECIPE,
     "push": "NixlPushConnector",
     "mooncake": "MooncakeConnector",
-    "layerwise": {"kv_connector": "KvpollConnector", "kv_connector_extra_config": {"transfer_mode": "layerwise"}},
+    "kvpoll": "KvpollConnector",
     "multi": {"kv_connector": "MultiConnector", "kv_connector_extra_config": MEMBERS},
 }
 

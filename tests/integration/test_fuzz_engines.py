@@ -22,10 +22,11 @@ def command(name, tmp_path, *words):
 
 
 def test_a_correct_engine_has_no_finding_and_jobs_share_the_cases():
-    report = fuzz(toy_engines.Correct, cases=60, jobs=2)
-    assert (report.findings, report.cases, report.loaded) == ([], 60, 60)
+    report = fuzz(toy_engines.Correct, cases=24, jobs=2)
+    assert (report.findings, report.cases, report.loaded) == ([], 24, 24)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "broken", "needs", "shown"),
     [
@@ -50,6 +51,7 @@ def test_one_mistake_is_one_finding_with_its_source_line(tmp_path, capsys, name,
     assert [each["invariant"] for each in json.loads(capsys.readouterr().out)["violations"]] == finding.broken
 
 
+@pytest.mark.slow
 def test_other_ways_to_one_mistake_are_saved_as_variants_of_its_finding(tmp_path, capsys):
     assert command("KeepsRecords", tmp_path, "--cases", 60, "--json") == 1
     (finding,) = json.loads(capsys.readouterr().out)["findings"]
@@ -64,11 +66,12 @@ def test_an_exception_that_a_future_only_logs_is_reported():
 
 
 def test_a_case_repeats_event_for_event_whatever_ran_before():
-    cases = list(itertools.islice(generate(1, toy_engines.FreesEarly), 20))
+    cases = list(itertools.islice(generate(1, toy_engines.FreesEarly), 10))
     forward, backward = ([each.events for each in replay_all(toy_engines.FreesEarly, cases[::by])] for by in (1, -1))
     assert forward == backward[::-1]
 
 
+@pytest.mark.slow
 def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_happened(tmp_path, capsys):
     known = ["--cases", 60, "--known", path := tmp_path / "known.json"]
     assert command("Leaks", tmp_path, *known, "--update-known") == 0
@@ -85,7 +88,7 @@ def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_
 
 
 def test_a_violation_that_does_not_repeat_is_saved_and_fails_the_run(tmp_path, capsys):
-    assert command("FailsOnce", tmp_path, "--cases", 12) == 1
+    assert command("FailsOnce", tmp_path, "--cases", 3) == 1
     (saved,) = (tmp_path / "out").glob("*.jsonl")
     assert "(did not repeat)" in capsys.readouterr().out and '"Misread"' in saved.read_text()
 

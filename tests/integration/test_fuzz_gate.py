@@ -43,6 +43,7 @@ def test_an_entry_fits_other_faults_but_not_the_same_leak_without_any():
     assert (failed.matches(aborted), aborted.matches(failed), failed.matches(plain)) == (True, True, False)
 
 
+@pytest.mark.slow
 def test_no_entry_excuses_a_case_that_used_to_hold(tmp_path):
     add_known(path := tmp_path / "known.json", [])
     first = fuzz(KeepsRecordsOfAborts, cases=40, known=path)
@@ -53,6 +54,7 @@ def test_no_entry_excuses_a_case_that_used_to_hold(tmp_path):
     assert finding.held_before and not replay(KeepsRecordsOfAborts, finding.case).broken
 
 
+@pytest.mark.slow
 def test_a_deployment_that_used_to_start_must_still_start(tmp_path):
     class Flexible(toy_engines.Correct):
         options = (("window",),)

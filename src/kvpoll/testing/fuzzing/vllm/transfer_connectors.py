@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from importlib import import_module
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
 from kvpoll.testing.fuzzing.case import Topology
-from kvpoll.testing.fuzzing.libraries.device import current_stream
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options, kvpoll_paths
-from kvpoll.testing.fuzzing.system.rebinding import around
 from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, MODULE, NAME, Call, Config, Connector, Options, Proxy, Site
 from kvpoll.testing.fuzzing.vllm.shapes import has_any
 
@@ -149,15 +146,6 @@ class Kvpoll(_Transfer):
     def __init__(self, given: Config) -> None:
         super().__init__(given)
         self.options = {**self.options, "path": {each: {} for each in kvpoll_paths(self.extra)}}
-
-    def prepare(self) -> None:
-        """On a CPU it would record no event for a layer."""
-
-        def event(original: Callable[..., object], connector: Any) -> object:
-            is_layerwise = connector.extra.get("transfer_mode") == "layerwise"
-            return current_stream().record_event() if is_layerwise else original(connector)
-
-        around(import_module(Kvpoll.config[MODULE]).KvpollConnector, "_event", event)
 
     def configure(self, config: Config, site: Site) -> None:
         super().configure(config, site)
