@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 
 from kvpoll.engines import options
+from kvpoll.reports.pages.invariant_names import named
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, Settings
 from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.spec.protocol import load
@@ -77,6 +78,14 @@ def test_no_page_or_message_installs_kvpoll_from_a_package_index() -> None:
     packages = ("spec", "statemachine", "sim", "runtime", "reports", "src")
     sources = [path for package in packages for path in (ROOT / package).rglob("*.py")]
     assert [path for path in (*PAGES, *sources) if by_name.search(read(path))] == []
+
+
+def test_every_code_of_an_invariant_comes_with_its_name() -> None:
+    assert named("S1 fails (S10, L1).") == "S1 (page-lifetime) fails (S10 containment, L1 bounded-end)."
+    assert named(text := "no-stall (L9), `S1`, DeepSeek-R1") == text
+    texts = {page: read(page) for page in PAGES if page.name != "CHANGELOG.md"}
+    lines = ((page, line) for page, text in texts.items() for line in named(text).splitlines() if line not in text)
+    assert [f"{page.name} should have: {line}" for page, line in lines] == []
 
 
 # --- examples -------------------------------------------------------------------------------------
