@@ -39,7 +39,11 @@ CASES = [
 
 @pytest.fixture
 def released(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpacked(request.param, tmp_path_factory.mktemp("release")) / "src"
+    """Each release is unpacked and compiled once."""
+    if not (folder := tmp_path_factory.getbasetemp() / request.param).exists():
+        folder.mkdir()
+        unpacked(request.param, folder)
+    return folder / "src"
 
 
 @pytest.mark.slow

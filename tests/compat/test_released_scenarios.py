@@ -37,10 +37,13 @@ def surprises(path: Path) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["64d13b9", "5966bdc", "8503b66d"])
-def test_every_bundled_scenario_of_a_release_meets_its_expectations(commit: str, tmp_path: Path) -> None:
-    paths = sorted((unpacked(commit, tmp_path) / "sim" / "scenarios").rglob("*.toml"))
-    assert len(paths) > 120 and [each for path in paths for each in surprises(path)] == []
+def test_every_bundled_scenario_of_a_release_meets_its_expectations(tmp_path_factory: pytest.TempPathFactory) -> None:
+    distinct = {}
+    for commit in ("64d13b9", "5966bdc", "8503b66d"):
+        paths = sorted((unpacked(commit, tmp_path_factory.mktemp("release")) / "sim" / "scenarios").rglob("*.toml"))
+        assert len(paths) > 120
+        distinct |= {path.read_bytes(): path for path in paths}
+    assert [each for path in distinct.values() for each in surprises(path)] == []
 
 
 @pytest.mark.parametrize("name", CHANGED)
