@@ -175,18 +175,19 @@ ALONE := unshare -rn sh -ec 'ip link set lo up; exec "$$@"' -
 
 include tests/engines/engines.mk $(filter-out tests/engines/engines.mk,$(wildcard tests/*/*.mk))
 
-# Leaves the names of the checks that failed in the shell variable 'failed'.
+# Every check runs even if an earlier one has failed.
 define CHECKS
 failed=''; \
 echo '+ ruff check .'; $(RUN) ruff check . || failed="$$failed ruff-check"; \
 echo '+ ruff format --check .'; $(RUN) ruff format --check . || failed="$$failed ruff-format"; \
 echo '+ lint-imports'; $(VENV)/bin/lint-imports --no-cache --no-logo || failed="$$failed import-linter"; \
-echo '+ mypy -p kvpoll'; $(RUN) mypy -p kvpoll || failed="$$failed mypy"
+echo '+ mypy -p kvpoll'; $(RUN) mypy -p kvpoll || failed="$$failed mypy"; \
+test -z "$$failed" || { echo "lint failed:$$failed"; exit 1; }
 endef
 
 # The checks run beside the tests, which leave some CPU time, and one run shows the failures of both.
 test: $(FULL_STAMP)
-	@$(MAKE) --no-print-directory lint >$(VENV)/lint.log 2>&1 & \
+	@($(CHECKS)) >$(VENV)/lint.log 2>&1 & \
 	echo '+ make lint, and pytest -n $(WORKERS) -m "$(MARKERS)" $(ARGS)'; $(PYTEST) -m '$(MARKERS)' $(ARGS); status=$$?; \
 	wait $$! || { cat $(VENV)/lint.log; exit 1; }; exit $$status
 
@@ -194,8 +195,7 @@ test-slow: $(FULL_STAMP)
 	@$(PYTEST) -m 'slow and not engines' $(ARGS)
 
 lint: $(FULL_STAMP)
-	@$(CHECKS); \
-	test -z "$$failed" || { echo "lint failed:$$failed"; exit 1; }
+	@$(CHECKS)
 
 format: $(FULL_STAMP)
 	@$(RUN) ruff check --fix --quiet . ; $(RUN) ruff format .

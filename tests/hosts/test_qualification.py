@@ -76,7 +76,7 @@ class Hosts:
         print(outputs[1], json.dumps([pair.get("logs") for pair in report["pairs"]], indent=1))
         assert report == self.report("prefill") and report["complete"], outputs
         assert [each.returncode for each in commands] == [not report["healthy"]] * 2
-        assert report["healthy"] == all(pair["steps"][-1]["result"] != "failed" for pair in report["pairs"])
+        assert report["healthy"] == all("failed" not in results(pair).values() for pair in report["pairs"])
         assert all(step["note"] in output for output in outputs for pair in report["pairs"] for step in pair["steps"])
         assert (self.folder / "secret").read_text().strip() not in json.dumps(report)
         return report["pairs"]
@@ -130,8 +130,9 @@ def test_vllms_gb200_recipe_reads_fabric_memory_over_nvlink(hosts):
 @pytest.mark.long
 def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
     hosts.at_startup(EMULATOR, **GB200, UCX_CUDA_IPC_CACHE="y")
-    [pair] = hosts.as_vllm("--limit-s", "8", keep_mappings=True)
-    assert results(pair)["memory"] == "failed" and "keep_mappings" in pair["steps"][-1]["note"]
+    [pair] = hosts.as_vllm("--limit-s", "20", "--options", '{"fence": null}', keep_mappings=True)
+    assert results(pair) == dict.fromkeys(STEPS, "ok") | {"memory": "failed"}
+    assert "keep_mappings" in pair["steps"][-2]["note"]
 
 
 @ON_GPUS

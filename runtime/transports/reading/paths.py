@@ -171,6 +171,11 @@ class TwoPathTransport(AgentTransport):
             level = logging.WARNING if way == "tcp" else logging.INFO
             self._log("data_path", level=level, peer=node, transport=self.name, way=way, reason=reason)
 
+    def _note_unoffered(self, node: str, epoch: int) -> None:
+        """A prefill of 0.3.0 that was given no links makes no offer, so no proof would name its path."""
+        if self.leak:
+            self.note_path(node, epoch, "tcp", self.leak)
+
     def _paths_by_node(self) -> dict[str, PathTaken]:
         return {node: path for (node, _), path in self._paths.copy().items()}
 
@@ -212,6 +217,7 @@ class TwoPathTransport(AgentTransport):
             self._advertised = advertised(*self._listens)
             self.reader = Reader(self, space, listening_host(*self._listens), ports)
             self.reader.on_leftovers = lambda generation: self.on_leftovers(generation)
+            self.reader.on_unoffered = self._note_unoffered
         elif not self.reaches_host:
             raise TransportError(f"{self.name}: over NVLink decode must read; leave out fence=false and reads=false")
         return body

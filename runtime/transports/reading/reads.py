@@ -46,11 +46,13 @@ class Reader:
     """The reads of one decode rank. Safe to use from any thread. It listens at the first free one of ``ports``.
 
     on_leftovers: is called with a generation whose agent still has connections or mappings of an agent that is gone.
+    on_unoffered: is called with a prefill rank and its epoch, for each frame of bytes that precedes its first offer.
     """
 
     def __init__(self, transport: AgentTransport, space: Space, host: str, ports: Sequence[int]) -> None:
         self._transport, self._space, self.pinned = transport, space, transport.pinned
         self.on_leftovers: Callable[[int], None] = lambda generation: None
+        self.on_unoffered: Callable[[str, int], None] = lambda node, epoch: None
         self._lock = threading.RLock()
         self._posted = PostedWrites(self._report)
         self._table = Reads[_Read](_Read.answer, lambda read, reason: self.fail(read.handle, reason))
@@ -188,6 +190,8 @@ class _OfferLane(wire.ReceivingLane):
     def _serve(self, frame: wire.Frame, allows: Allows | None) -> None:
         assert isinstance(frame, Offer)
         if not frame.source and not frame.grids:
+            if not self.agent:
+                self._reader.on_unoffered(self.node, self.epoch)
             super()._serve(frame, allows)
             return
         self.agent = frame.agent or self.agent

@@ -42,7 +42,10 @@ def read_server(vllm_config: str | None, ib_device: str | None, flags: Mapping[s
         given = {"host": _assumed_host(address, "advertise" in flags)}
     if engine == "vllm" and ib_device:
         raise BadInput("--disaggregation-ib-device is SGLang's flag; with --kv-transfer-config, set device_name in it")
+    own, added = given.get("options"), flags.get("options")
     given = {**given, **flags}
+    if isinstance(own, dict) and isinstance(added, dict):  # the server's other transport options still apply
+        given["options"] = own | added
     return Server(
         engine, source, *(recipes.of_vllm(given) if engine == "vllm" else recipes.of_sglang(given, ib_device))
     )

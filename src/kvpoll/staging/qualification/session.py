@@ -91,7 +91,7 @@ class Session:
         self._show()
 
     def _check(self, sides: dict[str, Call], devices: tuple[str, str], mib: int) -> None:
-        """Run the checks of one pair of devices, up to the first that fails."""
+        """Run the checks of one pair of devices, until a rank or the path fails."""
         checks = Checks(sides["prefill"], sides["decode"], devices, mib, self._setup.limit_s)
         pair: dict[str, Any] = {"prefill": devices[0], "decode": devices[1], "figures": checks.figures, "steps": []}
         self.report["pairs"].append(pair)
@@ -105,7 +105,7 @@ class Session:
                 result, note = "failed", str(error)
             pair["steps"].append({"step": name, "result": result, "note": note})
             self._show(f"  {name:<15}{result:<10}{note}")
-            if result == "failed":
+            if result == "failed" and name != "memory":  # after which both ranks still work
                 break
         for side in sides.values():
             side("kill")

@@ -67,6 +67,9 @@ def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails
     monkeypatch.setattr(proving_peer, "peek", None)
     with reading() as stage:
         assert way_of_a_request(stage) == "reads"
+    with reading() as stage:
+        stage.decode.transport.leak = "it could not be unmapped"
+        assert way_of_a_request(stage) == "tcp"
     monkeypatch.setattr(Agent, "transfer", lambda *given: "ERR")
     with reading() as stage:
         assert [way_of_a_request(stage) for _ in range(2)] == ["tcp"] * 2
