@@ -5,17 +5,20 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
 from kvpoll.sim.logs.errors import ANCHORS, PROCESSES_MAX, Error, Form, is_routine, is_source, is_tolerated, printable
 from kvpoll.sim.logs.history import DEADLY, REAL, TRACEBACK_LINES, Log, Sighting
-from kvpoll.sim.logs.messages import LogMessage, Pattern, known_messages, patterns
+from kvpoll.sim.logs.messages import LogMessage, Pattern, family_of, known_messages, patterns
 from kvpoll.sim.logs.reading import COLOUR, CONTAINER, LogFile, unwrapped
 from kvpoll.sim.outcomes.catalogue import Race
 
 SKEW_S: Final = 60
 """How much later than its consequence in another log an error may be dated. Clocks differ, and a crash takes time."""
+
+RIVALS_MAX: Final = 2
+"""Evidence that fits the races of more reports than this is specific to none of them."""
 
 RAY_REPEATS: Final = re.compile(r"\[repeated (\d{1,9})x across cluster\].*")
 
@@ -111,7 +114,7 @@ class Diagnosis:
         if messages and not is_survived:
             error = _known_error(error, example, [] if is_source(line) else messages)
         is_transfer = any(not each.is_normal for each in messages)
-        if is_transfer or (error is not None and error.form != "survived"):
+        if is_transfer or (error is not None and error.form not in ("survived", "warning")):
             self._doubt(log.failed(number, error is not None and error.form in DEADLY, is_transfer))
         if error is not None:
             log.add(error, number, tuple(each.name for each in messages if each.is_error))
@@ -152,6 +155,8 @@ class Diagnosis:
         """The first crash or error of each log, the earliest first. Without any, the first lesser error."""
         has_symptom = any(each.message.is_symptom for each in self.groups.values())
         lesser: list[Form] = ["logged"] if has_symptom else ["logged", "symptom", "notice"]
+        if self.files and all(each.is_hint and each.message.is_general for each in self.groups.values()):
+            lesser.append("warning")  # not for pasted words, which may be a search
         for forms in (REAL, *zip(lesser)):
             if found := [each for log in self._logs.values() for each in log.errors(*forms)[:1]]:
                 is_dated = all(each.time_s for each in found)
@@ -177,6 +182,8 @@ class Diagnosis:
 
     def is_consequence(self, group: Group) -> bool:
         """Whether an earlier error, in any log, probably accounts for a message."""
+        if self.groups.get(group.message.name) is not group:  # a family, which describes the first error itself
+            return False
         cause, errors = group.message.cause, self._errors_before(group)
         if not group.message.is_error:
             return bool(errors)
@@ -207,22 +214,57 @@ class Diagnosis:
         """
         groups, firsts = list(self.groups.values()), self.first_errors()
         is_healthy = not firsts and all(each.is_hint or each.message.is_normal for each in groups)
-        is_explained = any(each.error.form == "fatal" and not each.names for each in firsts[:1])
+        family = self._family(firsts)
+        is_explained = not family and any(each.error.form == "fatal" and not each.names for each in firsts[:1])
 
         def is_noise(hint: Group) -> bool:
             return is_explained or hint.message.is_general or (is_healthy and hint.line < (hint.log.ready_line or 0))
 
         groups = [each for each in groups if not (self.files and each.is_hint and is_noise(each))]
+        if family and all(each.message is not family.message for each in groups):
+            groups.insert(0, family)
         is_dated = len({each.log for each in groups}) > 1 and all(each.time_s for each in groups)
 
         def order(group: Group) -> tuple[int, ...]:
-            is_vague = group.message.cause is not None and group.message.is_general
+            is_vague = group.message.cause is not None and group.message.is_general and group is not family
             return self.is_consequence(group), group.is_hint, not group.message.cause, is_vague, group.time_s * is_dated
 
         return sorted(groups, key=order)
 
+    def _family(self, firsts: list[Sighting]) -> Group | None:
+        """What the wording of the first error suggests, if no known text gives its cause.
+
+        A library often logs the failed step before its reason, so the next few lines may give the cause too.
+        """
+        leads = [each for each in self.groups.values() if not each.is_hint and not self.is_consequence(each)]
+        causes = [each.message.cause for each in leads if each.message.cause]
+        if any(not (each.is_symptom or each.is_general) for each in causes) or (firsts and firsts[0].causes):
+            return None
+        if firsts:
+            first = firsts[0]
+            is_complete = causes or first.error.form in DEADLY or first.error.is_exception
+            near = [] if is_complete else first.log.errors(first.error.form, *REAL)
+            suspects = [first, *(each for each in near if 0 < each.line - first.line < TRACEBACK_LINES)]
+        else:
+            has_failed = any(not each.message.is_normal for each in leads)
+            suspects = [each for log in self._logs.values() for each in log.errors("warning") if has_failed]
+        found = [
+            Group(message, each.error.text, each.log, each.line, each.time_s, 1, each.error.form == "warning")
+            for each in suspects
+            if not each.names and (message := family_of(each.error.with_frame))
+            if (not (causes and message.cause.is_symptom) if message.cause else each in firsts and not leads)
+        ]
+        for group in () if firsts else (each for each in leads if each.message.is_general):
+            # "Decode transfer failed ...: REASON"
+            if (message := family_of(group.example.partition(": ")[2])) and message.cause:
+                found.append(replace(group, message=message))
+        return min(found, key=lambda each: each.message.cause is None, default=None)
+
     def candidates(self, races: Sequence[Race]) -> list[Candidate]:
         """The races with a specific message that no earlier crash or set-up fault explains, the best match first.
+
+        A race is left out if its errors in the log fit those of several other reports as well. Timeouts and aborts
+        do not tell races apart.
 
         A message counts less the more races share it, and twice for a race that lists it first. Of two races with the
         same score, the one with fewer messages that did not appear comes first.
@@ -235,7 +277,9 @@ class Diagnosis:
         }
         for race in races:
             evidence = [name for name in race.logs if name in self.groups]
-            if not specific.isdisjoint(evidence):
+            telling = {name for name in evidence if known[name].is_error or known[name].has_traceback}
+            rivals = {each.upstream for each in races if telling.issubset(each.logs)}
+            if not specific.isdisjoint(evidence) and len(rivals) <= RIVALS_MAX:
                 missing = [name for name in race.logs if name not in evidence and not known[name].is_general]
                 score = sum((1 + (name == race.logs[0])) / sharing[name] for name in evidence)
                 found.append(Candidate(race, evidence, missing, score))

@@ -6,16 +6,18 @@ import re
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-Form = Literal["crash", "fatal", "thread", "error", "logged", "symptom", "notice", "survived"]
+Form = Literal["crash", "fatal", "thread", "error", "logged", "symptom", "notice", "warning", "survived"]
 """fatal, thread: an exception that has ended a process, or a thread. error: any other, or an error of a native library.
 logged: any other line at the level ERROR. symptom: what a process reports when another has failed, or when it is shut
-down. notice: it only announces a traceback. survived: the server went on, as after a request that it has rejected."""
+down. notice: it only announces a traceback. survived: the server went on, as after a request that it has rejected.
+warning: a failure that is logged as a warning or without a level, as all of SGLang's are."""
 
 ANCHORS: Final = (
     "error", "exception", "fatal", "critical", "fail", "signal", "segmentation", "segfault", "core dumped", "killed",
     "what():", "terminate called", "panicked", "assert", "exit code", ", line ", ".cpp:", ".cc:", "sigsegv", "sigabrt",
     "fired up", "startup complete", "traceback", "stopiteration", "queue.", ".timeout", "httpx.", "double free", "(): ",
-    "sigbus", "illegal instruction", "keyboardinterrupt", "corrupted size",
+    "sigbus", "illegal instruction", "keyboardinterrupt", "corrupted size", "cannot ", "could not ", "unable to ",
+    "timed out", "mismatch", "conflict", "refused",
 )  # fmt: skip
 """Each line that matters here contains one of these in lower case."""
 
@@ -29,14 +31,16 @@ _FORMS: Final[dict[Form, re.Pattern[str]]] = {
         rf"|Illegal instruction|Aborted +\(core|\bSIG(?:SEGV|ABRT|BUS)\b(?! handler)|what\(\): |panicked at|\bF{_GLOG}"
         r"|terminate called without|Assertion [`'].* failed|[Ee]xit code:? -(?:4|6|7|9|11)\b|(?:^|\d )Killed(?:$|  )"
         r"|(?<= )Fatal: |double free or corruption|\b(?:free|malloc)\(\): (?:invalid|corrupt|double|unaligned)"
-        r"|LLVM ERROR: |corrupted size vs"
+        r"|LLVM ERROR: |corrupted size vs|(?<!Error: )\bAssertion failed"
     ),
     "error": re.compile(
-        rf"\bE{_GLOG}|\bUCX +(?:ERROR|FATAL)|\b(?:CUDA|HIP|NCCL) error\b|(?<!\S)\S{{1,40}}: error: "
+        rf"\bE{_GLOG}|\b(?:\w+\.[ch]:\d+ +)?UCX +(?:ERROR|FATAL)"
+        r"|\b(?:CUDA|Cuda|HIP|NCCL) error\b|(?<!\S)\S{1,40}: error: "
         r"|\[error\] |(?<=\d )error \d+ pid\["  # spdlog, as in mori; Ascend's transfer engine
-        r"|(?<![^\s:\]])(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|exceptions)\.\w+|StopIteration"
+        r"|\[E\d{3,4} [\d:.]{8,} \S+:\d+\]|(?<!\S)\S{1,200}: non-zero status: "  # torch; NVSHMEM
+        r"|(?<![^\s:\]`*])(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|exceptions)\.\w+|StopIteration"
         r"|(?:socket|struct)\.(?:\w*error|timeout)|httpx\.\w+Timeout|_?queue\.(?:Empty|Full))(?:: |:?$)"
-        r"|(?<=[\]:] )\w{1,80}Error\((?:\)$|['\"])"  # its repr
+        r"|(?:(?<=[\]:] )|(?<![^`\"]))\w{1,80}Error\((?:\)$|['\"])"  # its repr
     ),
     "logged": re.compile(
         r"\b(?:ERROR|CRITICAL|FATAL)\b(?!['\"=,]|$|[^]]*\](?:   |$))|\bevent=failed|(?:^|(?<=\] ))Error\b"
@@ -46,6 +50,15 @@ _LEVEL: Final = re.compile(
     rf"\b(?:(INFO|DEBUG|TRACE|WARN|WARNING|[IW]{_GLOG}|(?<=\[)W\d{{3,4}}|\w*Warning(?=:)|Ignor(?:e|ing)"
     r"|disabled(?=:))|ERROR)(?!\w)"
 )
+_FAILURE: Final = re.compile(
+    r"(?i)\b(?:failed|error[:.]|cannot (?!be)|could not |unable to |timed out|mismatch|conflicting|refused)"
+    r"(?![=:] ?0\b)"  # a counter
+)
+_NO_FAILURE: Final = re.compile(
+    rf"\b(?:INFO|DEBUG|TRACE|I{_GLOG})|^\s\s|\wWarning:|(?i:fall(?:ing|s)? ?back|ignor|skip|default|disabl|to import)"
+)
+"""A lower level, quoted code, or a line that says how the program goes on."""
+
 _SOURCE: Final = re.compile(r"(?:^|\s\s)(?:raise|except|class|return) |Traceback \(most")
 _FRAME: Final = re.compile(r'File "([^"]+)", line (\d+), in (\S+)')
 _ASSERTION: Final = re.compile(r"(?:^|(?<=\s\s))assert .*")
@@ -53,7 +66,7 @@ _SYMPTOM: Final = re.compile(
     r"CancelledError|EngineDeadError|EOFError|BrokenPipeError|TimeoutError|ClientPayloadError|ServerDisconnectedError"
     r"|TransferEncodingError|Connection (?:closed|reset) by peer|[Ss]ee root cause above|died unexpectedly"
     r"|(?i:work request flushed)|ReadTimeout|RemoteProtocolError|RuntimeError: cancelled|server returned error status"
-    r"|See stack trace for root cause|: worker died"
+    r"|See stack trace for root cause|: worker died|ZMQError\W+Operation not supported|Engine process .* died"
 )
 _REJECTION: Final = re.compile(
     r"maximum (?:context|allowed|model) length|model's context length|VLLMValidationError|The model `.*` does not exist"
@@ -63,6 +76,7 @@ _REJECTION: Final = re.compile(
 _ROUTINE: Final = re.compile(
     r"Local segment descriptor not found|Found ulimit of|Ignore import error|Unable to register cu\w+ factory"
     r"|\bserver_args=|non-default args: |obj=\w+ReqInput\(|Received request \S+ prompt|\] Dumping (?:input|scheduler)"
+    r"|ras/client_support|Could not collect"
 )
 """What is logged at a normal start, and lines that quote settings or prompts, which may contain any text."""
 
@@ -87,6 +101,16 @@ class Error(NamedTuple):
     form: Form
     text: str
     frame: str = ""
+
+    @property
+    def is_exception(self) -> bool:
+        """Whether it starts with the name of a Python exception."""
+        return re.match(r"[\w.]+(: |\(|:?$)", self.text) is not None
+
+    @property
+    def with_frame(self) -> str:
+        """Its text, and where it was raised."""
+        return f"{self.text} (raised at {self.frame})" if self.frame else self.text
 
 
 @dataclass
@@ -122,7 +146,7 @@ class Scanner:
         self.read_time(line)
         self.is_ready = _READY.search(line) is not None
         if is_tolerated(line):
-            return None
+            return _warning(line)
         traceback = self._traceback_of(line)
         announced = next((form for form, regex in _ANNOUNCEMENTS.items() if regex.search(line)), None)
         traceback.form = announced or traceback.form
@@ -140,6 +164,7 @@ class Scanner:
                     if form == "logged" and announced:
                         form = "survived" if announced == "survived" else "notice"
                     return _error(form, line, found.start(), traceback)
+            return None if announced else _warning(line)
         return None
 
     def read_time(self, line: str) -> None:
@@ -159,11 +184,16 @@ class Scanner:
 
 def _error(form: Form, line: str, start: int, traceback: _Traceback) -> Error:
     text = line[start:]
-    is_exception = form == "error" and re.match(r"[\w.]+(:|$)", text)
+    is_exception = form == "error" and re.match(r"[\w.]+(:(?!\d)|$)", text)
     form, text, frame = traceback.end(text) if is_exception else (form, text, "")
     if form in ("error", "logged") and _REJECTION.search(line):
         form = "survived"
     return Error("symptom" if form != "survived" and _SYMPTOM.search(text) else form, printable(text), frame)
+
+
+def _warning(line: str) -> Error | None:
+    is_failure = _FAILURE.search(line) and not (_NO_FAILURE.search(line) or _REJECTION.search(line))
+    return Error("warning", printable(line)) if is_failure else None
 
 
 def is_routine(line: str) -> bool:

@@ -90,6 +90,7 @@ class Log:
     def started(self, line: int) -> list[Sighting]:
         """Set aside the unknown errors and failed imports in spite of which the server is ready. Returns them."""
         self.ready_line = line
+        self.seen.pop("warning", None)
         if self.errors(*DEADLY, "thread"):
             return []
         for each in self.seen.pop("logged", {}).values():

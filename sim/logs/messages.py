@@ -71,3 +71,15 @@ def patterns() -> list[Pattern]:
         for message in known_messages().values()
         for text in message.texts
     ]
+
+
+@functools.cache
+def families() -> dict[str, re.Pattern[str]]:
+    """The wordings of ``families.toml``, by the name of their message."""
+    table = tomllib.loads(Path(__file__).with_name("families.toml").read_text(encoding="utf-8"))
+    return {name: re.compile("|".join(regexes), re.IGNORECASE) for name, regexes in table.items()}
+
+
+def family_of(text: str) -> LogMessage | None:
+    """The general message that the wording of an unknown error suggests."""
+    return next((known_messages()[name] for name, regex in families().items() if regex.search(text)), None)

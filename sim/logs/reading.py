@@ -22,7 +22,7 @@ LINE_BYTES_MAX: Final = 1 << 22
 
 OVERLAP_BYTES: Final = 100
 OTHER_ARCHIVES: Final = (b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9", b"7z\xbc\xaf")
-COLOUR: Final = re.compile(rb"(?:\x1b|\\{1,8}(?:u001[bB]|x1[bB]|033)|#033|\^\[)\[[0-9;]{0,40}[mK]")
+COLOUR: Final = re.compile(rb"(?:\x1b|\\{1,8}(?:u001[bB]|x1[bB]|033)|#033|\^\[)\[[0-9;]{0,40}[mK]|\[\d\d?m(?![s\]])")
 CONTAINER: Final = re.compile(r"\[pod/(\S+)\] |([a-z][\w.-]*) +\| ")
 """The prefixes of ``kubectl logs --prefix`` and ``docker compose logs``."""
 
@@ -46,7 +46,7 @@ class LogFile:
         is_line_open = False
         longest = {each: max(each.encode().translate(_LETTERS).split(), key=len, default=b"") for each in anchors}
         for block in self._blocks(advance):
-            if any(each in block for each in (b"\x1b", b"\\", b"#033", b"^")):
+            if any(each in block for each in (b"\x1b", b"\\", b"#033", b"^", b"[0m")):
                 block = COLOUR.sub(b"", block)
             block = block if block.isascii() else block.replace("\N{NO-BREAK SPACE}".encode(), b" ")
             lowered, hits, counted = block.lower(), dict[tuple[int, int], list[str]](), 0
@@ -119,6 +119,7 @@ def is_binary(path: Path) -> bool:
 
 def unwrapped(line: str) -> str:
     """A line in which a JSON object is replaced by its strings, one per line. Log collectors nest such objects."""
+    line = line.replace("WARN dynamo_run::subprocess:", "")  # Dynamo passes on all of an engine's lines as warnings
     found = re.search(r'\{\s*"', line)
     if found and not re.search(r"INFO|DEBUG|WARN|ERROR|Error|obj=", line[: found.start()]):  # or a message quotes it
         with contextlib.suppress(ValueError, RecursionError):
@@ -126,6 +127,8 @@ def unwrapped(line: str) -> str:
             return "\n".join([line[: found.start()], *_strings(value), line[end:]])
     if escape := re.search(r"most recent call last\):(\\n|#012)", line):
         return line.replace(escape[1], "\n")
+    if "most recent call last" in line and line.count("ERROR ") > 1:  # a pasted traceback without its line breaks
+        return re.sub(r"(?<!\d\)) (?=(?:\([^()]{1,80}\) )?ERROR \d\d-\d\d )", "\n", line)
     return line
 
 

@@ -84,7 +84,7 @@ def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) ->
 
     is_all = profile.name == REFERENCE
     races = known_races(load()) if is_all else races_of(profile, load())
-    found = [race for race in races if race.matches(words)]
+    found = [race for race in races if race.matches(words) or " ".join(words) in race.logs]
     if words and (any(map(list_logs.exists, words)) or not found):
         logs = list_logs.diagnosis_of(words, screen)
         if not logs.is_empty:

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from kvpoll.commands.screen import Screen, plural
 from kvpoll.sim.logs.diagnosis import Candidate, Diagnosis, Group
-from kvpoll.sim.logs.history import REAL, Sighting
+from kvpoll.sim.logs.history import DEADLY, REAL, Sighting
 from kvpoll.sim.logs.reading import is_binary
 from kvpoll.sim.outcomes.catalogue import Race, link
 from kvpoll.spec.causes import KINDS
@@ -106,7 +106,10 @@ def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
     """Print the first error of each log, the known errors, their consequences, and the candidates."""
     read = plural(sum(each.lines for each in found.files), "line") if found.files else "this text"
     firsts, groups = found.first_errors(), found.known()
-    _show_errors("First error" + " of each log" * (len(firsts) > 1), firsts, screen)
+    is_warning = any(each.error.form == "warning" for each in firsts)
+    _show_errors(
+        ("First warning" if is_warning else "First error") + " of each log" * (len(firsts) > 1), firsts, screen
+    )
     consequences = [each for each in groups if found.is_consequence(each)]
     for group in groups[: len(groups) - len(consequences)]:
         _show_group(group, screen)
@@ -117,19 +120,14 @@ def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
         screen.say(f"No known transfer error, crash or fatal exception in {read}.")
         screen.say("Races that return wrong tokens usually log nothing: kvpoll list races S5")
         return
-    if firsts and firsts[0].error.form in REAL:
-        if not firsts[0].names and not any(each.message.cause for each in groups if each not in consequences):
-            screen.wrap("The first error is no known set-up fault. Search the engine's issues for its text.")
-    elif firsts or not all(each.message.is_normal or each.is_hint for each in groups):
-        screen.wrap(
-            f"No crash or set-up fault in {read} explains this. Add the other side's log and the router's if they are "
-            "missing, from their start and with standard error. If a log just ends, look for a kill in `dmesg` or "
-            "`kubectl describe pod`. If no request has ever worked, check the path with `kvpoll doctor --hosts`; if "
-            "only some fail, check both sides' queues and free KV memory."
-        )
+    if advice := _next_step(firsts, [each for each in groups if each not in consequences], read):
+        screen.wrap(advice)
     candidates = found.candidates(races)
     if not candidates:
         screen.say("No known race matches: none of these errors is specific to one.")
+        for name in (each.message.name for each in groups if each.message.is_specific and each not in consequences):
+            if any(name in race.logs for race in races):
+                screen.wrap(f"Unrelated bugs log {name}. To see the known ones: kvpoll list races {name}")
         return
     screen.wrap("Candidates among the known races, best match first. Other bugs can log the same messages.")
     for place, each in enumerate(candidates[:SHOWN], 1):
@@ -137,6 +135,25 @@ def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
     if others := [each.race.name for each in candidates[SHOWN:]]:
         screen.say()
         screen.wrap(f"Further candidates (kvpoll list races NAME): {', '.join(others)}", 0, 4)
+
+
+def _next_step(firsts: list[Sighting], leads: list[Group], read: str) -> str:
+    """What to do if no cause is named. leads: the groups that are not consequences."""
+    if any(each.message.cause and (firsts or not each.is_hint) for each in leads):
+        return ""
+    if firsts and firsts[0].error.form in REAL and not any(each.message.is_symptom for each in leads):
+        if not firsts[0].names:
+            return "The first error is no known set-up fault. Search the engine's issues for its text."
+        if firsts[0].error.form in DEADLY:
+            return ""
+    if not firsts and all(each.message.is_normal or each.is_hint for each in leads):
+        return ""
+    return (
+        f"No known set-up fault in {read} explains this. Add the other side's log and the router's if they are "
+        "missing, from their start and with standard error. If a log just ends, look for a kill in `dmesg` or "
+        "`kubectl describe pod`. If no request has ever worked, check the path with `kvpoll doctor --hosts`; if "
+        "only some fail, check both sides' queues and free KV memory."
+    )
 
 
 def _show_errors(title: str, errors: list[Sighting], screen: Screen) -> None:

@@ -18,7 +18,7 @@ import pytest
 from kvpoll.cli import main
 from kvpoll.sim.logs import reading
 from kvpoll.sim.logs.diagnosis import Diagnosis
-from kvpoll.sim.logs.messages import GAP, known_messages
+from kvpoll.sim.logs.messages import GAP, families, known_messages
 from kvpoll.sim.outcomes.catalogue import known_races
 from kvpoll.spec.protocol import load
 
@@ -72,6 +72,7 @@ def test_bare_timeouts_name_no_race_and_ask_for_the_other_log(listed, log):
 
 
 TIMEOUT = "[2026-01-02 10:05:00] Request 1 timed out after 300.0s in KVPoll.WaitingForInput\n"
+CONFLICT = "follow_bootstrap_room conflict"
 WORKER = "(Worker pid=7) ERROR 01-02 10:00:00 [core.py:9] "
 TRACEBACK = [
     "WorkerProc hit an exception.",
@@ -117,7 +118,7 @@ def test_the_first_real_error_is_shown_and_what_follows_is_its_consequence(liste
 
 
 def test_a_crash_explains_what_follows_it_and_nothing_before_it(listed):
-    crash, symptoms = "Segmentation fault (core dumped)\n", TIMEOUT + "Could not fetch bootstrap info for rank 0\n"
+    crash, symptoms = "Segmentation fault (core dumped)\n", TIMEOUT + CONFLICT + "\n"
     for text, is_explained in ((crash + symptoms, True), (symptoms + crash, False)):
         Path("a").write_text(text)
         found = listed("a", "--json")
@@ -151,7 +152,6 @@ def serving(time):
 HEADER = "Traceback (most recent call last):"
 DEATH = (f"Scheduler hit an exception: {HEADER}", '  File "/x/a.py", line 1, in step', "KeyError: 3")
 REFUSED = "Error fetching prefill server info from bootstrap: Connection refused"
-NO_ENDPOINT = "Could not fetch bootstrap info for rank 0"
 
 
 def leads(found):
@@ -202,7 +202,7 @@ def test_an_error_that_can_still_matter_stays_first(listed, before):
 @pytest.mark.parametrize("is_merged", [False, True])
 @pytest.mark.parametrize("time", ["10:00", "11:00"])
 def test_a_peers_death_explains_only_what_happened_after_it(listed, time, is_merged):
-    logs = {"decode": at("10:01", REFUSED, NO_ENDPOINT), "prefill": at(time, *DEATH)}
+    logs = {"decode": at("10:01", REFUSED, CONFLICT), "prefill": at(time, *DEATH)}
     if is_merged:
         logs = {"all": "".join(re.sub(r"(?m)^(?=.)", f"[pod/{name}/main] ", text) for name, text in logs.items())}
     for name, text in logs.items():
@@ -231,6 +231,62 @@ def test_a_bare_status_is_named_by_the_call_of_its_own_rank_unless_the_library_h
 """
     assert leads(listed(text, "--json")) == ["registration-failed"]
     assert leads(listed("UCX  ERROR Please set max locked memory\n" + text, "--json")) == ["locked-memory"]
+
+
+WORDINGS = {
+    "kernel-crashed": "E0102 10:00:00.1 7 a.cpp:1] NvlinkTransport: copy failed: an illegal memory access",
+    "unusable-build": "RuntimeError: this wheel was built without EFA",
+    "unequal-interface": "TypeError: load() got an unexpected keyword argument 'a'",
+    "exhausted": "[2026-01-02 10:00:00 TP0] mmap failed: Cannot allocate memory",
+    "no-permission": "PermissionError: [Errno 13] Permission denied: '/dev/a'",
+    "no-gpu": "RuntimeError: CUDA error: invalid device ordinal",
+    "unusable-address": "E0102 10:00:00.1 7 a.cpp:1] setup failed\nE0102 10:00:00.2 7 a.cpp:2] Invalid port: a",
+    "unequal-settings": "KVTransferError(bootstrap_room=1): the remote head size differs from ours",
+    "refused-setting": "serve: error: unrecognized arguments: --a\nconnect: Connection refused",
+    "registration-failed": "UCX  ERROR ibv_reg_dmabuf_mr(length=1) failed: Unknown error",
+    "peer-silent": "E0102 10:00:00.1 7 rdma_endpoint.cpp:1] read: End of file",
+    "fabric-error": "[1.5] [host:7 :0]  ib_iface.c:1  UCX  ERROR something new",
+    "server-unreachable": "[2m10:00[0m [33mWARN[0m router: failed to connect to http://a",
+    "backend-failed": "10:00 WARN dynamo_run::subprocess: nixl.nixlBackendError: NIXL_ERR_BACKEND",
+    "ranks-stuck": "[rank1]:[E102 10:00:00.1 Group.cpp:1] collective operation timeout",
+    "unexplained-failure": f"{WORKER}{HEADER} {WORKER}RuntimeError: Transfer Return Error",
+}
+
+
+@pytest.mark.parametrize("family", families())
+def test_an_unknown_error_gets_its_kind_from_its_wording(listed, family):
+    Path("a").write_text(WORDINGS[family])
+    assert listed("a", "--json")["errors"][0]["name"] == family and "Likely cause" not in listed("a")
+    assert ("Add the other side's log" in listed("a")) == known_messages()[family].is_symptom
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "ValueError: State index length mismatch: prefill=3, decode=4",
+        "KeyError: 3\nRuntimeError: failed to connect to the engine",
+        "E0102 10:00:00.1 7 metadata_plugin.cpp:1] key not found",
+        "AttributeError: 'Args' object has no attribute 'timeout'",
+        "WARNING failed to open the RDMA device\nApplication startup complete.",
+        "WARNING failed to open the RDMA device, falling back to TCP",
+        "INFO failed to open the RDMA device",
+    ],
+)
+def test_the_wording_of_a_bug_or_a_harmless_line_names_nothing(listed, text):
+    Path("a").write_text(text)
+    assert listed("a", "--json")["errors"] == []
+
+
+def test_a_message_that_several_races_share_names_none_until_another_error_tells_them_apart(listed):
+    printed = listed(
+        "Releasing expired KV blocks for request a\nPotentially invalid KV blocks for unrecognized request"
+    )
+    assert "vllm-" not in printed and "list races read-after-expiry" in " ".join(printed.split())
+    assert "vllm-43509" in listed("read-after-expiry")
+    shared = "Could not fetch bootstrap info for rank 0\n"
+    assert listed(shared, "--json")["races"] == []
+    found = listed(shared + "has no attribute 'bootstrap_infos'", "--json")
+    assert [each["name"] for each in found["races"]] == ["sglang-24772"]
 
 
 def test_a_folder_may_hold_other_files_and_stand_beside_a_message(listed):
