@@ -20,6 +20,7 @@ from kvpoll.commands.verbs import perform
 from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
 from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Wait
+from kvpoll.testing.fuzzing.findings.causes import Cause
 from kvpoll.testing.fuzzing.findings.known import add_known
 from kvpoll.testing.fuzzing.findings.markdown import report
 
@@ -164,3 +165,44 @@ def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(t
     monkeypatch.chdir(tmp_path)
     Path(name).write_text(case)
     assert perform(words) == 1
+
+
+def test_a_blocked_step_is_blamed_on_its_longest_wait():
+    def drain():
+        time.sleep(8)
+
+    class Blocks(toy_engines.Correct):
+        invariants = ("L6",)
+
+        def forward(self, job, kv):
+            time.sleep(0.1)
+            drain()
+
+    assert "for drain (" in replay(Blocks, Case(steps=(Request(), Wait(for_s=12)))).violations[0].text
+
+
+@pytest.mark.parametrize(
+    ("first", "causes"), [("Success", [("S12", False), ("S10", True)]), ("Absent", [("S10", False)])]
+)
+def test_a_crash_of_the_engine_follows_from_a_room_that_two_requests_share(first, causes):
+    class Confused(toy_engines.Correct):
+        def forward(self, job, kv):
+            self.step("D0", job, "Polled", "Transferring", "WaitingForInput" if job.attempt else first)
+            if job.attempt:
+                self.crashed("D0", "scheduler", "ValueError: Unexpected poll case")
+
+    found = replay(Confused, Case(steps=(Request(), Wait(until="answer"), Request())))
+    assert [(each.invariant, each.follows) for each in found.causes] == causes
+
+
+@pytest.mark.parametrize(
+    ("key", "features", "fits_other_sizes"),
+    [
+        (("R1", "P: _reqs_need_save"), ("host_buffer",), True),
+        (("S5", "D: wrong KV"), ("decode_cache", "window"), True),
+        (("S5", "D: wrong KV"), ("window",), False),
+    ],
+)
+def test_an_entry_needs_its_sizes_only_if_little_else_identifies_it(key, features, fits_other_sizes):
+    first, resized = (Cause(*key, (*features, size), code="") for size in ("prompt just past a page", "whole pages"))
+    assert first.matches(resized) == fits_other_sizes and not first.matches(Cause(*key, first.needs[1:], code=""))

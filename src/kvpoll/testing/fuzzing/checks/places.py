@@ -1,4 +1,4 @@
-"""Adds to a hang or an unreported failure where the request was, which the invariants' monitors do not know."""
+"""Adds to a violation where its request was in the scheduler, which the invariants' monitors do not know."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ def placed(violations: Sequence[Violated], events: Sequence[Event]) -> list[Viol
             same = _in_queues(same[0], events) or same
         elif invariant == "L2" and _have_met(pair, events):
             same = [replace(each, text=each.text + AFTER_HANDSHAKE) for each in same]
+        elif invariant == "S10" and not pair and all(each.invariant != "S12" for each in violations):
+            same = _shared_rooms(same[0], events) + same
         found += same
     return sorted(found, key=lambda each: each.t)
 
@@ -33,6 +35,26 @@ def _have_met(pair: trace.Pair | None, events: Sequence[Event]) -> bool:
     steps = (each for each in events if isinstance(each, trace.Stepped) and each.incarnation.pair == pair)
     before = itertools.takewhile(lambda each: each.poll_after != "Failed", steps)
     return len({each.role for each in before if each.poll_after in ("WaitingForInput", "Transferring")}) == 2
+
+
+def _shared_rooms(crash: Violated, events: Sequence[Event]) -> list[Violated]:
+    """The rooms in which a rank had two requests when it crashed.
+
+    For the monitor a request ends with Success, but a backend's status belongs to it until the scheduler clears it.
+    """
+    polls: dict[trace.Pair, str] = {}
+    for event in (each for each in events if each.node == crash.node and each.t <= crash.t):
+        if isinstance(event, trace.Stepped):
+            polls[event.incarnation.pair] = event.poll_after
+        elif isinstance(event, trace.NodeStarted):
+            polls.clear()
+    held = sorted(pair for pair, poll in polls.items() if poll not in ("Absent", "Announced", "Failed"))
+    text = "room {} (attempt {}) was opened while attempt {} of the room was live"
+    return [
+        replace(crash, invariant="S12", pair=second, text=text.format(*second, first[1]))
+        for first, second in itertools.pairwise(held)
+        if first[0] == second[0]
+    ]
 
 
 def _in_queues(hang: Violated, events: Sequence[Event]) -> list[Violated]:

@@ -38,6 +38,9 @@ _TIMING: Final = re.compile(
 _CACHING: Final = re.compile("prefix_cache|shared prefix")
 _SIZES: Final = re.compile("(prefill|decode) [tp]p")
 _LENGTHS: Final = re.compile(r"prompt just .*|whole pages")
+_GEOMETRY: Final = re.compile(rf"{_LENGTHS.pattern}|shared prefix|page_size_1|\w+_window_pool|(small|tiny)_cache")
+"""What moves the boundaries of pages and pools. Where two features do not work together, many such sizes show it."""
+
 _DETAILS: Final = re.compile(
     r"\w+ (?=brought a cleared room|moved the room)|(?<= landed on ).*|, the request runs on.*"
 )
@@ -103,10 +106,12 @@ class Cause(Data, frozen=True):
             needs -= {"speculation"}
         if faults and self.names_its_code:
             needs = needs & {FAILED} | {DISTURBED}
-        elif faults or SEVERAL in self.needs:
+        elif faults or SEVERAL in self.needs or self.names_its_code:
             needs -= {"delay"} if len(faults) > 1 else set()
             for details in (_LENGTHS, _TIMING, _CACHING, *[_SIZES] * bool(faults)):
                 needs = frozenset(each for each in needs if not details.match(each)) or needs
+        if len(features := frozenset(each for each in needs if not _GEOMETRY.match(each))) > 1:
+            needs = features
         return Cause(self.invariant, self.symptom, tuple(sorted(needs)), note=self.note, code=self.code)
 
     def resembles(self, other: Cause) -> bool:
@@ -218,6 +223,8 @@ def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Ca
         for key in symptoms(violated):
             left = run.evidence.left.get((violated.node, key[1].partition(": ")[2]), frozenset())
             follows = _follows(violated, {violated.pair[0]} if violated.pair else left, counted[:index])
+            if violated in crashes:  # the engine has got the status of another request in the same room
+                follows |= any((each.invariant, each.node) == ("S12", violated.node) for each in counted[:index])
             if key not in found or (found[key].follows and not follows):
                 own = needs | ({FAILED} if left and left.isdisjoint(_served(run)) else set())
                 code = without_line(code_of(violated, run))

@@ -8,6 +8,7 @@ import os
 import tempfile
 import traceback
 from abc import abstractmethod
+from collections import Counter
 from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Final
 
@@ -65,7 +66,7 @@ class EngineCluster(Cluster):
         self.is_active = False
         self.busy: dict[str, float] = {}  # by rank: when its next step is due
         self._waiting: dict[str, tuple[Callable[[], Any], Signal]] = {}
-        self._blocked: dict[tuple[Task, int], tuple[float, float, str]] = {}  # first and last seen, and where
+        self._blocked: dict[tuple[Task, int], tuple[float, float, Counter[str]]] = {}  # first, last seen, where
         _Log.install(self)
 
     @classmethod
@@ -137,11 +138,12 @@ class EngineCluster(Cluster):
             for task in process.tasks if process.is_ready and not (process.is_paused or process.is_starved) else ():
                 if task.is_main and not task.is_resting:
                     step = task, task.rests
-                    first_t, _, where = before.pop(step) if step in before else (now, now, _waits_in(task))
-                    self._blocked[step] = first_t, now, where
-        for (task, _), (first_t, last_t, where) in before.items():
+                    first_t, last_t, places = before.pop(step, (now, now, Counter[str]()))
+                    places[_waits_in(task)] += round(1000 * (now - last_t))  # a brief wait may come before the long one
+                    self._blocked[step] = first_t, now, places
+        for (task, _), (first_t, last_t, places) in before.items():
             if last_t - first_t >= 1:
-                self.emit(trace.Stalled, task.process.name, round(last_t - first_t, 1), where)
+                self.emit(trace.Stalled, task.process.name, round(last_t - first_t, 1), places.most_common(1)[0][0])
 
     def forget(self, side: str) -> None:
         self._waiting = {name: each for name, each in self._waiting.items() if name in self.kernel}
