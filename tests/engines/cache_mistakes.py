@@ -4,6 +4,7 @@ import contextlib
 from importlib import import_module
 
 from kvpoll.testing.fuzzing.libraries import device
+from kvpoll.testing.fuzzing.system.rebinding import around
 from kvpoll.testing.fuzzing.vllm.cache_connectors import MooncakeStore, Offloading, SimpleOffload
 
 
@@ -46,6 +47,18 @@ class StoresBeforeThePass(MooncakeStore):
         import_module("torch").cuda.Event = type("Unrecorded", (device.Event,), {"record": lambda *_: None})
 
 
+def hide_load_errors(name):
+    """A connector can report them by block or by request."""
+
+    def without_failures(original, *given, **named):
+        results = original(*given, **named)
+        results.failed_recving.clear()
+        return results
+
+    connector(name).get_block_ids_with_load_errors = lambda _: set()
+    around(connector(name), "get_transfer_results", without_failures)
+
+
 class HidesLoadErrors(MooncakeStore):
     def prepare(self):
-        connector("MooncakeStoreConnector").get_block_ids_with_load_errors = lambda _: set()
+        hide_load_errors("MooncakeStoreConnector")

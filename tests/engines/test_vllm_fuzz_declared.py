@@ -62,6 +62,23 @@ def test_a_store_that_does_not_wait_for_the_lagging_device_saves_wrong_kv():
     assert replay(cache_mistakes.StoresBeforeThePass, Case(ALONE, STORED)).broken == ["S5"]
 
 
+@pytest.mark.ci
+def test_a_pass_after_a_failed_synchronous_load_is_wrong_only_if_the_failure_is_hidden():
+    config = {"kv_connector": "MoRIIOConnector", "kv_connector_extra_config": {"read_mode": True}}
+    steps = Request(), Wait(4, until="decode"), Fault("crash", "prefill", 0.03)
+    cases = [Case(steps=steps, setup=Setup(options=each)) for each in ((), ("async_scheduling", "recompute"))]
+    for found in replay_all(config, cases):
+        assert "S5" not in found.broken and "_handle_invalid_blocks" in str(found.logged), found
+
+    class Hides(catalogue.DECLARED["MoRIIOConnector"]):
+        def prepare(self):
+            super().prepare()
+            cache_mistakes.hide_load_errors("MoRIIOConnector")
+
+    Hides.config = config
+    assert "S5" in replay(Hides, cases[0]).broken
+
+
 def test_a_layer_that_is_sent_without_its_event_has_wrong_kv(monkeypatch):
     """Only the model runner's wait for the whole pass is left. Another test runs the connector unchanged."""
     for name in ("query", "synchronize"):

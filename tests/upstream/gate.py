@@ -83,9 +83,11 @@ def verdict(worker, known, case, run):
     return "the case used to hold" if any(list(worker._confirm(each)) for each in search._worsened) else "HIDDEN"
 
 
-def regressions(driver, planter, cases, count, seed, path):
+def regressions(driver, planter, first, count, seed, path):
     """Half of the lines are drawn from those that a plain request runs, and half from the others."""
     worker, known, draw = Worker(driver, math.inf), load_known(path), random.Random(seed)
+    later = itertools.islice(generate(seed, driver), len(known.cases))
+    cases = list(itertools.islice(later, first))
     worker._runner, symptoms = Runner(driver), {}
 
     def reached(case):
@@ -116,8 +118,22 @@ def regressions(driver, planter, cases, count, seed, path):
                     if found and found != verdicts.get(site) and (found != "HIDDEN" or site not in verdicts):
                         verdicts[site] = found
                         yield f"{planter.sites[site]}: {found}" + " so far" * (found == "HIDDEN")
+    rest = list(later)
+    for site in [site for site, found in verdicts.items() if found == "HIDDEN"]:
+        verdicts[site] = in_any(worker, planter, site, known, rest)
+        yield f"{planter.sites[site]}, in the file's other cases: {verdicts[site]}"
     yield from (f"HIDDEN: {planter.sites[site]}" for site, found in verdicts.items() if found == "HIDDEN")
     yield f"{len(chosen)} regressions, {len(verdicts)} with a new violation: {json.dumps(Counter(verdicts.values()))}"
+
+
+def in_any(worker, planter, site, known, cases):
+    """The first verdict by which one of these cases reports a regression that it does not report without it."""
+    for case in cases:
+        if digest(worker._driver.title, case) in known.cases and not late_starts(case):
+            found = _planted(worker, planter, site, known, case, set())
+            if found not in (None, "HIDDEN") and verdict(worker, known, case, worker._play(case)) == "HIDDEN":
+                return found
+    return "HIDDEN"
 
 
 def _planted(worker, planter, site, known, case, before):
@@ -162,8 +178,7 @@ def main():
         yield from map(describe_entry, load_known(path).known)
         yield from other_seeds(driver, range(given.seed + 1, given.seed + 1 + given.seeds), given.seed_cases, path)
         if given.regressions:
-            cases = itertools.islice(generate(given.seed, driver), given.regression_cases)
-            yield from regressions(driver, planter, cases, given.regressions, given.seed, path)
+            yield from regressions(driver, planter, given.regression_cases, given.regressions, given.seed, path)
 
     for line in namespace.isolated(measure):
         print(line, flush=True)

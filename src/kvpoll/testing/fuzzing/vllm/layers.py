@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final
 
 import numpy as np
@@ -30,12 +30,21 @@ STATE_WORDS: Final = (6, 3, 3, 16)
 
 @dataclass
 class Span:
-    """The positions of a request that one pass computes. tables: its blocks, by group."""
+    """The positions of a request that one pass computes. tables: its blocks, by group.
+
+    misreads: the arguments of ``Memory.check`` for the wrong tags that the pass has read.
+    """
 
     job: Job
     tables: list[list[int]]
     begin: int
     end: int
+    misreads: list[tuple[str, Any, Any]] = field(default_factory=list)
+
+    def read(self, what: str, found: Any, expected: Any) -> None:
+        """Keep wrong tags until the end of the step, in which the connector may still report a failed load."""
+        if (found != expected).any():
+            self.misreads.append((what, found.copy(), expected))
 
 
 class _Latent(MLAAttention):
@@ -93,9 +102,9 @@ class Layer:
             expected = (memory.tags(span.job)[first : span.end, None] + self.lanes)[:, :, None]
             new = slice(span.begin - first, None)
             self.words[block[new], part[new], :, token[new]] = expected[new]
-            reads.append((span.job, (block, part, slice(None), token), expected))
-        for job, index, expected in reads:
-            memory.check(job, "KV in a window" if self.module.sliding_window else "KV", self.words[index], expected)
+            reads.append((span, (block, part, slice(None), token), expected))
+        for span, index, expected in reads:
+            span.read("KV in a window" if self.module.sliding_window else "KV", self.words[index], expected)
 
 
 class StateLayer(Layer):
@@ -109,7 +118,7 @@ class StateLayer(Layer):
         for span in spans:
             if span.begin:
                 found = states[span.tables[self.group][(span.begin - 1) // self.block_size]]
-                memory.check(span.job, "state", found, memory.tags(span.job)[span.begin - 1] + self.lanes)
+                span.read("state", found, memory.tags(span.job)[span.begin - 1] + self.lanes)
         for span in spans:
             block = span.tables[self.group][(span.end - 1) // self.block_size]
             states[block] = memory.tags(span.job)[span.end - 1] + self.lanes

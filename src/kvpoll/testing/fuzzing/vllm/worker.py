@@ -51,7 +51,9 @@ class Worker:
         self.node, self._options, self._memory = node, options, memory
         self._holders, self._jobs, self._lags = holders, jobs, lags
         self._requests: dict[str, tuple[list[list[int]], int]] = {}  # the blocks, and the length before sampling
-        self._outputs: deque[tuple[Any, Event, Any]] = deque()  # with the end of their pass, and what completes them
+        # Each with the end of its pass, what completes it, and what that pass computes.
+        self._outputs: deque[tuple[Any, Event, Any, list[Span]]] = deque()
+        self._failed: dict[str, int] = {}  # by request: the end of its pass after a failed load
         self._sampled: dict[str, list[int]] = {}
 
     # -- start
@@ -146,7 +148,7 @@ class Worker:
         output.kv_connector_output = _call(hooks.post_forward, step.finished_req_ids, defer_finalize=defers)
         if defers:
             hooks.finalize_step()
-        self._outputs.append((output, done, take))
+        self._outputs.append((output, done, take, spans))
         return None
 
     def _run_layer(self, name: str, forward: Callable[[], None], attention: Any) -> None:
@@ -162,11 +164,24 @@ class Worker:
 
     def collect(self) -> Any:
         """The output of the oldest pass."""
-        output, done, take = self._outputs.popleft()
+        output, done, take, spans = self._outputs.popleft()
         done.synchronize()
         if take:
             take(output)
+        self._check(output, spans)
         return output
+
+    def _check(self, output: Any, spans: list[Span]) -> None:
+        """After a failed synchronous load, vLLM discards the pass, and the next one if it has scheduled that ahead."""
+        invalid, failed = (
+            set(getattr(output.kv_connector_output, name, ())) for name in ("invalid_block_ids", "failed_recving")
+        )
+        for rid, span in zip(output.req_ids, spans, strict=True):
+            if rid in failed or any(map(invalid.intersection, span.tables)):
+                self._failed[rid] = span.end
+            elif self._failed.pop(rid, None) != span.begin:
+                for misread in span.misreads:
+                    self._memory.check(span.job, *misread)
 
     def take_draft_token_ids(self) -> Any:
         count = self._config.speculative_config.num_speculative_tokens
