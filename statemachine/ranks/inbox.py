@@ -30,7 +30,7 @@ class Inbox:
         self.working: set[int] = set()
         self.conflicts: Conflicts | None = None
         if rank.config.sizes.dp > 1 and decisions.searches_late(rank.host.profile):
-            self.conflicts = Conflicts(rank, self.backlog, decodes.fail_all)
+            self.conflicts = Conflicts(rank, self.backlog, decodes)
 
     def receive_metadata(self, message: Metadata) -> None:
         """A decode rank has published its pages."""
@@ -94,13 +94,13 @@ class Inbox:
         """A decode rank still holds a request. This creates no room, and does not decide which attempt is meant."""
         rank, node, theirs = self.rank, message.node, message.sender
         room = rank.rooms.get(message.addressed.room)
-        if room is None:
-            self._refuses_late(message)
-        if room is None or not rank.renewal_s:
+        if (room is None and self._refuses_late(message)) or not rank.renewal_s:
             return
-        own = rank.uses.peek(room, message.addressed, use_of(node, theirs))
-        if own != room.incarnation:
+        if room is None or rank.uses.peek(room, message.addressed, use_of(node, theirs)) != room.incarnation:
+            if self.conflicts is not None:
+                self.conflicts.ask_about(message)
             return
+        own = room.incarnation
         rank.peers.meet(node, Listing(theirs.epoch))
         if room.local.poll == "Failed" or room.local.poll == "Retired":
             rank.deliver("KeepAliveReceived", own, False, message)

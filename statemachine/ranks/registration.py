@@ -6,17 +6,25 @@ import math
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.rejections import conflict_key
 from kvpoll.statemachine.roles import Registration
 
 REFRESH_S: Final = 4.0
 REFRESH_CHECKS: Final = 64
 """How often, and how many at a time, the requests that wait for decode are checked for a new registration."""
+
+
+class Placement(NamedTuple):
+    """The DP rank that got a request. is_conflict: it has rejected it, because decode looks on another."""
+
+    dp: int
+    is_conflict: bool = False
 
 
 class Registrar:
@@ -30,8 +38,8 @@ class Registrar:
         self.rank = rank
         self._decodes = decodes
         self.registration = Registration()
-        self.unsent: dict[Incarnation, int] = {}
-        self.accepted: dict[Incarnation, int] = {}
+        self.unsent: dict[Incarnation, Placement] = {}
+        self.accepted: dict[Incarnation, Placement] = {}
         self._on_left = on_left
         self._is_retry_armed = False
 
@@ -73,24 +81,25 @@ class Registrar:
 
     # -- which DP rank runs a request
 
-    def register_dp_rank(self, own: Incarnation, dp: int, repeat: int = 0) -> None:
+    def register_dp_rank(self, own: Incarnation, place: Placement, repeat: int = 0) -> None:
         """Register the DP rank of a request: under its bare room if the sides count attempts by themselves."""
         rank = self.rank
         key = own.room if own.room in rank.uses else decisions.entry_key(rank.host.profile, own.pair)
-        answered = partial(self._dp_rank_answered, own, dp)
-        rank.host.request(rank.node, rank.config.engine, "POST /register_dp_rank", (key, dp), repeat, answered)
+        detail = conflict_key(own.room) if place.is_conflict else key, place.dp
+        answered = partial(self._dp_rank_answered, own, place)
+        rank.host.request(rank.node, rank.config.engine, "POST /register_dp_rank", detail, repeat, answered)
 
-    def _dp_rank_answered(self, own: Incarnation, dp: int, status: int | str, body: Any) -> None:
+    def _dp_rank_answered(self, own: Incarnation, place: Placement, status: int | str, body: Any) -> None:
         """Retry failed calls one at a time, however many there are (R3)."""
         host = self.rank.host
         if status == 200:
             if self.is_sought(own):
-                self.accepted[own] = dp
+                self.accepted[own] = place
                 if decisions.registers_until_heard(host.profile):
                     self.rank.timers.repeat(REFRESH_S, self._refresh)
             self._send_next()
         elif decisions.registers_until_heard(host.profile):
-            self.unsent[own] = dp
+            self.unsent[own] = place
             if not self._is_retry_armed:
                 self._is_retry_armed = True
                 host.later(host.profile.number("topology_retry_s"), self._retry)
@@ -108,10 +117,10 @@ class Registrar:
         """
         rank, before_s = self.rank, self.rank.timers.clock_s() - REFRESH_S
         for own in list(islice(self.accepted, REFRESH_CHECKS)) if not self.unsent and not rank.stopped else ():
-            entry, dp = rank.entries.get(own.pair), self.accepted.pop(own)
+            entry, place = rank.entries.get(own.pair), self.accepted.pop(own)
             if not self.is_sought(own):
                 continue
-            self.accepted[own] = dp
+            self.accepted[own] = place
             if entry is not None and entry.admitted_s <= before_s and not self._decodes.have_found(own):
                 self.unsent[own] = self.accepted.pop(own)
         if not self._is_retry_armed:
@@ -134,7 +143,7 @@ class Registrar:
         """Only a call to a server that has just failed counts as a repeat; one that answers gets the backlog."""
         while self.unsent and not self.rank.stopped:
             own = next(iter(self.unsent))
-            dp = self.unsent.pop(own)
+            place = self.unsent.pop(own)
             if self.is_sought(own):
-                self.register_dp_rank(own, dp, repeat)
+                self.register_dp_rank(own, place, repeat)
                 return

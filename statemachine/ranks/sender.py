@@ -35,7 +35,7 @@ from kvpoll.statemachine.ranks.messages import (
     WriteGrant,
 )
 from kvpoll.statemachine.ranks.rank import CLEARED, KEYS, LIVE, Rank, Trigger
-from kvpoll.statemachine.ranks.registration import Registrar
+from kvpoll.statemachine.ranks.registration import Placement, Registrar
 
 
 class Sender(Rank):
@@ -143,9 +143,9 @@ class Sender(Rank):
             self.host.mark(self.node, "dp_conflict")
             self.deliver("DpConflictFound", own, cause)
             if self.inbox.conflicts is not None and not self.unique_index and entry.rejected is None and not known:
-                self.inbox.conflicts.report(own, dp)
+                self.registrar.register_dp_rank(own, Placement(dp, is_conflict=True))
         elif decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
-            self.registrar.register_dp_rank(own, dp)
+            self.registrar.register_dp_rank(own, Placement(dp))
 
     def wanted(self, pair: Pair) -> int:
         """How many pages decode has published for a request, in the groups that this rank has."""

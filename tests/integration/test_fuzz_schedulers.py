@@ -119,6 +119,21 @@ def test_a_request_that_prefill_has_lost_or_that_never_fits_times_out_while_anot
         assert not found.broken and cause in results["r0"] and results["r1"] is None, found
 
 
+def test_a_dp_conflict_reaches_a_decode_that_waits_for_memory_and_outlives_the_bootstrap_server(played):
+    topology, astray = Topology(Engine(dp=2), router_cancels=False), Request(2, tokens=73, dp_shift=1)
+    full = Setup(decode_pages=5, options=("window",))
+    crash = Fault("crash", "bootstrap", 0.5)
+    cases = [
+        Case(topology, (astray,), setup=full),
+        Case(topology, (Request(2), Wait(until="answer"), astray), setup=full),
+        Case(topology, (astray, crash)),
+        Case(topology, (astray, Wait(20), crash)),
+        Case(topology, (astray, Wait(20), crash), setup=full),
+    ]
+    for found in played("kvpoll", cases):
+        assert not found.broken and "decode looked on dp 0" in str(found.events), found
+
+
 def test_window_pages_that_were_not_transferred_stay_out_of_decodes_prefix_cache(played):
     """The probe request shares the prefix, and read such pages."""
     setups = [Setup(options=("window", "decode_cache", *more)) for more in ((), ("page_size_1",))]
