@@ -13,7 +13,9 @@ from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
-from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Setup, Topology, Wait
+from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Retry, Setup, Topology, Wait
+
+pytestmark = pytest.mark.ci
 
 PATHS = [(), ("reads",), ("mooncake",), ("mooncake", "reads")]
 RECIPE = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cuda"}
@@ -29,7 +31,6 @@ CONNECTORS = {
 
 
 @pytest.mark.parametrize("name", CONNECTORS)
-@pytest.mark.ci
 def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     setup = Setup(options=("async_scheduling", "chunks", "window"))
     found = replay(CONNECTORS[name], Case(Topology(Engine(tp=2)), (Request(tokens=70),), setup=setup))
@@ -46,17 +47,16 @@ def ours() -> dict[Any, Any]:
     steps = Fault("message_drop", "decode", 3), Request(), Wait(until="transfer"), Fault("crash", "prefill", 0)
     cases: dict[Any, Any] = {each: Case(steps=(Request(tokens=40),), setup=Setup(options=each)) for each in PATHS}
     cases["brief waits"] = Case(steps=steps, setup=Setup(options=("async_scheduling",)))
+    cases["overtaken"] = Case(steps=(Request(), Retry("prefill")), setup=Setup(options=("priorities",)))
     cases["stuck write"] = Path(__file__).parents[2] / "reports/fuzz/kvpoll-slow-write.jsonl"
     return dict(zip(cases, replay_all("KvpollConnector", list(cases.values())), strict=True))
 
 
-@pytest.mark.ci
 def test_kvpoll_reads_exactly_in_the_cases_with_that_option(ours: dict[Any, Any]) -> None:
     runs = [ours[each] for each in PATHS]
     assert [(each.broken, "reads from P0" in str(each.events)) for each in runs] == [([], False), ([], True)] * 2
 
 
-@pytest.mark.ci
 def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
     """NixlConnector's lease ends after 30 s. No other request has to reuse the blocks."""
     cases = [Case(steps=(Request(late="decode", late_s=late_s),)) for late_s in (20, 45)]
@@ -64,24 +64,24 @@ def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
     assert [each.broken for each in replay_all(RECIPE, cases)] == [[], ["S5"], ["L6"]]
 
 
-@pytest.mark.ci
+def test_blocks_whose_answer_the_proxy_has_discarded_may_wait_for_their_timeout(ours: dict[Any, Any]) -> None:
+    assert not ours["overtaken"].broken and "bootstrap_timeout" in str(ours["overtaken"].logged)
+
+
 def test_brief_waits_in_many_steps_are_no_blocked_step(ours: dict[Any, Any]) -> None:
     assert not ours["brief waits"].broken
 
 
-@pytest.mark.ci
 def test_a_stuck_write_to_a_decode_that_has_restarted_keeps_no_other_blocks(ours: dict[Any, Any]) -> None:
     assert not ours["stuck write"].broken
 
 
-@pytest.mark.ci
 def test_a_short_search_finds_nothing_in_kvpoll() -> None:
     report = fuzz("KvpollConnector", seed=1, cases=48)
     assert not report.findings and not report.refused
     assert report.loaded > 36
 
 
-@pytest.mark.ci
 def test_a_planted_bug_is_found_in_a_connector_from_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

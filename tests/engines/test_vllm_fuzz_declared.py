@@ -18,6 +18,8 @@ from kvpoll.testing.fuzzing.system.rebinding import around
 from kvpoll.testing.fuzzing.virtual.kernel import running
 from kvpoll.testing.fuzzing.vllm import catalogue
 
+pytestmark = pytest.mark.ci
+
 ROOT = Path(__file__).parents[2]
 ALONE, DONE, FLUSH = Topology(alone=True), Wait(30, until="answer"), Fault("flush", "decode", 0)
 STORED, AGAIN = (Request(tokens=70, shared=70), DONE), Request(9, tokens=70, shared=70)
@@ -32,7 +34,6 @@ def has_hit(found):
 
 
 @pytest.mark.parametrize("name", ["Offloading", "SimpleCPUOffload", "MooncakeStore"])
-@pytest.mark.ci
 def test_a_cache_reloads_a_prompt_unless_it_was_reset_or_evicted(name):
     cases = [
         Case(Topology(decode=Engine(tp=2), alone=True), (*EVICTED, AGAIN)),
@@ -42,7 +43,6 @@ def test_a_cache_reloads_a_prompt_unless_it_was_reset_or_evicted(name):
     assert list(map(has_hit, replay_all(f"{name}Connector", cases))) == [True, False, False]
 
 
-@pytest.mark.ci
 def test_the_file_tier_returns_what_was_evicted_and_an_ignored_read_error_shows():
     setup, failure = Setup(options=("file_tier", "tiny_cache")), Fault("transfer_fail", "decode", 0, part="cache")
     cases = [Case(ALONE, (*EVICTED, *faults, AGAIN), setup=setup) for faults in ((), (failure,))]
@@ -57,12 +57,10 @@ def test_shared_storage_serves_beside_a_transfer_connector():
     assert list(map(has_hit, replay_all(config, [Case(steps=(*STORED, local)), Case(steps=(local,))]))) == [True, False]
 
 
-@pytest.mark.ci
 def test_a_store_that_does_not_wait_for_the_lagging_device_saves_wrong_kv():
     assert replay(cache_mistakes.StoresBeforeThePass, Case(ALONE, STORED)).broken == ["S5"]
 
 
-@pytest.mark.ci
 def test_a_pass_after_a_failed_synchronous_load_is_wrong_only_if_the_failure_is_hidden():
     config = {"kv_connector": "MoRIIOConnector", "kv_connector_extra_config": {"read_mode": True}}
     steps = Request(), Wait(4, until="decode"), Fault("crash", "prefill", 0.03)
@@ -89,7 +87,6 @@ def test_a_layer_that_is_sent_without_its_event_has_wrong_kv(monkeypatch):
     assert any("S5" in each.broken for each in replay_all("MoRIIOConnector", cases))
 
 
-@pytest.mark.ci
 def test_a_users_proxy_and_library_run_with_faults(monkeypatch):
     monkeypatch.syspath_prepend(ROOT / "examples" / "own_connector")
     declared = import_module("declared").Declared
@@ -107,7 +104,6 @@ def test_a_class_with_the_name_of_a_built_in_one_gets_the_proxy_of_its_base(tmp_
     assert not found.broken and "reads from P0" in str(found.events)
 
 
-@pytest.mark.ci
 def test_flags_and_fields_reach_the_engine_from_a_saved_finding(tmp_path):
     driver = configured(
         "NixlConnector",
@@ -119,7 +115,6 @@ def test_flags_and_fields_reach_the_engine_from_a_saved_finding(tmp_path):
     assert [each.chunk for each in passes if each.node == "P0"][:6] == [0, 1, 2] * 2  # logprobs skip the prefix cache
 
 
-@pytest.mark.ci
 def test_every_registered_connector_runs_or_is_refused_with_the_reason_in_the_manual():
     page = (ROOT / "docs" / "fuzz-own.md").read_text(encoding="utf-8")
     for name in KVConnectorFactory._registry:

@@ -57,7 +57,7 @@ class VllmCluster(EngineCluster):
         self._restarts = Counter[tuple[str, int]]()
         self._proxy = Legs(self.connectors.proxy(), self._site)
         self._wake_t = 0.0
-        self._queues = Queues(self)
+        self._queues = Queues(self, self._proxy.discarded)
 
     @classmethod
     def prepare(cls) -> None:

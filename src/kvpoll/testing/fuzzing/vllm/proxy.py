@@ -24,6 +24,8 @@ class Legs:
     def __init__(self, proxy: Proxy, site: Callable[[str, int], Site]) -> None:
         self._proxy, self._site = proxy, site
         self._calls: dict[str, tuple[Call, dict[str, Config | None]]] = {}
+        self.discarded: set[int] = set()
+        """The numbers of the jobs whose answer from prefill came second, after a retry. Decode never gets it."""
 
     def request_id(self, side: str, job: Job) -> str:
         """The id in an engine, whose front end adds a suffix of its own."""
@@ -41,6 +43,8 @@ class Legs:
             self._proxy.finished(call, [tags.answer(job)] * job.request.answer, params)
         elif "decode" not in legs:
             legs["decode"] = self._proxy.decode(call, params)
+        elif not self._proxy.is_concurrent:
+            self.discarded.add(job.number)
 
     def _planned(self, job: Job) -> tuple[Call, dict[str, Config | None]]:
         if (name := call_id(job)) not in self._calls:

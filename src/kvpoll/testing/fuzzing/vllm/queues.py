@@ -24,9 +24,10 @@ IDLE_S, IDLE_STEPS = 3.0, 5
 
 
 class Queues:
-    """What it finds is reported as left on an idle node (R1)."""
+    """What it finds is reported as left on an idle node (R1). discarded: see ``Legs``."""
 
-    def __init__(self, cluster: EngineCluster) -> None:
+    def __init__(self, cluster: EngineCluster, discarded: Collection[int]) -> None:
+        self._discarded = discarded
         self._cluster, self._clock = cluster, cluster.kernel.clock
         self._excused: set[str] = set()
         self._noticed: set[str] = set()
@@ -77,6 +78,8 @@ class Queues:
 
     def _check_notice(self, prefill: Engine, job: Job) -> None:
         """Report a request that only its timeout will free, although decode could have told prefill."""
+        if job.number in self._discarded:
+            return
         events = self._cluster.events
         if not any(isinstance(each, trace.FaultBegan) and each.kind not in ("slow_link", "flush") for each in events):
             answers = [each for each in events if isinstance(each, trace.Stepped) and each.fact == "Answered"]
