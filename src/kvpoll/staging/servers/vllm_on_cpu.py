@@ -19,6 +19,8 @@ from unittest import mock
 
 def install(arguments: Sequence[str]) -> None:
     """Patch vLLM in this process, for a server with this command line."""
+    # Even with --enforce-eager, vLLM compiles its sampling helpers with a C++ compiler, which takes minutes.
+    import_module("torch").compiler.set_stance(force_backend="eager")
     config = Path(arguments[arguments.index("--model") + 1]) / "config.json"
     if config.exists() and json.loads(config.read_text(encoding="utf-8"))["model_type"] == "qwen3_5_text":
         _register_qwen3_5()
