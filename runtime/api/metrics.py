@@ -115,10 +115,15 @@ class EndpointMetrics(Collector):
                 family.add_sample(name + "_total" * (kind == "counter"), labels_of(node, label, key), value)
             yield family
 
-    def own(self) -> Iterator[tuple[str, str, str, str, Mapping[str, float]]]:
-        """The ``kvpoll_*`` metrics as plain data: type, name, help text, a label or "", and values by that label."""
+    def own(self, with_gauges: bool = True) -> Iterator[tuple[str, str, str, str, Mapping[str, float]]]:
+        """The ``kvpoll_*`` metrics as plain data: type, name, help text, a label or "", and values by that label.
+
+        The gauges cost most of the time, since they need the rank's health.
+        """
         host, help_text = self._endpoint.host, "Transfers that ended, by first cause ('ok' for Success)."
         yield "counter", "kvpoll_transfers", help_text, "cause", dict(self._outcomes)
+        if not with_gauges:
+            return
         for name, help_text, value in self._gauges(self._endpoint.last_status()):
             yield "gauge", name, help_text, "", {"": value}
         yield "gauge", "kvpoll_messages_dropped", "Control messages dropped.", "reason", host.plane.dropped.copy()

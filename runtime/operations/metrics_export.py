@@ -24,11 +24,11 @@ Snapshot = list[tuple[str, str, str, dict[str, str], float]]
 """Plain data: the type, name, help text, labels and value of each sample. A histogram's are single observations."""
 
 
-def snapshot(metrics: EndpointMetrics, node: str) -> Snapshot:
+def snapshot(metrics: EndpointMetrics, node: str, with_gauges: bool = True) -> Snapshot:
     """The current values, and the latencies since the last snapshot. vLLM takes one whenever a request ends."""
     found: Snapshot = [
         (kind, name, help_text, labels_of(node, label, key), value)
-        for kind, name, help_text, label, values in metrics.own()
+        for kind, name, help_text, label, values in metrics.own(with_gauges)
         for key, value in values.items()
     ]
     help_text, latencies = "From WaitingForInput to Success.", metrics.latencies_ms

@@ -131,6 +131,31 @@ def transfers(engine: Engine) -> dict[str, float]:
     }
 
 
+def test_a_transfer_is_counted_at_once_and_gauges_are_taken_only_in_the_last_step(start, monkeypatch):
+    monkeypatch.setattr("kvpoll.engines.vllm.connector.STATS_S", 1e6)
+    prefill, decode = start("prefill"), start("decode")
+    sent = {prefill: [], decode: []}
+    for engine, snapshots in sent.items():
+        connector = engine.ranks[0].connector
+        report = connector.get_kv_connector_stats
+        assert report(), "the first one is due"
+
+        def record(report=report, snapshots=snapshots):
+            if stats := report():
+                snapshots.append({name: value for _, name, _, _, value in stats.data["samples"]})
+            return stats
+
+        monkeypatch.setattr(connector, "get_kv_connector_stats", record)
+    decode.add("a", prompt(100), computed(prefill, "a", prompt(100)))
+    run(lambda: "a" in decode.ended)
+    assert sent[decode][-1]["kvpoll_transfers"] == 1
+    run(lambda: not prefill.held and not decode.scheduler.has_requests())
+    for *earlier, last in sent.values():
+        assert earlier and not any("kvpoll_healthy" in each for each in earlier)
+        assert (last["kvpoll_transfers"], last["kvpoll_healthy"]) == (1, 1)
+    assert sent[prefill][-1]["kvpoll_bytes_written"] > 0
+
+
 @pytest.mark.parametrize("order", ["fcfs", "priority"])
 def test_a_failed_load_that_needs_more_blocks_than_are_free_blocks_no_other_load(start: Start, order: str) -> None:
     """vllm#57841. A window takes more blocks to compute than to load."""

@@ -74,7 +74,7 @@ plugin.register()  # for workers that are forked from this process, also if VLLM
 refusals.join_api()
 
 STATS_S: Final = 1.0
-"""Metrics go out in every step in which a transfer ends, and otherwise at this interval."""
+"""Gauges go out at this interval, and in a step that may be the last. Counters also go out when a transfer ends."""
 
 IDLE_S: Final = 0.002
 """vLLM steps without work while blocks await a transfer. Such a step waits this long for news instead of spinning."""
@@ -125,7 +125,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self._is_asleep = False
         self._last_samples: Snapshot = []
         self.news = threading.Event()
-        self._stats_due_s = 0.0
+        self._stats_due_s, self._are_counters_due = 0.0, False
 
     def _read_options(self, role: KVConnectorRole) -> dict[str, Any]:
         """The options, completed from the settings of vLLM's own connectors. Raises BadInput."""
@@ -417,8 +417,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if is_idle_step and not any(done) and any(each.is_waiting for each in self.workers):
             self.news.wait(IDLE_S)
             done = self._finished(set())
-        if any(done) or finished_req_ids:
-            self._stats_due_s = 0.0
+        self._are_counters_due |= bool(any(done) or finished_req_ids)
+        if (done[0] or finished_req_ids) and not any(each.is_waiting for each in self.workers):
+            self._stats_due_s = 0.0  # a loaded request or an open transfer would bring further steps
         for worker in self.workers:  # metrics leave only in a step, and one without a pass may be the last
             if worker.has_given_up and is_idle_step:
                 worker.catch_up()
@@ -454,14 +455,18 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     @contained()
     def get_kv_connector_stats(self) -> Stats | None:
         unpins = self.receiver is not None and self.receiver.loads.unpin
-        if not self.workers or self._is_asleep or (time.monotonic() < self._stats_due_s and not unpins):
+        with_gauges = bool(unpins) or time.monotonic() >= self._stats_due_s
+        if not self.workers or self._is_asleep or not (with_gauges or self._are_counters_due):
             return None
-        self._stats_due_s = time.monotonic() + STATS_S
-        return Stats({"samples": self._samples()})
+        self._are_counters_due = False
+        if with_gauges:
+            self._stats_due_s = time.monotonic() + STATS_S
+        return Stats({"samples": self._samples(with_gauges)})
 
-    def _samples(self) -> Snapshot:
+    def _samples(self, with_gauges: bool = True) -> Snapshot:
         """The endpoints' metrics. After sleep they follow the last ones of the closed endpoints, and their reset."""
-        found = [sample for each in self.workers for sample in snapshot(each.endpoint.metrics, each.endpoint.node)]
+        endpoints = [each.endpoint for each in self.workers]
+        found = [sample for each in endpoints for sample in snapshot(each.metrics, each.node, with_gauges)]
         last, self._last_samples = self._last_samples, []
         return last + found
 
