@@ -101,7 +101,7 @@ test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%
 	    tests/engines/test_caches_vllm.py -k 'not test_vllm.py or ci_newest' $(ARGS) || exit 1; done
 	@for release in $(SGLANG_RELEASES); do echo "+ SGLang $$release"; \
 	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang.py tests/engines/test_sglang_releases.py \
-	    $(ARGS) || exit 1; done
+	    tests/engines/test_sglang_workers.py $(ARGS) || exit 1; done
 
 # Fails if a feature is off, or if a plain model does not serve. NEWEST_OF=vllm selects one engine.
 NEWEST_OF ?= vllm sglang

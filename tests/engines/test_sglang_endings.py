@@ -4,7 +4,6 @@ SGLang's 300 s. The list of places is in docs/sglang.md.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -19,40 +18,22 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
-import requests
 from deployments import running
 from sglang_legs import has_traced, until
+from sglang_rejections import (
+    ASKED,
+    IN_THE_API,
+    IN_THE_SCHEDULER,
+    SAMPLING,
+    SOON_S,
+    TOO_LONG,
+    ends_both,
+    held,
+    post,
+    statuses,
+)
 
-from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.sglang import SGLangPair
-
-SOON_S = 2.0
-KEY = {"Authorization": "Bearer sesame"}
-ASKED = prompt(40)
-SAMPLING = {"temperature": 0, "max_new_tokens": 2}
-TOO_LONG = [1] * 20_000
-
-IN_THE_API = {
-    "schema": {"sampling_params": "none"},
-    "normalizing": {"sampling_params": SAMPLING | {"n": 2}},
-    "dp rank": {"routed_dp_rank": 5},
-    "openai": {"route": "v1/completions", "model": "tiny", "prompt": ""},
-    "lora": {"lora_path": "unknown"},
-    "context length": {"input_ids": TOO_LONG},
-    "sampling": {"sampling_params": {"temperature": -1}},
-    "stream, early": {"routed_dp_rank": 5, "stream": True},
-    "stream, late": {"input_ids": TOO_LONG, "stream": True},
-}
-IN_THE_SCHEDULER = {
-    "pool": {"input_ids": [1] * 3000},
-    "session": {"session_params": {"id": "unknown"}},
-    "logprob start": {"return_logprob": True, "logprob_start_len": 99},
-    "sampling mask": {"return_sampling_mask": True},
-    "grammar": {"sampling_params": SAMPLING | {"regex": "a+"}},
-    "priority": {"priority": 1},
-    "top logprobs": {"return_logprob": True, "top_logprobs_num": 129},
-}
-"""What makes a server reject a request in each place."""
 
 
 @contextmanager
@@ -68,39 +49,6 @@ def serving(model: Path, folder: Path, prefill: Sequence[str] = (), decode: Sequ
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     with serving(model, tmp_path_factory.mktemp("pair")) as found:
         yield found
-
-
-def post(server: Any, fields: dict[str, Any], headers: dict[str, str] = KEY) -> requests.Response:
-    body = {"input_ids": ASKED, "sampling_params": SAMPLING, **fields}
-    return requests.post(f"{server.url}/{body.pop('route', 'generate')}", json=body, headers=headers, timeout=20)
-
-
-def statuses(pair: Any, fields: dict[str, Any]) -> list[int]:
-    with ThreadPoolExecutor(2) as pool:
-        return [each.status_code for each in pool.map(lambda each: post(each, fields), (pair.prefill, pair.decode))]
-
-
-def held(server: Any) -> int:
-    return int(server.read_held(requests.get(server.url + server.LOADS, headers=KEY, timeout=20).text))
-
-
-def ends_both(pair: Any, side: str, wrong: dict[str, Any], status: int, room: int | None = None) -> None:
-    """One side gets a request that it rejects, while the other waits. Without DP, decode has pages by then, and
-    the room is used again.
-    """
-    other, meeting = "decode" if side == "prefill" else "prefill", pair.meeting(room)
-    with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(post, getattr(pair, other), meeting)
-        until(lambda: has_traced(pair.folder, other, meeting["bootstrap_room"]))
-        if other == "decode" and room is None:
-            until(lambda: held(pair.decode))
-        post(getattr(pair, side), meeting | wrong)
-        end_s = time.monotonic() + SOON_S
-        answer = waiting.result(SOON_S)
-    assert answer.status_code == status and ("bad_request" if status == 400 else "not_served") in answer.text
-    until(lambda: not held(pair.decode), end_s - time.monotonic())
-    if room is None:
-        assert statuses(pair, meeting) == [200, 200]
 
 
 @pytest.mark.ci

@@ -180,8 +180,15 @@ def test_a_server_that_uses_a_missing_feature_is_refused_with_a_remedy(monkeypat
     releases.check()
 
 
-@pytest.mark.skipif(version("sglang") != "0.5.21", reason="later releases serve pipelines")
-def test_0_5_21_refuses_a_pipeline_by_name(model: Path, tmp_path: Path) -> None:
-    with kvpoll_prefill(model, tmp_path, "--pp-size", "2") as prefill, pytest.raises(RuntimeError):
+@pytest.mark.skipif(version("sglang") != "0.5.21", reason="later releases serve with these flags")
+@pytest.mark.parametrize(
+    ("flag", "says"),
+    [
+        ("--pp-size", "does not support: --pp-size 2 in SGLang 0.5.21"),
+        ("--tokenizer-worker-num", "(use --tokenizer-worker-num 1)"),
+    ],
+)
+def test_0_5_21_refuses_a_flag_by_name(model: Path, tmp_path: Path, flag: str, says: str) -> None:
+    with kvpoll_prefill(model, tmp_path, flag, "2") as prefill, pytest.raises(RuntimeError):
         prefill.wait_ready()
-    assert "does not support: --pp-size 2 in SGLang 0.5.21" in prefill.log.read_text()
+    assert says in prefill.log.read_text()

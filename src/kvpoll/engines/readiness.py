@@ -11,14 +11,50 @@ One process on the server's first node opens the board, and every rank reports t
 
 from __future__ import annotations
 
+import http.client
+import json
+import math
+import time
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from kvpoll.engines import options
 from kvpoll.runtime.api.endpoint import Endpoint
-from kvpoll.runtime.operations.readiness import Board, Reporter
-from kvpoll.runtime.system.addresses import Address, advertised, listening_host
+from kvpoll.runtime.operations.readiness import LIVE, READY, SILENCE_S, Board, Reporter
+from kvpoll.runtime.system.addresses import Address, advertised, listening_host, parse_address
 from kvpoll.runtime.system.own_host import own_token
+
+ASK_LIMIT_S: Final = 0.5
+
+
+class RemoteBoard:
+    """The ``Board`` of another process, at "host:port". Each call blocks for about ``ASK_LIMIT_S`` at most."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self._last: tuple[float, dict[str, str]] = -math.inf, {}
+
+    def problems(self) -> dict[str, str]:
+        """Why the server is not ready. If the board is slow, its last answer counts for ``SILENCE_S``."""
+        now_s = time.monotonic()
+        if (found := self._ask(READY)) is not None:
+            self._last = now_s, found
+        answered_s, found = self._last
+        return found if now_s - answered_s <= SILENCE_S else {f"the process at {self._address}": "does not answer"}
+
+    def faults(self) -> dict[str, str]:
+        """Why the server needs a restart. Silence is no reason: load can cause it."""
+        return self._ask(LIVE) or {}
+
+    def _ask(self, route: str) -> dict[str, str] | None:
+        connection = http.client.HTTPConnection(*parse_address(self._address), timeout=ASK_LIMIT_S)
+        try:
+            connection.request("GET", route)
+            return dict(json.load(connection.getresponse())["problems"])
+        except (OSError, http.client.HTTPException, ValueError, KeyError):
+            return None
+        finally:
+            connection.close()
 
 
 def open_board(given: Mapping[str, Any], has_one_node: bool = False) -> Board:

@@ -8,6 +8,7 @@ internals in two parts: those of the plugin in ``register``, and those of the ba
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from enum import Enum
 from functools import cache
@@ -108,11 +109,22 @@ def open_board(original: Callable[..., Any], engine: Any, server_args: Any, *res
     """Before a server starts its schedulers, open the board to which they report their health. Raises BadInput."""
     if _is_selected():
         _classes()
-        from kvpoll.engines.sglang import backend, health, refusals
-
-        refusals.join_api()
-        health.start(backend.read_options(), server_args)
+        if not server_args.node_rank:
+            _join_first_node(server_args)
     return original(engine, server_args, *rest, **more)
+
+
+def _join_first_node(server_args: Any) -> None:
+    """Open the board, and connect it and the reports of rejections to the processes that serve the API."""
+    from kvpoll.engines.sglang import backend, health, http_workers, refusals
+
+    given = backend.read_options()
+    board, probes = health.start(given, server_args), health.probes(given, server_args)
+    if getattr(server_args, "tokenizer_worker_num", 1) > 1 and health.HTTP_SERVER in sys.modules:
+        http_workers.redirect(probes)
+    else:
+        refusals.join_api()
+        health.join_routes(probes, board)
 
 
 def _is_selected() -> bool:

@@ -119,6 +119,9 @@ SAMPLES: Final = _feature(
     generate="parallel_sample_num bootstrap_host bootstrap_room",
 )
 HEALTH: Final = _feature("reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)})
+HTTP_WORKERS: Final = _feature(
+    "several tokenizer workers", "use --tokenizer-worker-num 1", {}, envs="SGLANG_HTTP_SERVER_APP_PATH"
+)
 
 
 def _features() -> dict[str, Feature]:
@@ -265,6 +268,12 @@ def unsupported(parallel: Any, disagg: Any) -> dict[str, bool]:
             parallel.pp_size > 1 and not _has_stage_store()
         ),
     }
+
+
+def http_workers_app() -> Any:
+    """SGLang's variable for the application of its HTTP workers. Raises BadInput if there is none, as in 0.5.21."""
+    _internals()[0].require(_version(), [HTTP_WORKERS])
+    return import_module("sglang.srt.environ").envs.SGLANG_HTTP_SERVER_APP_PATH
 
 
 def dp_size(parallel: Any) -> int:

@@ -11,13 +11,10 @@ Only the HTTP routes are changed. Dynamo and others call ``check_health`` themse
 from __future__ import annotations
 
 import asyncio
-import http.client
-import json
-import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from http import HTTPStatus
 from importlib import import_module
-from typing import Any, Final
+from typing import Any
 
 from vllm.logger import init_logger
 
@@ -25,13 +22,10 @@ from kvpoll.engines import options, readiness
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.runtime.api.endpoint import Endpoint
-from kvpoll.runtime.operations.readiness import LIVE, READY, SILENCE_S, Board, Reporter
+from kvpoll.runtime.operations.readiness import READY, SILENCE_S, Board, Reporter
 from kvpoll.runtime.system.addresses import Address, is_loopback, parse_address
 
 logger = init_logger("vllm.kvpoll")
-
-ASK_LIMIT_S: Final = 0.5
-"""How long a probe waits for a board. Until ``SILENCE_S`` have passed, its last answer then counts."""
 
 
 class Readiness:
@@ -91,20 +85,20 @@ def _board_of(worker: Any) -> str:
 
 
 class Probe:
-    """The API server's part. boards: the question for each engine's address. answers: the last one of each board.
+    """The API server's part. boards: the question for each engine's address. remotes: the boards, by address.
     liveness: the latest inquiry about that.
     """
 
     def __init__(self) -> None:
         self.boards: dict[Any, asyncio.Future[str]] = {}
-        self.answers: dict[str, tuple[float, str]] = {}
+        self.remotes: dict[str, readiness.RemoteBoard] = {}
         self.liveness: asyncio.Future[str] | None = None
         self._logged: dict[str, str] = {}
 
     async def problem(self, core: Any) -> str:
         """Why the engines of this ``EngineCoreClient`` are not ready; "" if they are."""
         boards, is_complete = await self._find_boards(core)
-        found = await asyncio.gather(*(asyncio.to_thread(self._problem_at, each) for each in boards))
+        found = await _ask(each.problems for each in boards)
         return self._log("is not ready", [*found, *["an engine does not answer"] * (not is_complete)])
 
     async def fault(self, core: Any) -> str:
@@ -120,43 +114,29 @@ class Probe:
 
     async def _inquire(self, core: Any) -> str:
         boards, _ = await self._find_boards(core)
-        found = await asyncio.gather(*(asyncio.to_thread(_ask, each, LIVE) for each in boards))
-        return self._log("needs a restart of this server", found)
+        return self._log("needs a restart of this server", await _ask(each.faults for each in boards))
 
-    async def _find_boards(self, core: Any) -> tuple[list[str], bool]:
-        """The addresses of the boards, and whether every engine has answered."""
+    async def _find_boards(self, core: Any) -> tuple[list[readiness.RemoteBoard], bool]:
+        """The boards, and whether every engine has answered."""
         for engine in set(core.core_engines) - self.boards.keys():
             self.boards[engine] = asyncio.ensure_future(core._call_utility_async("kvpoll_board", engine=engine))
         done, waiting = await asyncio.wait([self.boards[each] for each in core.core_engines], timeout=SILENCE_S)
-        return sorted({each.result() for each in done if each.exception() is None} - {""}), not waiting
+        addresses = sorted({each.result() for each in done if each.exception() is None} - {""})
+        return [self.remotes.setdefault(each, readiness.RemoteBoard(each)) for each in addresses], not waiting
 
-    def _problem_at(self, board: str) -> str:
-        now_s = time.monotonic()
-        if (problem := _ask(board, READY)) is not None:
-            self.answers[board] = now_s, problem
-        elif board not in self.answers or now_s - self.answers[board][0] > SILENCE_S:
-            return f"the worker at {board} does not answer"
-        return self.answers[board][1]
-
-    def _log(self, state: str, reasons: Sequence[str | None]) -> str:
+    def _log(self, state: str, reasons: Sequence[str]) -> str:
         """Join the reasons, and log them if they are new."""
-        text = "; ".join(filter(None, reasons))
+        text = "; ".join(reasons)
         if text and text != self._logged.get(state):
             logger.warning("kvpoll %s: %s", state, text)
         self._logged[state] = text
         return text
 
 
-def _ask(board: str, route: str) -> str | None:
-    """The problems that a board reports at this route, or None if it does not answer in time."""
-    connection = http.client.HTTPConnection(*parse_address(board), timeout=ASK_LIMIT_S)
-    try:
-        connection.request("GET", route)
-        return "; ".join(f"{rank}: {each}" for rank, each in json.load(connection.getresponse())["problems"].items())
-    except (OSError, http.client.HTTPException, ValueError, KeyError):
-        return None
-    finally:
-        connection.close()
+async def _ask(checks: Iterable[Callable[[], dict[str, str]]]) -> list[str]:
+    """The problems that these checks find. They run at once, outside the event loop."""
+    answers = await asyncio.gather(*map(asyncio.to_thread, checks))
+    return [f"{rank}: {problem}" for each in answers for rank, problem in each.items()]
 
 
 class _Checked:

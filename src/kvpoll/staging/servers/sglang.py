@@ -11,6 +11,7 @@ import math
 import multiprocessing
 import os
 import random
+import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from importlib import import_module
@@ -118,6 +119,7 @@ def serve(arguments: list[str], mistake: str) -> None:
 
     Scheduler.run_batch = delayed(Scheduler.run_batch)
     kill_itself_when_parent_died()
+    sys.stdin = os.fdopen(0, closefd=False)  # multiprocessing's replacement does not exist in uvicorn's workers
     multiprocessing.set_start_method("fork", force=True)
     multiprocessing.set_start_method = lambda *_, **__: None
     load_plugins()

@@ -1,0 +1,60 @@
+"""With --tokenizer-worker-num, SGLang serves its API from spawned processes, which kvpoll has to reach too."""
+
+from importlib.metadata import version
+from importlib.util import find_spec
+
+import pytest
+from support.markers import in_ci
+
+if find_spec("sglang") is None:
+    pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
+
+import requests
+from deployments import running
+from sglang_legs import until
+from sglang_rejections import IN_THE_API, ends_both, statuses
+
+from kvpoll.staging.servers.bootstrap import Remote
+from kvpoll.staging.servers.sglang import SGLangPair
+
+WORKERS = ["--tokenizer-worker-num", "2"]
+VARIABLES = {"SGLANG_HTTP_SERVER_APP_PATH": "stubbed_app:app", "SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": "300"}
+
+pytestmark = [pytest.mark.ci, pytest.mark.skipif(version("sglang") == "0.5.21", reason="it refuses several workers")]
+
+
+@pytest.fixture(scope="module", params=in_ci(["prefill", "decode"], "prefill"))
+def side(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def pair(side, model, tmp_path_factory):
+    more = {"mistake": "controlled_bootstrap", "variables": VARIABLES, "has_single": False}
+    with running(SGLangPair(model, tmp_path_factory.mktemp("pair"), arguments={side: WORKERS}, **more)) as found:
+        assert statuses(found, found.meeting()) == [200, 200]
+        yield found
+
+
+def test_a_rejection_in_a_worker_ends_the_other_leg(pair, side):
+    for wrong in IN_THE_API.values():
+        ends_both(pair, side, wrong, 400)
+
+
+def test_the_workers_serve_the_operators_application(pair, side):
+    assert requests.get(f"{getattr(pair, side).url}/own", timeout=60).json() == "own"
+
+
+def test_the_workers_report_readiness_apart_from_liveness(pair):
+    def status(server, route):
+        return requests.get(f"{server.url}/{route}", timeout=60).status_code
+
+    assert status(pair.prefill, "ready") == 200
+    bootstrap = Remote(pair.folder)
+    bootstrap.stop()
+    try:
+        until(lambda: status(pair.prefill, "ready") == 503, 60)
+        assert status(pair.prefill, "health") == status(pair.decode, "ready") == 200
+    finally:
+        bootstrap.start(amnesia=True)
+    until(lambda: status(pair.prefill, "ready") == 200, 60)
