@@ -124,7 +124,7 @@ test-dynamo: $(VLLM)/releases/0.31.0/.unpacked $(SGLANG)/releases/0.5.21/.unpack
 
 # Each step stores what it has measured, so they can run separately. ARGS goes to pytest: make sameness-vllm ARGS='-k killed'.
 COVERAGE := $(VENV)/coverage
-SAMENESS := PYTHONPATH='$(abspath $(COVERAGE))' $(VENV_PYTHON) tests/sameness/sameness.py
+SAMENESS := PYTHONPATH='$(abspath $(COVERAGE)):$(abspath tests)' $(VENV_PYTHON) tests/sameness/sameness.py
 $(COVERAGE)/.unpacked: | $(VENV)/pyvenv.cfg
 	@$(VENV_PYTHON) $(BESIDE) $(@D) coverage==7.18.0
 	@touch $@

@@ -339,7 +339,7 @@ def test_an_engine_reports_a_declined_request_before_it_goes_idle(start: Start) 
     connector = own(decode.ranks[0])
     samples = connector._samples
     decode.add("r", asked, computed(prefill, "r", asked), prompt_logprobs=1)
-    with mock.patch.object(connector, "_samples", lambda: reported.append(samples()) or reported[-1]):
+    with mock.patch.object(connector, "_samples", lambda *which: reported.append(samples(*which)) or reported[-1]):
         connector.receiver.endpoint.do(time.sleep, 0.3)
         run(lambda: not decode.scheduler.has_requests(), decode)
     assert [value for *_, labels, value in reported[-1] if labels.get("cause") == "declined"] == [1]

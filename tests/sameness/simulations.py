@@ -1,5 +1,6 @@
 """What ``make sameness`` counts as simulated: the reference protocol in every shipped scenario, a few swarm seeds, and
-the beginning of some explorations, each with the scenario's own settings and as both adapters. No unit test is run.
+the beginning of some explorations, each with the scenario's own settings and as both adapters; and the exploration of
+path proofs. No unit test is run.
 """
 
 from __future__ import annotations
@@ -8,10 +9,13 @@ import dataclasses
 import sys
 from collections.abc import Iterator
 
+from support import proof_model
+
 from kvpoll.sim.campaigns import mutants
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.explorer.explore import Limits, explore
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
+from kvpoll.sim.inputs.topology import TRANSPORTS
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE, load
@@ -45,6 +49,12 @@ def variants(name: str) -> Iterator[Scenario]:
     yield from () if scenario.order else map(scenario.as_adapter, ADAPTERS)
 
 
+def with_lookups_and_reads(scenario: Scenario) -> Scenario:
+    """Decode asks for each request's DP rank, and reads from all of that replica's ranks."""
+    settings = TRANSPORTS["nvlink"] | {"load_balance": "total_requests"}
+    return dataclasses.replace(scenario, topology=dataclasses.replace(scenario.topology, **settings))
+
+
 def main() -> None:
     runs = [
         (each, 0)
@@ -55,14 +65,16 @@ def main() -> None:
     ]
     runs += [(mutants.scenario(name), 0) for name in mutants.SMALL]  # without their mistakes
     runs += [(each, seed) for each in variants("any-call") for seed in range(1, 6)]  # its calls come in a drawn order
-    for each in variants(SWARM):
+    for each in (*variants(SWARM), with_lookups_and_reads(next(variants(SWARM)))):
         runs += [(dataclasses.replace(each, faults=draw_swarm(seed, each).faults), seed) for seed in range(SWARM_SEEDS)]
     for scenario, seed in runs:
         Run(PROTOCOL, scenario, PROFILE, seed)()
     explored = [each for name in EXPLORED for each in variants(name)]
     for scenario in explored:
         explore(scenario, PROTOCOL, PROFILE, LIMITS)
-    sys.stdout.write(f"{len(runs)} simulations, {len(explored)} explorations\n")
+    for name in proof_model.SETUPS:
+        proof_model.marks_of(name)
+    sys.stdout.write(f"{len(runs)} simulations, {len(explored) + len(proof_model.SETUPS)} explorations\n")
 
 
 if __name__ == "__main__":
