@@ -95,7 +95,8 @@ def rejections(fleet, clients):
     clients.ask("invalid sampling", top_p=7, limit_s=10).result()
     clients.ask("unknown adapter", adapter=True, limit_s=10).result()
     wait([clients.ask(f"hangs up {number}", length=600, tokens=40, limit_s=0.05 * 2**number) for number in range(4)])
-    with clients.away(), fleet.timed("pages come back"):
+    # SGLang itself notices a hang-up only after 4 s. The steady requests may wait as long, so their wait counts too.
+    with fleet.timed("pages come back after hang-ups"), clients.away():
         end_s = time.monotonic() + PAGES_LIMIT_S
         while fleet.held() and time.monotonic() < end_s:
             time.sleep(0.2)
