@@ -1,4 +1,4 @@
-"""Requests that an SGLang server rejects, and the check that the other server then ends its leg too."""
+"""Requests that an SGLang server rejects, and what the other server then makes of its leg."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from sglang_legs import has_traced, until
 from kvpoll.staging.servers.server import prompt
 
 SOON_S = 2.0
+BAD_REQUEST, NOT_SERVED = (400, "bad_request"), (500, "not_served")
 KEY = {"Authorization": "Bearer sesame"}
 ASKED = prompt(40)
 SAMPLING = {"temperature": 0, "max_new_tokens": 2}
@@ -54,9 +55,10 @@ def held(server: Any) -> int:
     return int(server.read_held(requests.get(server.url + server.LOADS, headers=KEY, timeout=20).text))
 
 
-def ends_both(pair: Any, side: str, wrong: dict[str, Any], status: int, room: int | None = None) -> None:
-    """One side gets a request that it rejects, while the other waits. Without DP, decode has pages by then, and
-    the room is used again.
+def other_leg(pair: Any, side: str, wrong: dict[str, Any], room: int | None = None) -> tuple[int, str]:
+    """The status and cause with which one side answers when the other rejects its leg. It must free its pages soon.
+
+    Without DP, decode has pages by then, and the room is used again.
     """
     other, meeting = "decode" if side == "prefill" else "prefill", pair.meeting(room)
     with ThreadPoolExecutor(1) as pool:
@@ -67,7 +69,9 @@ def ends_both(pair: Any, side: str, wrong: dict[str, Any], status: int, room: in
         post(getattr(pair, side), meeting | wrong)
         end_s = time.monotonic() + SOON_S
         answer = waiting.result(SOON_S)
-    assert answer.status_code == status and ("bad_request" if status == 400 else "not_served") in answer.text
     until(lambda: not held(pair.decode), end_s - time.monotonic())
     if room is None:
         assert statuses(pair, meeting) == [200, 200]
+    return answer.status_code, next(
+        (each for each in ("bad_request", "not_served") if each in answer.text), answer.text
+    )

@@ -22,13 +22,15 @@ from deployments import running
 from sglang_legs import has_traced, until
 from sglang_rejections import (
     ASKED,
+    BAD_REQUEST,
     IN_THE_API,
     IN_THE_SCHEDULER,
+    NOT_SERVED,
     SAMPLING,
     SOON_S,
     TOO_LONG,
-    ends_both,
     held,
+    other_leg,
     post,
     statuses,
 )
@@ -55,14 +57,14 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 @pytest.mark.parametrize("place", IN_THE_SCHEDULER)
 def test_a_rejection_in_the_scheduler_ends_the_other_leg(pair: Any, place: str, side: str) -> None:
-    ends_both(pair, side, IN_THE_SCHEDULER[place], 500 if place == "priority" else 400)
+    assert other_leg(pair, side, IN_THE_SCHEDULER[place]) == (NOT_SERVED if place == "priority" else BAD_REQUEST)
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 @pytest.mark.parametrize("place", IN_THE_API)
 def test_a_rejection_in_the_api_ends_the_other_leg(pair: Any, place: str, side: str) -> None:
-    ends_both(pair, side, IN_THE_API[place], 400)
+    assert other_leg(pair, side, IN_THE_API[place]) == BAD_REQUEST
 
 
 @pytest.mark.ci
@@ -158,7 +160,7 @@ class TestParallel:
     @pytest.mark.parametrize("wrong", [IN_THE_API["context length"], IN_THE_SCHEDULER["pool"]], ids=["api", "pool"])
     @pytest.mark.parametrize("dp", [0, 1])
     def test_a_rejection_ends_the_other_leg(self, pair: Any, wrong: dict[str, Any], side: str, dp: int) -> None:
-        ends_both(pair, side, wrong, 400, pair.meeting()["bootstrap_room"] // 2 * 2 + dp)
+        assert other_leg(pair, side, wrong, pair.meeting()["bootstrap_room"] // 2 * 2 + dp) == BAD_REQUEST
 
     def test_a_request_without_a_room_ends_no_dp_controller(self, pair: Any) -> None:
         assert post(pair.prefill, pair.meeting() | {"bootstrap_room": None}).status_code == 400

@@ -12,7 +12,7 @@ if find_spec("sglang") is None:
 import requests
 from deployments import running
 from sglang_legs import until
-from sglang_rejections import IN_THE_API, ends_both, statuses
+from sglang_rejections import BAD_REQUEST, IN_THE_API, other_leg, statuses
 
 from kvpoll.staging.servers.bootstrap import Remote
 from kvpoll.staging.servers.sglang import SGLangPair
@@ -38,7 +38,7 @@ def pair(side, model, tmp_path_factory):
 
 def test_a_rejection_in_a_worker_ends_the_other_leg(pair, side):
     for wrong in IN_THE_API.values():
-        ends_both(pair, side, wrong, 400)
+        assert other_leg(pair, side, wrong) == BAD_REQUEST
 
 
 def test_the_workers_serve_the_operators_application(pair, side):
