@@ -20,6 +20,7 @@ from typing import Any, Final
 from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature, Internals
 from kvpoll.engines.sglang import hooks
+from kvpoll.spec.source import BadInput
 
 logger = logging.getLogger(__name__)
 
@@ -119,9 +120,6 @@ SAMPLES: Final = _feature(
     generate="parallel_sample_num bootstrap_host bootstrap_room",
 )
 HEALTH: Final = _feature("reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)})
-HTTP_WORKERS: Final = _feature(
-    "several tokenizer workers", "use --tokenizer-worker-num 1", {}, envs="SGLANG_HTTP_SERVER_APP_PATH"
-)
 
 
 def _features() -> dict[str, Feature]:
@@ -272,8 +270,13 @@ def unsupported(parallel: Any, disagg: Any) -> dict[str, bool]:
 
 def http_workers_app() -> Any:
     """SGLang's variable for the application of its HTTP workers. Raises BadInput if there is none, as in 0.5.21."""
-    _internals()[0].require(_version(), [HTTP_WORKERS])
-    return import_module("sglang.srt.environ").envs.SGLANG_HTTP_SERVER_APP_PATH
+    name = "SGLANG_HTTP_SERVER_APP_PATH"
+    if (variable := getattr(import_module("sglang.srt.environ").envs, name, None)) is None:
+        raise BadInput(
+            f"kvpoll cannot reach the tokenizer workers of SGLang {_version()}, which lacks {name} "
+            f"(use --tokenizer-worker-num 1); or install SGLang {TESTED[-1]}"
+        )
+    return variable
 
 
 def dp_size(parallel: Any) -> int:
