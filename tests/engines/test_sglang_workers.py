@@ -10,11 +10,14 @@ if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
 import requests
+from asking import answered
 from deployments import running
 from sglang_legs import until
 from sglang_rejections import BAD_REQUEST, IN_THE_API, other_leg, statuses
 
 from kvpoll.staging.servers.bootstrap import Remote
+from kvpoll.staging.servers.model import ROUNDING, shortfall
+from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.sglang import SGLangPair
 
 WORKERS = ["--tokenizer-worker-num", "2"]
@@ -34,6 +37,11 @@ def pair(side, model, tmp_path_factory):
     with running(SGLangPair(model, tmp_path_factory.mktemp("pair"), arguments={side: WORKERS}, **more)) as found:
         assert statuses(found, found.meeting()) == [200, 200]
         yield found
+
+
+def test_the_tokens_are_the_models(pair, model):
+    tokens = answered(pair, prompt(70), 4)
+    assert len(tokens) == 4 and shortfall(model, prompt(70), tokens) < ROUNDING
 
 
 def test_a_rejection_in_a_worker_ends_the_other_leg(pair, side):
