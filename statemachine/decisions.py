@@ -131,7 +131,7 @@ class Searched(typing.Protocol):
 def still_looks(profile: Profile, room: Searched) -> bool:
     """Should decode keep looking up the prefill ranks of this room, to set it up or to report its failure?
 
-    The lookup for a failed room ends when they are found, or when the room is deleted (``ranks/untold.py``).
+    The lookup for a failed room ends when they are found, or when the room is deleted (``decode/untold.py``).
     """
     return room.poll == "Bootstrapping" or (room.contacted == 0 and tells_failure(profile, room))
 

@@ -58,12 +58,12 @@ from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Computed, NodeStarted, Pair, Stream, Violated
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.receiver import DECLINED, Receiver
 from kvpoll.statemachine.groups import Pages, required_layers
 from kvpoll.statemachine.mapping import Sizes, map_ranks
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.host import rank_name
-from kvpoll.statemachine.ranks.receiver import DECLINED, Receiver
-from kvpoll.statemachine.ranks.sender import Sender
 
 if TYPE_CHECKING:
     from kvpoll.runtime.hosting.live_watch import LiveWatch

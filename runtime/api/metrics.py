@@ -27,7 +27,7 @@ from kvpoll.runtime.system.addresses import Address, parse_host
 from kvpoll.runtime.system.threads import Defects
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
-from kvpoll.statemachine.ranks.receiver import DECLINED, OTHER_PROMPT
+from kvpoll.statemachine.decode.receiver import DECLINED, OTHER_PROMPT
 
 MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_000, 120_000)
 """SGLang's buckets, and two more up to the longest deadline."""

@@ -33,10 +33,10 @@ from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.spec.trace import Committed, Pair, Reserved
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation, Poll
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.receiver import Receiver
-from kvpoll.statemachine.ranks.sender import Sender
 
 ATTEMPT_MAX: Final = 2**31 - 1
 

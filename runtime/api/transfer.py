@@ -31,9 +31,9 @@ from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.page_list import NO_PAGES, are_below, are_distinct, page_list
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.spec.source import BadInput
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.receiver import Receiver
-from kvpoll.statemachine.ranks.sender import Sender
 
 _log = logging.getLogger("kvpoll.runtime")
 

@@ -18,10 +18,10 @@ from kvpoll.runtime.transports.interface import Transport, TransportError
 from kvpoll.runtime.transports.reading.paths import OFFERS
 from kvpoll.runtime.transports.writing.posting import one_line
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.fence import Generations, Protection, protection, write_guard
 from kvpoll.statemachine.ranks.host import Path
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.receiver import Receiver
 
 _log = logging.getLogger("kvpoll.runtime")
 

@@ -41,6 +41,7 @@ from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Answered, Delivered, Lost, Marked, Requested, Sent, Stream
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.groups import Pages
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import (
     Destination,
     Lengths,
@@ -54,7 +55,6 @@ from kvpoll.statemachine.ranks.host import (
 )
 from kvpoll.statemachine.ranks.messages import Inquiry, Message, trace_name
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 

@@ -17,7 +17,7 @@ from typing import Any, Final
 from kvpoll.spec.invariants import Bounds, Watch
 from kvpoll.spec.trace import Addressed, Fenced, Released, Stream, Violated, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.decode.receiver import Receiver
 
 JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", "L7", "R2", "R3")
 

@@ -2,7 +2,7 @@
 
 A write is reported as "completed"; or as "failed" and, perhaps much later, as "settled" once no byte can move any more
 (``transports.interface``). A write whose agent was destroyed is "dropped" instead. Until then it is kept here, and its
-source pages stay in use. The rank decides which write gets an aux row (``statemachine.ranks.aux_rows``). Writes to a
+source pages stay in use. The rank decides which write gets an aux row (``statemachine.prefill.aux_rows``). Writes to a
 peer that has become unreachable are failed here (``silences``).
 """
 
@@ -28,9 +28,9 @@ from kvpoll.spec.trace import WriteLanded, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.groups import Group, Pages, required_layers
 from kvpoll.statemachine.mapping import unwritten_layers
-from kvpoll.statemachine.ranks.aux_rows import RowWrite
+from kvpoll.statemachine.prefill.aux_rows import RowWrite
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Destination, Host, Writer, engine_of
-from kvpoll.statemachine.ranks.sender import Sender
 
 Pair = tuple[int, int]
 POLL_RETRY_S: Final = 0.5

@@ -10,9 +10,9 @@ from kvpoll.runtime.system.open_files import can_open_file
 from kvpoll.runtime.transports.capabilities import PathTaken
 from kvpoll.spec import RELEASE
 from kvpoll.spec.trace import Pair
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import engine_of
-from kvpoll.statemachine.ranks.receiver import Receiver
-from kvpoll.statemachine.ranks.sender import Sender
 
 
 class Status(NamedTuple):

@@ -34,7 +34,7 @@ from kvpoll.spec.source import BadInput
 if TYPE_CHECKING:
     from kvpoll.runtime.pools.pool import KVPool
     from kvpoll.spec.trace import Pair
-    from kvpoll.statemachine.ranks.finder import PeerRank
+    from kvpoll.statemachine.decode.finder import PeerRank
 
 STAMP_BYTES: Final = 192
 """What a layout with ``stamped`` adds to its ``row_bytes``."""

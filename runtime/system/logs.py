@@ -39,7 +39,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final
 
-from kvpoll.statemachine.ranks.receiver import DECLINED
+from kvpoll.statemachine.decode.receiver import DECLINED
 
 NAME: Final = "kvpoll.runtime"
 

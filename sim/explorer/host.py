@@ -28,9 +28,9 @@ from kvpoll.spec.trace import Pair, Requested, Stream, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.machine import Machine, RoomMachine
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Request, Writer, engine_of, is_of
 from kvpoll.statemachine.ranks.messages import AnyMessage, trace_name
-from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.roles import Machines
 
 Lives = tuple[tuple[str, bool, int], ...]

@@ -29,6 +29,7 @@ from kvpoll.sim.explorer.reductions import (
 from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
+from kvpoll.sim.schedulers.router import Router
 from kvpoll.sim.schedulers.simulated import is_fenced, is_refused
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.engines import DecodeEngine, Engine, Place, PrefillEngine
@@ -38,7 +39,6 @@ from kvpoll.spec.trace import FaultBegan, Healed, WriteLanded
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.engine import MEMORIES
 from kvpoll.statemachine.ranks.host import engine_of
-from kvpoll.statemachine.ranks.router import Router
 
 HEAL: Final = "the faults are over"
 """The name of the move that ends the fault phase. All processes are then up, and the probes are sent."""

@@ -19,9 +19,9 @@ from kvpoll.sim.simulator.detectors import ServerDetector
 from kvpoll.sim.simulator.ordered import Ask
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import CollectiveEntered
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.machine import Change, Room, RoomMachine
-from kvpoll.statemachine.ranks.receiver import Receiver
-from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.roles import Peer, Registration
 
 REGISTERED: Final = Registration("Registered", 1)

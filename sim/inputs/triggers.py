@@ -13,8 +13,8 @@ from kvpoll.spec.protocol import REFERENCE, Protocol
 from kvpoll.spec.source import Source, nearest
 from kvpoll.spec.trace import EVENTS
 from kvpoll.spec.vocabulary import MESSAGES, ROUTES
-from kvpoll.statemachine.ranks.receiver import Receiver
-from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.prefill.sender import Sender
 
 KIND_NAMES: Final[dict[Any, str]] = {
     bool: "true or false", str: "text in quotes", int: "an integer", float: "a number",

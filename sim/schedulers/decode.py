@@ -30,9 +30,9 @@ from kvpoll.statemachine.decisions import (
     stage0_decides_by_id,
     waits_for_every_rank,
 )
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
-from kvpoll.statemachine.ranks.receiver import Receiver
 
 READY: Final = REPORTS["WaitingForInput"]
 

@@ -16,10 +16,10 @@ from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, Worker, rank_co
 from kvpoll.spec.trace import GivenUp, Pair
 from kvpoll.spec.vocabulary import NOBODY, Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, SUCCESS
+from kvpoll.statemachine.decode.receiver import DECLINED, Receiver
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
-from kvpoll.statemachine.ranks.receiver import DECLINED, Receiver
-from kvpoll.statemachine.ranks.sender import Sender
 
 
 class Call(Job):

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from kvpoll.sim.schedulers.cache_groups import RankCache
 from kvpoll.spec.trace import Contents, PageTag, Pair, Released, Reserved
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.finder import PeerRank
+from kvpoll.statemachine.decode.finder import PeerRank
 from kvpoll.statemachine.ranks.host import Host
 from kvpoll.statemachine.ranks.pool import Pool
 

@@ -29,10 +29,10 @@ from kvpoll.statemachine.agreement import (
     watched_states,
 )
 from kvpoll.statemachine.decisions import awaits_prefill, stage0_decides_by_id
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import LIVE
-from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.verdicts import UNDECIDED, Verdict
 
 NOTHING = Step((), Ring(), ())

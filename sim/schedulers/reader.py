@@ -1,6 +1,6 @@
 """The transfer library of a simulated decode rank, for the simulator and the explorer.
 
-It runs the reads that ``statemachine.ranks.reads`` takes, and decides nothing. Which reads can still place bytes is
+It runs the reads that ``statemachine.decode.reads`` takes, and decides nothing. Which reads can still place bytes is
 kept here, apart from that table, so that a mistake in the table lets bytes land in another request's pages.
 """
 
@@ -10,8 +10,8 @@ from collections.abc import Callable, Hashable
 from typing import Final, Literal, NamedTuple
 
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.reads import FENCED, Reads
 from kvpoll.statemachine.ranks.host import Destination, Host
-from kvpoll.statemachine.ranks.reads import FENCED, Reads
 
 READ_S: Final = 0.025
 """How long a cancelled read takes to drain, and how long the rank takes to learn that a room has drained."""

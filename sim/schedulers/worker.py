@@ -15,12 +15,12 @@ from kvpoll.spec.trace import Assigned, Committed, Computed, Contents, GivenUp, 
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine import roles
 from kvpoll.statemachine.agreement import Report
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.client import Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Destination, Host, Request
 from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.room_choice import RoomChoice
 
 UNQUEUED: Final = roles.Queued()

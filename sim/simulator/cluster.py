@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import Any, Final
 
+from kvpoll.sim.schedulers.router import Router
 from kvpoll.sim.schedulers.worker import Worker
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.engines import DecodeEngine, Engine, PrefillEngine
@@ -16,7 +17,6 @@ from kvpoll.statemachine.ranks.engine import share_of
 from kvpoll.statemachine.ranks.host import PeerInstance, Reply, Request, engine_of
 from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.router import Router
 
 OVERDUE_CHECK_S: Final = 30.0
 

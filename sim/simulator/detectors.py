@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from kvpoll.sim.schedulers.simulated import Simulated
+from kvpoll.statemachine.probes import QuickRetries, ServerWatch
 from kvpoll.statemachine.ranks.host import PeerInstance
-from kvpoll.statemachine.ranks.probes import QuickRetries, ServerWatch
 from kvpoll.statemachine.ranks.rank import Rank
 
 

@@ -21,10 +21,10 @@ from kvpoll.sim.simulator.detectors import Detector, ServerDetector
 from kvpoll.spec.trace import HealthReported, NodeStarted, NodeStopped, covers, engine_of
 from kvpoll.statemachine.decisions import probes_ranks, reports_healthy, watches_server
 from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import PeerInstance, Request, rank_name
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.sender import Sender
 
 
 class Place(NamedTuple):

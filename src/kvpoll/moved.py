@@ -100,6 +100,20 @@ MODULES: Final = {
     "kvpoll.compat.scenarios": "kvpoll.sim.inputs.migration",
     "kvpoll.compat.memory_transport": "kvpoll.runtime.transports.memory",
     "kvpoll.commands.incident": "kvpoll.staging.incident",
+    **{
+        f"kvpoll.statemachine.ranks.{name}": f"kvpoll.statemachine.{side}.{name}"
+        for side, names in (
+            ("prefill", "aux_rows backlog chunks decode_ranks inbox registration sender"),
+            ("decode", "finder reads receiver successors"),
+        )
+        for name in names.split()
+    },
+    "kvpoll.statemachine.ranks.departure": "kvpoll.statemachine.prefill.drain",
+    "kvpoll.statemachine.ranks.epochs": "kvpoll.statemachine.prefill.epoch_check",
+    "kvpoll.statemachine.ranks.proofs": "kvpoll.statemachine.decode.path_proofs",
+    "kvpoll.statemachine.ranks.claims": "kvpoll.statemachine.decode.mapping_claims",
+    "kvpoll.statemachine.ranks.probes": "kvpoll.statemachine.probes",
+    "kvpoll.statemachine.ranks.router": "kvpoll.sim.schedulers.router",
     "kvpoll.statemachine.ranks.lockstep": "kvpoll.sim.schedulers.lockstep",
     **{f"{old}.{name}": f"{new}.{name}" for old, (new, names) in PACKAGES.items() for name in names.split()},
 }
@@ -122,9 +136,17 @@ SPLIT: Final = {
     "kvpoll.sim.faults": ("kvpoll.sim.inputs.faults", "kvpoll.sim.simulator.injector"),
     "kvpoll.sim.ordered": ("kvpoll.sim.simulator.ordered", "kvpoll.sim.inputs.order"),
     "kvpoll.sim.scenario_text": ("kvpoll.sim.inputs.scenario_text", "kvpoll.sim.outcomes.run_document"),
-    "kvpoll.runtime.embedded": (f"{RANKS}.sender", f"{RANKS}.receiver", f"{RANKS}.backlog"),
-    f"{RANKS}.prefill": (f"{RANKS}.sender", f"{RANKS}.backlog", "kvpoll.sim.schedulers.prefill"),
-    f"{RANKS}.decode": (f"{RANKS}.receiver", "kvpoll.sim.schedulers.decode"),
+    "kvpoll.runtime.embedded": (
+        "kvpoll.statemachine.prefill.sender",
+        "kvpoll.statemachine.decode.receiver",
+        "kvpoll.statemachine.prefill.backlog",
+    ),
+    f"{RANKS}.prefill": (
+        "kvpoll.statemachine.prefill.sender",
+        "kvpoll.statemachine.prefill.backlog",
+        "kvpoll.sim.schedulers.prefill",
+    ),
+    f"{RANKS}.decode": ("kvpoll.statemachine.decode.receiver", "kvpoll.sim.schedulers.decode"),
 }
 """Old module -> the modules that now hold some or all of its names."""
 

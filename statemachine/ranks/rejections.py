@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
-from kvpoll.statemachine.ranks.backlog import Backlog
+from kvpoll.statemachine.prefill.backlog import Backlog
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.messages import Abort, KeepAlive
 from kvpoll.statemachine.ranks.rank import LIVE, Rank
 from kvpoll.statemachine.ranks.room_index import Counterpart

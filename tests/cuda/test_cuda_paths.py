@@ -158,7 +158,7 @@ def test_memory_that_could_not_be_unmapped_is_mapped_only_with_keep_mappings(tmp
 
 
 def without_claims():
-    from kvpoll.statemachine.ranks import claims
+    from kvpoll.statemachine.decode import mapping_claims as claims
 
     claims.Claims.take = lambda *given: None
 

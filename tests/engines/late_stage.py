@@ -5,7 +5,7 @@ from typing import Any
 import probed_sender  # noqa: F401
 
 from kvpoll.runtime.hosting.writes import Writes
-from kvpoll.statemachine.ranks.sender import Sender
+from kvpoll.statemachine.prefill.sender import Sender
 
 LATE, BROKEN = range(7000, 7100), range(7100, 7200)
 admit, post = Sender._open, Writes.post

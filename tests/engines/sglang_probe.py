@@ -22,7 +22,7 @@ from kvpoll.engines.sglang.backend import Receiver, Sender
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.staging.servers.server import DELAY
-from kvpoll.statemachine.ranks.chunks import Chunks
+from kvpoll.statemachine.prefill.chunks import Chunks
 
 HEAD_BYTES = 256
 """One head of one token in every tiny model that is not MLA."""

@@ -30,7 +30,7 @@ from sglang_legs import has_traced, leg, listening, metric, until
 from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.sglang import SGLangPair
-from kvpoll.statemachine.ranks.backlog import UNOPENED_MAX
+from kvpoll.statemachine.prefill.backlog import UNOPENED_MAX
 
 COUNT = 4
 SEEDS = count()

@@ -12,7 +12,7 @@ from kvpoll.cli import main
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WritePosted, WriteSettled
-from kvpoll.statemachine.ranks.chunks import Chunks
+from kvpoll.statemachine.prefill.chunks import Chunks
 
 ONE = {"kind": "requests", "requests": [{"at_s": 1, "input_tokens": 4000, "output_tokens": 2}]}
 

@@ -10,7 +10,7 @@ from kvpoll.sim.inputs.scenario import parse_scenario
 from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
-from kvpoll.statemachine.ranks.chunks import Chunks
+from kvpoll.statemachine.prefill.chunks import Chunks
 from kvpoll.statemachine.ranks.fence import Dropped, Generations
 from kvpoll.statemachine.ranks.host import Path
 

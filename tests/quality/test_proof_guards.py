@@ -4,7 +4,7 @@ import pytest
 from support.emulated_cuda.mutants import mutated
 from support.proof_model import SAFE, SETUPS, marks_of
 
-from kvpoll.statemachine.ranks.proofs import Proof, next_step
+from kvpoll.statemachine.decode.path_proofs import Proof, next_step
 
 
 @pytest.mark.parametrize("faults", [1, pytest.param(2, marks=pytest.mark.slow)])

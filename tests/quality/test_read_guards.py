@@ -17,8 +17,8 @@ from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.reads import FENCED, REVOKED, Reads, frees_source
-from kvpoll.statemachine.ranks.receiver import Receiver
+from kvpoll.statemachine.decode.reads import FENCED, REVOKED, Reads, frees_source
+from kvpoll.statemachine.decode.receiver import Receiver
 
 PROTOCOL = load()
 SCENARIO = """

@@ -8,9 +8,9 @@ from kvpoll.commands.demo import ORIGINAL
 from kvpoll.spec import trace
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
+from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.dp_table import DpTable
 from kvpoll.statemachine.ranks import uses
-from kvpoll.statemachine.ranks.successors import Successors
 from kvpoll.statemachine.roles import Machines
 from kvpoll.testing import assert_holds
 

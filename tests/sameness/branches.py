@@ -12,7 +12,7 @@ FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 class Branch(NamedTuple):
-    """function: "ranks/sender.py Sender.post". source: ``CALLED``, or a statement's head and which way it went."""
+    """function: "prefill/sender.py Sender.post". source: ``CALLED``, or a statement's head and which way it went."""
 
     function: str
     source: str

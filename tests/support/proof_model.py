@@ -8,9 +8,9 @@ from itertools import product
 from typing import NamedTuple
 
 from kvpoll.sim.explorer.frozen import Frozen
-from kvpoll.statemachine.ranks.claims import Claim, Claims
-from kvpoll.statemachine.ranks.proofs import RETRY_MAX_S, Facts, Proof, next_step
-from kvpoll.statemachine.ranks.reads import Reads
+from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
+from kvpoll.statemachine.decode.path_proofs import RETRY_MAX_S, Facts, Proof, next_step
+from kvpoll.statemachine.decode.reads import Reads
 
 
 class Setup(NamedTuple):

@@ -32,7 +32,7 @@ from kvpoll.runtime.transports.tcp.transport import TcpPeer
 from kvpoll.runtime.transports.writing.posting import Hello, Write
 from kvpoll.runtime.transports.writing.writer_thread import Refused
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.proofs import next_step
+from kvpoll.statemachine.decode.path_proofs import next_step
 
 ITEMS_MAX: Final = 1 << 14
 """The most pages or listed ranges in one offer."""

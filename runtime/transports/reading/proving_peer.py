@@ -1,6 +1,6 @@
 """Decode's reads from one agent of prefill, each through a path that has been proved (docs/decisions/0017-fences.md).
 
-``statemachine/ranks/proofs.py`` decides. This module makes the calls into the library that it asks for.
+``statemachine/decode/path_proofs.py`` decides. This module makes the calls into the library that it asks for.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from kvpoll.runtime.transports.plans.parts import Part, Side
 from kvpoll.runtime.transports.reading.samples import Samples
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
 from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
-from kvpoll.statemachine.ranks.claims import Claim, Claims
-from kvpoll.statemachine.ranks.proofs import Facts, Proof
+from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
+from kvpoll.statemachine.decode.path_proofs import Facts, Proof
 
 CLAIMS: Final = Claims(threading.Lock())
 """One table for the process, like UCX's cache."""

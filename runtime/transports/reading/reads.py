@@ -1,7 +1,7 @@
 """Decode's side of the read path: it checks prefill's offers (``offers.py``), and reads with NIXL or Mooncake.
 
 A read is a ``Write`` into this process, performed by a ``ProvingPeer`` for each agent of prefill. Which offers are
-taken, how they are answered and when a room has drained is decided in ``statemachine/ranks/reads.py``.
+taken, how they are answered and when a room has drained is decided in ``statemachine/decode/reads.py``.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvpoll.runtime.transports.reading.proving_peer import ProvingPeer, Read
 from kvpoll.runtime.transports.tcp import owner as wire
 from kvpoll.runtime.transports.writing.posting import PostedWrites, decode
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.reads import FENCED, Reads
+from kvpoll.statemachine.decode.reads import FENCED, Reads
 
 SIGN_S: Final = 0.5
 """While a read makes progress, prefill gets a sign of life at this interval."""

@@ -52,7 +52,7 @@ from kvpoll.runtime.transports.writing.posting import (
 )
 from kvpoll.runtime.transports.writing.writer_thread import accept
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.reads import REVOKED as REVOKED
+from kvpoll.statemachine.decode.reads import REVOKED as REVOKED
 
 MESSAGE_BYTES_MAX: Final = 1 << 20
 STALL_S: Final = 30.0

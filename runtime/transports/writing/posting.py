@@ -19,7 +19,7 @@ from kvpoll.runtime.system import threads
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, TransportError, Wake
 from kvpoll.runtime.transports.interface import one_line as one_line
 from kvpoll.runtime.transports.plans.ranges import Planned
-from kvpoll.statemachine.ranks.reads import frees_source
+from kvpoll.statemachine.decode.reads import frees_source
 
 VERSION: Final = 3
 """The version of descriptors and of the handshake between transports."""

@@ -22,10 +22,10 @@ from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.sim.simulator.mechanisms.transport import SourceMemory
 from kvpoll.spec.trace import Committed, GivenUp, Pair, Surveyed, engine_of
 from kvpoll.spec.vocabulary import Incarnation, Poll
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Destination, Request, Writer
 from kvpoll.statemachine.ranks.messages import AnyMessage
-from kvpoll.statemachine.ranks.receiver import Receiver
-from kvpoll.statemachine.ranks.sender import Sender
 
 HEARTBEATS_PER_LEASE: Final = 6
 EXTENSION: Final = 2 / 3

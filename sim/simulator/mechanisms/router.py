@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvpoll.sim.hooks import RouterHooks
+from kvpoll.sim.schedulers.router import Fleet, Router
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.spec.trace import GivenUp
 from kvpoll.statemachine.ranks.host import Request
-from kvpoll.statemachine.ranks.router import Fleet, Router
 
 RESET: Final = "connection_reset"
 

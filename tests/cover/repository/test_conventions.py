@@ -250,7 +250,7 @@ def test_there_is_no_import_cycle() -> None:
         module: {module_with(name) for _, name in imports(path, (ROOT / path).read_text("utf-8"))} - {module, ""}
         for module, path in paths.items()
     }
-    assert "kvpoll.statemachine.ranks.rank" in graph["kvpoll.statemachine.ranks.sender"]
+    assert "kvpoll.statemachine.ranks.rank" in graph["kvpoll.statemachine.prefill.sender"]
     TopologicalSorter(graph).prepare()  # raises CycleError
 
 

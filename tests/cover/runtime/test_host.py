@@ -26,8 +26,8 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Marked
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.launcher import Launcher
+from kvpoll.statemachine.prefill.chunks import Chunks
 from kvpoll.statemachine.ranks import messages
-from kvpoll.statemachine.ranks.chunks import Chunks
 from kvpoll.statemachine.ranks.host import Destination, Listing
 from kvpoll.statemachine.ranks.peers import PeerTable
 

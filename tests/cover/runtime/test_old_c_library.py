@@ -76,7 +76,7 @@ from {package} import {name}
         ("kvpoll.sim", "Scenario", "kvpoll.sim.inputs.scenario"),
         ("kvpoll.reports", "Story", "kvpoll.reports.drawing.reading"),
         ("kvpoll.testing", "invariant", "kvpoll.sim.inputs.own_invariants"),
-        ("kvpoll.runtime.embedded", "SenderRank", "kvpoll.statemachine.ranks.sender"),
+        ("kvpoll.runtime.embedded", "SenderRank", "kvpoll.statemachine.prefill.sender"),
     ],
 )
 def test_a_failed_lazy_import_shows_its_cause(package: str, name: str, module: str) -> None:

@@ -14,7 +14,7 @@ from kvpoll.runtime.hosting import outages, silences
 from kvpoll.runtime.hosting.outages import LASTING_S, REMEMBERED_S, Outages
 from kvpoll.runtime.hosting.silences import LOOK_S, Silences
 from kvpoll.runtime.transports import nixl
-from kvpoll.statemachine.ranks import backlog
+from kvpoll.statemachine.prefill import backlog
 
 PEER, OTHER = ("D0", 1), ("D1", 1)
 LOOKS = round(silences.LIMIT_S / LOOK_S)

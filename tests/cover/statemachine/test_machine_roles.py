@@ -303,13 +303,13 @@ def test_sglang_routers_wait_for_both_legs() -> None:
 
 HOUSE = Path(__file__).resolve().parents[3]
 CARRIERS = {
-    "sender": ["statemachine/ranks/sender.py", "statemachine/ranks/rank.py"],
-    "receiver": ["statemachine/ranks/receiver.py", "statemachine/ranks/rank.py"],
-    "registration": ["statemachine/ranks/registration.py"],
+    "sender": ["statemachine/prefill/sender.py", "statemachine/ranks/rank.py"],
+    "receiver": ["statemachine/decode/receiver.py", "statemachine/ranks/rank.py"],
+    "registration": ["statemachine/prefill/registration.py"],
     "registry": ["sim/simulator/bootstrap.py"],
     "peer": ["statemachine/ranks/peers.py"],
     "collective": ["sim/schedulers/lockstep.py"],
-    "router": ["statemachine/ranks/router.py"],
+    "router": ["sim/schedulers/router.py"],
 }
 """Who steps the machines of a role and knows its orders by name."""
 

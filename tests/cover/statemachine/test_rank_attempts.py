@@ -5,8 +5,8 @@ from __future__ import annotations
 from support.sim_stage import A, Stage
 
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.prefill.backlog import EARLY_MAX
 from kvpoll.statemachine.ranks import messages
-from kvpoll.statemachine.ranks.backlog import EARLY_MAX
 from kvpoll.statemachine.ranks.host import Destination
 from kvpoll.statemachine.ranks.uses import Uses
 

@@ -18,8 +18,8 @@ from kvpoll.engines.vllm.kinds import Block
 from kvpoll.engines.vllm.weights import Adapter, Mark, Updates
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.aux_row import Stamp
+from kvpoll.statemachine.decode.receiver import DECLINED
 from kvpoll.statemachine.pins import FailedLoads
-from kvpoll.statemachine.ranks.receiver import DECLINED
 
 logger = init_logger("vllm.kvpoll")
 

@@ -26,6 +26,7 @@ from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.system.own_host import own_secret
+from kvpoll.sim.schedulers.router import Router
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, FaultEnded, GivenUp, HealthReported, Marked, NodeStopped, Stream, decode
@@ -36,7 +37,6 @@ from kvpoll.staging.cluster.staged import Faults
 from kvpoll.statemachine.decisions import reports_healthy
 from kvpoll.statemachine.ranks.engine import share_of
 from kvpoll.statemachine.ranks.host import Request, engine_of, is_of, rank_name
-from kvpoll.statemachine.ranks.router import Router
 from kvpoll.statemachine.roles import Machines
 
 START_LIMIT_S: Final = 60.0

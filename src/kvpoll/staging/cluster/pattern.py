@@ -29,7 +29,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Contents, PageTag, Pair
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.config import place
-from kvpoll.statemachine.ranks.finder import PeerRank
+from kvpoll.statemachine.decode.finder import PeerRank
 
 Words = NDArray[np.uint64]
 

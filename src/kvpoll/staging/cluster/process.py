@@ -42,10 +42,10 @@ from kvpoll.staging.cluster.endpoint_rank import EndpointRank
 from kvpoll.staging.cluster.endpoints import open_endpoint, request_of
 from kvpoll.staging.cluster.pattern import PatternPool
 from kvpoll.staging.cluster.staged import Staged, order_in, request_in, tell_launcher
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.messages import AnyMessage
-from kvpoll.statemachine.ranks.receiver import Receiver
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 

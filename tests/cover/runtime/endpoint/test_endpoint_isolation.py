@@ -6,7 +6,7 @@ import pytest
 from support.endpoint_stage import LIMIT_S, Stage, over, until
 
 from kvpoll.runtime import KVPoll
-from kvpoll.statemachine.ranks import backlog
+from kvpoll.statemachine.prefill import backlog
 
 SLOW_KEEP_ALIVES = dict.fromkeys(("bootstrap_timeout_s", "waiting_timeout_s"), 3000) | {"admission_timeout_s": 2900}
 

@@ -14,7 +14,7 @@ from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.staged import Faults, Staged
-from kvpoll.statemachine.ranks import backlog
+from kvpoll.statemachine.prefill import backlog
 
 LOST = 12
 """Heartbeats that are lost before the link is back; long before, decode has given prefill up."""

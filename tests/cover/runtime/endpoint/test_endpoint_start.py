@@ -533,7 +533,7 @@ def test_a_prefill_that_others_will_look_for_in_vain_is_told_so(caplog: pytest.L
 
 
 def test_prefill_is_not_drained_while_it_keeps_a_chunk_that_was_never_computed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvpoll.statemachine.ranks.chunks.READY_PAUSE_S", 0.3)
+    monkeypatch.setattr("kvpoll.statemachine.prefill.chunks.READY_PAUSE_S", 0.3)
     with Stage() as stage:
         source, _ = stage.ready()
         source.send([0], after=lambda: False)

@@ -45,7 +45,10 @@ from kvpoll.runtime.control.messages import Envelope
 
 SEEDS = range(*map(int, os.environ.get("THREAD_SEEDS", "0:20").split(":")))
 SWITCHED = {module.__file__ for module in (endpoint, health, loop, metrics, rank_client, transfer)} | {__file__}
-RANKS = str(Path(rank_client.Sender.admit.__code__.co_filename).parent)
+RANKS = tuple(
+    str(Path(rank_client.Sender.admit.__code__.co_filename).parents[1] / each)
+    for each in ("ranks", "prefill", "decode")
+)
 ENDED = (KVPoll.Failed, KVPoll.Success)
 REQUESTS = 4
 

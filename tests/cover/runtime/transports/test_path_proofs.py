@@ -10,8 +10,8 @@ from kvpoll.runtime.transports.gpu import bounce
 from kvpoll.runtime.transports.nixl import agent as nixl_agent
 from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.runtime.transports.reading import proving_peer
-from kvpoll.statemachine.ranks import proofs
-from kvpoll.statemachine.ranks.claims import Claim, Claims
+from kvpoll.statemachine.decode import path_proofs as proofs
+from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from kvpoll.runtime.transports.interface import DONE, Tag, TransportError
 from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.runtime.transports.reading import paths, reads
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.ranks.reads import FENCED
+from kvpoll.statemachine.decode.reads import FENCED
 
 HALF, PROMPT = replace(LAYOUT, tp_size=2), range(0, 20, 2)
 
@@ -99,7 +99,7 @@ def test_offers_are_taken_within_the_port_range_of_the_library(library, monkeypa
         assert offer(1) == DONE and 14000 <= decode.reader.receiver.port <= 14999
 
 
-# -- what the transport adds to the decisions of statemachine/ranks/reads.py, each with a mutant
+# -- what the transport adds to the decisions of statemachine/decode/reads.py, each with a mutant
 
 
 def the_answer_follows_the_last_copy(library, patch):

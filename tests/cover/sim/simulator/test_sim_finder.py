@@ -285,7 +285,7 @@ def test_a_dp_rank_that_the_server_never_learns_is_asked_for_a_limited_time(monk
 
     The limit is how long a prefill rank would remember the abort, or decode's tombstone if there are many.
     """
-    monkeypatch.setattr("kvpoll.statemachine.ranks.finder.PATIENT_ROOMS", patient)
+    monkeypatch.setattr("kvpoll.statemachine.decode.finder.PATIENT_ROOMS", patient)
     story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=ALONE)
     plant = story.cluster()
     server = plant.servers[0]

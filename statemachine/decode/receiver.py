@@ -11,14 +11,16 @@ from typing import ClassVar, Final, Protocol, get_args
 from kvpoll.spec.trace import Addressed, Fenced, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.decisions import fences, searches_late
+from kvpoll.statemachine.decode.finder import Finder, PeerRank
+from kvpoll.statemachine.decode.memory_waits import Introductions
+from kvpoll.statemachine.decode.successors import Successors
+from kvpoll.statemachine.decode.untold import Untold
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import decode_timers
 from kvpoll.statemachine.ranks.fence import Generations
-from kvpoll.statemachine.ranks.finder import Finder, PeerRank
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, engine_of, is_of
-from kvpoll.statemachine.ranks.memory_waits import Introductions
 from kvpoll.statemachine.ranks.messages import (
     Abort,
     AbortAck,
@@ -37,8 +39,6 @@ from kvpoll.statemachine.ranks.messages import (
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.quarantine import UNPROVEN
 from kvpoll.statemachine.ranks.rank import LIVE, Rank, Trigger
-from kvpoll.statemachine.ranks.successors import Successors
-from kvpoll.statemachine.ranks.untold import Untold
 
 IS_DUMMY: Final = attrgetter("dummy")
 

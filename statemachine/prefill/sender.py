@@ -1,7 +1,7 @@
 """The prefill side of the protocol: the engine's calls and the machine's actions.
 
 Its parts have one job each: ``inbox`` (decode's messages), ``decode_ranks`` (the answers), ``chunks`` and ``aux_rows``
-(writes), ``registration``, and ``departure`` (drain).
+(writes), ``registration``, and ``drain``.
 """
 
 from __future__ import annotations
@@ -14,14 +14,15 @@ from kvpoll.spec.vocabulary import REFUSALS, Incarnation, Outcome, Poll, WriteOu
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
-from kvpoll.statemachine.ranks.aux_rows import AuxRows
-from kvpoll.statemachine.ranks.chunks import SENDING, Chunks
+from kvpoll.statemachine.prefill.aux_rows import AuxRows
+from kvpoll.statemachine.prefill.chunks import SENDING, Chunks
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.drain import Drain
+from kvpoll.statemachine.prefill.inbox import Inbox
+from kvpoll.statemachine.prefill.registration import Placement, Registrar
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
-from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
-from kvpoll.statemachine.ranks.departure import Departure
 from kvpoll.statemachine.ranks.engine import prefill_timers
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, unique_index
-from kvpoll.statemachine.ranks.inbox import Inbox
 from kvpoll.statemachine.ranks.messages import (
     Abort,
     AnyMessage,
@@ -35,7 +36,6 @@ from kvpoll.statemachine.ranks.messages import (
     WriteGrant,
 )
 from kvpoll.statemachine.ranks.rank import CLEARED, KEYS, LIVE, Rank, Trigger
-from kvpoll.statemachine.ranks.registration import Placement, Registrar
 
 
 class Sender(Rank):
@@ -55,7 +55,7 @@ class Sender(Rank):
         self.rows = AuxRows(self, config.rows)
         self.chunks = Chunks(self, self.decodes, self.rows)
         self.registrar = Registrar(self, self._unregistered, self.decodes)
-        self.departure: Departure | None = None
+        self.departure: Drain | None = None
         self.is_server_down = False
         self._stops_writes = decisions.stops_writes(host.profile)
 
@@ -176,7 +176,7 @@ class Sender(Rank):
     def drain(self) -> None:
         """Reject new requests, and fail at once those that only decode knows of. Admitted requests finish."""
         super().drain()
-        self.departure = self.departure or Departure(self, self.decodes, self.registrar)
+        self.departure = self.departure or Drain(self, self.decodes, self.registrar)
         self.timers.spread(self.inbox.never_open, list(self.inbox.backlog.announced))
         self.departure.withdraw()
 

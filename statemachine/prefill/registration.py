@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
-from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.rejections import conflict_key
 from kvpoll.statemachine.roles import Registration

@@ -12,10 +12,10 @@ from __future__ import annotations
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import searches_late, tells_failure
+from kvpoll.statemachine.decode.finder import Finder
 from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.engine import remembered_s
-from kvpoll.statemachine.ranks.finder import Finder
 from kvpoll.statemachine.ranks.rank import Rank
 
 

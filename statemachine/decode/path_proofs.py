@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Set
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
-from kvpoll.statemachine.ranks.claims import Claim, Claims
+from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
 
 UNPROVED: Final = "the path is not proved; repeat the offer with samples"
 SEND: Final = "decode cannot read this; send the bytes"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.host import Listing
 from kvpoll.statemachine.ranks.messages import Abort, Destination, Metadata
 from kvpoll.statemachine.ranks.rank import Rank

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.sender import Sender
 from kvpoll.statemachine.roles import Peer
 
 NOT_LISTED: Final = 404

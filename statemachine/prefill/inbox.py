@@ -5,10 +5,10 @@ from __future__ import annotations
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions, groups
 from kvpoll.statemachine.machine import Room
-from kvpoll.statemachine.ranks.backlog import Backlog
+from kvpoll.statemachine.prefill.backlog import Backlog
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.epoch_check import refuses_epochs
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
-from kvpoll.statemachine.ranks.epochs import refuses_epochs
 from kvpoll.statemachine.ranks.host import Listing
 from kvpoll.statemachine.ranks.messages import Abort, Destination, Inquiry, KeepAlive, Metadata
 from kvpoll.statemachine.ranks.rank import KEYS, Rank

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvpoll.spec.vocabulary import Incarnation, Poll
-from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.registration import Registrar
 from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.messages import Goodbye, Leaving
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.registration import Registrar
 
 
-class Departure:
+class Drain:
     """One rank's drain. sought: the rooms of admitted requests for which decode may still have to look this rank up."""
 
     def __init__(self, rank: Rank, decodes: DecodeRanks, registrar: Registrar) -> None:

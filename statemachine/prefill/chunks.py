@@ -10,9 +10,9 @@ from typing import Any, Final
 from kvpoll.spec.vocabulary import Incarnation, Poll, WriteOutcome
 from kvpoll.statemachine import decisions, groups
 from kvpoll.statemachine.groups import Pages
-from kvpoll.statemachine.ranks.aux_rows import AuxRows, LastChunk
+from kvpoll.statemachine.prefill.aux_rows import AuxRows, LastChunk
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.decode_ranks import DecodeRanks
 from kvpoll.statemachine.ranks.fence import Dropped
 from kvpoll.statemachine.ranks.messages import Destination, WriteGrant, WriteRequest
 from kvpoll.statemachine.ranks.rank import Rank

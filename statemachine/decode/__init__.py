@@ -1,0 +1,1 @@
+"""The decode side of the protocol. Start with ``receiver``; the other modules are its parts."""

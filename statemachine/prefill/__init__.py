@@ -1,0 +1,1 @@
+"""The prefill side of the protocol. Start with ``sender``; the other modules are its parts."""
