@@ -16,7 +16,8 @@ class Adapter:
     """The default settings of one adapter, which scenarios can run with too.
 
     counts_attempts: the engine passes attempt numbers to its ranks. dispatch: "concurrent" or "prefill_first".
-    numbers: the timeouts and limits that differ from the reference protocol's.
+    numbers: the timeouts and limits that differ from the reference protocol's. frees_during_step: decode frees a
+    finished request's pages while one more step still writes to them.
     """
 
     name: str
@@ -25,6 +26,7 @@ class Adapter:
     dispatch: str
     transport: str
     numbers: Mapping[str, float]
+    frees_during_step: bool = False
 
     def defaults(self, given: Iterable[str]) -> dict[str, float]:
         """The adapter's timeouts and limits that still apply when an operator has set those named in ``given``.

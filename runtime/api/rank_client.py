@@ -106,6 +106,10 @@ class RankClient:
         if not self._has_ended:
             self.host.loop.post(function, *arguments)
 
+    def do_later(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
+        """As ``do``, after a delay."""
+        self.do(self.host.loop.after, delay_s, function, *arguments)
+
     def refuse_own_thread(self, what: str) -> None:
         """Raises TransferError in the endpoint's thread, which is where callbacks run: it would wait for itself."""
         if threading.current_thread() is self._thread:

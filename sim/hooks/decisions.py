@@ -213,6 +213,13 @@ class FreesBeforeLastStep(DecodeHooks):
         self.release(job)
 
 
+class PublishesDuringStep(DecodeHooks):
+    """Pages are published while an asynchronous step still writes to them for their previous owner."""
+
+    def publish(self, job: Job, pages: Pages) -> None:
+        self.publish_now(job, pages)
+
+
 class KeepsRowOwner(DecodeHooks):
     """Aux rows are not erased, although the engine's corruption check expects an empty row until the write lands."""
 
@@ -295,6 +302,7 @@ HOOKS_OF: Final[dict[str, tuple[type[Hooks], ...]]] = {
     "staging_release=on_success": (KeepsSlotOnFailure,),
     "batch_gate=sleeps": (SleepsBelowMinBatch,),
     "step_release=at_once": (FreesBeforeLastStep,),
+    "step_publish=at_once": (PublishesDuringStep,),
     "aux_owner=stale": (KeepsRowOwner,),
     "abort_reach=misses_running": (AbortMissesRunning,),
     "local_failure=alone": (DropsAlone,),

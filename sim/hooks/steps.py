@@ -256,6 +256,10 @@ class DecodeHooks(SchedulerHooks):
         """The requests that the router will send to this engine, and that have not arrived."""
         return self._next.upstream()
 
+    def publish_now(self, job: Job, pages: Pages) -> None:
+        """As ``publish``, without waiting for a step that is in flight."""
+        self._next.publish_now(job, pages)
+
     def row(self, job: Job) -> AuxRow | None:
         """What the aux row of a request holds. None if it has no row, or the row is erased."""
         return self._next.row(job)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from functools import partial
 from operator import attrgetter
 from typing import ClassVar, Final, Protocol, get_args
@@ -54,6 +54,9 @@ OTHER_PROMPT: Final = (
 MISROUTED: Final = ("never_opened", "prefill_lost")
 """Causes by which prefill reports that a request may have been meant for another instance."""
 
+IDLE_CHECK_S: Final = 0.001
+"""The interval at which the device is asked whether it is done with pages that wait to be published."""
+
 
 class PageSet(Protocol):
     """A ``set`` of page numbers, or a host's faster one for long lists."""
@@ -70,7 +73,8 @@ class Receiver(Rank):
 
     routes: the prefill ranks of each room. aux: the aux rows. rowless: published pages that wait for an aux row.
     is_starved: all aux rows, or all pages of a group, are quarantined, and no fence will bring them back. generations:
-    where the transport has them. ungranted: published rooms whose writers must ask first, and have not.
+    where the transport has them. ungranted: published rooms whose writers must ask first, and have not. in_use: pages
+    that the device may still access, with the function that reports when it is done.
     """
 
     role = "receiver"
@@ -81,6 +85,7 @@ class Receiver(Rank):
         self.aux = Pool(host, self.node, "aux", config.rows)
         self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
         self.rowless: OrderedDict[Entry, Pages] = OrderedDict()
+        self.in_use: dict[Entry, tuple[Pages, Callable[[], bool]]] = {}
         self.finder = Finder(self, self._found)
         self.successors = Successors(self)
         self.introductions = Introductions(self)
@@ -99,7 +104,7 @@ class Receiver(Rank):
             super().kept()
             | {"peers": len(self.routes), "searches": searches, "aux_rows": rows}
             | {
-                "rowless": len(self.rowless),
+                "rowless": len(self.rowless) + len(self.in_use),
                 "introductions": len(self.introductions.due),
                 "untold": len(self.untold.rooms),
                 "ungranted": len(self.ungranted or ()),
@@ -129,19 +134,46 @@ class Receiver(Rank):
         self.abort(pair, DECLINED)
         self.release(pair)
 
-    def publish(self, pair: Pair, pages: Pages) -> None:
-        """Send the destination pages to the prefill ranks, as soon as an aux row is free.
+    def publish(self, pair: Pair, pages: Pages, is_idle: Callable[[], bool] | None = None) -> None:
+        """Send the destination pages to the prefill ranks, once ``is_idle`` returns True and an aux row is free.
+
+        is_idle: whether the device has finished its work for the pages' previous owner. Prefill's writes are not
+        ordered with that work, so it could overwrite them.
 
         The rank holds the pages until ``Client.pages_freed``; those of a request that has failed come back at once.
         """
         entry = self.entries.get(pair)
         if entry is None or self.poll(entry) != "WaitingForInput":
             self.client.pages_freed(Incarnation(*pair, self.epoch), pages, False)
+        elif is_idle is not None:
+            self.in_use[entry] = pages, is_idle
+            self._publish_if_idle(entry)
+            if self.in_use:
+                self.timers.repeat(IDLE_CHECK_S, self._check_device)
         elif self.aux.size and (self.rowless or not self.aux.free):
             self.rowless[entry] = pages
             self._publish_waiting()
         else:
             self._publish(entry, pages)
+
+    def _check_device(self) -> bool:
+        """Publish what has become idle. Requests that share one event cost one query while it is pending."""
+        pending = None
+        for entry, (_, is_idle) in list(self.in_use.items()):
+            if entry in self.in_use and is_idle != pending and not self.stopped:
+                self._publish_if_idle(entry)
+                pending = is_idle if entry in self.in_use else None
+        return bool(self.in_use) and not self.stopped
+
+    def _publish_if_idle(self, entry: Entry) -> None:
+        pages, is_idle = self.in_use[entry]
+        try:
+            if not is_idle():
+                return
+        except BaseException as error:  # raised by the device, or by the engine's function
+            self.fail(entry.incarnation, "not_computed", f"{type(error).__name__}: {error}")
+        if self.in_use.pop(entry, None):
+            self.publish(entry.incarnation.pair, pages)
 
     def _publish_waiting(self) -> None:
         while self.rowless and self.aux.free:
@@ -326,6 +358,8 @@ class Receiver(Rank):
             self.untold.add(entry)
             if entry in self.rowless:
                 self.client.pages_freed(own, self.rowless.pop(entry), False)
+            elif entry in self.in_use:
+                self.client.pages_freed(own, self.in_use.pop(entry)[0], False)
 
     def send_metadata(self, own: Incarnation) -> None:
         """Action: send the pages of a request to each of its prefill ranks. The first of them fills the aux row."""

@@ -55,6 +55,12 @@ def test_the_reference_holds_with_a_feature_under_random_faults(model, mark):
     assert any(result.outcome.marks.get(mark) for result in results)
 
 
+def test_sglangs_decode_must_not_publish_pages_under_a_step():
+    safe = sim.run("vllm-45357", adapter="sglang")
+    assert safe.holds and safe.outcome.marks["publish_waited"] and not safe.outcome.causes
+    assert broken("vllm-45357", adapter="sglang", profile="reference+step_publish=at_once") == {"S1"}
+
+
 @pytest.mark.parametrize(
     ("activity", "before", "after"),
     [("scheduler", "Delivered", "Queued"), ("listener", "Queued", "Computed"), ("transfer", "Computed", "WritePosted")],

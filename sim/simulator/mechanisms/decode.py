@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Final
 
 from kvpoll.sim.hooks import AuxRow, DecodeHooks, Pages
@@ -14,6 +15,7 @@ from kvpoll.sim.simulator.mechanisms.router import RetryingRouter
 from kvpoll.sim.simulator.mechanisms.scheduler import HookedScheduler
 from kvpoll.sim.simulator.mechanisms.stage import Stage
 from kvpoll.sim.simulator.mechanisms.transport import DetailedTransport
+from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.trace import Committed, GivenUp, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, Memory, Report
@@ -28,6 +30,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     prefixes: the pages of each request that are filled from the cache. ring: the staging slots in use, oldest first,
     and whether each is done; only the oldest can be reused. bad_rows: requests whose aux row has failed its check.
+    in_flight: requests whose pages were freed while their last step still runs.
     """
 
     def __init__(
@@ -38,6 +41,9 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         self.prefixes: dict[Pair, Pages] = {}
         self.ring: dict[Incarnation, bool] = {}
         self.bad_rows: set[Incarnation] = set()
+        self.in_flight: set[Incarnation] = set()
+        adapter = ADAPTERS.get(self.host.topology.adapter)
+        self._frees_during_step = adapter is not None and adapter.frees_during_step
         queued, grant, publish = self.if_queued, super()._grant, super().publish
         self.install(
             stage,
@@ -48,7 +54,8 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
                 "preempt": lambda job: None,  # recomputing locally needs nothing from the protocol
                 "admit": queued(lambda job: grant(job, self.pages_of(job.request)), "Preallocation"),
                 "load_prefix": self._load_prefix,
-                "publish": lambda job, pages: publish(job, tuple(pages)),
+                "publish": self._publish_after_step,
+                "publish_now": lambda job, pages: publish(job, tuple(pages)),
                 "clear_row": super().clear_row,
                 "check_row": lambda job, row: bool(row.room and row.first_token),
                 "free_slot": self._free_slot,
@@ -117,6 +124,12 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
             self.prefixes[job.pair], pages = pages[:cached], pages[cached:]
         self.hooks.publish(job, pages)
 
+    def _publish_after_step(self, job: Job, pages: Pages) -> None:
+        is_idle = partial(self.in_flight.isdisjoint, tuple(self.in_flight)) if self.in_flight else None
+        if is_idle is not None:
+            self.host.mark(self.node, "publish_waited")
+        self.rank.publish(job.pair, tuple(pages), is_idle)
+
     def _load_prefix(self, job: Job, pages: Pages) -> bool:
         if self.stage.strikes("cache_eviction", self.node):
             return False
@@ -172,13 +185,24 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
 
     def _finish(self, job: Job) -> None:
         """With asynchronous steps, one more step is in flight, and writes to the request's last page."""
-        if self.stage.model.async_steps:
-            step_s = self.engine.shape.iteration_s
-            self.host.mark(self.node, "step_in_flight")
-            self.transport.write_locally(self.node, job.own, job.entry.pages[-1], step_s)
-            self.host.after(step_s, self._finish_now, job)
-        else:
+        if not self.stage.model.async_steps:
             self._finish_now(job)
+            return
+        step_s, page = self.engine.shape.iteration_s, job.entry.pages[-1]
+        self.host.mark(self.node, "step_in_flight")
+        if self._frees_during_step:
+            self.in_flight.add(job.own)
+            self.host.after(step_s, self._end_step, job.own, page)
+            self._finish_now(job)
+        else:
+            self.transport.write_locally(self.node, job.own, page, step_s)
+            self.host.after(step_s, self._finish_now, job)
+
+    def _end_step(self, own: Incarnation, page: int) -> None:
+        """The device orders this write before its later steps, so it conflicts only with a page that is published."""
+        self.in_flight.discard(own)
+        if not self.rank.stopped and any(page in pages for pages in self.rank.held.values()):
+            self.transport.write_locally(self.node, own, page, 0.0)
 
     def _finish_now(self, job: Job) -> None:
         if not self.rank.stopped:
