@@ -45,7 +45,7 @@ def prefill(address: str, told: Any) -> None:
             transfer.send([], last=True, first_token=sum(prompt), prompt_tokens=len(prompt))
             told.put(f"prefill {room}: {transfer.wait(timeout_s=30).name} ({transfer.failure or 'all sent'})")
             transfer.release()
-            transfer.wait_pages_free(timeout_s=30)
+            transfer.wait_pages_reusable(timeout_s=30)
 
 
 def decode(address: str, told: Any) -> None:

@@ -15,7 +15,7 @@ from transformers.generation import continuous_batching
 
 from kvpoll.runtime import KVPool, Layout
 
-PAGE_TOKENS, PAGES = 16, 256
+PAGE_TOKENS, PAGES, CHUNK_TOKENS = 16, 256, 32
 
 
 class Engine:
@@ -23,7 +23,7 @@ class Engine:
         library: Any = transformers  # its continuous batching has no complete annotations
         self.model = library.AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
         config = library.ContinuousBatchingConfig(
-            page_size=PAGE_TOKENS, num_blocks=pages, max_batch_tokens=256, allow_block_sharing=False
+            page_size=PAGE_TOKENS, num_blocks=pages, max_batch_tokens=CHUNK_TOKENS, allow_block_sharing=False
         )
         manager = self.model.init_continuous_batching(
             library.GenerationConfig(do_sample=False, eos_token_id=-1), config
@@ -62,6 +62,14 @@ class Engine:
     def pages_in_use(self) -> int:
         return sum(map(len, self.allocator.block_table.values()))
 
+    async def compute_chunk(self, request: Any) -> tuple[list[int], int | None]:
+        """Compute more of a prompt. Returns the pages that this has completed, and at the end the first token."""
+        first, tokens = request.position_offset // PAGE_TOKENS, request.generated_tokens
+        request.status = continuous_batching.RequestStatus.PREFILLING
+        await self._run_until(request, lambda: tokens or request.position_offset // PAGE_TOKENS > first)
+        end = -(-len(request.initial_tokens) // PAGE_TOKENS) if tokens else request.position_offset // PAGE_TOKENS
+        return list(self.allocator.block_table[request.request_id][first:end]), tokens[0] if tokens else None
+
     async def generate(self, request: Any, new_tokens: int, first_token: int | None = None) -> list[int]:
         """Run a request in the batch. With ``first_token``, its pages already hold the KV of the prompt."""
         request.status = continuous_batching.RequestStatus.PREFILLING
@@ -70,13 +78,16 @@ class Engine:
             request.position_offset, request.remaining_prefill_tokens = len(request.initial_tokens), []
             request.update_and_check_completion(first_token, None)
         tokens: list[int] = request.generated_tokens
+        await self._run_until(request, lambda: len(tokens) >= new_tokens or (tokens and tokens[-1] in self.stop_tokens))
+        return tokens
+
+    async def _run_until(self, request: Any, is_done: Callable[[], object]) -> None:
         self.batch.scheduler.active_requests[request.request_id] = request
         try:
-            while len(tokens) < new_tokens and not (tokens and tokens[-1] in self.stop_tokens):
+            while not is_done():
                 await self._stepped.wait()
         finally:
             del self.batch.scheduler.active_requests[request.request_id]
-        return tokens
 
     async def run(self, on_step: Callable[[], None]) -> None:
         """The scheduler's loop. A step blocks the event loop, so nothing changes the batch while it runs."""

@@ -16,10 +16,14 @@ class TransferFailed(Exception):
 
 async def prefill(engine: Engine, endpoint: PrefillEndpoint, room: int, prompt: list[int]) -> None:
     request = engine.request(prompt)
-    async with endpoint.admit(room, on_pages_free=freeing(engine, request)) as transfer:
+    async with endpoint.admit(room, on_pages_reusable=freeing(engine, request)) as transfer:
         await expect(transfer, KVPoll.WaitingForInput)
-        pages = await engine.allocate(request, 1)
-        [token] = await engine.generate(request, 1)
+        await engine.allocate(request, 1)
+        pages, token = await engine.compute_chunk(request)
+        while token is None:
+            if not transfer.send(pages):
+                raise TransferFailed(transfer.failure)
+            pages, token = await engine.compute_chunk(request)
         transfer.send(pages, last=True, first_token=token, payload=digest(prompt))
         await expect(transfer, KVPoll.Success)
 
@@ -28,7 +32,7 @@ async def decode(
     engine: Engine, endpoint: DecodeEndpoint, room: int, bootstrap: str, prompt: list[int], new_tokens: int
 ) -> list[int]:
     request = engine.request(prompt)
-    async with endpoint.admit(room, bootstrap, on_pages_free=freeing(engine, request)) as transfer:
+    async with endpoint.admit(room, bootstrap, on_pages_reusable=freeing(engine, request)) as transfer:
         await expect(transfer, KVPoll.WaitingForInput)
         transfer.publish(await engine.allocate(request, new_tokens), expect=digest(prompt))
         await expect(transfer, KVPoll.Success)

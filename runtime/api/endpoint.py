@@ -537,6 +537,7 @@ class PrefillEndpoint(Endpoint):
         *,
         computing: bool = False,
         prefill_dp: int | None = None,
+        on_pages_reusable: Callable[[PrefillTransfer], object] | None = None,
     ) -> PrefillTransfer:
         """Open the transfer of a request that was routed here. Returns at once, at Bootstrapping.
 
@@ -544,16 +545,16 @@ class PrefillEndpoint(Endpoint):
           is over.
         * attempt: which use of the room this is, from 0 to 2^31 - 1, if the engine counts them on both sides.
         * rid: the request id, for logs.
-        * on_poll, on_pages_free: callbacks; see ``Transfer``.
+        * on_poll, on_pages_reusable, on_pages_free: callbacks; see ``Transfer``.
         * computing: decode gets the request only after the prompt is computed, as in vLLM. The wait for decode then
           starts at ``transfer.computed()``.
         * prefill_dp: the DP rank that the router has named to both sides. If this is another one, the transfer fails
           with "dp_conflict".
 
-        Raises nothing, except in a forked process. A transfer that cannot start is Failed, with the cause
-        "room_in_use", "bad_room", "endpoint_draining" or "endpoint_closed".
+        Raises TransferError only in a forked process, and for an ``async`` callback outside an event loop. A transfer
+        that cannot start is Failed: "room_in_use", "bad_room", "endpoint_draining" or "endpoint_closed".
         """
-        transfer = PrefillTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free)
+        transfer = PrefillTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable)
         return self._open(transfer, self.rank.admit, computing, prefill_dp)
 
     def wait_registered(self, timeout_s: float) -> None:
@@ -627,6 +628,7 @@ class DecodeEndpoint(Endpoint):
         on_pages_free: Callable[[DecodeTransfer], object] | None = None,
         *,
         prefill_dp: int | None = None,
+        on_pages_reusable: Callable[[DecodeTransfer], object] | None = None,
     ) -> DecodeTransfer:
         """Open the transfer of a request that was routed here. Returns at once, at Bootstrapping.
 
@@ -637,7 +639,7 @@ class DecodeEndpoint(Endpoint):
         The other arguments and the failures are those of ``PrefillEndpoint.admit``. An invalid address fails the
         transfer with "bad_address".
         """
-        transfer = DecodeTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free)
+        transfer = DecodeTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable)
         return self._open_towards(transfer, partial(self._admit, prefill_dp=prefill_dp), str(bootstrap))
 
     def _open_towards(self, transfer: DecodeTransfer, begin: Callable[..., object], bootstrap: str) -> DecodeTransfer:

@@ -7,6 +7,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Generic, Literal, Protocol, TypeVar
 
+from kvpoll.runtime.api.callbacks import is_async
 from kvpoll.runtime.api.transfer import SUCCESS, DecodeTransfer, Transfer, TransferError
 from kvpoll.runtime.pools.aux_row import AuxRow
 from kvpoll.spec.protocol import Profile
@@ -82,6 +83,8 @@ class RankGroup(Generic[T]):
     """
 
     def __init__(self, endpoint: _Admits[T], all_gather: Callable[[Reports], Sequence[Reports]]) -> None:
+        if is_async(all_gather):
+            raise TransferError("all_gather is a coroutine function, which step() cannot await; give a blocking one")
         self._profile = endpoint.profile
         self._all_gather = all_gather
         self._requests: dict[str, _Request[T]] = {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -23,6 +24,8 @@ class _Default(str):
 
 DEFAULT_TRANSPORT: Final = _Default("shm")
 """shm on loopback, and tcp if ``host`` is reachable from other machines."""
+
+PAGES_FREE_VARIABLE: Final = "KVPOLL_ON_PAGES_FREE"
 
 
 @dataclass(frozen=True)
@@ -63,7 +66,9 @@ class Settings:
     * monitored: check the protocol's invariants on this rank at run time; see ``Endpoint.violations``.
     * trace: a JSON Lines file for this rank's events. If it exists, a numbered file beside it is used.
 
-    Kept for programs written against the first release:
+    Kept for programs written against earlier releases:
+    * on_pages_free: whether that callback comes for a transfer that took no pages. "0.4": yes, after ``release``.
+      "0.3": no. The default is the environment variable KVPOLL_ON_PAGES_FREE, or else as "0.4" with one warning.
     * rules: protocol rules, which are appended to ``profile``.
     * destinations: ignored, since decode reports it.
     """
@@ -94,6 +99,7 @@ class Settings:
     destinations: int = 1
     http_port: int | None = None
     skip_checks: Sequence[str] = ()
+    on_pages_free: str = ""
 
     def __post_init__(self) -> None:
         if self.rules:
@@ -126,7 +132,16 @@ def resolved(settings: Settings) -> Settings:
         bootstrap=bootstrap,
         name=bootstrap if server and settings.name == settings.bootstrap else settings.name,
         transport="tcp" if is_far else settings.transport,
+        on_pages_free=_callback_release(settings),
     )
+
+
+def _callback_release(settings: Settings) -> str:
+    given = settings.on_pages_free or os.environ.get(PAGES_FREE_VARIABLE, "")
+    if given not in ("", "0.3", "0.3.0", "0.4", "0.4.0"):
+        name = "on_pages_free" if settings.on_pages_free else PAGES_FREE_VARIABLE
+        raise BadInput(f'{name} is {given!r}; give "0.3" for a program written before kvpoll 0.4.0, and else "0.4"')
+    return given[:3]
 
 
 def check(settings: Settings, side: str) -> None:

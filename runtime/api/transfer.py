@@ -1,6 +1,6 @@
 """The engine's handle for one request's transfer on one rank: poll state, pages, failure cause and callbacks.
 
-The engine reads one immutable ``_Shown``, which the endpoint's thread replaces between two steps of the rank. Every
+The engine reads one immutable ``Shown``, which the endpoint's thread replaces between two steps of the rank. Every
 call except ``wait*`` returns at once, and the endpoint's thread carries it out.
 
 A call raises TransferError only for a misuse that is evident without asking that thread: it follows from the engine's
@@ -19,14 +19,23 @@ import threading
 import time
 import warnings
 from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from enum import IntEnum
+from collections.abc import Callable, Coroutine, Sequence
 from operator import index
-from typing import Any, Final, NamedTuple, Protocol, Self
+from typing import Any, Final, Protocol, Self
 
+from kvpoll.runtime.api import callbacks
 from kvpoll.runtime.api.handle import Handled
 from kvpoll.runtime.api.settings import Settings
+from kvpoll.runtime.api.transfer_state import ADMITTED, Shown
+from kvpoll.runtime.api.transfer_state import BOOTSTRAPPING as BOOTSTRAPPING
+from kvpoll.runtime.api.transfer_state import ENDED as ENDED
+from kvpoll.runtime.api.transfer_state import FAILED as FAILED
+from kvpoll.runtime.api.transfer_state import SUCCESS as SUCCESS
+from kvpoll.runtime.api.transfer_state import TRANSFERRING as TRANSFERRING
+from kvpoll.runtime.api.transfer_state import WAITING as WAITING
+from kvpoll.runtime.api.transfer_state import KVPoll as KVPoll
+from kvpoll.runtime.api.transfer_state import Pending as Pending
+from kvpoll.runtime.api.transfer_state import TransferError as TransferError
 from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.page_list import NO_PAGES, are_below, are_distinct, page_list
 from kvpoll.runtime.pools.pool import KVPool
@@ -37,37 +46,8 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 _log = logging.getLogger("kvpoll.runtime")
 
-
-class KVPoll(IntEnum):
-    """The state of a transfer on this rank, with SGLang's values. A group's state is the minimum over its ranks.
-
-    * Bootstrapping: the two sides are finding each other.
-    * WaitingForInput: decode may ``publish``, and prefill may ``send``.
-    * Transferring: KV is on its way.
-    * Success: this rank's part is complete.
-    * Failed: see ``Transfer.failure``. The pages stay in use until ``Transfer.pages_free``.
-    """
-
-    Failed = 0
-    Bootstrapping = 1
-    WaitingForInput = 2
-    Transferring = 3
-    Success = 4
-
-
-BOOTSTRAPPING, WAITING, TRANSFERRING = KVPoll.Bootstrapping, KVPoll.WaitingForInput, KVPoll.Transferring
-SUCCESS, FAILED = KVPoll.Success, KVPoll.Failed
-"""For comparisons that every request makes: Python 3.11 reads a member of an enum nine times slower than a global."""
-
-ENDED: Final = (FAILED, SUCCESS)
-
-
-class TransferError(Exception):
-    """The engine has misused the API, for example by sending after the last pages or by blocking in a callback.
-
-    The call has changed nothing. The message is one line with the cause and the fix. Network and peer failures never
-    raise: they make ``Transfer.poll`` return Failed.
-    """
+DEVICE_CHECK_S: Final = 0.002
+"""The interval at which the device is asked about pages that only it still uses."""
 
 
 class Owner(Protocol):
@@ -88,6 +68,9 @@ class Owner(Protocol):
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Run a function in the endpoint's thread."""
 
+    def do_later(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
+        """As ``do``, after a delay."""
+
     def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
         """Call a function for a transfer, and fail only that transfer if it raises."""
 
@@ -101,45 +84,6 @@ class Owner(Protocol):
         """Log and count a request that the rank never saw."""
 
 
-class _Shown(NamedTuple):
-    """What the engine sees of a transfer. The fields are those of ``Pending``."""
-
-    poll: KVPoll = KVPoll.Bootstrapping
-    cause: str | None = None
-    wanted: tuple[int, ...] | None = None
-    row: int = -1
-    returned: int = 0
-    is_finished: bool = False
-
-
-_ADMITTED: Final = _Shown()
-
-
-@dataclass(slots=True)
-class Pending:
-    """The state of a transfer in the endpoint's thread, which may be in the middle of a step.
-
-    * wanted: on prefill, how many pages decode has published for each group.
-    * row: on decode, the index of the aux row.
-    * returned: how many pages the rank has given back.
-    * is_finished: the rank has carried out the release.
-    * is_refused: the request never reached the rank.
-    * news: the poll states for which ``on_poll`` is due.
-    * filler: on prefill, what the rank sends in place of ``NO_PAGES``, if decode has published that.
-    """
-
-    pair: tuple[int, int]
-    poll: KVPoll = KVPoll.Bootstrapping
-    cause: str | None = None
-    wanted: tuple[int, ...] | None = None
-    row: int = -1
-    returned: int = 0
-    is_finished: bool = False
-    is_refused: bool = False
-    news: list[KVPoll] = field(default_factory=list)
-    filler: tuple[int, ...] = ()
-
-
 class Transfer(Handled):
     """One request's transfer on this rank. ``admit`` creates it, and the engine must ``release`` it in every case.
 
@@ -147,7 +91,7 @@ class Transfer(Handled):
     Neither waits for the pages. A transfer that is dropped without release logs a warning and gives a ResourceWarning.
     It keeps its aux row and its pages, and ``endpoint.transfers`` still has it.
 
-    Any thread may call any method. Only ``wait`` and ``wait_pages_free`` block. ``poll()``, ``failure``, ``wanted`` and
+    Any thread may call any method. Only those named ``wait*`` block. ``poll()``, ``failure``, ``wanted`` and
     ``pages_free`` change together. In a process forked from the endpoint's, calls that need the endpoint's thread raise
     TransferError.
 
@@ -156,12 +100,15 @@ class Transfer(Handled):
     * pair: (room, attempt), fixed by ``admit``. If ``admit`` got no attempt number and raced with a message about the
       room, or with the room's expiry, the rank may count another attempt. Traces and logs show the rank's.
     * on_poll(transfer, poll): called for every poll state, in order. ``poll()`` may already return a later one.
-    * on_pages_free(transfer): called exactly once, when the transfer has ended and all its pages are back. For one that
-      never took a page, that is after ``release``. It is not called for pages that are held when the endpoint closes.
+    * on_pages_reusable(transfer): called exactly once, when ``pages_reusable`` is true. Free the request's pages here.
+    * on_pages_free(transfer): called exactly once, when the transfer has ended and all its pages are back. The engine
+      may still be computing then. For a transfer that never took a page, see ``Settings.on_pages_free``.
 
-    Callbacks run in the endpoint's thread and must not block; after ``close``, ``release`` itself calls
-    ``on_pages_free``. Pass them to ``admit``, so that no event is missed. Their exceptions are logged and counted in
-    ``endpoint.callback_errors``, and fail no request.
+    Neither is called for pages that are in use when the endpoint closes; after ``close``, ``release`` calls them.
+
+    Callbacks run in the endpoint's thread and must not block. A coroutine runs as a task of the event loop in which
+    ``admit`` was called. Pass callbacks to ``admit``, so that no event is missed. Their exceptions are logged and
+    counted in ``endpoint.callback_errors``, and fail no request.
     """
 
     _has_filler = False  # ``_given`` counts a page that is not the engine's
@@ -169,6 +116,7 @@ class Transfer(Handled):
     _is_let_go = False  # the engine itself has called ``release``
     _is_end_told = False  # ``on_poll`` has got Success or Failed
     _was_dropped = False
+    _device: tuple[callbacks.DeviceWork, ...] = ()
 
     def __init__(
         self,
@@ -179,8 +127,10 @@ class Transfer(Handled):
         attempt: int | None,
         on_poll: Callable[[Self, KVPoll], object] | None = None,
         on_pages_free: Callable[[Self], object] | None = None,
+        on_pages_reusable: Callable[[Self], object] | None = None,
     ) -> None:
         self._kept = None
+        self._loop = callbacks.loop_for(on_poll, on_pages_free, on_pages_reusable)
         self.endpoint = endpoint
         self._rank = rank  # only to name the methods that the endpoint's thread will call
         self._rid = rid
@@ -190,16 +140,18 @@ class Transfer(Handled):
         self.pending = Pending(self.pair)
         self.on_poll: Callable[[Self, KVPoll], object] | None = on_poll
         self.on_pages_free: Callable[[Self], object] | None = on_pages_free
+        self.on_pages_reusable: Callable[[Self], object] | None = on_pages_reusable
         self.admitted_s = time.monotonic()
         self.ready_s: float | None = None
         self.was_exposed = False
         self.given_up_as: str | None = None
-        self._shown = _ADMITTED
+        self._shown = ADMITTED
         self._given = 0  # the engine counts these, and the endpoint's thread those that are returned
         self._is_released = self._was_refused = False
         self._giving = threading.RLock()  # a signal handler may abort what its thread is about to send
         self._waiters: list[Callable[[], None]] = []
         self._free_told = threading.Lock()  # taken once, and never waited for
+        self._reusable_told = threading.Lock()  # likewise
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.rid} {self.poll().name} on {self.endpoint.node}>"
@@ -245,8 +197,22 @@ class Transfer(Handled):
 
     @property
     def pages_free(self) -> bool:
-        """Whether the engine may reuse all pages that it gave to this transfer. True if it gave none."""
+        """Whether the transport and the peer are done with the pages given so far. True if there are none.
+
+        The engine or its device may still use them: see ``pages_reusable``.
+        """
         return self._shown.returned == self._given
+
+    @property
+    def pages_reusable(self) -> bool:
+        """Whether the request's pages may go to another request. Once true, it stays true.
+
+        The engine has called ``release``, no transfer can read or write the pages, and every ``after`` has happened.
+        """
+        return self._is_left_to_device() and all(work.has_ended() for work in self._device)
+
+    def _is_left_to_device(self) -> bool:
+        return self._is_let_go and self.pages_free
 
     @property
     def is_finished(self) -> bool:
@@ -281,6 +247,15 @@ class Transfer(Handled):
         self.endpoint.refuse_own_thread("wait_pages_free")
         return self._wait_for(lambda: self.pages_free, timeout_s)
 
+    def wait_pages_reusable(self, timeout_s: float) -> bool:
+        """As ``wait_pages_free``, for ``pages_reusable``. Call ``release`` first."""
+        self.endpoint.refuse_own_thread("wait_pages_reusable")
+        end_s = time.monotonic() + timeout_s
+        self._wait_for(self._is_left_to_device, timeout_s)
+        while not self.pages_reusable and time.monotonic() < end_s:
+            time.sleep(DEVICE_CHECK_S)
+        return self.pages_reusable
+
     def _wait_for(self, holds: Callable[[], bool], timeout_s: float) -> bool:
         """Block until ``holds()``. Returns False on a timeout."""
         end_s = time.monotonic() + timeout_s
@@ -306,6 +281,12 @@ class Transfer(Handled):
         """Await ``pages_free``. A quarantine can last indefinitely, so use ``asyncio.timeout``."""
         await self._until(lambda: self.pages_free)
 
+    async def until_pages_reusable(self) -> None:
+        """As ``pages_returned``, for ``pages_reusable``. Call ``release`` first."""
+        await self._until(self._is_left_to_device)
+        while not self.pages_reusable:
+            await asyncio.sleep(DEVICE_CHECK_S)
+
     async def _until(self, holds: Callable[[], bool]) -> None:
         loop, changed = asyncio.get_running_loop(), asyncio.Event()
 
@@ -323,11 +304,14 @@ class Transfer(Handled):
 
     # -- the engine's calls
 
-    def abort(self, cause: str = "aborted") -> None:
+    def abort(self, cause: str | BaseException = "aborted") -> None:
         """Fail the transfer with ``cause``, and notify the peer at once. The engine must still call ``release``.
 
         A transfer that has already failed or succeeded keeps its state, but can no longer be committed.
+        An exception gives the cause "aborted", with its type and text as details.
         """
+        if not isinstance(cause, str):
+            cause = f"aborted: {type(cause).__name__}: {cause}".removesuffix(": ")
         with self._ending():
             if self._is_released:
                 return
@@ -336,9 +320,9 @@ class Transfer(Handled):
         self._order(self._rank.abort, cause)
 
     def release(self) -> None:
-        """Declare that the engine is done with this transfer, and on decode with its pages. Idempotent.
+        """Declare that the engine is done with this transfer, and starts no more work on its pages. Idempotent.
 
-        An unfinished transfer is aborted. Its pages return only once no write can touch them: see ``pages_free``.
+        An unfinished transfer is aborted. Keep its pages allocated until ``pages_reusable``.
         """
         with self._ending():
             was_released, self._is_released, self._is_let_go = self._is_released, True, True
@@ -348,6 +332,8 @@ class Transfer(Handled):
             self.endpoint.do(self._tell_if_free)
         if self.endpoint.is_closed and (self._was_refused or not self.endpoint.is_running()):
             self._tell_if_free()
+        if self._waiters:
+            self._wake()
 
     def _ending(self) -> contextlib.AbstractContextManager[Any]:
         """The lock, unless the endpoint is closing: a signal handler that closes it may have interrupted the holder."""
@@ -356,14 +342,19 @@ class Transfer(Handled):
     def _order(self, function: Callable[..., Any], *arguments: Any) -> None:
         self.endpoint.do(self.endpoint.contained, self._kept or self, function, arguments)
 
-    def _take(self, what: str, pages: Sequence[int], filler: tuple[int, ...] = ()) -> bool:
+    def _take(
+        self, what: str, pages: Sequence[int], filler: tuple[int, ...], work: callbacks.DeviceWork | None
+    ) -> bool:
         """Count pages as the transfer's, under the lock. Returns False if it has failed; raises TransferError.
 
         The endpoint's thread never waits for that lock. It sees ``_is_giving``, and leaves ``on_pages_free`` for later.
         """
         self._is_giving = True
         try:
-            if not self._may_give(what, pages):
+            may_give = self._may_give(what, pages)
+            if work is not None:  # the device uses the pages even if the transfer does not take them
+                self._device = (*(each for each in self._device if not each.is_over), work)
+            if not may_give:
                 return False
             self._has_filler = bool(filler)
             self._give((*pages, *filler) if filler else pages)
@@ -437,13 +428,12 @@ class Transfer(Handled):
     def show(self) -> None:
         """Make all pending changes visible to the engine, in one atomic assignment."""
         now = self.pending
-        self._shown = tuple.__new__(_Shown, (now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished))
+        self._shown = tuple.__new__(Shown, (now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished))
 
     def call_back(self) -> None:
         """Wake the waiters, and run the engine's callbacks for the changes that were shown."""
         if self._waiters:
-            for wake in list(self._waiters):
-                wake()
+            self._wake()
         news, self.pending.news = self.pending.news, []
         has_ended = self._shown.poll in ENDED
         if self.on_poll is not None and news:
@@ -451,33 +441,55 @@ class Transfer(Handled):
             for poll in news:
                 self._tell(self.on_poll, handle, poll)
         self._is_end_told = has_ended
-        if self.on_pages_free is not None and (has_ended or self._shown.is_finished):
+        if has_ended or self._shown.is_finished:
             self._tell_if_free()
 
+    def _wake(self) -> None:
+        for wake in list(self._waiters):
+            wake()
+
     def _tell_if_free(self) -> None:
-        """Call ``on_pages_free`` once no page is out and none can follow. A ``_take`` that starts now is refused."""
+        """Call back once no page is out and none can follow. A ``_take`` that starts now is refused."""
         shown = self._shown
-        if self.on_pages_free is None or not (shown.poll in ENDED or shown.is_finished) or self._is_giving:
+        if not (shown.poll in ENDED or shown.is_finished) or self._is_giving or shown.returned != self._given:
             return
         # Before the engine gives pages, it may be allocating or computing them. Only ``release`` shows that it is done.
-        if shown.returned == self._given and (shown.returned or self._is_let_go) and self._free_told.acquire(False):
-            self._tell(self.on_pages_free, self._for_engine())
+        if self.on_pages_free is not None and (shown.returned or self._is_let_go) and self._free_told.acquire(False):
+            release = self.endpoint.settings.on_pages_free
+            if not shown.returned and not release:
+                callbacks.warn_of_changed_callback()
+            if shown.returned or release != "0.3":
+                self._tell(self.on_pages_free, self._for_engine())
+        is_due = self.on_pages_reusable is not None and self._is_let_go
+        if is_due and (shown.is_finished or not self.endpoint.is_running()) and self._reusable_told.acquire(False):
+            self._tell_when_reusable(0.0)
+
+    def _tell_when_reusable(self, waited_s: float) -> None:
+        if self.pages_reusable:
+            self._tell(self.on_pages_reusable, self._for_engine())
+        else:
+            pause_s = min(DEVICE_CHECK_S + waited_s / 8, 1.0)
+            self.endpoint.do_later(pause_s, self._tell_when_reusable, waited_s + pause_s)
 
     def _tell(self, callback: Callable[..., object] | None, *arguments: Any) -> None:
         if callback is None:
             return
         try:
-            callback(*arguments)
+            if (result := callback(*arguments)) is not None and isinstance(result, Coroutine):
+                callbacks.start(result, self._loop, self._note_callback_error)
         except BaseException:  # the engine's bug must affect neither this request nor another
-            self.endpoint.callback_errors += 1
-            _log.exception("%s: a callback of %s failed", self.endpoint.node, self.rid)
+            self._note_callback_error()
+
+    def _note_callback_error(self) -> None:
+        self.endpoint.callback_errors += 1
+        _log.exception("%s: a callback of %s failed", self.endpoint.node, self.rid)
 
 
 class PrefillTransfer(Transfer):
     """The sending side of a transfer. See ``Transfer`` for the thread rules.
 
     At WaitingForInput, ``send`` the last ``wanted`` pages of the prompt; decode may have the others in its prefix
-    cache. Then wait for Success or Failed, ``release``, and reuse the pages once ``pages_free``.
+    cache. Then wait for Success or Failed, ``release``, and reuse the pages once ``pages_reusable``.
     """
 
     _rank: Sender
@@ -522,7 +534,8 @@ class PrefillTransfer(Transfer):
           Several transfers may send the same pages.
         * last: these are the final pages. Only then may ``pages`` be empty.
         * after: for KV that is still being computed, an event with ``query()`` (``torch.Event``) or a function. The
-          pages are read once it returns True.
+          pages are read once it returns True. It must not block or be a coroutine function. ``pages_reusable`` waits
+          for it too, so it must also become True if the request fails.
 
         The other arguments are what decode reads with ``aux()``. They need ``last``. Pass them on every rank of the
         last pipeline stage, since each decode rank gets them from only one.
@@ -538,7 +551,7 @@ class PrefillTransfer(Transfer):
         outside the pool; and for aux data that does not fit its field or row, or a layout without rows.
         """
         given = page_list(pages)
-        row = None
+        row, work = None, None if after is None else callbacks.DeviceWork.of("send", after)
         if last and (stamp is None) == bool(self.endpoint.settings.layout.stamped):
             raise TransferError(f"send: give the last pages of {self.rid} a stamp if and only if the layout is stamped")
         if first_token is not None or prompt_tokens or cached_tokens or payload or optional_payload or stamp:
@@ -560,11 +573,11 @@ class PrefillTransfer(Transfer):
             if self._sent_last:
                 raise TransferError(f"send: {self.rid} has sent its last pages already; it can only be released")
             filler = self.pending.filler if last else ()
-            if not self._take("send", given, filler):
+            if not self._take("send", given, filler, work):
                 return False
             self._sent_last = last
         aux = aux_row.Offer(row, bytes(optional_payload), stamp) if row and (optional_payload or stamp) else row
-        self._order(self._rank.send, (*given, *filler) if filler else given, last, aux, getattr(after, "query", after))
+        self._order(self._rank.send, (*given, *filler) if filler else given, last, aux, work)
         return True
 
     def computed(self) -> None:
@@ -576,7 +589,7 @@ class DecodeTransfer(Transfer):
     """The receiving side of a transfer. See ``Transfer`` for the thread rules.
 
     At WaitingForInput, ``publish`` the destination pages. At Success, ``commit`` and decode from them. ``release`` when
-    the request has ended or failed, and reuse the pages once ``pages_free``.
+    the request has ended or failed, and reuse the pages once ``pages_reusable``.
 
     absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep their old contents.
     """
@@ -588,7 +601,7 @@ class DecodeTransfer(Transfer):
     _expected = b""
     _unpacked: tuple[bytes, aux_row.AuxRow | None] = (b"", None)
 
-    def publish(self, pages: Sequence[int], row: int | None = None, *, expect: bytes = b"") -> bool:
+    def publish(self, pages: Sequence[int], row: int | None = None, *, expect: bytes = b"", after: Any = None) -> bool:
         """Send prefill the destination pages. Call it once, at WaitingForInput.
 
         * pages: page numbers in this rank's pool, in prompt order, for everything that prefill is to send. The transfer
@@ -597,11 +610,14 @@ class DecodeTransfer(Transfer):
         * row: ignored; the endpoint allocates the aux row.
         * expect: a prefix that prefill's payload must have, such as a digest of the prompt. Otherwise the transfer
           fails with "prefill has computed another prompt".
+        * after: an event or function, as in ``send``. Prefill gets the pages once it returns True. Give it if work that
+          is queued on the device may still access them, such as the last pass of their previous request.
 
         Returns False, and takes no pages, if the transfer has failed. Raises TransferError before WaitingForInput, on a
         second call and after ``release``; and for a duplicate page, or a page outside the pool.
         """
         given = page_list(pages)
+        work = None if after is None else callbacks.DeviceWork.of("publish", after)
         if not are_distinct(given):
             [(twice, _)] = Counter(given).most_common(1)
             raise TransferError(f"publish: page {twice} is given twice; every page of a prompt is another one")
@@ -609,10 +625,10 @@ class DecodeTransfer(Transfer):
             if self._is_published:
                 raise TransferError(f"publish: {self.rid} was published already; prefill may be writing to its pages")
             expected = bytes(expect)
-            if not self._take("publish", given, () if given else NO_PAGES):
+            if not self._take("publish", given, () if given else NO_PAGES, work):
                 return False
             self._is_published, self._expected = True, expected
-        self._order(self._rank.publish, given or NO_PAGES)
+        self._order(self._rank.publish, given or NO_PAGES, work)
         return True
 
     def commit(self) -> None:
@@ -631,7 +647,7 @@ class DecodeTransfer(Transfer):
             self._is_committed = True
         self._order(self._rank.commit)
 
-    def abort(self, cause: str = "aborted") -> None:
+    def abort(self, cause: str | BaseException = "aborted") -> None:
         """As ``Transfer.abort``, but a no-op after ``commit``."""
         if not self._is_committed:
             super().abort(cause)

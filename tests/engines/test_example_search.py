@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "transformers_serving"
-ADMIT = "    async with endpoint.admit(room, bootstrap, on_pages_free=freeing(engine, request)) as transfer:\n"
+ADMIT = "    async with endpoint.admit(room, bootstrap, on_pages_reusable=freeing(engine, request)) as transfer:\n"
 PUBLISH = "expect=digest(prompt))\n"
 FREES_AT_FAILED = (
     PUBLISH + "        if await transfer.reached(KVPoll.Success) == KVPoll.Failed:\n            engine.free(request)\n"
 )
-NEVER_RELEASES = "    if transfer := endpoint.admit(room, bootstrap, on_pages_free=freeing(engine, request)):\n"
+NEVER_RELEASES = "    if transfer := endpoint.admit(room, bootstrap, on_pages_reusable=freeing(engine, request)):\n"
 
 
 @pytest.mark.parametrize(

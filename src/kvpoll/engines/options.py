@@ -174,6 +174,7 @@ def settings(
         epoch=place.epoch,
         follows_room=place.follows_room,
         cp=place.cp,
+        on_pages_free="0.4",
         **more,
     )
 

@@ -1,0 +1,110 @@
+"""The functions that an engine gives to a transfer: its callbacks, and the checks of its device.
+
+They are called in the endpoint's thread, which has no event loop. A callback's coroutine is handed to the engine's
+loop. Any other coroutine is refused, because it would never run and would count as true.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import logging
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from kvpoll.runtime.api.settings import PAGES_FREE_VARIABLE
+from kvpoll.runtime.api.transfer_state import TransferError
+
+_log = logging.getLogger("kvpoll.runtime")
+
+AFTER: Final = "give an event with query(), or a function that returns True or False at once, such as event.is_set"
+NO_LOOP: Final = "call admit in the event loop that is to await it, or give a plain function"
+
+_running: set[asyncio.Task[None]] = set()  # an event loop keeps only weak references to its tasks
+
+
+def is_async(function: object) -> bool:
+    """Whether calling this is known to return a coroutine."""
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def loop_for(*callbacks: object) -> asyncio.AbstractEventLoop | None:
+    """Return the caller's event loop, if any. Raises TransferError for a coroutine function without one."""
+    loop = asyncio._get_running_loop()
+    for callback in callbacks:
+        if loop is None and callback is not None and is_async(callback):
+            raise TransferError(f"admit: the callback {callback!r} is a coroutine function; {NO_LOOP}")
+    return loop
+
+
+def start(
+    coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop | None, failed: Callable[[], None]
+) -> None:
+    """Run a callback's coroutine as a task. failed: handles its exception. Raises TransferError without a loop."""
+
+    async def run() -> None:
+        try:
+            await coroutine
+        except Exception:
+            failed()
+
+    def create_task() -> None:
+        _running.add(task := asyncio.create_task(run()))
+        task.add_done_callback(_running.discard)
+
+    if loop is not None:
+        with suppress(RuntimeError):  # the loop is closed
+            loop.call_soon_threadsafe(create_task)
+            return
+    coroutine.close()
+    raise TransferError(f"a callback has returned a coroutine, and there is no event loop for it; {NO_LOOP}")
+
+
+@dataclass(slots=True)
+class DeviceWork:
+    """The ``after`` of one ``send`` or ``publish``."""
+
+    query: Callable[[], object]
+    is_over: bool = field(default=False, compare=False)
+
+    @classmethod
+    def of(cls, call: str, after: Any) -> DeviceWork:
+        """Wrap an event or a function. Raises TransferError for anything that cannot be polled."""
+        query = getattr(after, "query", after)
+        if not callable(query) or is_async(query):
+            raise TransferError(f"{call}: after={after!r} cannot be polled, and is not awaited; {AFTER}")
+        return cls(query)
+
+    def __call__(self) -> bool:
+        """Whether the work has finished. Raises what the device raises."""
+        if self.is_over:
+            return True
+        result = self.query()
+        if not isinstance(result, bool) and inspect.isawaitable(result):
+            if inspect.iscoroutine(result):
+                result.close()
+            raise TransferError(f"after has returned an awaitable; {AFTER}")
+        if result:
+            self.is_over = True
+        return self.is_over
+
+    def has_ended(self) -> bool:
+        """Whether the work has finished or failed."""
+        try:
+            return self()
+        except BaseException:  # the rank reports this as the transfer's failure
+            return True
+
+
+@functools.cache
+def warn_of_changed_callback() -> None:
+    """Log once that ``on_pages_free`` comes where releases before 0.4.0 did not call it."""
+    _log.warning(
+        "on_pages_free is called for a transfer that took no pages. Before kvpoll 0.4.0 it was not, so an older "
+        "program may now free pages twice: run it with %s=0.3. Otherwise use on_pages_reusable, or set that "
+        "variable to 0.4 to hide this warning.",
+        PAGES_FREE_VARIABLE,
+    )
