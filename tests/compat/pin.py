@@ -40,7 +40,7 @@ COUNTEREXAMPLES = {
     "counterexample-late-write.toml": ("S1", "late-write --defect pages-reused-at-once --states 20000"),
 }
 
-FINDINGS = ("fuzz/vllm-pull-window", "fuzz/vllm-pull-retry", "fuzz/vllm-push-blocks", "fuzz/nixl-pipeline")
+FINDINGS = ("fuzz/vllm-pull-window", "fuzz/vllm-pull-partner", "fuzz/vllm-push-blocks", "fuzz/nixl-pipeline")
 
 BRIEF = """\
 title = "one request, and a prefill that crashes while decode looks for it"
@@ -76,7 +76,9 @@ def blocks(page: Path, language: str) -> list[str]:
 
 def copy_programs(programs: Path) -> None:
     programs.mkdir(parents=True, exist_ok=True)
-    shutil.copytree(SOURCE / "examples", programs, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.yml"))
+    shutil.copytree(
+        SOURCE / "examples", programs, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.yml", "__pycache__")
+    )
     for name, page in (("readme", "README.md"), ("library", "docs/library.md")):
         for number, text in enumerate(blocks(SOURCE / page, "python"), 1):
             (programs / f"{name}_{number}.py").write_text(text, encoding="utf-8")

@@ -9,6 +9,9 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 
+LAST_COMMIT, LAST_VERSION = "69f41d4e", "0.4.0"
+"""The last release, which the tests on real servers upgrade from and compare with."""
+
 
 def unpacked(commit: str, folder: Path) -> Path:
     """Unpack a commit into a folder. Skips the test in a checkout that lacks the commit."""

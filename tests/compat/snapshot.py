@@ -56,14 +56,17 @@ PUBLIC = {
     "kvpoll.statemachine.agreement": "Decision Report decide_bootstrap decide_transfer free_in_group merge_by_request",
     "kvpoll.statemachine.view": "as_transitions",
     "kvpoll.testing": "*",
-    "kvpoll.testing.fuzzing.api": "fuzz replay schedulers_over without_schedulers vllm_connector Case Finding Report",
+    "kvpoll.testing.fuzzing.api": """
+        fuzz replay schedulers_over without_schedulers vllm_connector Case Finding Report configured Connector Cache
+        Proxy Call Site Port Transfer OwnEngine Server Memory EngineCluster Job Node Topology
+    """,
     "kvpoll.testing.fuzzing.case": "Abort Case Engine Fault Request Topology Wait",
     "kvpoll.testing.strategies": "*",
 }
 """Public names by module; "*" stands for the module's `__all__`."""
 
 INTERNAL = {
-    "Endpoint": "contained do dp_attention freed over pace polled refuse_own_thread report_health side",
+    "Endpoint": "contained do dp_attention freed note_dropped over pace polled refuse_own_thread report_health side",
     "Transfer": "__init__ give_back has_expected_payload move refuse",
     "Protocol": "__init__",
     "Profile": "__init__",
@@ -94,7 +97,7 @@ CAUSES = """
     internal_error layout_mismatch never_opened not_computed page_count_mismatch page_in_use prefill_lost
     prompt_too_long room_in_use room_lost too_many_rooms transfer_error transfer_timeout
     waiting_timeout epoch_conflict memory_quarantined recompute_failed request_timeout wrong_secret wrong_version
-    blocks_quarantined first_token_appended inputs_missing
+    blocks_quarantined first_token_appended inputs_missing bad_request not_served
 """
 """Failure causes: the part of `transfer.failure` before the first colon.
 

@@ -23,13 +23,17 @@ RECEIVERS = {"Metadata": "prefill", "Status": "decode"}
 
 CASES = [
     *[(commit, old, kind, "none") for commit in ("64d13b9", "5966bdc") for old in ROLES for kind in ("tcp", "shm")],
-    *[("8503b66d", old, kind, "none") for old in ROLES for kind in ("tcp", "shm")],
+    *[(commit, old, kind, "none") for commit in ("8503b66d", "69f41d4e") for old in ROLES for kind in ("tcp", "shm")],
     *[("64d13b9", old, "tcp", message) for old in ROLES for message in RECEIVERS],
     ("64d13b9", "decode", "tcp", "until Metadata"),
     ("64d13b9", "prefill", "tcp", "until Status"),
     *[
         pytest.param(commit, old, kind, "none", marks=pytest.mark.engines)
-        for commit, kinds in {"5966bdc": ("nixl", "mooncake", "nixl mapped"), "8503b66d": ("nixl", "mooncake")}.items()
+        for commit, kinds in {
+            "5966bdc": ("nixl", "mooncake", "nixl mapped"),
+            "8503b66d": ("nixl", "mooncake"),
+            "69f41d4e": ("nixl", "mooncake"),
+        }.items()
         for old in ROLES
         for kind in kinds
     ],

@@ -13,7 +13,7 @@ RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/interfac
 
 
 def test_the_pinned_releases_are_found() -> None:
-    assert {"fe572e7", "64d13b9", "5966bdc", "8503b66d"} <= {release.name for release in RELEASES}
+    assert {"fe572e7", "64d13b9", "5966bdc", "8503b66d", "69f41d4e"} <= {release.name for release in RELEASES}
 
 
 @pytest.mark.parametrize("part", PARTS)

@@ -42,13 +42,13 @@ PRINTS |= {
     f"{release}/programs/toy_engine.py": [
         line for line in PRINTS["fe572e7/programs/toy_engine.py"] if "104" not in line
     ]
-    for release in ("64d13b9", "5966bdc", "8503b66d")
+    for release in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e")
 }
 
 
 SLOW = {"fe572e7/programs/embedding.py", "64d13b9/programs/library_4.py", *RACES}
 SLOW |= {f"5966bdc/programs/{name}.py" for name in ("library_4", "own_fuzzing", "toy_engine")}
-SLOW |= {f"8503b66d/programs/{name}.py" for name in ("library_4", "toy_engine")}
+SLOW |= {f"{each}/programs/{name}.py" for each in ("8503b66d", "69f41d4e") for name in ("library_4", "toy_engine")}
 """They import torch, search or draw many scenarios, or are further versions of the toy engine."""
 
 
@@ -62,6 +62,15 @@ def how_it_runs(path: Path) -> str:
 
 PROGRAMS = {how_it_runs(path): path for path in ALL}.values()
 """A program that several releases share runs once."""
+
+
+def hooks_of(scenario: Path) -> Path:
+    return scenario.with_name(f"{scenario.stem.replace('-', '_')}.py")
+
+
+HOOKS = {
+    (path.read_bytes(), hooks_of(path).read_bytes()): path for path in sorted(HERE.glob("*/programs/hooks/*.toml"))
+}.values()
 
 
 def python(*words: str | Path, cwd: Path, **environment: str) -> str:
@@ -94,10 +103,9 @@ def test_a_released_program_runs(program: Path, tmp_path: Path) -> None:
     assert [line for line in PRINTS.get(name_of(program), []) if line not in printed] == []
 
 
-@pytest.mark.parametrize("scenario", sorted(HERE.glob("*/programs/hooks/*.toml")), ids=name_of)
+@pytest.mark.parametrize("scenario", HOOKS, ids=name_of)
 def test_released_hooks_reproduce_their_race(scenario: Path) -> None:
-    hooks = scenario.with_name(f"{scenario.stem.replace('-', '_')}.py")
-    assert run_json("reproduce", str(scenario), "--hooks", str(hooks))[0] == 0
+    assert run_json("reproduce", str(scenario), "--hooks", str(hooks_of(scenario)))[0] == 0
 
 
 @pytest.mark.parametrize("project", sorted(HERE.glob("*/programs/pytest_project")), ids=name_of)

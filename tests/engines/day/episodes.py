@@ -14,7 +14,7 @@ PAGES_LIMIT_S = 15
 
 
 def upgrade(fleet, clients):
-    """A rolling upgrade from kvpoll 0.3.0, prefill first. The built-in connector's servers are replaced likewise."""
+    """A rolling upgrade from the last release, prefill first. The built-in connector's servers are replaced likewise."""
     for old in fleet.servers:
         fleet.add(old.side)
         wait([clients.ask(f"beside the old {old.side} {number}") for number in range(6)])

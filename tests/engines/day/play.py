@@ -8,7 +8,7 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
 
 import requests
-from release_source import unpacked
+from release_source import LAST_COMMIT, LAST_VERSION, unpacked
 
 from kvpoll.reports.pages.day import ABORTED, RIGHT, WRONG, Episode
 from kvpoll.staging.servers.server import prompt
@@ -17,7 +17,6 @@ from . import episodes
 from .fleet import LIMIT_S, at_once
 from .models import Models
 
-RELEASE = "8503b66d"
 GAP_S, PROBE_S = 1.0, 1.0
 """Between two requests of the steady traffic, and between two probes of a URL."""
 
@@ -156,11 +155,13 @@ def play(engine, folder, names=()):
     models = Models(folder, **made.MODEL)
     source = ""
     if "upgrade" in chosen:  # for both fleets: such a server is not forked, and so takes longer to exit
-        (folder / RELEASE).mkdir()
-        source = str(unpacked(RELEASE, folder / RELEASE) / "src")
+        (folder / LAST_COMMIT).mkdir()
+        source = str(unpacked(LAST_COMMIT, folder / LAST_COMMIT) / "src")
     with ExitStack() as stack:
         fleets = [stack.enter_context(closing(made(each, models, folder / each))) for each in ("kvpoll", made.BUILT_IN)]
         at_once(lambda fleet: fleet.open(source), fleets)
-        assert not source or all(each.log.read_text().startswith("kvpoll 0.3.0") for each in fleets[0].servers)
+        assert not source or all(
+            each.log.read_text().startswith(f"kvpoll {LAST_VERSION}") for each in fleets[0].servers
+        )
         for name, episode in chosen.items():
             yield play_episode(name, episode, fleets)
