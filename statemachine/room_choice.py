@@ -7,12 +7,15 @@ one number would get each other's KV. The vLLM adapter and the engines that are 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvpoll.spec.bounded import put_newest
 
 KNOWN_MAX: Final = 4096
 """How many used rooms an engine remembers."""
+
+ROOM_IN_USE: Final = "room_in_use"
+"""The cause of a load whose room another request owns. Nothing is broken, so decode computes that prompt."""
 
 
 class RoomChoice:
@@ -50,3 +53,48 @@ class RoomChoice:
         room = next((room for room, each in self.claims.items() if each == rid), 0)
         self.claims.pop(room, None)
         return room
+
+
+class Arrival(NamedTuple):
+    """A request on its way to a DP rank.
+
+    room: the one to load from; 0 on prefill, which has yet to choose it. call: the same for all samples and prompts of
+    one API call. prompt: a hash of its tokens.
+    """
+
+    room: int
+    call: float
+    prompt: int
+
+    @property
+    def transfer(self) -> tuple[int, float]:
+        """The same for all requests that compete for one set of transfer parameters."""
+        return self.room, 0 if self.room else self.call
+
+
+class RoomOwners:
+    """Which DP rank owns a room, for a front end that spreads requests over ranks with a ``RoomChoice`` each.
+
+    The rank that gets the first request owns the room. Further samples, duplicates and notices of a rejection follow
+    it there, so that one ``RoomChoice`` decides among them. On prefill this keeps all rooms of a call on the rank that
+    its response names. Between front ends, prefill decides: it answers all but one decode engine with ``ROOM_IN_USE``.
+    """
+
+    def __init__(self) -> None:
+        self._first: dict[tuple[int, float], tuple[Arrival, int]] = {}
+
+    def place(self, arrival: Arrival, named: int | None, ranks: int) -> tuple[int | None, bool]:
+        """The rank that a request must go to (None: any), and whether it may ask for the transfer.
+
+        named: the rank that the router has chosen, if any. ranks: how many there are now.
+        """
+        if arrival.transfer not in self._first:
+            return named, True
+        first, owner = self._first[arrival.transfer]
+        is_later_prompt = arrival.call == first.call and arrival.prompt != first.prompt
+        can_follow = owner < ranks and named in (None, owner)
+        return (owner, True) if can_follow and not is_later_prompt else (named, False)
+
+    def placed(self, arrival: Arrival, rank: int) -> None:
+        """A request has been sent to this rank."""
+        put_newest(self._first, arrival.transfer, self._first.get(arrival.transfer, (arrival, rank)), KNOWN_MAX)

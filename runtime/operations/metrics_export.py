@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 import prometheus_client
 
@@ -21,16 +22,25 @@ ARGUMENTS: Final[Mapping[str, Mapping[str, Any]]] = {
 }
 
 Snapshot = list[tuple[str, str, str, dict[str, str], float]]
-"""Plain data: the type, name, help text, labels and value of each sample. A histogram's are single observations."""
+"""Plain data: the type, name, help text, labels and value of each sample.
+
+A histogram's values are single observations, and a counter's are increments. vLLM gives each snapshot to any one of its
+API processes and adds up their counters, so totals would be counted once for each process.
+"""
+
+_TAKEN: Final = WeakKeyDictionary[EndpointMetrics, dict[tuple[str, str], float]]()
+"""The counters of each endpoint at its last snapshot."""
 
 
 def snapshot(metrics: EndpointMetrics, node: str, with_gauges: bool = True) -> Snapshot:
-    """The current values, and the latencies since the last snapshot. vLLM takes one whenever a request ends."""
-    found: Snapshot = [
-        (kind, name, help_text, labels_of(node, label, key), value)
-        for kind, name, help_text, label, values in metrics.own(with_gauges)
-        for key, value in values.items()
-    ]
+    """The gauges, and the counts and latencies since the last snapshot. vLLM takes one whenever a request ends."""
+    own, taken = list(metrics.own(with_gauges)), _TAKEN.setdefault(metrics, {})
+    found: Snapshot = []
+    for kind, name, help_text, label, values in own:
+        for key, value in values.items():
+            found.append((kind, name, help_text, labels_of(node, label, key), value - taken.get((name, key), 0)))
+            if kind == "counter":
+                taken[name, key] = value
     help_text, latencies = "From WaitingForInput to Success.", metrics.latencies_ms
     return found + [
         ("histogram", LATENCY, help_text, {"node": node}, latencies.popleft()) for _ in range(len(latencies))
@@ -46,7 +56,6 @@ class Exporter:
     def __init__(self, classes: Mapping[Any, Callable[..., Any]] | None = None) -> None:
         self._classes = classes or {}
         self._metrics: dict[str, Any] = {}
-        self._counted: dict[tuple[str, ...], float] = {}
 
     def apply(self, samples: Snapshot) -> None:
         """Bring the engine's metrics up to date."""
@@ -55,9 +64,7 @@ class Exporter:
                 self._metrics[name] = self._create(kind, name, help_text, list(labels))
             series = self._metrics[name].labels(*labels.values())
             if kind == "counter":
-                key = (name, *labels.values())
-                series.inc(max(0.0, value - self._counted.get(key, 0.0)))
-                self._counted[key] = value
+                series.inc(value)
             elif kind == "gauge":
                 series.set(value)
             else:

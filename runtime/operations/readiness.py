@@ -3,9 +3,9 @@
 Each rank runs a ``Reporter``, which posts its endpoints' health to the server's ``Board``. The board answers probes
 from what it has, so a probe never waits for a rank.
 
-A server is ready while the health of every rank is ok. A rank that stops reporting counts as not ready. A server is
-live unless a rank that has been ready keeps reporting a ``fault_of`` its own. Supervisors end a server that is not
-live, so silence, load, a pause and sick peers must never count there.
+A server is ready while the health of every rank is ok, and no scheduler refuses requests. A rank that stops reporting
+counts as not ready. A server is live unless a rank that has been ready keeps reporting a ``fault_of`` its own.
+Supervisors end a server that is not live, so silence, load, a pause and sick peers must never count there.
 """
 
 from __future__ import annotations
@@ -48,13 +48,14 @@ _log = logging.getLogger("kvpoll.runtime")
 
 class _Report(msgspec.Struct):
     """The body of ``POST /report``. ranks: how many the server has. problem: "" if the rank is ready.
-    fault: the part of the problem that only a restart cures.
+    fault: the part of the problem that only a restart cures. is_scheduler: it is from a ``RefusalReporter``.
     """
 
     rank: int
     ranks: int
     problem: str
     fault: str = ""
+    is_scheduler: bool = False
 
 
 class Board:
@@ -67,6 +68,7 @@ class Board:
         self._token, self._clock = token, clock
         self._ranks = 1
         self._reports: dict[int, tuple[float, str]] = {}
+        self._refusals: dict[str, str] = {}
         self._were_ready: set[int] = set()
         self._faults: dict[int, tuple[float, float, str]] = {}  # with the times of the first report and the last
         try:
@@ -84,7 +86,7 @@ class Board:
                 problem = f"has not reported for {now_s - at_s:.0f} s"
             if problem:
                 found[f"rank {rank}"] = problem
-        return found
+        return found | {name: why for name, why in self._refusals.copy().items() if why}
 
     def faults(self) -> dict[str, str]:
         """Why the server needs a restart, by the number of the rank; empty if it is live. Any thread; never blocks."""
@@ -118,6 +120,9 @@ class Board:
             return HTTPStatus.UNAUTHORIZED
         if not 0 <= report.rank < report.ranks <= RANKS_MAX:
             return HTTPStatus.BAD_REQUEST
+        if report.is_scheduler:
+            self._refusals[f"scheduler {report.rank}"] = report.problem
+            return HTTPStatus.OK
         self._ranks = max(self._ranks, report.ranks)
         self._reports[report.rank] = self._clock(), report.problem
         self._follow_fault(report)
@@ -140,6 +145,8 @@ class Reporter:
 
     rank: its number among the ``ranks`` of the server, from 0. The board may start later.
     """
+
+    is_scheduler = False
 
     def __init__(self, endpoints: Sequence[Endpoint], board: Address, token: str, rank: int, ranks: int) -> None:
         self._endpoints, self._board, self._token = endpoints, board, token
@@ -172,7 +179,7 @@ class Reporter:
     def _post(self, problem: str, fault: str = "") -> str | None:
         """Returns why the report was lost, or None."""
         connection = http.client.HTTPConnection(*self._board, timeout=POST_LIMIT_S)
-        body = msgspec.json.encode(_Report(self._rank, self._ranks, problem[:512], fault[:512]))
+        body = msgspec.json.encode(_Report(self._rank, self._ranks, problem[:512], fault[:512], self.is_scheduler))
         try:
             connection.request("POST", "/report", body, {"Authorization": _bearer(self._token)})
             answer = connection.getresponse()
@@ -182,6 +189,22 @@ class Reporter:
         finally:
             connection.close()
         return None if answer.status == HTTPStatus.OK else f"HTTP {answer.status}"
+
+
+class RefusalReporter(Reporter):
+    """Reports when the scheduler of a DP rank begins or ceases to refuse all requests. refusal: returns why, or ""."""
+
+    is_scheduler = True
+
+    def __init__(self, refusal: Callable[[], str], board: Address, token: str, replica: int) -> None:
+        self._refusal = refusal
+        self._reported: str | None = None
+        super().__init__((), board, token, replica, RANKS_MAX)
+
+    def _step(self) -> None:
+        if (why := self._refusal()) != self._reported:
+            self._reported = why if self._post(why) is None else None
+        self._closed.wait(SICK_REPORT_S)
 
 
 def problem_of(health: Mapping[str, Any]) -> str:

@@ -148,11 +148,11 @@ def test_a_transfer_is_counted_at_once_and_gauges_are_taken_only_in_the_last_ste
         monkeypatch.setattr(connector, "get_kv_connector_stats", record)
     decode.add("a", prompt(100), computed(prefill, "a", prompt(100)))
     run(lambda: "a" in decode.ended)
-    assert sent[decode][-1]["kvpoll_transfers"] == 1
+    assert sum(each["kvpoll_transfers"] for each in sent[decode]) == 1
     run(lambda: not prefill.held and not decode.scheduler.has_requests())
     for *earlier, last in sent.values():
         assert earlier and not any("kvpoll_healthy" in each for each in earlier)
-        assert (last["kvpoll_transfers"], last["kvpoll_healthy"]) == (1, 1)
+        assert (sum(each["kvpoll_transfers"] for each in (*earlier, last)), last["kvpoll_healthy"]) == (1, 1)
     assert sent[prefill][-1]["kvpoll_bytes_written"] > 0
 
 
@@ -342,4 +342,17 @@ def test_an_engine_reports_a_declined_request_before_it_goes_idle(start: Start) 
     with mock.patch.object(connector, "_samples", lambda *which: reported.append(samples(*which)) or reported[-1]):
         connector.receiver.endpoint.do(time.sleep, 0.3)
         run(lambda: not decode.scheduler.has_requests(), decode)
-    assert [value for *_, labels, value in reported[-1] if labels.get("cause") == "declined"] == [1]
+    assert sum(value for each in reported for *_, labels, value in each if labels.get("cause") == "declined") == 1
+
+
+@pytest.mark.parametrize(("cause", "end"), [("room_in_use", FinishReason.LENGTH), ("room_lost", FinishReason.ERROR)])
+def test_only_a_duplicate_is_computed_under_the_policy_fail(start: Start, cause: str, end: FinishReason) -> None:
+    prefill, decode, asked = start("prefill"), start("decode", tensor_parallel_size=2), prompt(70, 2)
+    with holding_writes(prefill) as posted:
+        decode.add("r", asked, computed(prefill, "r", asked))
+        run(lambda: posted, decode)
+        for rank in decode.ranks:
+            own(rank).receiver.live["r"].abort(cause)
+        run(lambda: "r" in decode.ended, decode)
+    assert decode.ended["r"].finish_reason == end and not decode.loaded.get("r")
+    run(lambda: not decode.held and not prefill.held)

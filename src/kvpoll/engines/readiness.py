@@ -15,12 +15,12 @@ import http.client
 import json
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from kvpoll.engines import options
 from kvpoll.runtime.api.endpoint import Endpoint
-from kvpoll.runtime.operations.readiness import LIVE, READY, SILENCE_S, Board, Reporter
+from kvpoll.runtime.operations.readiness import LIVE, READY, SILENCE_S, Board, RefusalReporter, Reporter
 from kvpoll.runtime.system.addresses import Address, advertised, listening_host, parse_address
 from kvpoll.runtime.system.own_host import own_token
 
@@ -77,6 +77,11 @@ def board_host(given: Mapping[str, Any], has_one_node: bool = False) -> str:
 def report(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: options.Place, board: Address) -> Reporter:
     """Start to report the health of one rank's endpoints."""
     return Reporter(endpoints, board, _token(given), place.rank(endpoints[0].settings.tp), place.ranks)
+
+
+def report_refusals(refusal: Callable[[], str], given: Mapping[str, Any], replica: int, board: Address) -> Reporter:
+    """Start to report why the scheduler of a DP rank refuses all requests."""
+    return RefusalReporter(refusal, board, _token(given), replica)
 
 
 def is_on_health(given: Mapping[str, Any]) -> bool:

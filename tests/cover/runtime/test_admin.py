@@ -75,6 +75,17 @@ def test_exported_metrics_count_each_transfer_once() -> None:
     assert read("kvpoll_healthy", node) == 1 and not any("sglang" in each.name for each in registry.collect())
 
 
+def test_two_api_processes_that_take_snapshots_in_turn_count_each_transfer_once() -> None:
+    registries = CollectorRegistry(), CollectorRegistry()
+    with Stage() as stage:
+        for registry in registries:
+            stage.served()
+            classes = {each: partial(each, registry=registry) for each in (Counter, Gauge, Histogram)}
+            Exporter(classes).apply(snapshot(stage.decode.metrics, "D"))
+    labels = {"node": "D", "cause": "ok"}
+    assert [each.get_sample_value("kvpoll_transfers_total", labels) for each in registries] == [1, 1]
+
+
 def test_an_endpoint_writes_nothing_to_the_metrics_files_of_its_engine(tmp_path: Path) -> None:
     """SGLang runs prometheus_client in multiprocess mode, and counted every transfer twice."""
     code = "from support.endpoint_stage import Stage\nwith Stage() as stage: stage.served()"

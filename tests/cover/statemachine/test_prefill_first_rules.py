@@ -8,7 +8,7 @@ from support.sim_stage import Played
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.spec.trace import Released, Stepped, WriteSettled
 from kvpoll.statemachine.pins import FailedLoads, Pins
-from kvpoll.statemachine.room_choice import KNOWN_MAX, RoomChoice
+from kvpoll.statemachine.room_choice import KNOWN_MAX, Arrival, RoomChoice, RoomOwners
 
 
 def test_a_rank_pins_the_blocks_of_a_failed_load_until_they_are_free() -> None:
@@ -55,6 +55,21 @@ def test_only_the_first_request_loads_from_a_room() -> None:
     choice.finish(7, "a")
     assert not choice.claim(7, "c") and not choice.claims
     assert choice.claim(8, "d") and (choice.abandon("d"), choice.abandon("d")) == (8, 0)
+
+
+@pytest.mark.parametrize("room", [0, 7], ids=["prefill", "decode"])
+def test_the_dp_rank_of_the_first_request_owns_a_room(room: int) -> None:
+    owners, first = RoomOwners(), Arrival(room, call=1.0, prompt=5)
+    assert [owners.place(first, named, 4) for named in (None, 1)] == [(None, True), (1, True)]
+    owners.placed(first, 2)
+    later_prompt = first._replace(prompt=6)
+    assert owners.place(later_prompt, None, 4) == (None, False)
+    owners.placed(later_prompt, 3)
+    assert owners.place(first, None, 4) == owners.place(first, 2, 4) == (2, True), "a further sample"
+    assert owners.place(first, 1, 4) == (1, False), "the router's choice stands"
+    assert owners.place(first, None, 2) == (None, False), "the owner has been scaled away"
+    assert owners.place(Arrival(room, 2.0, 0), None, 4) == (2 if room else None, True), "a duplicate, or another call"
+    assert owners.place(Arrival(8, 2.0, 5), None, 4) == (None, True)
 
 
 @pytest.mark.parametrize("topology", ['scheduler = "direct"', "[topology.decode]\ntp = 2"])

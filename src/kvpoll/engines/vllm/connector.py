@@ -47,8 +47,8 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 
 from kvpoll.engines import identity, options, recipes
 from kvpoll.engines.containment import contained, logged
+from kvpoll.engines.vllm import balancing, dynamo, health, internals, plugin, refusals, timeouts, weights
 from kvpoll.engines.vllm import caches as vllm_caches
-from kvpoll.engines.vllm import dynamo, health, internals, plugin, refusals, timeouts, weights
 from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.loads import Loads
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
@@ -72,6 +72,7 @@ dynamo.register("KvpollConnector")
 health.join_route()
 plugin.register()  # for workers that are forked from this process, also if VLLM_PLUGINS leaves kvpoll out
 refusals.join_api()
+balancing.join_balancer()
 
 STATS_S: Final = 1.0
 """Gauges go out at this interval, and in a step that may be the last. Counters also go out when a transfer ends."""
@@ -111,7 +112,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"])
         if (core := releases.caller_with("collective_rpc", "step")) is not None and self.scheduler.own is not None:
             weights.follow_engine_core(core)
-            health.answer_in_engine_core(core)
+            health.answer_in_engine_core(core, self.extra)
         self.pause = Pause(self.scheduler.own, core, self.extra["numbers"], self.offers.resumed)
         self.readiness: health.Readiness | None = None
         self._device = torch.device("cpu")
@@ -327,8 +328,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         An endpoint registers its memory once, so one whose transport holds on to that memory is closed.
         """
         if self.extra["transport"] not in internals.IN_PROCESS and self.workers and not self._is_asleep:
-            last = self._samples()
-            self._last_samples = last + [(*each[:4], 0.0) for each in last if each[0] == "counter"]
+            self._last_samples = self._samples()
             self._close_workers()
             self._is_asleep = True
 
@@ -440,10 +440,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return results
 
     def build_connector_worker_meta(self) -> Quarantine | None:
-        if self.receiver is None:
-            return None
-        quarantine = Quarantine(*self.receiver.loads.report())
-        return quarantine if quarantine.pin or quarantine.unpin else None
+        return None if self.receiver is None else self.receiver.report()
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         """vLLM acts on these without waiting for the other TP ranks. It accepts them only with one group of caches."""
@@ -464,7 +461,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return Stats({"samples": self._samples(with_gauges)})
 
     def _samples(self, with_gauges: bool = True) -> Snapshot:
-        """The endpoints' metrics. After sleep they follow the last ones of the closed endpoints, and their reset."""
+        """The endpoints' metrics. After sleep they follow the last ones of the closed endpoints."""
         endpoints = [each.endpoint for each in self.workers]
         found = [sample for each in endpoints for sample in snapshot(each.metrics, each.node, with_gauges)]
         last, self._last_samples = self._last_samples, []

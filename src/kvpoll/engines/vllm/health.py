@@ -75,9 +75,23 @@ class Readiness:
         self._reporter = self._board = None
 
 
-def answer_in_engine_core(core: Any) -> None:
-    """Give vLLM's ``EngineCore`` the method by which the API server asks for its board."""
+def answer_in_engine_core(core: Any, given: Mapping[str, Any]) -> None:
+    """Give vLLM's ``EngineCore`` the method by which the API server asks for its board.
+
+    An engine with a process of its own also reports its refusals to that board, for the life of the process.
+    """
     core.kvpoll_board = lambda: next(iter(core.model_executor.collective_rpc(_board_of)), "")
+    with logged("adding the scheduler's state to /ready"):
+        if hasattr(core, "shutdown_state") and (board := core.kvpoll_board()):
+            replica = core.vllm_config.parallel_config.data_parallel_index
+            readiness.report_refusals(lambda: _refusal(core), given, replica, parse_address(board))
+
+
+def _refusal(core: Any) -> str:
+    """Why an engine refuses every new request, or "". Sleep, a pause that keeps, and any before 0.36 queue them."""
+    if core.shutdown_state.name != "RUNNING":
+        return "is shutting down"
+    return "is paused" if getattr(core, "reject_new_requests", False) else ""
 
 
 def _board_of(worker: Any) -> str:

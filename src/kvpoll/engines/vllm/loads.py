@@ -19,7 +19,7 @@ from kvpoll.engines.vllm.workers import Orders
 from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.decode.receiver import DECLINED
 from kvpoll.statemachine.pins import Pins
-from kvpoll.statemachine.room_choice import KNOWN_MAX, RoomChoice
+from kvpoll.statemachine.room_choice import KNOWN_MAX, ROOM_IN_USE, RoomChoice
 
 
 class Stage(Enum):
@@ -97,7 +97,7 @@ class Loads:
             load.first = self.loads.get(self._choice.claims.get(asked.room, ""))
             rooms = [*asked.more_rooms] if first == family else []
         else:
-            load.complaint = "room_in_use: another request had these kv_transfer_params"
+            load.complaint = f"{ROOM_IN_USE}: another request had these kv_transfer_params"
         if room := next((each for each in rooms if self._choice.claim(each, rid)), 0):
             load.room, load.stage, load.complaint = room, Stage.CLAIMED, ""
             put_newest(self.families, room, family, KNOWN_MAX)
@@ -181,6 +181,7 @@ class Loads:
         """
         self.overtaking.leave(rid)
         self.lacking.pop(rid, None)
+        self._scheduler.duplicates.discard(rid)
         if (load := self.loads.pop(rid, None)) is not None:
             if load.stage is Stage.LOADING:
                 self.discarded.add(rid)
@@ -221,6 +222,7 @@ class Loads:
         """
         if (reported := output.kv_connector_worker_meta) is not None:
             self.pins.add(reported.pin, reported.unpin)
+            self._scheduler.duplicates |= reported.duplicates & self.loads.keys()
         self._change_pins()
         received = (output.finished_recving or set()) - self.discarded
         sent = self.discarded.intersection(output.finished_sending or ()) if self.discarded else set()

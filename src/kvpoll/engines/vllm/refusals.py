@@ -2,7 +2,7 @@
 
 vLLM tells the connector of some of these, by a request with the same ``kv_transfer_params`` that it aborts at once. It
 misses a body that fails validation, and an error in a stream. So every call without a result sends such a request;
-the connector ignores all but the first for a room.
+the connector ignores all but the first for a room. With DP, ``balancing`` sends it to the rank that has the room.
 """
 
 from __future__ import annotations

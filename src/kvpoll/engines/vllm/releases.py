@@ -110,6 +110,19 @@ PAUSES: Final = Feature(
         **_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
     },
 )
+BALANCING: Final = Feature(
+    "keeping the samples of a call on one DP rank",
+    "",
+    {
+        "vllm.v1.engine.core_client:DPLBAsyncMPClient.get_core_engine_for_request": ("self", "request"),
+        **_members("v1.engine:EngineCoreRequest", "data_parallel_rank arrival_time sampling_params prompt_token_ids"),
+    },
+)
+DUPLICATES: Final = Feature(
+    "computing a duplicate request under the failure policy 'fail'",
+    "",
+    _members("v1.core.sched.scheduler:Scheduler", "_handle_failed_recving recompute_kv_load_failures"),
+)
 HEALTH: Final = Feature(
     "reporting its health through /health",
     "",
@@ -168,7 +181,7 @@ INTERNALS: Final = Internals(
     },
     features=(
         MEDIA, EMBEDDINGS, LORA, SHORTENING, STATES, SPECULATION, TENSOR_PARALLEL, CONTEXT_PARALLEL, REGISTERING,
-        PAUSES, HEALTH, METRICS,
+        PAUSES, BALANCING, DUPLICATES, HEALTH, METRICS,
     ),
 )  # fmt: skip
 

@@ -24,7 +24,8 @@ class Scheduler:
     """The scheduler that is creating the connector. own: vLLM's object; None in a worker.
 
     refused: the requests to end with an error in the next step, with their causes. changed: the attributes that
-    ``pass_over`` has changed, with their own values.
+    ``pass_over`` has changed, with their own values. duplicates: requests whose load is about to fail because
+    another DP rank or server has their room.
     """
 
     def __init__(self) -> None:
@@ -33,6 +34,9 @@ class Scheduler:
         self.changed: list[tuple[Any, str, Any]] = []
         if self.own is not None:
             self._update, self.own.update_from_output = self.own.update_from_output, self._update_and_refuse
+        self.duplicates: set[str] = set()
+        if self.own is not None and releases.has(releases.DUPLICATES):
+            self._fail, self.own._handle_failed_recving = self.own._handle_failed_recving, self._fail_or_compute
 
     @property
     def is_paused(self) -> bool:
@@ -57,6 +61,15 @@ class Scheduler:
                 with logged("describing an error"):
                     output.error = import_module("vllm.outputs").RequestError("kvpoll", causes[request.request_id])
         return outputs
+
+    def _fail_or_compute(self, failed: set[str]) -> Any:
+        """Apply the policy "recompute" to the failed loads of ``duplicates``, and the server's own to the others."""
+        policy, self.own.recompute_kv_load_failures = self.own.recompute_kv_load_failures, True
+        try:
+            self._fail(failed & self.duplicates)
+        finally:
+            self.own.recompute_kv_load_failures = policy
+        return self._fail(failed - self.duplicates)
 
     def pass_over(self, request: Any) -> None:
         """Have vLLM heed the answer None for a request, until ``end_step``.

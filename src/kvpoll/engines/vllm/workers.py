@@ -20,6 +20,7 @@ from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.statemachine.decode.receiver import DECLINED
 from kvpoll.statemachine.pins import FailedLoads
+from kvpoll.statemachine.room_choice import ROOM_IN_USE
 
 logger = init_logger("vllm.kvpoll")
 
@@ -66,14 +67,18 @@ class Orders(KVConnectorMetadata):
 
 @dataclass
 class Quarantine(KVConnectorWorkerMetadata):
-    """From decode's workers to the scheduler: the blocks to pin and to unpin (``statemachine.pins``)."""
+    """From decode's workers to the scheduler: the blocks to pin and to unpin (``statemachine.pins``).
+
+    duplicates: see ``Scheduler.duplicates``.
+    """
 
     pin: list[int] = field(default_factory=list)
     unpin: list[int] = field(default_factory=list)
+    duplicates: set[str] = field(default_factory=set)
 
     def aggregate(self, other: Any) -> Quarantine:
         """Combine the reports of two ranks. A block appears once per rank."""
-        return Quarantine(self.pin + other.pin, self.unpin + other.unpin)
+        return Quarantine(self.pin + other.pin, self.unpin + other.unpin, self.duplicates | other.duplicates)
 
 
 class Worker(ABC):
@@ -271,7 +276,9 @@ class DecodeWorker(Worker):
     """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and prefill is found.
 
     loads: the failed ones whose blocks are not free yet. failed, lost: the requests and the blocks of failed loads, for
-    the next report. discarding: see ``Orders.discard``.
+    the next report. discarding: see ``Orders.discard``. duplicates: loads whose room another engine has, and
+    whether that has been reported. vLLM applies its failure policy before it passes a step's report on, so such a load
+    fails one step later.
     """
 
     def __init__(self, settings: Settings, caches: Caches, updates: Updates, news: threading.Event) -> None:
@@ -281,6 +288,7 @@ class DecodeWorker(Worker):
         self.failed: set[str] = set()
         self.lost: set[int] = set()
         self.discarding: set[str] = set()
+        self.duplicates: dict[str, bool] = {}
 
     @property
     def is_waiting(self) -> bool:
@@ -307,6 +315,12 @@ class DecodeWorker(Worker):
         self.loads.unpin_free(lambda transfer: transfer.pages_free)
         return self._settled()
 
+    def report(self) -> Quarantine | None:
+        """Take the news for the scheduler, if there is any."""
+        found = Quarantine(*self.loads.report(), set(self.duplicates))
+        self.duplicates = dict.fromkeys(self.duplicates, True)
+        return found if found.pin or found.unpin or found.duplicates else None
+
     def discarded(self) -> set[str]:
         """Take the requests of ``Orders.discard`` whose load is over."""
         done = self.discarding.difference(self.awaited)
@@ -326,12 +340,16 @@ class DecodeWorker(Worker):
             transfer.commit()
             transfer.release()
             return bool(transfer.pages_free)
+        is_duplicate = transfer is not None and (transfer.failure or "").partition(":")[0] == ROOM_IN_USE
+        if is_duplicate and not self.duplicates.pop(rid, False):
+            self.duplicates[rid] = False
+            return False
         numbers = [block.number for block in self.awaited[rid][0]]
         if transfer is not None:
             transfer.release()
             self.loads.add(transfer, numbers, transfer.pages_free)
         self.failed.add(rid)
-        if transfer is None or transfer.given_up_as != CLIENT_LEFT:
+        if transfer is None or not (is_duplicate or transfer.given_up_as == CLIENT_LEFT):
             self.lost.update(numbers)
         if transfer is not None and transfer.given_up_as != CLIENT_LEFT:
             cause = transfer.failure or transfer.given_up_as
