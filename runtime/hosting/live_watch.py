@@ -25,6 +25,8 @@ JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", 
 class LiveWatch(Watch):
     """The monitors of one rank's events. Only for the loop's thread; the host advances their clock."""
 
+    COUNTS_COVERAGE = False
+
     def __init__(self, stream: Stream, bounds: Bounds, violated: Callable[[Violated], None]) -> None:
         super().__init__(stream, bounds, JUDGED)
         stream.subscribe(Violated, violated)

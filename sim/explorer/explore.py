@@ -20,6 +20,7 @@ from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.topology import SERIALS
 from kvpoll.sim.simulator.ordered import asks_of
 from kvpoll.spec.invariants import INVARIANTS, Invariant
+from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, Healed, NodeStarted, NodeStopped, Stepped
 
@@ -60,6 +61,7 @@ class Explored:
 
     broken: invariant id -> the shortest behaviour that violates it.
     unjudged: invariant id -> why it could not be checked.
+    coverage: invariant id -> the requests that it checked or exempted in some interleaving.
     unfired: the fault kinds that never had an effect.
     stopped: why the search is incomplete ("limit", "depth", "memory", "interrupted"), or "".
     depth: that of the breadth-first search, or the longest path of the depth-first one.
@@ -77,6 +79,7 @@ class Explored:
     unjudged: Mapping[str, str]
     unfired: tuple[str, ...]
     marks: frozenset[str] = field(default_factory=frozenset)
+    coverage: Mapping[str, Coverage] = field(default_factory=dict)
 
     @property
     def holds(self) -> bool:
@@ -100,7 +103,7 @@ def explore(
     if scenario.requests is None:
         problem = 'only requests that are listed one by one can be explored: write kind = "requests"'
         raise scenario.source.error(("workload", "kind"), problem)
-    asks = asks_of(scenario.requests, scenario.timing.probes)
+    asks = asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)
     pulls = profile["transfer"] == "pull"
     if pulls:
         check_pull(scenario, profile)
@@ -122,6 +125,8 @@ def explore(
     reached, stopped, broken, seen = _searched(search, lambda: search_with(reductions), limits, progress)
     unjudged = _unjudged(seen.kinds | set(map(type, search.system.start)), limits.liveness and not stopped, known)
     unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
+    coverage = {each.invariant: each.tally.coverage for each in judged if each.tally}
+    unjudged = {name: why for name, why in unchecked(coverage).items() if name not in broken} | unjudged
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in seen.marks)}
     return Explored(
         scenario,
@@ -133,9 +138,10 @@ def explore(
         reached.bytes,
         stopped,
         broken,
-        unjudged,
+        {name: unjudged[name] for name in known if name in unjudged},
         tuple(sorted(scenario.budget.keys() - fired)),
         frozenset(seen.marks),
+        coverage,
     )
 
 

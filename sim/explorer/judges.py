@@ -19,6 +19,7 @@ from typing import Any, Final
 from kvpoll.sim.explorer.frozen import Frozen
 from kvpoll.sim.explorer.system import Cell
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant, Monitor
+from kvpoll.spec.invariants.coverage import SearchTally, Tally
 from kvpoll.spec.trace import Violated
 
 NOT_JUDGED: Final = {
@@ -43,20 +44,25 @@ class Judged(Frozen):
     __slots__ = ("pending", "violated")
 
     def __init__(self, monitor: Monitor | None, violated: Violated | None = None) -> None:
-        known = monitor and {name: value for name, value in vars(monitor).items() if name not in _OWN}
+        state = vars(monitor).items() if monitor else ()
+        known = monitor and {name: value for name, value in state if name not in _OWN and not isinstance(value, Tally)}
         super().__init__(known, orderless=object)
         self.violated = violated
         self.pending: dict[Any, Violated] = {}
 
 
 class Judge:
-    """One invariant's monitor, run on remembered states instead of on one stream."""
+    """One invariant's monitor, run on remembered states instead of on one stream.
+
+    tally: what a built-in invariant has checked in any state. It is not part of the states.
+    """
 
     def __init__(self, monitor: type[Monitor], bounds: Bounds) -> None:
         self.invariant = monitor.invariant
         self.hears = monitor.hears
         self._class = monitor
         self._bounds = bounds
+        self.tally = SearchTally(self.invariant) if self.invariant in INVARIANTS else None
 
     def hear(self, events: Iterable[Any], seen: Judged | None = None) -> Judged:
         """The monitor's state after these events, starting from ``seen``."""
@@ -64,11 +70,17 @@ class Judge:
             return seen
         found: list[Violated] = []
         monitor = self._monitor(seen, found)
+        if self.tally:
+            monitor.report_to(self.tally)
         for event in events:
             if self.hears(event):
                 getattr(monitor, monitor.handles[type(event)])(event)
             if found:
-                return Judged(None, found[0])
+                break
+        if self.tally:
+            self.tally.end_step()
+        if found:
+            return Judged(None, found[0])
         judged = Judged(monitor)
         return self._with_pending(judged) if getattr(monitor, "_deadlines", ()) else judged
 

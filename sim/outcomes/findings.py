@@ -20,6 +20,7 @@ from kvpoll.sim.outcomes.steps import steps_of
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.invariants import Invariant
+from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.source import BadInput
 
 SAVED: Final = Path(".kvpoll")
@@ -85,6 +86,16 @@ class RunResult:
         )
 
     @property
+    def coverage(self) -> Mapping[str, Coverage]:
+        """Invariant id -> how many requests it checked and exempted, for the built-in invariants."""
+        return self.outcome.coverage
+
+    @property
+    def unchecked(self) -> Mapping[str, str]:
+        """Invariant id -> why it checked nothing in this run. ``holds`` says nothing about these."""
+        return unchecked(self.coverage)
+
+    @property
     def deviations(self) -> list[str]:
         """How the run differs from the scenario's ``[[expect]]`` entry for its profile, if there is one."""
         expected = self.prepared.expectation
@@ -145,6 +156,11 @@ class ExploreResult:
     def unchecked(self) -> Mapping[str, str]:
         """Invariant id -> why this search could not check it."""
         return self.explored.unjudged
+
+    @property
+    def coverage(self) -> Mapping[str, Coverage]:
+        """Invariant id -> how many requests it checked or exempted in some interleaving."""
+        return self.explored.coverage
 
     @property
     def violations(self) -> tuple[Violation, ...]:

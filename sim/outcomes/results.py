@@ -9,6 +9,7 @@ from typing import Any
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
 from kvpoll.sim.inputs.scenario import ANY, Expectation
 from kvpoll.sim.simulator.run import Outcome
+from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.trace import Violated
 
 
@@ -64,6 +65,7 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
         "interrupted": outcome.interrupted,
         **compared,
         "violations": violation_objects(outcome.violations, outcome.counts),
+        **coverage_json(outcome.coverage),
         "faults": [fault_object(fault, outcome) for fault in by_time(outcome.faults)],
         "requests": outcome.requests,
         "succeeded": outcome.succeeded,

@@ -61,14 +61,20 @@ class Ask(NamedTuple):
     probe: bool = False
 
 
-def asks_of(requests: Sequence[Arrival], probes: int) -> list[Ask]:
-    """The listed requests, named r0, r1, ... in order, and one probe request if ``probes`` is not 0."""
+def asks_of(requests: Sequence[Arrival], probes: int, hostile_s: float = float("inf")) -> list[Ask]:
+    """The listed requests, named r0, r1, ... in order, and one probe request if ``probes`` is not 0.
+
+    A retry that is listed for a time after ``hostile_s`` waits for the end of the faults, as a probe does.
+    """
     named = {each.room for each in requests}
     free = (room for room in itertools.count(FIRST_ROOM) if room not in named)
     asks = [
         Ask(f"r{number}", next(free) if each.room is None else each.room, each.input_tokens, each.output_tokens)
         for number, each in enumerate(requests)
     ]
+    for number, each in enumerate(requests):
+        if each.t > hostile_s and any(earlier.room == each.room for earlier in asks[:number]):
+            asks[number] = asks[number]._replace(probe=True)
     return asks + ([Ask("probe0", next(free), *PROBE, probe=True)] if probes else [])
 
 

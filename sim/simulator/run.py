@@ -25,6 +25,7 @@ from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
 from kvpoll.sim.simulator.ordered import Missing, Order, OrderedWorld, asks_of
 from kvpoll.sim.simulator.world import Enough as Enough
 from kvpoll.sim.simulator.world import World
+from kvpoll.spec.invariants import Coverage
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WITH_ASSIGNED, WITH_PEERS, Healed, Stream, Violated, encode
@@ -58,6 +59,7 @@ class Outcome:
     digest: a hash of the trace, or None if none was recorded.
     interrupted: Ctrl-C ended the run early.
     uncalled: the steps of the user's hooks that never ran, "Class.step" each.
+    coverage: invariant id -> how many requests it checked and exempted.
     """
 
     scenario: str
@@ -79,6 +81,7 @@ class Outcome:
     interrupted: bool = False
     faults: list[Fault] = field(default_factory=list)
     uncalled: list[str] = field(default_factory=list)
+    coverage: dict[str, Coverage] = field(default_factory=dict)
 
     @property
     def holds(self) -> bool:
@@ -185,6 +188,7 @@ class Run:
             interrupted=interrupted,
             faults=injector.faults,
             uncalled=sorted(chains.uncalled),
+            coverage=world.watch.coverage,
         )
 
     def _play_to_end(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> bool:

@@ -5,7 +5,7 @@ An id begins with its class: S safety, L liveness, R leak, O observability. A *m
 so the same monitors check a running simulation, an exhaustive search and a production log.
 
 ``Watch`` subscribes the monitors to a stream and collects their reports, and ``judge`` does that for a whole trace.
-``catalogue`` lists the invariants; the other modules hold the monitors, by topic.
+``catalogue`` lists the invariants and ``coverage`` counts what they checked; the other modules hold the monitors.
 
 A monitor never inspects a state machine, never changes what it observes, and never assumes what the trace does not
 record. For speed, a step that changes no poll returns at once, and pages are handled only by set and dictionary
@@ -16,11 +16,12 @@ A *pair* is (room, attempt), which identifies a request on both sides.
 """
 
 from kvpoll.spec.invariants.catalogue import INVARIANTS, Invariant, Klass
+from kvpoll.spec.invariants.coverage import Coverage
 from kvpoll.spec.invariants.monitor import PAUSE, REMEMBERED, Bounds, Monitor, Recent, TimedMonitor
 from kvpoll.spec.invariants.ranks import AGREEMENT_WINDOW
 from kvpoll.spec.invariants.watch import RECORDED, InvariantError, Watch, judge
 
 __all__ = [
-    "AGREEMENT_WINDOW", "INVARIANTS", "PAUSE", "RECORDED", "REMEMBERED", "Bounds", "Invariant", "InvariantError",
-    "Klass", "Monitor", "Recent", "TimedMonitor", "Watch", "judge",
+    "AGREEMENT_WINDOW", "INVARIANTS", "PAUSE", "RECORDED", "REMEMBERED", "Bounds", "Coverage", "Invariant",
+    "InvariantError", "Klass", "Monitor", "Recent", "TimedMonitor", "Watch", "judge",
 ]  # fmt: skip

@@ -16,6 +16,7 @@ from kvpoll.spec.invariants.progress import NoStall
 from kvpoll.spec.invariants.propagate import Propagate
 from kvpoll.spec.invariants.ranks import RankAgreement, RightPeer
 from kvpoll.spec.invariants.result import Containment, TruthfulResult
+from kvpoll.spec.invariants.retries import RoomRecovers
 from kvpoll.spec.invariants.rooms import Generation, NoResurrection, RoomUnique, StickyTerminal
 
 Klass = Literal["safety", "liveness", "leak", "observability"]
@@ -200,6 +201,13 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "liveness",
             Isolated,
             "A request whose ranks and links are healthy neither fails nor stalls for an earlier or distant fault.",
+        ),
+        Invariant(
+            "L11",
+            "room-recovers",
+            "liveness",
+            RoomRecovers,
+            "Once both sides have ended a room's earlier attempts and nothing is in flight, a clean retry succeeds.",
         ),
         Invariant(
             "R1",

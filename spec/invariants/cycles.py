@@ -22,6 +22,7 @@ class NoCycle(TimedMonitor):
 
     def on_waited(self, event: trace.Waited) -> None:
         if event.holders:
+            self._tally.count(event.pair)
             self._waits[event.node, event.pair] = event
             self.expect(event.t + self.bounds.propagate_s, event)
         else:

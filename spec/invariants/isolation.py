@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Collection
 from typing import Final
 
 from kvpoll.spec import trace
@@ -23,7 +24,7 @@ OVERLOADED: Final = "too_many_rooms"
 
 
 class _Load:
-    """The load of one rank. full_t: when it was last idle after being over capacity; inf if it has not been since."""
+    """The load of one rank. full_t: until when it counts as over capacity; inf while it is."""
 
     __slots__ = ("full_t", "shares", "total")
 
@@ -32,16 +33,17 @@ class _Load:
         self.total = 0.0
         self.full_t = -math.inf
 
-    def drop(self, pair: Pair, t: float) -> None:
+    def drop(self, pair: Pair, t: float, recover_s: float) -> None:
+        """Remove a request. The backlog of an overload may last until the rank is idle, but only for ``recover_s``."""
         self.total -= self.shares.pop(pair, 0.0)
         if not self.shares:
             self.total = 0.0
-            if self.full_t == math.inf:
-                self.full_t = t
+        if self.full_t > t and self.total <= 1.0:
+            self.full_t = min(self.full_t, t + recover_s) if self.shares else t
 
 
 class HealthyRequests(RequestMonitor):
-    """The base of L8 and L10. It follows the requests that are *healthy*.
+    """The base of L8, L10 and L11. It follows the requests that are *healthy*.
 
     A request is healthy until it is GivenUp, another request takes its room, one of its ranks or its bootstrap server
     stops, a fault acts on one of them or on a link between them, or its engine is not ready again after such a fault.
@@ -64,26 +66,47 @@ class HealthyRequests(RequestMonitor):
         self._holders: set[tuple[str, Pair]] = set()
         self._harms: dict[tuple[str, str], tuple[Cut, float]] = {}  # by node and reason, with their end
         self._draining: set[str] = set()
-        self._unsettled: Recent[int, None] = Recent()  # rooms of failed requests, which the ranks may still remember
+        self._failed_t: Recent[int, float] = Recent()  # by room
         self._was_disturbed = False
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
-        """A healthy request has failed, and neither load nor its room explains it."""
+        """A healthy request has failed, and load does not explain it."""
+
+    def applies_to(self, event: trace.Admitted) -> bool:
+        """Whether the invariant is about this request. The others count only as load."""
+        return True
+
+    def needs(self, event: trace.Admitted) -> Collection[str]:
+        """The nodes whose faults can harm a request."""
+        return with_servers((*event.prefill, *event.decode))
+
+    def room_exemption(self, event: trace.Admitted) -> str | None:
+        """The exemption that a retry gets from the earlier attempts in its room, if any."""
+        is_recent = event.t - self._failed_t.get(event.pair[0], -math.inf) < self.bounds.end_s
+        return "retry" if is_recent or not self._isolates else None
+
+    def exempt(self, name: str, pair: Pair) -> None:
+        """Stop following a request, under the named exemption."""
+        if self._healthy.pop(pair, None) is not None:
+            self._tally.exempt(name, pair)
 
     def is_crowded(self, admitted: trace.Admitted) -> bool:
-        """Has one of its ranks been over capacity since it was last idle before the admission?"""
+        """Has one of its ranks been over capacity, or recovering from that, since the admission?"""
         loads = filter(None, map(self._loads.get, (*admitted.prefill, *admitted.decode)))
         return any(load.full_t >= admitted.t for load in loads)
 
     # -- requests
 
     def on_admitted(self, event: trace.Admitted) -> None:
-        if not event.share or (self._was_disturbed and not self._isolates):
-            return
-        ranks = (*event.prefill, *event.decode)
-        if not (event.pair[1] and self._meets_rival(event.pair)) and not (self._harms and self._meets_harm(event)):
-            self._healthy.remember(event.pair, event)
-        for node in ranks:
+        is_followed = event.share and (self._isolates or not self._was_disturbed)
+        if self.applies_to(event):
+            self._tally.count(event.pair)
+            name = self._exemption(event) if is_followed else "no_clock" if event.share else "unknown_load"
+            if name is None:
+                self._healthy.remember(event.pair, event)
+            else:
+                self._tally.exempt(name, event.pair)
+        for node in (*event.prefill, *event.decode) if is_followed else ():
             load = self._loads.get(node)
             if load is None:
                 load = self._loads[node] = _Load()
@@ -92,17 +115,23 @@ class HealthyRequests(RequestMonitor):
             if load.total > 1.0:
                 load.full_t = math.inf
 
+    def _exemption(self, event: trace.Admitted) -> str | None:
+        if event.pair[1] and (name := "room_shared" if self._meets_rival(event.pair) else self.room_exemption(event)):
+            return name
+        return self._harm_met(event) if self._harms else None
+
     def _meets_rival(self, pair: Pair) -> bool:
         """Is an earlier request with this room not over on every rank? Then neither is healthy."""
         rivals = [each for load in self._loads.values() for each in load.shares if each[0] == pair[0]]
         for rival in rivals:
-            self._healthy.pop(rival, None)
-        return bool(rivals) or pair[0] in self._unsettled or not self._isolates
+            self.exempt("room_shared", rival)
+        return bool(rivals)
 
-    def _meets_harm(self, event: trace.Admitted) -> bool:
-        self._harms = {key: harm for key, harm in self._harms.items() if harm[1] >= event.t}
-        nodes = with_servers((*event.prefill, *event.decode))
-        return any(cut.hits(nodes) for cut, _ in self._harms.values())
+    def _harm_met(self, event: trace.Admitted) -> str | None:
+        self._harms = {key: harm for key, harm in self._harms.items() if harm[1] + self.bounds.recover_s >= event.t}
+        harms = [(key, cut) for key, (cut, end_t) in self._harms.items() if not self._is_over(key, end_t, event.t)]
+        nodes = self.needs(event) if harms else ()
+        return next((_exemption_of(key) for key, cut in harms if cut.hits(nodes)), None)
 
     def on_reserved(self, event: trace.Reserved) -> None:
         if event.pool == "kv" and self._isolates:
@@ -113,27 +142,29 @@ class HealthyRequests(RequestMonitor):
             pair = self.request_of(event.node, event.incarnation)
             self._holders.discard((event.node, pair))
             if (load := self._loads.get(event.node)) is not None:
-                load.drop(pair, event.t)
+                load.drop(pair, event.t, self.bounds.recover_s)
 
     def on_given_up(self, event: trace.GivenUp) -> None:
-        self._healthy.pop(event.pair, None)
+        self.exempt("aborted", event.pair)
         self._was_disturbed |= self._isolates
 
     def on_resulted(self, event: trace.Resulted) -> None:
         admitted = self._healthy.pop(event.pair, None)
         if event.ok:
             return
-        if admitted is not None and not self._is_explained(event, admitted):
+        if admitted is not None and self._is_overload(event, admitted):
+            self._tally.exempt("overload", event.pair)
+        elif admitted is not None:
             self.failed(event, admitted)
         if self._isolates:
-            self._unsettled.remember(event.pair[0], None)
+            self._failed_t.remember(event.pair[0], event.t)
         for node, load in self._loads.items():
             if event.pair in load.shares and (node, event.pair) not in self._holders:
-                load.drop(event.pair, event.t)
+                load.drop(event.pair, event.t, self.bounds.recover_s)
 
-    def _is_explained(self, event: trace.Resulted, admitted: trace.Admitted) -> bool:
+    def _is_overload(self, event: trace.Resulted, admitted: trace.Admitted) -> bool:
         cause = str(event.cause).partition(":")[0]
-        if (cause == "prompt_too_long" and admitted.share > 1.0) or (cause == "room_in_use" and admitted.pair[1]):
+        if cause == "prompt_too_long" and admitted.share > 1.0:
             return True
         return (cause == OVERLOADED or event.t - admitted.t >= self.bounds.limit_s > 0) and self.is_crowded(admitted)
 
@@ -165,25 +196,34 @@ class HealthyRequests(RequestMonitor):
             self._end((event.node, "down"), event.t)
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
-        """An engine may take time to get ready after a fault of its own. Nothing else excuses it."""
+        """An engine may take ``recover_s`` to get ready after a fault of its own. Nothing else excuses it."""
         key, engine = (event.node, "unready"), engine_of(event.node)
         if event.healthy:
             self._end(key, event.t)
-            return
-        own = {"*", *with_servers([engine])}
-        harms = [cut for cut, end_t in self._harms.values() if end_t >= event.t and cut.peer[0] in "*B"]
-        if any(engine_of(target) in own for cut in harms for target in cut.targets):
+        elif self._own_faults_end(engine) >= event.t:
             self._begin(key, Cut((event.node,)), spares_admitted=engine in self._draining)
+
+    def _own_faults_end(self, engine: str) -> float:
+        """When the faults of an engine and its bootstrap server stop excusing requests; -inf if it has none."""
+        own = {"*", *with_servers([engine])}
+        faults = [harm for key, harm in self._harms.items() if key[1] != "unready" and harm[0].peer[0] in "*B"]
+        ends = [end_t for cut, end_t in faults if any(engine_of(target) in own for target in cut.targets)]
+        return max(ends, default=-math.inf)
+
+    def _is_over(self, key: tuple[str, str], end_t: float, t: float) -> bool:
+        is_overdue = key[1] == "unready" and self._own_faults_end(engine_of(key[0])) + self.bounds.recover_s < t
+        return end_t < t or is_overdue
 
     def _begin(self, key: tuple[str, str], cut: Cut, spares_admitted: bool) -> None:
         if self._isolates:
             self._harms[key] = cut, math.inf
         elif not (spares_admitted and self._draining):
-            self._healthy.clear()
+            for pair in list(self._healthy):
+                self.exempt("no_clock", pair)
             self._loads.clear()
         for pair, each in () if spares_admitted else list(self._healthy.items()):
-            if cut.hits(with_servers((*each.prefill, *each.decode))):
-                del self._healthy[pair]
+            if cut.hits(self.needs(each)):
+                self.exempt(_exemption_of(key), pair)
 
     def _end(self, key: tuple[str, str], t: float) -> None:
         if key in self._harms:
@@ -191,16 +231,28 @@ class HealthyRequests(RequestMonitor):
             self._harms[key] = cut, min(end_t, t + self.bounds.heartbeat_s + self.bounds.propagate_s)
 
 
+def _exemption_of(harm: tuple[str, str]) -> str:
+    return "engine_unready" if harm[1] == "unready" else "own_fault"
+
+
+def _is_refused_retry(event: trace.Resulted) -> bool:
+    return event.pair[1] > 0 and str(event.cause).startswith("room_in_use")
+
+
 class Served(HealthyRequests):
     """L8. A healthy request (``HealthyRequests``) does not fail, at any time of a run.
 
     Load excuses only a prompt that can never fit, an explicit refusal by a rank that is over capacity, and a request
-    that has been queued until ``limit_s``. A room that was used before may be refused as ``room_in_use``.
+    that has been queued until ``limit_s``. A retry is left to L11 if it follows a failure in its room within ``end_s``,
+    or is refused as ``room_in_use``.
     """
 
     invariant = "L8"
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
+        if _is_refused_retry(event):
+            self._tally.exempt("retry", event.pair)
+            return
         text = f"request {event.rid} failed ({event.cause}), and nothing had been done to it"
         self.violate(event.t, event.node, event.pair, text)
 
@@ -224,7 +276,9 @@ class Isolated(HealthyRequests, TimedMonitor):
         self._written: set[Pair] = set()
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
-        if self._was_disturbed:
+        if _is_refused_retry(event):
+            self._tally.exempt("retry", event.pair)
+        elif self._was_disturbed:
             text = f"request {event.rid} failed ({event.cause}), although its own ranks and links were healthy"
             self.violate(event.t, event.node, event.pair, text)
 
@@ -235,6 +289,8 @@ class Isolated(HealthyRequests, TimedMonitor):
             self.expect(event.t + self.bounds.stall_s, event)
 
     def on_resulted(self, event: trace.Resulted) -> None:
+        if not self._was_disturbed:
+            self.exempt("before_faults", event.pair)
         super().on_resulted(event)
         self._admitted_t.pop(event.pair, None)
         self._written.discard(event.pair)
@@ -282,8 +338,11 @@ class Isolated(HealthyRequests, TimedMonitor):
         """When a request has last moved, or its queue has; and how long the next move may take."""
         ranks, bounds = (*admitted.prefill, *admitted.decode), self.bounds
         if self.is_crowded(admitted):
+            self._tally.relax("full_pool", admitted.pair)
             is_generating = any(node in admitted.decode for node, _ in self._decoding)
             moves = [t] if is_generating else [self._moved_t.get(node, admitted.t) for node in ranks]
             return max(admitted.t, *moves), bounds.end_s + bounds.engine_stall_s
+        if admitted.pair in self._written:
+            self._tally.relax("write_started", admitted.pair)
         moves = [at for node in ranks for ahead_t, at in self._served.get(node, ()) if ahead_t <= admitted.t]
         return max([admitted.t, *moves]), bounds.recover_s if admitted.pair in self._written else bounds.stall_s

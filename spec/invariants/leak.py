@@ -66,6 +66,7 @@ class QuiesceZero(PatientMonitor):
         self._owners: dict[str, dict[int, Pair]] = {}  # by prefill rank, the request that holds each page
 
     def on_admitted(self, event: trace.Admitted) -> None:
+        self._tally.count(event.pair)
         holding = _Holding(event)
         if self._faults or self._down:
             holding.is_hindered, holding.is_untold = (
@@ -155,11 +156,16 @@ class QuiesceZero(PatientMonitor):
 
     def lapse(self, deadline: float, pair: Pair) -> None:
         holding = self._holdings.get(pair)
-        if holding is None or holding.due != deadline or holding.writes or holding.is_hindered:
+        if holding is None or holding.due != deadline:
             return
         late = sorted(holding.holders.difference(holding.keeps))
+        if holding.writes or holding.is_hindered:
+            if late:
+                self._tally.relax("write_unsettled" if holding.writes else "hindered", pair)
+            return
         bound_s = self.bounds.end_s if holding.is_untold else self.bounds.stall_s
         if late and deadline < holding.since + bound_s:
+            self._tally.relax("end_not_reported", pair)
             holding.due = self.allow(deadline, pair)
             return
         del self._holdings[pair]
@@ -213,6 +219,7 @@ class BoundedMaps(TimedMonitor):
 
     def _orphan(self, event: trace.Stepped) -> None:
         rooms, pair, most = self._ownerless[event.node], event.incarnation.pair, self.bounds.ownerless_rooms
+        self._tally.count(pair)
         rooms[pair[0]] = (pair, event.t)
         self.expect(event.t + self.bounds.ownerless_s, (event.node, pair, event.t))
         if len(rooms) == most + 1:
@@ -225,6 +232,7 @@ class BoundedMaps(TimedMonitor):
         if self._ownerless[node].get(pair[0]) != (pair, since):
             return
         if is_renewed:
+            self._tally.relax("renewed", pair)
             self.expect(deadline + self.bounds.ownerless_s, expected)
         else:
             text = f"nobody opened the room within {self.bounds.ownerless_s:g} s, and it is still there"
@@ -246,6 +254,7 @@ class RetryBudget(Monitor):
     def on_requested(self, event: trace.Requested) -> None:
         if event.repeat <= 0:
             return
+        self._tally.count(event.node)
         times = self._times[event.node, event.server]
         times.append(event.t)
         if len(times) == times.maxlen and event.t - times[0] < WINDOW_S:

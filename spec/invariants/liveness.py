@@ -80,6 +80,7 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         )
 
     def on_admitted(self, event: trace.Admitted) -> None:
+        self._tally.count(event.pair)
         ending = self._endings[event.pair] = _Ending(event)
         self.expect(event.t + self.bounds.end_s, (event.pair, ending))
 
@@ -126,6 +127,7 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         is_renewed = ending.renewed and deadline - ending.since_t < self.bounds.limit_s + self.bounds.end_s / 2
         is_open = any(opened and not self.excuse(node, ending.admitted_t) for node, opened in ending.pending.items())
         if is_renewed or (not is_open and self._cut_until(ending) >= deadline - self.bounds.end_s):
+            self._tally.relax("renewed" if is_renewed else "cut_off", pair)
             ending.renewed = False
             self.expect(deadline + self.bounds.end_s, expected)
             return
@@ -133,6 +135,7 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         age = f"{round(deadline - ending.admitted_t, 6):g} s after admission"
         for node, opened in ending.pending.items():
             if (ending.resulted and not opened) or self.excuse(node, ending.admitted_t):
+                self._tally.relax("never_arrived" if ending.resulted and not opened else "rank_stopped", pair)
                 continue
             state = "has not ended" if opened else "was never opened"
             self.violate(deadline, node, pair, f"the room {state} {age}")
@@ -161,6 +164,7 @@ class Recover(RequestMonitor, TimedMonitor):
 
     def on_admitted(self, event: trace.Admitted) -> None:
         if self._healed:
+            self._tally.count(event.pair)
             self._wait(event.t, event)
 
     def _wait(self, t: float, admitted: trace.Admitted) -> None:
@@ -199,7 +203,9 @@ class Recover(RequestMonitor, TimedMonitor):
         if admitted is None or event.ok:
             return
         is_queued = since > max(admitted.t, event.t - self.bounds.recover_s) or self._is_behind(admitted)
-        if not (is_queued and event.t - admitted.t >= self.bounds.limit_s > 0):
+        if is_queued and event.t - admitted.t >= self.bounds.limit_s > 0:
+            self._tally.exempt("overload", event.pair)
+        else:
             text = f"request {event.rid}, admitted after the faults, failed: {event.cause}"
             self.violate(event.t, event.node, event.pair, text)
 
@@ -209,6 +215,8 @@ class Recover(RequestMonitor, TimedMonitor):
 
     def lapse(self, deadline: float, expected: trace.Admitted) -> None:
         admitted, since = self._pending.get(expected.pair, (None, 0.0))
+        if admitted is expected and (since + self.bounds.recover_s > deadline or self._is_behind(expected)):
+            self._tally.relax("queued", expected.pair)
         if admitted is expected and since + self.bounds.recover_s == deadline:
             if self._is_behind(expected):
                 self._behind.add(expected.pair)
@@ -233,6 +241,7 @@ class ReaperFree(Monitor):
     invariant = "L5"
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
+        self._tally.count(event.node)
         if event.overdue:
             self.violate(event.t, event.node, None, f"{event.overdue} expired entries were not removed")
 
@@ -243,6 +252,7 @@ class NonBlocking(Monitor):
     invariant = "L6"
 
     def on_stalled(self, event: trace.Stalled) -> None:
+        self._tally.count(event.node)
         if event.blocked_s > self.bounds.step_s:
             text = f"one step waited {event.blocked_s:g} s for {event.on} (at most {self.bounds.step_s:g} s)"
             self.violate(event.t, event.node, None, text)
@@ -306,6 +316,7 @@ class HonestTimer(RequestMonitor, MortalMonitor):
 
     def _judge(self, event: trace.Stepped) -> None:
         pair = self.request_of(event.node, event.incarnation)
+        self._tally.count(pair)
         if event.role == "receiver":
             if event.detail == "waiting" and (event.node, pair) not in self._addressed:
                 text = "gave up waiting for a peer that had not been told where to write"
@@ -318,6 +329,8 @@ class HonestTimer(RequestMonitor, MortalMonitor):
             if held:
                 text = f"gave up on {', '.join(sorted(held))}, which was only waiting for its own memory"
                 self.violate(event.t, event.node, pair, text)
+            else:
+                self._tally.exempt("paused_or_cut_off" if waiting else "just_found", pair)
 
     def _let_go(self, pair: Pair, node: str) -> None:
         holding = self._holding.get(pair)

@@ -74,6 +74,7 @@ class PageLifetime(Monitor):
 
     def on_reserved(self, event: trace.Reserved) -> None:
         place, pair = (event.node, event.pool), event.incarnation.pair
+        self._tally.count(pair)
         if self._writes:
             self._judge_handover(event, place, pair)
         owners = self._owners[place]
@@ -108,6 +109,8 @@ class PageLifetime(Monitor):
         self._writes[event.write] = event
         if event.source_pages and self._is_routed:
             self._judge_source(event)
+        elif event.source_pages:
+            self._tally.relax("no_router", event.incarnation.pair)
 
     def _judge_source(self, event: trace.WritePosted) -> None:
         """Only room numbers are compared, because the two sides may count attempts differently."""
@@ -201,6 +204,9 @@ class CompleteSuccess(RequestMonitor):
         admitted = self._admitted.get(self.request_of(event.node, event.incarnation))
         if admitted is not None and event.node in admitted.decode:
             components = admitted.writers[admitted.decode.index(event.node)]
+        self._tally.count(self.request_of(event.node, event.incarnation))
+        if event.contents is None:
+            self._tally.relax("pages_not_inspected", pair)
         wrong = None if event.contents is None else _wrong_page(event.contents, components, pair)
         if wrong is not None:
             self.violate(event.t, event.node, pair, wrong)
@@ -242,6 +248,7 @@ class Conservation(Monitor):
     def on_reserved(self, event: trace.Reserved) -> None:
         place, pages, pair = (event.node, event.pool), event.pages, event.incarnation.pair
         owned, owners = self._owned[place], self._owners[place]
+        self._tally.count(pair)
         before = len(owned)
         owned.update(pages)
         if len(owned) - before != len(pages):
@@ -307,6 +314,7 @@ class ProducerReady(Monitor):
             self._computed[event.node].difference_update(event.pages)
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
+        self._tally.count(event.incarnation.pair)
         if not self._computed[event.node].issuperset(event.source_pages):
             text = f"write {event.write} reads pages of chunk {event.chunk} before they are computed"
             self.violate(event.t, event.node, event.incarnation.pair, text)

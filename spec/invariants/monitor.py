@@ -12,6 +12,7 @@ from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
+from kvpoll.spec.invariants.coverage import Tally
 from kvpoll.spec.source import nearest
 from kvpoll.spec.trace import (
     EVENTS,
@@ -160,6 +161,7 @@ class Monitor:
     invariant: ClassVar[str]
     handles: ClassVar[dict[type[Any], str]] = {}
     due: float = math.inf
+    _tally: Tally = Tally()
 
     def __init_subclass__(cls) -> None:
         """Find the handlers by name. Raises TypeError for one that names no event, which would never run."""
@@ -176,6 +178,10 @@ class Monitor:
         self._report = report
         self._wake = wake
         self.begin()
+
+    def report_to(self, tally: Tally) -> None:
+        """Report to ``tally`` what is checked and exempted from now on. Only the built-in monitors do."""
+        self._tally = tally
 
     def begin(self) -> None:
         """Set up the monitor's own state."""

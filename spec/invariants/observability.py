@@ -33,6 +33,7 @@ class MetricTruth(Monitor):
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
         queues = self._queues[event.node]
+        self._tally.count(event.node)
         wrong = [
             f"{name} says {value:g}" + (f", counted {queues[name]}" if name in queues else "")
             for name, value in event.gauges
@@ -65,6 +66,7 @@ class HealthTruth(MortalMonitor, TimedMonitor):
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
         engine = engine_of(event.node)
+        self._tally.count(engine)
         self._said.setdefault(engine, {})[event.node] = event.healthy
         since, _ = self._ill.get(engine, (math.inf, ""))
         if event.t > since + self.bounds.propagate_s and self._is_healthy(engine):
@@ -86,6 +88,7 @@ class HealthTruth(MortalMonitor, TimedMonitor):
     def lapse(self, deadline: float, expected: tuple[str, float]) -> None:
         engine, since = expected
         if self.stood_still(engine, deadline - self.bounds.propagate_s):
+            self._tally.relax("paused", engine)
             self.expect(deadline + self.bounds.propagate_s, expected)
             return
         if self._is_healthy(engine) and self._ill.get(engine, (-1.0, ""))[0] == since:

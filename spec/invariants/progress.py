@@ -140,13 +140,19 @@ class NoStall(PatientMonitor):
         if event.fact == OPENING and event.poll_before in LIVE_POLLS:
             if REJECTION not in event.actions:  # it has taken the room from another request, which is for S12
                 for each in [each for each in self._moving if each[0] == pair[0]]:
-                    del self._moving[each]
+                    self._exempt("room_taken", each)
         elif poll not in LIVE_POLLS and poll != "Success":
             self._moving.pop(pair, None)
         elif (moving := self._moving.get(pair)) is not None:
             moving.states[event.node] = poll
             if len(moving.states) >= moving.rank_count:  # until then nothing is due
+                self._tally.count(pair)
                 moving.due = self.allow(event.t, pair)
+
+    def _exempt(self, name: str, pair: Pair) -> None:
+        moving = self._moving.pop(pair)
+        if len(moving.states) >= moving.rank_count:
+            self._tally.exempt(name, pair)
 
     def on_addressed(self, event: trace.Addressed) -> None:
         pair = self.request_of(event.node, event.incarnation)
@@ -163,7 +169,7 @@ class NoStall(PatientMonitor):
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
         for pair in [pair for pair, each in self._moving.items() if event.node in (*each.prefill, *each.decode)]:
-            del self._moving[pair]
+            self._exempt("rank_stopped", pair)
         super().on_node_stopped(event)
 
     def hindrance_changed(self, t: float, cut: Cut) -> None:
@@ -175,7 +181,9 @@ class NoStall(PatientMonitor):
         moving = self._moving.get(pair)
         if moving is None or moving.due != deadline or (stall := _stall_of(moving)) is None:
             return
-        if not self.is_hindered(moving.needs):
+        if self.is_hindered(moving.needs):
+            self._tally.relax("hindered", pair)
+        else:
             self.violate(deadline, stall[0], pair, f"no progress for {self.bounds.stall_s:g} s: {stall[1]}")
 
 

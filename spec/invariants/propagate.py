@@ -109,6 +109,7 @@ class Propagate(RequestMonitor, TimedMonitor):
                 self._admitted.pop(pair, None)
 
     def _fail(self, event: trace.Stepped, pair: Pair) -> None:
+        self._tally.count(pair)
         is_searching = event.poll_before == "Absent" or event.node in self._searching.get(pair, ())
         if event.role == "receiver" and is_searching and self.bounds.has_clock:
             self._failed_early.remember(pair, None)
@@ -135,9 +136,11 @@ class Propagate(RequestMonitor, TimedMonitor):
             return
         pair, node = expected
         if self._is_out_of_reach(pair, node) or any(cut.hits(self._ranks(pair)) for cut in self._severing.values()):
+            self._tally.relax("prefill_first" if self._is_out_of_reach(pair, node) else "cut_off", pair)
             self._owed[expected] = math.inf
             return
         if deadline < (noticed_t := self._noticed_t.get(pair[0], -math.inf)) + self.bounds.propagate_s:
+            self._tally.relax("message_lost", pair)
             self._owed[expected] = later = min(noticed_t, deadline) + self.bounds.propagate_s
             self.expect_sooner(later, expected)
             return
@@ -167,6 +170,7 @@ class Propagate(RequestMonitor, TimedMonitor):
         """Restart the clock of the requests that the fault had cut off."""
         cut = self._severing.pop((event.node, event.fault), Cut(()))
         for pair, node in [each for each in self._owed if cut.hits(self._ranks(each[0]))]:
+            self._tally.relax("cut_off", pair)
             self._owe(event.t, pair, node)
 
     def on_node_started(self, event: trace.NodeStarted) -> None:
@@ -188,9 +192,10 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     def _start_again(self, event: trace.NodeStarted | trace.NodeStopped) -> None:
         for pair, node in [each for each in self._owed if event.node in self._ranks(each[0])]:
+            self._tally.relax("rank_restarted", pair)
             self._owe(event.t, pair, node)
 
     def _forgive(self, pair: Pair, failed_role: str) -> None:
         for node, role in self._holders.get(pair, {}).items():
-            if role != failed_role:
-                self._owed.pop((pair, node), None)
+            if role != failed_role and self._owed.pop((pair, node), None) is not None:
+                self._tally.exempt("only_witness_stopped", pair)

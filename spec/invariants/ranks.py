@@ -48,6 +48,7 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
         self._epochs: dict[str, int] = {}
 
     def on_admitted(self, event: trace.Admitted) -> None:
+        self._tally.count(event.pair)
         self._waiting.remember(event.pair, _Waiting(event))
 
     @staticmethod
@@ -83,6 +84,7 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
         epoch = max(event.incarnation.epoch, self._epochs.get(event.node, 0))
         if event.node not in waiting.prefill:
             if self._requests and event.node not in waiting.astray:  # they are of another request with this room
+                self._tally.relax("room_shared", pair)
                 return
             mistake = f"{event.node} took the pages"
         elif meant != epoch:
@@ -95,7 +97,10 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
         node, pair, waiting, mistake = expected
         left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.admitted_t))
         later = min(self.cut_off_until((*waiting.prefill, *left)), deadline) + self.bounds.propagate_s
+        if len(left) < len(waiting.decode):
+            self._tally.relax("rank_stopped", pair)
         if left and later > deadline:
+            self._tally.relax("cut_off", pair)
             self.expect_sooner(later, expected)
         elif left:
             right = ", ".join(waiting.prefill)
@@ -181,7 +186,9 @@ class RankAgreement(Monitor):
             self.violate(event.t, event.node, None, text)
 
     def on_decided(self, event: trace.Decided) -> None:
+        self._tally.count(event.rid)
         if self._down and engine_of(event.group) in self._down:
+            self._tally.relax("rank_stopped", event.rid)
             return
         history = self._histories[event.group]
         position = history.position.get(event.node, 0)
@@ -191,7 +198,9 @@ class RankAgreement(Monitor):
         place = position - history.first
         if place == len(history.decisions):
             history.append((event.rid, event.outcome))
-        elif place >= 0 and history.decisions[place] != (event.rid, event.outcome):
+        elif place < 0:
+            self._tally.relax("far_behind", event.rid)
+        elif history.decisions[place] != (event.rid, event.outcome):
             history.position[event.node] = None
             rid, outcome = history.decisions[place]
             text = f"decision {position} of {event.group}: {event.outcome} {event.rid} here, "

@@ -114,11 +114,16 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     def _is_news(self, running: _Running | None, room: int, cause: str) -> bool:
         """Whether a cause that a rank received from a peer counts. room: the rank's, which prefill may have chosen."""
-        if running is None or not running.causes:
-            return running is not None
-        return running.is_shared and any(
-            cause in self._causes.get(each, ()) for each in (room, running.admitted.pair[0])
-        )
+        if running is None:
+            return False
+        if not running.causes:
+            self._tally.relax("cause_from_peer", running.admitted.pair)
+            return True
+        pair = running.admitted.pair
+        is_inherited = running.is_shared and any(cause in self._causes.get(each, ()) for each in (room, pair[0]))
+        if is_inherited and all(cause != own for _, own in running.causes):
+            self._tally.relax("cause_of_other_attempt", pair)
+        return is_inherited
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._blame(event.t, event.pair, event.cause)
@@ -137,6 +142,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         running = self._running.pop(event.pair, None)
         if running is None:
             return
+        self._tally.count(event.pair)
         lie = self._false_success(running) if event.ok else self._false_cause(running, event.cause)
         if lie:
             self.violate(event.t, event.node, event.pair, lie)
@@ -147,6 +153,7 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         admitted = running.admitted
         for node in (*admitted.prefill, *admitted.decode):
             if self._stopped_at and self.excuse(node, admitted.t):
+                self._tally.relax("rank_stopped", admitted.pair)
                 continue
             if node in running.failed:
                 return f"the client was told success, but {node} failed ({running.failed[node]})"
@@ -166,7 +173,9 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         sent_t = max(first_t, self.cut_off_until((*admitted.prefill, *admitted.decode)))
         is_untimed = self.bounds.pulls or not running.is_relayed
         heard_at = math.inf if is_untimed else sent_t + self.bounds.propagate_s
-        if any(cause == _head(told) and t <= heard_at for t, cause in causes):
+        if times := [t for t, cause in causes if cause == _head(told) and t <= heard_at]:
+            if min(times) > first_t + self.bounds.propagate_s:
+                self._tally.relax("prefill_first" if is_untimed else "cut_off", admitted.pair)
             return None
         return f"the client was told {told!r}, but the first cause was {first}"
 
@@ -179,6 +188,13 @@ class Containment(Monitor):
     """S10. There is no IllegalFactRaised and no LoopStopped."""
 
     invariant = "S10"
+
+    @staticmethod
+    def heeds(step: Kind) -> bool:
+        return step.fact == OPENING
+
+    def on_stepped(self, event: trace.Stepped) -> None:
+        self._tally.count(event.fact_incarnation.pair)
 
     def on_illegal_fact_raised(self, event: trace.IllegalFactRaised) -> None:
         text = f"{event.fact} is illegal for a {event.role} in state {event.state}"

@@ -28,6 +28,7 @@ class Generation(Monitor):
         return step.is_foreign
 
     def on_stepped(self, event: Stepped) -> None:
+        self._tally.count(event.incarnation.pair)
         if event.poll_before == event.poll_after and event.lease_before == event.lease_after:
             return
         text = (
@@ -57,6 +58,7 @@ class StickyTerminal(Monitor):
         return before != after and (before in TERMINAL_POLLS or after in TERMINAL_POLLS or goes_back)
 
     def on_stepped(self, event: Stepped) -> None:
+        self._tally.count(event.incarnation.pair)
         if event.poll_before in TERMINAL_POLLS:
             self._judge_ended(event)
         elif event.poll_after in TERMINAL_POLLS:
@@ -103,6 +105,7 @@ class NoResurrection(Monitor):
         if after not in GONE:
             self._judge(event)
         elif after == "Retired" or event.poll_before in POLL_NUMBERS:
+            self._tally.count(event.incarnation.pair)
             self._cleared[event.node].remember(event.incarnation.pair, None)
 
     def _judge(self, event: Stepped) -> None:
@@ -115,7 +118,9 @@ class NoResurrection(Monitor):
         """A rank that counts attempts itself may give an old number to a new request, which prefill then adopts."""
         if event.incarnation.attempt < event.request[1] and self.bounds.has_clock:
             for cleared in self._cleared.values():
-                cleared.pop(event.incarnation.pair, None)
+                if event.incarnation.pair in cleared:
+                    del cleared[event.incarnation.pair]
+                    self._tally.relax("number_reused", event.incarnation.pair)
 
     def on_node_stopped(self, event: NodeStopped) -> None:
         """Forget what a stopped process had cleared."""
@@ -154,6 +159,7 @@ class RoomUnique(Monitor):
 
     def _open(self, event: Stepped, was_live: bool) -> None:
         own, meant = event.incarnation.pair, event.fact_incarnation[:2]
+        self._tally.count(meant)
         live = self._live[event.node]
         present = live.get(own[0])
         if own != meant and was_live:

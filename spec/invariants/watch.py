@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final
+from typing import Any, ClassVar, Final
 
 from kvpoll.spec.invariants.catalogue import INVARIANTS, Invariant
+from kvpoll.spec.invariants.coverage import Coverage, RunTally
 from kvpoll.spec.invariants.monitor import Bounds, Kind, Monitor, TimedMonitor
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.trace import Pair, Stepped, Stream, Violated
@@ -31,6 +32,8 @@ class Watch:
     then recorded in time order, including those found at a deadline.
     """
 
+    COUNTS_COVERAGE: ClassVar = True
+
     def __init__(
         self,
         stream: Stream,
@@ -46,6 +49,7 @@ class Watch:
         self.counts: dict[str, int] = {}
         self.first: dict[str, Violated] = {}
         self.monitors: dict[str, Monitor] = {}
+        self._tallies: dict[str, RunTally] = {}
         self._timed: list[Monitor] = []
         self._steppers: list[Any] = []
         self._told: dict[tuple[Any, ...], list[Callable[[Stepped], None]]] = {}
@@ -59,8 +63,15 @@ class Watch:
         if self._steppers:
             stream.subscribe(Stepped, self._step)
 
+    @property
+    def coverage(self) -> dict[str, Coverage]:
+        """Invariant id -> what it has checked and exempted so far. A user's own invariants are not counted."""
+        return {name: tally.coverage for name, tally in self._tallies.items()}
+
     def _place(self, invariant_id: str, monitor: Monitor) -> None:
         self.monitors[invariant_id] = monitor
+        if self.COUNTS_COVERAGE and invariant_id in INVARIANTS:
+            monitor.report_to(self._tallies.setdefault(invariant_id, RunTally(invariant_id)))
         if isinstance(monitor, TimedMonitor):
             self._timed.append(monitor)
         for event_type, name in monitor.handles.items():

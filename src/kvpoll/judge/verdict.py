@@ -11,7 +11,7 @@ from kvpoll.judge.merged import Traces
 from kvpoll.judge.rooms import Finding, RoomJudge
 from kvpoll.judge.sglang import SglangJudge
 from kvpoll.judge.trace import Trace
-from kvpoll.spec.invariants import INVARIANTS, Bounds, Watch
+from kvpoll.spec.invariants import INVARIANTS, Bounds, Coverage, Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Stream, Violated
@@ -53,6 +53,7 @@ class Verdict:
     broken, counts: invariant id -> its first violation, and the number of its violations.
     notes: caveats, such as what could not be checked.
     interrupted: Ctrl-C ended the validation early.
+    coverage: invariant id -> how many requests it checked and exempted.
     """
 
     profile: str
@@ -66,6 +67,7 @@ class Verdict:
     counts: dict[str, int] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     interrupted: bool = False
+    coverage: dict[str, Coverage] = field(default_factory=dict)
 
     @property
     def holds(self) -> bool:
@@ -129,6 +131,7 @@ def judge(
         verdict.notes.append(f"interrupted at line {trace.line:,}")
     verdict.lines, verdict.steps = trace.lines, reader.judged.steps
     verdict.counts = dict.fromkeys(verdict.broken, 1) | watch.counts
+    verdict.coverage = watch.coverage
     verdict.notes += reader.notes()
     if part:
         verdict.notes.append(UNSEEN[part])

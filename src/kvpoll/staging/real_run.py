@@ -282,6 +282,7 @@ class Staging(Run):
             wall_s=time.perf_counter() - began,
             interrupted=stage.interrupted,
             faults=stage.injector.faults,
+            coverage=watch.coverage,
         )
 
     def require_stageable(self) -> None:

@@ -1,10 +1,11 @@
-"""Everything ends in time: L1 to L10."""
+"""Everything ends in time: L1 to L11."""
 
 from __future__ import annotations
 
 from typing import Any
 
 from cover.spec.invariants.invariant_traces import (
+    A_AGAIN,
     BOUNDS,
     A,
     B,
@@ -39,6 +40,17 @@ from kvpoll.spec.trace import Pair
 def both(t: float) -> list[Any]:
     """Both sides open the room."""
     return [opened(t, "P0"), opened(t, "D0")]
+
+
+def aborted_attempt(*nodes: str) -> list[Any]:
+    """A first attempt is aborted, and these ranks have cleared it at 1."""
+    ends = [cleared(1, node, A, "Failed", "Retired") for node in nodes]
+    opens = [opened(0, node) for node in nodes]
+    return [admitted(0, share=0.1), *opens, trace.GivenUp(1, "R", A, "aborted"), *ends, resulted(1, False, "aborted")]
+
+
+def failing_retry(t: float, cause: str = "aborted") -> list[Any]:
+    return [admitted(t, A_AGAIN, share=0.1), resulted(t + 1, False, cause, A_AGAIN)]
 
 
 ONE_FAILED = [admitted(0, prefill=("P0", "P1")), opened(0, "P0"), opened(0, "P1"), opened(0, "D0"), failed(1, "P0")]
@@ -250,6 +262,14 @@ STORIES: dict[str, list[Story]] = {
             []),
         Story("a process died by itself",
             [admitted(0, share=0.1), stopped(1, "P0"), resulted(2, False, "lost")], []),
+        Story("a retry fails soon after an abort", [*aborted_attempt("P0", "D0"), *failing_retry(10)], []),
+        Story("a retry fails long after an abort", [*aborted_attempt("P0", "D0"), *failing_retry(200)], [("L8", 201, "R", A_AGAIN)]),
+        Story("an overload is long over, although the ranks were never idle",
+            [admitted(0, share=0.4), admitted(0, B, share=0.7), *gave_back(2, B),
+             admitted(40, (9, 0), share=0.1), resulted(41, False, "too_many_rooms", (9, 0))], [("L8", 41, "R", (9, 0))]),
+        Story("an engine is not ready soon after its fault, and long after it",
+            [severed(1), trace.HealthReported(1, "P0", False), restored(2), admitted(20, B, share=0.1), resulted(21, False, "lost", B),
+             admitted(40, share=0.1), resulted(41, False, "lost")], [("L8", 41, "R", A)]),
     ],
     "L9": [
         Story("prefill never gets the pages",
@@ -266,5 +286,14 @@ STORIES: dict[str, list[Story]] = {
             [("L10", 3, "R", A)]),
         Story("it waits for a full pool", [severed(0, "D1"), admitted(1, B, share=0.7), admitted(1, share=0.7), end(50)], []),
         Story("its own link is cut", [admitted(1, share=0.1), severed(2, "P0"), end(50)], []),
+    ],
+    "L11": [
+        Story("a retry inherits an abort", [*aborted_attempt("P0", "D0"), *failing_retry(4)], [("L11", 5, "R", A_AGAIN)]),
+        Story("an idle room is refused", [*aborted_attempt("P0", "D0"), *failing_retry(4, "room_in_use")], [("L11", 5, "R", A_AGAIN)]),
+        Story("the abort may still be in flight", [*aborted_attempt("P0", "D0"), *failing_retry(2)], []),
+        Story("prefill has not cleared the room", [opened(0, "D0"), *aborted_attempt("D0"), opened(1, "P0"), *failing_retry(200)], []),
+        Story("prefill never got the first attempt", [*aborted_attempt("D0"), *failing_retry(4)], []),
+        Story("that is long ago", [*aborted_attempt("D0"), *failing_retry(200)], [("L11", 201, "R", A_AGAIN)]),
+        Story("the retry meets a fault", [*aborted_attempt("P0", "D0"), severed(3, "P0"), *failing_retry(4)], []),
     ],
 }  # fmt: skip

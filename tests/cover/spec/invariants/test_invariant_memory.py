@@ -115,6 +115,7 @@ def test_state_is_dropped_when_requests_are_over() -> None:
         ("S11", "_computed"),  # pages, of which there are so many
         ("L10", "_served"),  # for each rank, the requests of the last recover_s
         ("L10", "_moved_t"),  # one time for each rank
+        ("L11", "_rooms"),  # any room may get a retry
     }
     for ident, monitor in watch.monitors.items():
         for name, state in vars(monitor).items():

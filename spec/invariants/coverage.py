@@ -1,0 +1,194 @@
+"""What a verdict rests on: how many requests each invariant checked, and which exemptions its monitor applied.
+
+``spec/exemptions.toml`` declares every exemption with its bound. A monitor reports to a ``Tally``, which is not part of
+its state and never affects a verdict.
+"""
+
+from __future__ import annotations
+
+import tomllib
+from collections import Counter
+from collections.abc import Hashable, Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cache
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+DISTINGUISHED: Final = 16_384
+"""A tally recognizes at least this many of the latest requests, and at most twice as many."""
+
+
+class Exemption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A case that a monitor lets pass. when: its condition. bound: what ends it, or which check applies instead."""
+
+    when: str
+    bound: str
+
+
+class Scope(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """What the monitor of one invariant checks.
+
+    unit, subject: what is counted, such as "requests" and "that failed on a rank".
+    exempts: by name, the cases in which a request is not checked.
+    relaxes: by name, the cases in which it is checked with a later deadline, or only in part.
+    like: another invariant, whose exemptions apply too.
+    """
+
+    subject: str
+    unit: str = "requests"
+    exempts: dict[str, Exemption] = {}
+    relaxes: dict[str, Exemption] = {}
+    like: str = ""
+
+
+@cache
+def scopes() -> Mapping[str, Scope]:
+    """The scope of every built-in invariant, by its id."""
+    text = (Path(__file__).parents[1] / "exemptions.toml").read_text(encoding="utf-8")
+    return msgspec.convert(tomllib.loads(text), dict[str, Scope])
+
+
+@dataclass(frozen=True)
+class Coverage:
+    """What one invariant checked in a run.
+
+    unit: "requests", or "nodes" or "engines" for an invariant that is not about requests.
+    checked: how many of them it applied to, without the exempted ones.
+    exempted: name of an exemption -> how many it kept from being checked. Each counts under the first that applied.
+    relaxed: name of an exemption -> how many it gave more time, or excused in part.
+
+    In an exploration, each number counts those for which that was so in some interleaving.
+    """
+
+    unit: str
+    checked: int
+    exempted: Mapping[str, int] = field(default_factory=dict)
+    relaxed: Mapping[str, int] = field(default_factory=dict)
+
+    def __add__(self, other: Coverage) -> Coverage:
+        exempted = Counter(self.exempted) + Counter(other.exempted)
+        relaxed = Counter(self.relaxed) + Counter(other.relaxed)
+        return Coverage(self.unit, self.checked + other.checked, dict(exempted), dict(relaxed))
+
+
+def unchecked(coverage: Mapping[str, Coverage]) -> dict[str, str]:
+    """Invariant id -> the reason, for each invariant that checked nothing."""
+    return {
+        name: f"all its {each.unit} were exempt ({', '.join(each.exempted)})"
+        if each.exempted
+        else f"there were no {each.unit} {scopes()[name].subject}"
+        for name, each in coverage.items()
+        if not each.checked
+    }
+
+
+def coverage_json(coverage: Mapping[str, Coverage]) -> dict[str, Any]:
+    """The keys "coverage" and "unchecked" of a result in JSON."""
+    return {"coverage": msgspec.to_builtins(coverage), "unchecked": unchecked(coverage)}
+
+
+def total_of(results: Iterable[Mapping[str, Any]]) -> dict[str, Coverage]:
+    """The sum over results in JSON. Those without counts, such as an earlier release's, are skipped."""
+    total: dict[str, Coverage] = {}
+    for result in results:
+        for name, fields in result.get("coverage", {}).items():
+            total[name] = total[name] + Coverage(**fields) if name in total else Coverage(**fields)
+    return total
+
+
+class Tally:
+    """Receives a monitor's reports. This base class discards them, as a serving rank does."""
+
+    def count(self, subject: Hashable) -> None:
+        """Report that the invariant applies to this request, node or engine. Repeated calls count once."""
+
+    def exempt(self, name: str, subject: Hashable) -> None:
+        """Report that the named exemption keeps a counted subject from being checked."""
+
+    def relax(self, name: str, subject: Hashable) -> None:
+        """Report that the named exemption gives a subject more time, or excuses it in part."""
+
+
+class _Distinct:
+    """Counts distinct keys in bounded memory, with two generations of them."""
+
+    __slots__ = ("_newer", "_older", "total")
+
+    def __init__(self) -> None:
+        self._newer: set[Hashable] = set()
+        self._older: set[Hashable] = set()
+        self.total = 0
+
+    def add(self, key: Hashable) -> bool:
+        """Count a key. Returns whether it is new."""
+        if key in self._newer or key in self._older:
+            return False
+        self._newer.add(key)
+        self.total += 1
+        if not self.total % DISTINGUISHED:
+            self._newer, self._older = set(), self._newer
+        return True
+
+
+class RunTally(Tally):
+    """The counts of one monitor over one trace."""
+
+    def __init__(self, invariant: str) -> None:
+        self._unit = scopes()[invariant].unit
+        self._counted, self._exempt, self._relaxations = _Distinct(), _Distinct(), _Distinct()
+        self._exempted: Counter[str] = Counter()
+        self._relaxed: Counter[str] = Counter()
+        self.count = self._counted.add  # type: ignore[assignment,method-assign]  # saves a call for most events
+
+    def exempt(self, name: str, subject: Hashable) -> None:
+        if self._exempt.add(subject):
+            self._exempted[name] += 1
+
+    def relax(self, name: str, subject: Hashable) -> None:
+        if self._relaxations.add((name, subject)):
+            self._relaxed[name] += 1
+
+    @property
+    def coverage(self) -> Coverage:
+        """The counts so far."""
+        checked = self._counted.total - self._exempt.total
+        return Coverage(self._unit, checked, dict(self._exempted), dict(self._relaxed))
+
+
+class _Applied(NamedTuple):
+    name: str
+    subject: Hashable
+
+
+class SearchTally(Tally):
+    """The counts of one monitor over all steps of a search, which come in no particular order."""
+
+    def __init__(self, invariant: str) -> None:
+        self._unit = scopes()[invariant].unit
+        self._in_step: set[Hashable] = set()
+        self._checked: set[Hashable] = set()
+        self._exempted: set[_Applied] = set()
+        self._relaxed: set[_Applied] = set()
+
+    def count(self, subject: Hashable) -> None:
+        self._in_step.add(subject)
+
+    def exempt(self, name: str, subject: Hashable) -> None:
+        self._in_step.discard(subject)
+        self._exempted.add(_Applied(name, subject))
+
+    def relax(self, name: str, subject: Hashable) -> None:
+        self._relaxed.add(_Applied(name, subject))
+
+    def end_step(self) -> None:
+        """Record as checked what this step has counted and not exempted."""
+        self._checked |= self._in_step
+        self._in_step.clear()
+
+    @property
+    def coverage(self) -> Coverage:
+        """The counts so far."""
+        exempted, relaxed = (Counter(sorted(each.name for each in kind)) for kind in (self._exempted, self._relaxed))
+        return Coverage(self._unit, len(self._checked), dict(exempted), dict(relaxed))

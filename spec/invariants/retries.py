@@ -1,0 +1,130 @@
+"""A room can be used again: L11 room-recovers."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from kvpoll.spec import trace
+from kvpoll.spec.invariants.isolation import HealthyRequests
+from kvpoll.spec.invariants.monitor import OPENING, Kind, Recent, with_servers
+from kvpoll.spec.vocabulary import POLL_NUMBERS
+
+
+class _RoomHistory:
+    """The attempts in one room so far.
+
+    latest: the admission of the last one. unreached: its ranks that have not received it.
+    holders: the ranks on which some attempt has not been cleared.
+    earlier_ranks: the ranks of the attempts before the last one.
+    changed_t: when an attempt was last opened, cleared or answered.
+    """
+
+    __slots__ = ("changed_t", "earlier_ranks", "holders", "latest", "unreached")
+
+    def __init__(self, first: trace.Admitted) -> None:
+        self.latest = first
+        self.unreached = first.prefill + first.decode
+        self.holders: tuple[str, ...] = ()
+        self.earlier_ranks: tuple[str, ...] = ()
+        self.changed_t = first.t
+
+
+def _without(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
+    return tuple([each for each in nodes if each != node])
+
+
+class RoomRecovers(HealthyRequests):
+    """L11. A retry, which is any request in a room that was used before, does not fail if it is healthy
+    (``HealthyRequests``) and the room is idle at its admission. It does not matter how the earlier attempts ended, or
+    which side the retry reaches first. A retry that hangs violates L9 or L1.
+
+    A room is idle once the previous attempt has reached all its ranks, all ranks have cleared all attempts, and
+    ``propagate_s`` has passed, so that no message is in flight. A fault on the ranks of an earlier attempt can hold
+    such a message back, so it counts as a fault on the retry's own.
+
+    Without a clock, all rooms are idle at Healed, which the explorer emits only when nothing is in flight. The monitor
+    keeps no state before that, so it adds no states to a search.
+    """
+
+    invariant = "L11"
+
+    def begin(self) -> None:
+        super().begin()
+        self._rooms: Recent[int, _RoomHistory] = Recent()
+        self._used_since_heal: set[int] = set()
+        self._was_disturbed = True
+
+    def on_healed(self, event: trace.Healed) -> None:
+        self._was_disturbed = False
+
+    def on_fault_began(self, event: trace.FaultBegan) -> None:
+        if self._isolates or not self._was_disturbed:
+            super().on_fault_began(event)
+
+    def applies_to(self, event: trace.Admitted) -> bool:
+        return event.pair[1] > 0
+
+    def needs(self, event: trace.Admitted) -> Collection[str]:
+        history = self._rooms.get(event.pair[0])
+        earlier = (*history.earlier_ranks, *history.latest.prefill, *history.latest.decode) if history else ()
+        return with_servers((*event.prefill, *event.decode, *earlier))
+
+    def room_exemption(self, event: trace.Admitted) -> str | None:
+        history = self._rooms.get(event.pair[0])
+        if history is None:
+            return "room_busy" if event.pair[0] in self._used_since_heal else None
+        idle_s = -math.inf if history.holders else event.t - history.changed_t
+        if idle_s < self.bounds.propagate_s:
+            return "room_busy"
+        return "one_sided_attempt" if history.unreached and idle_s < self.bounds.end_s else None
+
+    def on_admitted(self, event: trace.Admitted) -> None:
+        super().on_admitted(event)
+        if self._isolates:
+            history, earlier = _RoomHistory(event), self._rooms.pop(event.pair[0], None)
+            if earlier is not None:
+                history.holders = earlier.holders
+                history.earlier_ranks = (*{*earlier.earlier_ranks, *earlier.latest.prefill, *earlier.latest.decode},)
+            self._rooms.remember(event.pair[0], history)
+        elif not self._was_disturbed:
+            self._used_since_heal.add(event.pair[0])
+
+    @staticmethod
+    def heeds(step: Kind) -> bool:
+        return step.fact == OPENING or (step.poll_before in POLL_NUMBERS) != (step.poll_after in POLL_NUMBERS)
+
+    def on_stepped(self, event: trace.Stepped) -> None:
+        node, meant = event.node, event.fact_incarnation
+        pair = self.request_of(node, meant) if self._requests else meant.pair
+        history = self._rooms.get(pair[0])
+        if history is None:
+            return
+        history.changed_t = event.t
+        if event.poll_after not in POLL_NUMBERS:
+            history.holders = _without(history.holders, node)
+        elif node not in history.holders:
+            history.holders += (node,)
+        if pair != history.latest.pair:
+            self.exempt("room_busy", history.latest.pair)  # a delayed leg of an earlier attempt has arrived
+        elif history.unreached:
+            history.unreached = _without(history.unreached, node)
+
+    def on_assigned(self, event: trace.Assigned) -> None:
+        if self._isolates:
+            super().on_assigned(event)
+
+    def on_resulted(self, event: trace.Resulted) -> None:
+        super().on_resulted(event)
+        if history := self._rooms.get(event.pair[0]):
+            history.changed_t = event.t
+
+    def on_node_stopped(self, event: trace.NodeStopped) -> None:
+        super().on_node_stopped(event)
+        for history in self._rooms.values():
+            if event.node in history.holders:
+                history.holders = _without(history.holders, event.node)
+
+    def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
+        text = f"retry {event.rid} failed ({event.cause}), although all earlier attempts in its room had ended"
+        self.violate(event.t, event.node, event.pair, text)
