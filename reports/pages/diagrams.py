@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 from xml.sax.saxutils import escape
 
 from kvpoll.reports.drawing import style
+from kvpoll.reports.pages import exemptions
 from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Protocol, load
@@ -287,30 +288,6 @@ def _text(x: int, y: int, text: str, size: int, colour: str, family: str, weight
 # The page
 # ----------------------------------------------------------------------------------------------------
 
-ALLOWANCES: Final = {
-    "S6": "The time limit restarts at the end of a fault that cut off one of the request's ranks.",
-    "S9": "The client may get a later cause after a broken link, or if the router calls prefill first, as in vLLM. "
-    "Without attempt numbers, it may get the cause of another request in the same room.",
-    "L1": "The client's time limit excludes time in which an engine is paused or cut off from the router. Ranks that "
-    "have the request must still end it on time. The router's own timeout is not simulated.",
-    "L2": "The time limit restarts after a broken link, after an outage of a bootstrap server that decode still needs, "
-    "and one `heartbeat_interval_s` after a lost message. If the router calls prefill first, it starts when decode has "
-    "found prefill.",
-    "L3": "Checked only in runs with an engine mechanism or hooks.",
-    "L5": "Not checked by the explorer.",
-    "L6": "Not checked by the explorer.",
-    "L7": "Not checked by the explorer. A timeout due to a broken link is accepted. After finding prefill, decode has "
-    "two seconds to report that it waits for memory.",
-    "L8": "The explorer checks it only until the first fault. A request is exempt if it arrives within four seconds "
-    "after a fault on its own ranks or links, or before all ranks of its prefill have registered again.",
-    "L9": "A write in progress is ignored; `waiting_timeout_s` limits it.",
-    "L10": "Not checked by the explorer. The exemptions of L8 apply, and after a fault a write may take a minute.",
-    "R1": "The limit is ten seconds, and restarts after a broken link. It is a whole timeout if one of the request's "
-    "ranks has stopped or decode had to refuse its room, because then nobody may be able to notify the other rank.",
-    "R3": "Not checked by the explorer.",
-}
-"""What the check of an invariant lets pass, in short. The docstring of its monitor states it exactly."""
-
 PREFACE: Final = f"""# Protocol reference
 
 <!-- Generated from spec/ by `{COMMAND}`; edit the files there and run it again. -->
@@ -340,13 +317,13 @@ def page(protocol: Protocol) -> str:
         (f"[{defect.name}](../spec/defects/{defect.name}.toml)", defect.title, ", ".join(defect.breaks), defect.source)
         for defect in protocol.defects.values()
     ]
-    invariants = [(name, each.klass, each.sentence, ALLOWANCES.get(name, "")) for name, each in INVARIANTS.items()]
+    invariants = [(name, each.klass, each.sentence) for name, each in INVARIANTS.items()]
     parts = [
         PREFACE,
         "## Invariants",
         "A *room* is the number of a request, an *epoch* identifies one run of a process, and an *incarnation* is one "
-        "attempt to use a room in one epoch.",
-        markdown(("invariant", "class", "what must hold", "what the check allows"), invariants),
+        "attempt to use a room in one epoch. For the cases that a check lets pass, see [Exemptions](exemptions.md).",
+        markdown(("invariant", "class", "what must hold"), invariants),
         "## Defects",
         DEFECTS,
         markdown(("defect", "what happens", "violates", "source"), defects),
@@ -365,7 +342,7 @@ def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 def documents(protocol: Protocol) -> dict[str, str]:
     """Every generated file, by its path below the repository root, with its text."""
-    texts = {"docs/protocol.md": page(protocol)}
+    texts = {"docs/protocol.md": page(protocol), "docs/exemptions.md": exemptions.page()}
     for name, role in protocol.profile(REFERENCE).roles.items():
         texts[f"docs/diagrams/{name}.svg"] = svg(role, REFERENCE)
         texts[f"docs/diagrams/{name}.mmd"] = mermaid(role)
@@ -373,7 +350,7 @@ def documents(protocol: Protocol) -> dict[str, str]:
 
 
 def write_docs(root: Path, protocol: Protocol | None = None) -> list[Path]:
-    """Write docs/protocol.md and docs/diagrams/ below ``root``; returns the files written."""
+    """Write docs/protocol.md, docs/exemptions.md and docs/diagrams/ below ``root``; returns the files written."""
     written = []
     for name, text in documents(protocol or load()).items():
         path = Path(root) / name

@@ -19,6 +19,7 @@ from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.campaigns.seed_store import Section
 from kvpoll.sim.hooks.loading import HookError
 from kvpoll.sim.outcomes.results import as_object, by_count
+from kvpoll.spec.invariants.coverage import coverage_json, total_of
 from kvpoll.spec.source import BadInput
 
 Record = dict[str, Any]
@@ -146,6 +147,7 @@ def summary(records: Sequence[Record]) -> Record:
             for cause, count in by_count(causes).items()
         ],
         "by_invariant": [_of_invariant(name, broken) for name in by_count(names)],
+        **coverage_json(total_of(done)),
     }
 
 

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
+from kvpoll.spec.invariants.coverage import total_of
 from kvpoll.spec.source import BadInput
 
 FORMAT_KEY: Final = "kvpoll_seeds"
@@ -61,7 +62,7 @@ def read_store(text: bytes, name: str, identity: Mapping[str, Any]) -> SeedStore
             last = _section_of(record, sections, f"{name}:{number}")
         elif last is None:
             break
-        elif record.keys() >= _RESULT_KEYS:
+        elif record.keys() >= _RESULT_KEYS and _has_valid_counts(record):
             last.results[record["seed"]] = record
         else:
             raise BadInput(f"{name}:{number}: this line is damaged; remove only this line, and its seed is run again")
@@ -74,6 +75,14 @@ def read_store(text: bytes, name: str, identity: Mapping[str, Any]) -> SeedStore
     current = next((each for each in sections if not each.differences(identity)), None) or Section(dict(identity))
     header = None if current is last else {FORMAT_KEY: FORMAT_VERSION, **current.identity}
     return SeedStore(current, [each for each in sections if each is not current], header)
+
+
+def _has_valid_counts(record: Mapping[str, Any]) -> bool:
+    try:
+        total_of([record])
+    except ValueError:
+        return False
+    return True
 
 
 def _section_of(header: dict[str, Any], sections: list[Section], where: str) -> Section:

@@ -22,18 +22,13 @@ from kvpoll.sim.simulator.ordered import asks_of
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, Healed, NodeStarted, NodeStopped, Stepped
+from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, NodeStarted, NodeStopped, Stepped
 
 COMMONPLACE: Final = frozenset({Stepped, Admitted, NodeStarted, NodeStopped, FaultBegan, FaultEnded})
 """Events that every cluster emits. If a monitor handles others too, these alone do not count as checking it."""
 
 UNENDED: Final = "the search did not end, so that nothing can be said of what must come true"
 """The reason for which liveness is left unchecked in an incomplete search."""
-
-NEEDS: Final[Mapping[str, type[Any]]] = {"S10": Stepped, "L2": Stepped, "L4": Healed}
-"""The event without which an invariant counts as unchecked, where its handlers do not show that (S10 handles only
-errors).
-"""
 
 
 @dataclass(frozen=True)
@@ -123,10 +118,11 @@ def explore(
 
     search = search_with(reductions - OF_PROOFS)
     reached, stopped, broken, seen = _searched(search, lambda: search_with(reductions), limits, progress)
-    unjudged = _unjudged(seen.kinds | set(map(type, search.system.start)), limits.liveness and not stopped, known)
-    unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
     coverage = {each.invariant: each.tally.coverage for each in judged if each.tally}
-    unjudged = {name: why for name, why in unchecked(coverage).items() if name not in broken} | unjudged
+    idle = {name: why for name, why in unchecked(coverage).items() if name not in broken}
+    heard = seen.kinds | set(map(type, search.system.start))
+    unjudged = _unjudged(heard, idle, limits.liveness and not stopped, known)
+    unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
     fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in seen.marks)}
     return Explored(
         scenario,
@@ -138,7 +134,7 @@ def explore(
         reached.bytes,
         stopped,
         broken,
-        {name: unjudged[name] for name in known if name in unjudged},
+        unjudged,
         tuple(sorted(scenario.budget.keys() - fired)),
         frozenset(seen.marks),
         coverage,
@@ -181,19 +177,26 @@ def _searched(
     return _Searched(reached, search.stopped, broken, search.witnessed())
 
 
-def _unjudged(heard: set[type[Any]], is_whole: bool, known: Mapping[str, Invariant]) -> dict[str, str]:
-    """The invariants that this search could not check, with the reason. heard: the types of all emitted events."""
+def _unjudged(
+    heard: set[type[Any]], idle: Mapping[str, str], is_whole: bool, known: Mapping[str, Invariant]
+) -> dict[str, str]:
+    """The invariants that this search could not check, with the reason.
+
+    heard: the types of all emitted events. idle: the built-in invariants that have counted nothing, with the reason.
+    """
     reasons: dict[str, str] = {}
     for name, invariant in known.items():
         if invariant.monitor is None:
             reasons[name] = f"not judged yet: it waits for {invariant.waits_for}"
             continue
         listens = frozenset(invariant.monitor.handles)
-        wanted = {NEEDS[name]} if name in NEEDS else listens - COMMONPLACE or listens
+        wanted = listens - COMMONPLACE or listens
         if name in NOT_JUDGED:
             reasons[name] = NOT_JUDGED[name]
-        elif not heard & wanted and name not in ("R1", "O1", "L5"):
+        elif not heard & wanted and name not in INVARIANTS:
             reasons[name] = f"nothing that it judges happens here ({', '.join(sorted(e.__name__ for e in wanted))})"
         elif invariant.klass == "liveness" and not is_whole:
             reasons[name] = UNENDED
+        elif name in idle:
+            reasons[name] = idle[name]
     return reasons

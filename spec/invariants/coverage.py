@@ -90,11 +90,12 @@ def coverage_json(coverage: Mapping[str, Coverage]) -> dict[str, Any]:
 
 
 def total_of(results: Iterable[Mapping[str, Any]]) -> dict[str, Coverage]:
-    """The sum over results in JSON. Those without counts, such as an earlier release's, are skipped."""
+    """The sum over results in JSON. An earlier release's have no counts. Raises ValueError for damaged ones."""
     total: dict[str, Coverage] = {}
     for result in results:
-        for name, fields in result.get("coverage", {}).items():
-            total[name] = total[name] + Coverage(**fields) if name in total else Coverage(**fields)
+        for name, each in msgspec.convert(result.get("coverage", {}), dict[str, Coverage]).items():
+            if name in scopes():
+                total[name] = total[name] + each if name in total else each
     return total
 
 

@@ -131,7 +131,8 @@ class HealthyRequests(RequestMonitor):
         self._harms = {key: harm for key, harm in self._harms.items() if harm[1] + self.bounds.recover_s >= event.t}
         harms = [(key, cut) for key, (cut, end_t) in self._harms.items() if not self._is_over(key, end_t, event.t)]
         nodes = self.needs(event) if harms else ()
-        return next((_exemption_of(key) for key, cut in harms if cut.hits(nodes)), None)
+        names = {_exemption_of(key) for key, cut in harms if cut.hits(nodes)}
+        return "own_fault" if "own_fault" in names else next(iter(names), None)
 
     def on_reserved(self, event: trace.Reserved) -> None:
         if event.pool == "kv" and self._isolates:

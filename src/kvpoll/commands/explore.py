@@ -20,13 +20,14 @@ from kvpoll.commands.options import (
 )
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.verdict import show_view_command
+from kvpoll.commands.verdict import show_coverage, show_view_command
 from kvpoll.sim.api import SMALL
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.explorer.counterexample import order_of
 from kvpoll.sim.explorer.explore import Explored, Limits
 from kvpoll.sim.explorer.search import Broken, Progress
 from kvpoll.sim.outcomes.symptoms import symptom
+from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.staging.signals import hearing
 
@@ -140,6 +141,7 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
         "stopped": explored.stopped or None,
         "broken": found,
         "unjudged": dict(explored.unjudged),
+        "coverage": coverage_json(explored.coverage)["coverage"],
         "unfired": list(explored.unfired),
     }
 
@@ -168,6 +170,7 @@ def _show(result: sim.ExploreResult, written: dict[str, Path], wanted: str | Non
         screen.prose(f"faults that can never fire here: {', '.join(explored.unfired)}")
     judged = len(known) - len(explored.unjudged)
     screen.say()
+    show_coverage({name: each for name, each in explored.coverage.items() if name not in explored.unjudged}, screen)
     if explored.unjudged:
         screen.say("not checked:")
     for name, why in explored.unjudged.items():

@@ -26,7 +26,7 @@ from kvpoll.commands.options import (
 )
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Advance, Screen, plural
-from kvpoll.commands.verdict import show_answers, show_view_command, show_violations
+from kvpoll.commands.verdict import show_answers, show_coverage, show_view_command, show_violations, warn_of_unchecked
 from kvpoll.sim.campaigns.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
@@ -157,6 +157,9 @@ def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Scre
     _show_requests(outcome, screen)
     _show_speed(outcome, screen)
     _show_marks(outcome, screen)
+    show_coverage(outcome.coverage, screen)
+    warn_of_unchecked(outcome.coverage, screen)
+    screen.say()
     if record is not None and outcome.digest is not None:
         screen.say(f"trace written to {record}, digest {outcome.digest}; `kvpoll replay {record}` repeats it")
     elif record is not None:

@@ -8,6 +8,7 @@ from contextlib import closing
 
 from kvpoll.commands.plan import doubts
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
+from kvpoll.commands.verdict import show_coverage, warn_of_unchecked
 from kvpoll.compat.stores import open_released_store
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.campaign import CRASHED, Record, played, section_summary, summary
@@ -16,6 +17,7 @@ from kvpoll.sim.campaigns.ray_campaign import played_on_ray
 from kvpoll.sim.campaigns.seed_file import open_store
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom
+from kvpoll.spec.invariants.coverage import total_of
 
 
 def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
@@ -127,6 +129,9 @@ def show_summary(found: Record, screen: Screen) -> None:
             cells = [[f"{value:,}" if isinstance(value, int) else value for value in row.values()] for row in rows]
             screen.table(columns, cells, right=columns[1:4], line="repeat" if "repeat" in columns else None)
     screen.say()
+    coverage = total_of([found])
+    show_coverage(coverage, screen)
+    warn_of_unchecked(coverage, screen)
     told = f"every invariant holds in {found['hold']:,} of {plural(found['seeds'], 'seed')}"
     screen.say(told, "green" if found["hold"] == found["seeds"] else "red")
 

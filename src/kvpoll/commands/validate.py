@@ -8,12 +8,13 @@ from typing import Any, Final
 
 from kvpoll.commands.options import add_defects, add_profile, counted
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.verdict import show_view_command
+from kvpoll.commands.verdict import show_coverage, show_view_command, warn_of_unchecked
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
 from kvpoll.sim.outcomes.results import violation_objects
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
+from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
@@ -95,6 +96,8 @@ def show(trace: Trace | Traces, verdict: Verdict, screen: Screen) -> None:
         more = "" if times == 1 else f" ({times:,} in all)"
         screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {violated.text}{more}", "red")
         screen.say(f"  {INVARIANTS[invariant].name} requires: {INVARIANTS[invariant].sentence}")
+    show_coverage(verdict.coverage, screen)
+    warn_of_unchecked(verdict.coverage, screen)
     for note in verdict.notes:
         screen.say(f"note: {note}")
     told = f"explained by {verdict.profile}"
@@ -123,6 +126,7 @@ def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, A
         "unexplained": verdict.unexplained,
         "first": None if verdict.first is None else {"line": verdict.line, **verdict.first._asdict()},
         "violations": broken,
+        **coverage_json(verdict.coverage),
         "notes": verdict.notes,
         "repeat": line,
     }

@@ -1,4 +1,4 @@
-"""Prints the violations, failure causes and latencies of a run."""
+"""Prints the violations, what was checked, and the failure causes and latencies of a run."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from kvpoll.moved import forward
 from kvpoll.sim.outcomes.results import by_count, by_first_violation, percentiles
 from kvpoll.sim.outcomes.symptoms import in_words
 from kvpoll.spec.invariants import INVARIANTS, Invariant
+from kvpoll.spec.invariants.coverage import Coverage
 from kvpoll.spec.trace import Violated
 
 
@@ -23,6 +24,38 @@ def show_violations(
     for name, found in by_first_violation(first):
         screen.wrap(f"{name:<3} {in_words(name, known)} ({plural(counts.get(name, 1), 'time')})", indent, indent + 4)
         screen.say(f"{' ' * indent}    first at {seconds(found.t)}, {found.node}: {found.text}")
+
+
+def show_coverage(coverage: Mapping[str, Coverage], screen: Screen) -> None:
+    """Print how much each invariant checked: one line for each that applied an exemption, and the others by count."""
+    plain: dict[tuple[int, str], list[str]] = {}
+    lines = []
+    for name, each in coverage.items():
+        applied = [
+            f"{effect}: " + ", ".join(f"{exemption} {count:,}" for exemption, count in by_count(dict(counts)).items())
+            for effect, counts in (("exempted", each.exempted), ("relaxed", each.relaxed))
+            if counts
+        ]
+        if applied:
+            lines.append("; ".join([f"{_named([name])}: checked {plural(each.checked, each.unit[:-1])}", *applied]))
+        elif each.checked:
+            plain.setdefault((each.checked, each.unit), []).append(name)
+    for (count, unit), names in sorted(plain.items(), reverse=True):
+        screen.wrap(f"checked {plural(count, unit[:-1])}: {_named(names)}", 0, 2)
+    for line in lines:
+        screen.wrap(line, 0, 2)
+
+
+def warn_of_unchecked(coverage: Mapping[str, Coverage], screen: Screen) -> None:
+    """Print the invariants that checked nothing, about which the verdict therefore says nothing."""
+    for is_exempt, text in ((True, "every request was exempt from"), (False, "nothing to check for")):
+        names = [name for name, each in coverage.items() if not each.checked and bool(each.exempted) == is_exempt]
+        if names:
+            screen.wrap(f"warning: {text} {_named(names)}", 0, 2)
+
+
+def _named(invariants: Sequence[str]) -> str:
+    return ", ".join(f"{name} {INVARIANTS[name].name}" for name in invariants)
 
 
 def show_view_command(command: str, screen: Screen) -> None:

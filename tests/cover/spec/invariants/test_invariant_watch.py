@@ -34,7 +34,7 @@ def test_watch_subscribes_only_to_what_it_needs() -> None:
     """An event that no chosen monitor handles costs its producer one look."""
     stream, watch, _ = emitter(["S10"])
     wanted = {cls.__name__ for cls in trace.EVENTS.values() if stream.wants(cls)}
-    assert wanted == {"IllegalFactRaised", "LoopStopped"}
+    assert wanted == {"IllegalFactRaised", "LoopStopped", "Stepped"}
     assert list(watch.monitors) == ["S10"]
 
 
