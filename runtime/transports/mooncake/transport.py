@@ -40,6 +40,7 @@ from kvpoll.runtime.system.addresses import advertised, resolve
 from kvpoll.runtime.system.linux import leave_network as leave_network
 from kvpoll.runtime.system.open_files import diverted, listeners
 from kvpoll.runtime.transports.agents.engine import load_engine
+from kvpoll.runtime.transports.agents.libraries import release_of
 from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
@@ -323,6 +324,7 @@ class MooncakeTransport(TwoPathTransport):
             os.environ.setdefault(setting, value)
         self.read_advice = f"; {known_causes()['no-nvlink'].remedy}" if NVLINK.keys() & os.environ.keys() else ""
         self._module = load_engine("mooncake.engine", "mooncake")
+        self.library = release_of("mooncake", self._module)
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if not generation:
@@ -331,6 +333,8 @@ class MooncakeTransport(TwoPathTransport):
             self._device = ",".join(chosen(self._wanted_nics, gpu, other)) or nics_of(self._devices, gpu)
             self.start_agent()
             self.reaches_host = not (any(each.kind == "cuda" for each in regions) and self._uses_nvlink())
+            if self.library.is_flawed and self._uses_tcp():
+                raise TransportError(f"{self.library}, or use the transport tcp")
             if not self.reaches_host and not self._is_selected("MC_INTRANODE_NVLINK"):
                 self._note_leak("use the transport nixl")
         return super()._export(regions, generation)
@@ -340,6 +344,11 @@ class MooncakeTransport(TwoPathTransport):
 
     def _is_selected(self, setting: str) -> bool:
         return setting in os.environ and getattr(self._module, NVLINK[setting], True)
+
+    def _uses_tcp(self) -> bool:
+        """Mooncake falls back to TCP when it finds no NIC, also with the protocol "rdma"."""
+        has_no_other = self.reaches_host and not self._nics and self._protocol in ("tcp", "rdma")
+        return has_no_other or "MC_FORCE_TCP" in os.environ
 
     def _uses_nvlink(self) -> bool:
         """A build with NVLink between machines also takes it when it finds no NIC."""

@@ -37,12 +37,13 @@ from typing import Any, Final
 from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.runtime.transports.agents.agent_peer import Agent
 from kvpoll.runtime.transports.agents.engine import load_engine
+from kvpoll.runtime.transports.agents.libraries import release_of
 from kvpoll.runtime.transports.agents.nics import chosen
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
-from kvpoll.runtime.transports.reading.paths import Mapper, TwoPathTransport, machine
+from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writing.posting import Body, one_line
 
@@ -116,6 +117,7 @@ class NixlTransport(TwoPathTransport):
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
         module = module or next(filter(_is_installed, MODULES), MODULES[0])
         self._api = load_engine(f"{module}._api", "nixl")
+        self.library = release_of("nixl", self._api)
         logging.getLogger(self._api.__name__).setLevel(logging.WARNING)
         self._device, self._backend, self._parameters = device, backend, dict(parameters or {})
         self._is_local = is_loopback(host)
@@ -144,6 +146,9 @@ class NixlTransport(TwoPathTransport):
         self.keeps_mappings = self._setting("CUDA_IPC_CACHE").lower() not in OFF
         if self.keeps_mappings:
             self._note_leak("start decode with UCX_CUDA_IPC_CACHE=n")
+        elif self.library.is_flawed and self.is_written_to:
+            self.keeps_mappings = True
+            self._log("mappings_kept", level=logging.WARNING, remedy=str(self.library), text=KEPT)
 
     def reading_agent(self, generation: int) -> Agent:
         """Started at the generation's first read, since it registers the memory again."""

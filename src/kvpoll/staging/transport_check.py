@@ -13,6 +13,7 @@ import numpy as np
 
 from kvpoll.runtime.system.linux import leave_network
 from kvpoll.runtime.transports import make
+from kvpoll.runtime.transports.agents.libraries import LIBRARIES
 from kvpoll.runtime.transports.agents.setup_checks import SEE_LOG
 from kvpoll.runtime.transports.interface import Copies, Tag
 from kvpoll.runtime.transports.plans import memcpy
@@ -28,6 +29,7 @@ TO_KNOW: Final = {
 """Notes for transports that work."""
 
 
+RELEASE: Final = "release of the library: "
 NBYTES: Final = 64 << 10
 LIBRARY_ERROR: Final = re.compile(r"(?:UCX +ERROR|^E\d{4,8} .*?\]) (.*)", re.MULTILINE)
 
@@ -53,7 +55,8 @@ def try_one(name: str, limit_s: float) -> Finding:
     if status is None:
         return Finding(name, False, f"timed out after {limit_s:g} s")
     if status == 0:
-        return Finding(name, True, TO_KNOW.get(name, ""))
+        notes = [*re.findall(f"^{RELEASE}(.*)", output, re.MULTILINE), TO_KNOW.get(name)]
+        return Finding(name, True, "; ".join(filter(None, notes)))
     _, is_told, why = last.removeprefix("kvpoll: ").partition(": ")  # drop the exception type
     if status < 0 or not is_told:
         how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
@@ -77,6 +80,8 @@ def use(name: str) -> None:
     if name == "mooncake":
         leave_network()
     ends: list[Any] = [make(name, node, 0, lambda: None, lambda *life: None) for node in ("owner", "writer")]
+    if name in LIBRARIES:
+        print(f"{RELEASE}{ends[0].library}", flush=True)
     if name == "cuda_ipc":  # a process cannot map its own memory: only the presence of a GPU is checked
         return
     (owner, writer), (target, source) = ends, [allocate(NBYTES) for _ in ends]
