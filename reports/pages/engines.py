@@ -102,6 +102,14 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         f"({machine.get('cores', '?')} cores). Each row is a scenario; repeat it with "
         "`kvpoll run NAME --engine ENGINE --connector CONNECTOR`.",
         "",
+        "Every fault is injected, and each cell is one run, so its counts are not rates. The model has random "
+        "weights, SGLang runs [our CPU kernels](../src/kvpoll/staging/servers/cpu_kernels.py), and a test client "
+        'replaces the router. "Mooncake" means SGLang\'s scheduler and its backend for that library, not the library'
+        " itself. Its `no answer` means that the client gave up before SGLang's own timeout of 300 s, and its "
+        "failure in `prefill-paused` follows from a configurable heartbeat limit. NixlConnector holds blocks in "
+        "`decode-killed` by design, until their lease ends. The exit in `room-again` was reported earlier as "
+        "[sglang#40125](https://github.com/sgl-project/sglang/issues/40125); SGLang's router prevents it.",
+        "",
         "A cell shows the responses, the longest wait, and the tokens of KV cache that both servers still held for "
         f"finished requests after {', '.join(map(str, LOOKS_S))} s. `right` is a correct response, `refused` an error, "
         "and `left` a client that disconnected. A `tie` differs from a single server's response, but each of its "
