@@ -32,6 +32,9 @@ REFERENCE: Final = "reference"
 
 Value = str | int | float
 
+ROLE_FILES: Final = {"attempt": "attempts.toml", "ending": "endings.toml"}
+"""The roles whose tables have files of their own."""
+
 _TOP: Final = dict.fromkeys(("poll", "action", "decision", "numbers", "limits", "bounds", "role"), dict)
 _PROFILE: Final = {
     "title": str,
@@ -378,7 +381,10 @@ def load() -> Protocol:
 
 
 def parse(source: Source) -> Protocol:
-    """Parse a protocol file. The result has only the reference profile and no defects. Raises BadInput."""
+    """Parse a protocol file. The result has only the reference profile and no defects. Raises BadInput.
+
+    The roles of ``ROLE_FILES`` are added, unless the file declares them itself.
+    """
     data = source.data
     source.require_forms((), data, _TOP, _TOP, "a protocol")
     if data["poll"] != POLL_NUMBERS:
@@ -387,6 +393,10 @@ def parse(source: Source) -> Protocol:
     decisions = {name: _decision(source, ("decision", name)) for name in data["decision"]}
     numbers = {name: _number(source, ("numbers", name)) for name in data["numbers"]}
     roles = {name: read_role(source, name, actions) for name in data["role"]}
+    for name, file in ROLE_FILES.items():
+        bundled = Source(SPEC / file)
+        actions = {**actions, **bundled.texts(("action",))}
+        roles.setdefault(name, read_role(bundled, name, actions))
     values = _first_answers(decisions, numbers)
     reference = Profile(
         REFERENCE,

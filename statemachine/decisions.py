@@ -124,16 +124,6 @@ class Searched(typing.Protocol):
     def poll(self) -> Poll: ...
     @property
     def cause(self) -> str | None: ...
-    @property
-    def contacted(self) -> int: ...
-
-
-def still_looks(profile: Profile, room: Searched) -> bool:
-    """Should decode keep looking up the prefill ranks of this room, to set it up or to report its failure?
-
-    The lookup for a failed room ends when they are found, or when the room is deleted (``decode/untold.py``).
-    """
-    return room.poll == "Bootstrapping" or (room.contacted == 0 and tells_failure(profile, room))
 
 
 def tells_failure(profile: Profile, room: Searched) -> bool:

@@ -40,21 +40,22 @@ abort". It reads no clock and sends nothing. It has four stages:
 * Rows for a *pair* of states, such as "Failed with Exposed", apply until none does. They couple the two machines.
 
 If the table calls the fact illegal, the step raises ``IllegalFact`` and changes nothing. The smaller machines in
-``roles.py`` (registration, peers, the router) use the same interpreter, without identity or lease.
+``roles.py`` use the same interpreter, without identity or lease. Two of them complete the protocol: *attempt* decides
+which attempt a message or call is about, and *ending* who must still learn that a request has ended.
 
 What is elsewhere
 -----------------
 
-``ranks/`` turns engine calls, messages and timers into facts, and executes the actions. It also has the lookups,
-retries and queues. The explorer, the simulator and the runtime all run that code, so what is verified is what runs. A
-*profile* is the tables with a list of defects applied, which is how an engine's bugs are reproduced.
+``prefill/``, ``decode/`` and their shared ``ranks/`` turn engine calls, messages and timers into facts, and execute the
+actions. The explorer, the simulator and the runtime all run that code, so what is verified is what runs. A *profile* is
+the tables with a list of defects applied, which is how an engine's bugs are reproduced.
 
 Known wart: a machine memoizes its steps, so sharing one between threads relies on the interpreter lock.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.protocol import Profile
@@ -63,7 +64,7 @@ from kvpoll.spec.source import BadInput, nearest
 from kvpoll.spec.tables import Role
 from kvpoll.spec.vocabulary import Action, Fact, Incarnation, Lease, Poll
 from kvpoll.statemachine.decisions import believes_in_attempts
-from kvpoll.statemachine.words import GUARDS, UPDATES, holds
+from kvpoll.statemachine.words import GUARDS, OBSERVED, UPDATES, holds, observe
 
 Argument = str | int | tuple[str | int, ...] | None
 """What stands in the brackets of a room's action: a timer, an outcome, the index of a peer, or several of these."""
@@ -72,6 +73,9 @@ UNOWNED: Final[tuple[Poll, ...]] = ("Retired", "Announced")
 """The polls in which a later attempt may take a room over."""
 
 Orders = tuple[tuple[str, Any], ...]
+Choice = tuple[tuple[tuple[str, bool], ...], tuple[Any, Orders] | None]
+"""The observed guards of a row with the values that it needs, and its result; None if it is illegal."""
+
 Heeds = Callable[[str, str, str, str], bool]
 MEMO_LIMIT: Final = 200_000
 PAIRS_LIMIT: Final = 8
@@ -152,6 +156,7 @@ class Machine:
         self.role = profile.roles[role]
         self.profile = profile
         self._taken: dict[tuple[Any, str, Any], tuple[Any, Orders]] = {}
+        self._choices: dict[tuple[Any, str], list[Choice]] = {}
         _check_names(self.role)
 
     def step(self, state: Any, fact: str, detail: Any = None) -> tuple[Any, Orders]:
@@ -163,6 +168,27 @@ class Machine:
                 self._taken.clear()
             result = self._taken[state, fact, detail] = self._step(state, fact, detail)
             return result
+
+    def decide(self, state: Any, fact: str, seen: object) -> tuple[Any, Orders]:
+        """``step`` for a fact whose detail is a live view of a rank. Only its ``OBSERVED`` guards are not memoized."""
+        choices = self._choices.get((state, fact))
+        if choices is None:
+            choices = self._choices[state, fact] = list(self._choices_of(state, fact))
+        for guards, result in choices:
+            for name, wanted in guards:
+                if observe(seen, name) is not wanted:
+                    break
+            else:
+                return result or self._step(state, fact, seen)
+        return self._step(state, fact, seen)
+
+    def _choices_of(self, state: Any, fact: str) -> Iterator[Choice]:
+        for row in self.role.rows(state[0], fact):
+            names = {guard: guard.removeprefix("not ") for guard in row.guards}
+            others = tuple([guard for guard, name in names.items() if name not in OBSERVED])
+            if holds(row._replace(guards=others), state, None, self.profile):
+                observed = tuple([(name, name == guard) for guard, name in names.items() if name in OBSERVED])
+                yield observed, None if row.end == ILLEGAL else self._apply(row, state, fact, None)
 
     def _step(self, state: Any, fact: str, detail: Any) -> tuple[Any, Orders]:
         after, orders = self._take(state, 0, fact, detail)

@@ -86,6 +86,6 @@ class ServerWatch:
                 rank.registrar.register("ServerRestarted")
         if status == NOT_LISTED and isinstance(rank, Sender) and rank.registrar.state == "Registered":
             rank.registrar.register("ServerRestarted")
-        if self.is_down != was_down and isinstance(rank, Sender) and rank.timers.has_clock:
+        if self.is_down != was_down and isinstance(rank, Sender):
             rank.is_server_down = self.is_down
             rank.client.health_changed()

@@ -1,7 +1,7 @@
 """The states of the smaller machines, and all machines of one profile together.
 
 Senders and receivers are rooms (``machine.py``). Every other state is a small tuple whose first field names a state in
-``spec/protocol.toml``.
+its table in ``spec/``.
 """
 
 from __future__ import annotations
@@ -79,7 +79,30 @@ class Routed(NamedTuple):
     cause: str | None = None
 
 
+class Attempt(NamedTuple):
+    """How the requests of one room are paired with decode's uses of it.
+
+    rivals: rejected requests whose uses have not come. follows_orphan: the use of an earlier request may still come.
+    disowned: decode has aborted the last attempt that succeeded here. guesses: waits that have run out in a row.
+    """
+
+    state: str = "Unused"
+    rivals: int = 0
+    follows_orphan: bool = False
+    disowned: bool = False
+    guesses: int = 0
+
+
+class Ending(NamedTuple):
+    """Who must still learn of a request's end. unplaced: prefill had not registered a DP rank for it."""
+
+    state: str = "Open"
+    unplaced: bool = False
+
+
 STARTS: dict[str, Any] = {
+    "attempt": Attempt(),
+    "ending": Ending(),
     "registration": Registration(),
     "registry": Registry(),
     "dp_entry": DpEntry(),
@@ -104,6 +127,8 @@ class Machines:
         self.sender = RoomMachine("sender", profile, heeds)
         self.receiver = RoomMachine("receiver", profile, heeds)
         small = {name: Machine(name, profile) for name in STARTS}
+        self.attempt = small["attempt"]
+        self.ending = small["ending"]
         self.registration = small["registration"]
         self.registry = small["registry"]
         self.dp_entry = small["dp_entry"]

@@ -19,6 +19,28 @@ HELD: Final[tuple[Lease, ...]] = ("Reserved", "Exposed", "Draining", "Quarantine
 
 TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "admission", "drain")
 
+OBSERVED: Final = frozenset({
+    # -- attempts: ``Seen`` in prefill/attempts.py
+    "aborts_last_success", "announcer_waits", "another_replica_waits", "cannot_be_earlier", "cannot_be_retry",
+    "first_attempt_just_ended", "follows_announcer", "has_use", "is_ahead", "is_duplicate", "is_of_current",
+    "is_orphan", "is_superseded", "may_be_new", "names_current", "names_deleted_room", "rank_drains",
+    "request_is_idle", "room_is_busy", "was_refused",
+    # -- endings: ``Seen`` in ranks/endings.py, and its subclasses
+    "all_have_answered", "awaits_dp_rank", "could_harm_holder", "first_lookup_runs", "has_dummy_peer",
+    "has_successor", "is_retired", "is_retry", "knows_peer", "lookup_runs", "peer_is_silent", "peer_may_wait",
+    "prefill_may_hold", "prefill_may_remember", "renews_timeouts", "searches_late", "waits_for_memory",
+})  # fmt: skip
+"""The guards that a rank observes. Each is an attribute of the fact's detail, and is documented there."""
+
+RIVALS_MAX: Final = 64
+GUESSES_MAX: Final = 6
+"""The limits of these counts. The last makes the longest wait for a newer partner 32 times ``reuse_wait_s``."""
+
+
+def observe(detail: Any, name: str) -> bool:
+    """The value of an ``OBSERVED`` guard. It is false where it does not apply, as one of decode on prefill."""
+    return hasattr(type(detail), name) and bool(getattr(detail, name))
+
 
 def holds(row: Row, state: Any, detail: Any, profile: Profile) -> bool:
     """Do all guards of the row hold?"""
@@ -63,6 +85,11 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     "was_cleared": lambda state, *_: state.cleared,
     "remembers_success": lambda state, *_: state.cause is None,
     **{f"timer_is_{name}": lambda state, detail, _, name=name: detail == name for name in TIMERS},
+    # -- attempts and endings
+    **{name: lambda state, detail, _, name=name: observe(detail, name) for name in sorted(OBSERVED)},
+    "has_rivals": lambda state, *_: state.rivals,
+    "may_lack_use": lambda state, *_: state.rivals or state.disowned,  # is that true of a request that has ended?
+    "follows_orphan": lambda state, *_: state.follows_orphan,
     # -- rendezvous
     "server_was_replaced": lambda state, *_: state.replaced,
     "attempts_left": lambda state, _, profile: state.attempt < profile.number("register_attempts"),
@@ -130,6 +157,17 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "note_refusal": lambda state, detail: state._replace(drained=state.drained | (detail or state.contacted)),
     "mark_cleared": lambda state, _: state._replace(cleared=True),
     "forget": lambda state, _: type(state)(),
+    # -- attempts and endings
+    "count_rival": lambda state, _: state._replace(rivals=min(RIVALS_MAX, state.rivals + 1)),
+    "uncount_rival": lambda state, _: state._replace(rivals=max(0, state.rivals - 1)),
+    "note_orphan": lambda state, _: state._replace(follows_orphan=True),
+    "clear_orphan": lambda state, _: state._replace(follows_orphan=False),
+    "note_disowned": lambda state, _: state._replace(disowned=True),
+    "clear_unpaired": lambda state, _: state._replace(rivals=0, follows_orphan=False, disowned=False),
+    "count_guess": lambda state, _: state._replace(guesses=min(GUESSES_MAX, state.guesses + 1)),
+    "clear_guesses": lambda state, _: state._replace(guesses=0),
+    "clear_doubts": lambda state, _: type(state)(state.state),
+    "note_unplaced": lambda state, _: state._replace(unplaced=True),
     # -- rendezvous
     # Another PUT of this series; its answer will be of the server as it is now.
     "count_attempt": lambda state, _: state._replace(attempt=state.attempt + 1, replaced=False),

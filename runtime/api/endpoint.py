@@ -210,7 +210,7 @@ class Endpoint(RankClient, ABC):
 
         def make_rank(host: Host) -> Sender | Receiver:
             self.rank = self._make_rank(host, config, watch)
-            self.rank.uses.on_change = self._publish_upcoming
+            self.rank.numbers.on_change = self._publish_upcoming
             return self.rank
 
         self.host = host = Host(

@@ -37,6 +37,7 @@ from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.rank import DRAINING
 
 ATTEMPT_MAX: Final = 2**31 - 1
 
@@ -147,8 +148,11 @@ class RankClient:
             transfer.refuse(
                 f"bad_room: {pair}; rooms are whole numbers from 1 to 2^64 - 1, attempts from 0 to 2^31 - 1"
             )
-        elif self.is_closed or self.is_draining:
-            transfer.refuse("endpoint_closed" if self.is_closed else "endpoint_draining")
+        elif self.is_closed:
+            transfer.refuse("endpoint_closed")
+        elif self.is_draining:  # the engine sees the failure at once; the rank notifies the other side
+            transfer.refuse(DRAINING)
+            self.do(self._begin_refused, transfer, begin, arguments)
         elif transfer.is_counted and self._admitted.setdefault(pair, transfer) is not transfer:
             transfer.refuse("room_in_use")
         else:
@@ -194,6 +198,12 @@ class RankClient:
             del self._admitted[transfer.pair]
             self._move(transfer, KVPoll.Failed, "room_in_use")
             self.note_failure("room_in_use", pair, transfer.rid)
+
+    def _begin_refused(self, transfer: Transfer, begin: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+        pair = self._choose_pair(transfer)
+        if pair not in self._transfers:
+            begin(pair, *arguments)
+            self.rank.release(pair)
 
     def _adopt_poll(self, transfer: Transfer) -> None:
         """Under a defect, a request joins a room that is already open, and the rank has no change of poll to report."""
@@ -264,7 +274,7 @@ class RankClient:
         self._change(transfer).move(poll, cause)
 
     def _publish_upcoming(self, room: int) -> None:
-        if attempt := self.rank.uses.upcoming(room, self.rank.rooms.get(room)):
+        if attempt := self.rank.upcoming(room):
             self._upcoming[room] = attempt
         elif room in self._upcoming:
             del self._upcoming[room]

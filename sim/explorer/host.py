@@ -112,8 +112,6 @@ class Even:
 class Timers:
     """The deadlines of one rank, without times."""
 
-    has_clock = False
-
     def __init__(self, fire: Callable[[Incarnation, str], None]) -> None:
         self.fire = fire
         self.running: set[tuple[Incarnation, str]] = set()

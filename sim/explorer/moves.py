@@ -7,6 +7,7 @@ nothing else can happen: deadlines, retries, and expiries.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from functools import partial
 from operator import attrgetter
@@ -499,4 +500,6 @@ class Cluster:
 
     def _survey(self, cell: str, value: Any) -> Iterator[Any]:
         if cell in self.parts:
-            yield from (worker.survey() for worker in value.thaw().body.workers.values())
+            for worker in value.thaw().body.workers.values():
+                worker.rank.numbers.expire(math.inf)  # the last expiry of all
+                yield worker.survey()

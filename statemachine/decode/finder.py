@@ -1,13 +1,14 @@
 """How a decode rank finds a request's prefill ranks: topology, DP rank and endpoints, with caches and retries.
 
-The lookup may continue after the request has failed, so that its prefill ranks can be notified (``still_looks``).
+The lookup may continue after the request has failed, so that its prefill ranks can be notified (``Owner``).
 """
 
 from __future__ import annotations
 
+from bisect import insort
 from collections.abc import Callable
 from functools import partial
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
 from kvpoll.spec.trace import Stalled
 from kvpoll.spec.vocabulary import Incarnation
@@ -19,7 +20,6 @@ from kvpoll.statemachine.decisions import (
     gives_up,
     gives_up_endpoint,
     may_use,
-    still_looks,
     waits_for_http,
 )
 from kvpoll.statemachine.groups import required_layers
@@ -29,7 +29,6 @@ from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.fence import Protection, protection
 from kvpoll.statemachine.ranks.host import Listing, Plan, Reply, contacts, is_of
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.rejections import Rivals
 from kvpoll.statemachine.roles import Resolution
 
 REPEATS_MAX: Final = 3
@@ -62,6 +61,16 @@ class PeerRank(NamedTuple):
     protection: Protection = ""
 
 
+class Owner(Protocol):
+    """Decides on the lookups for requests that have ended (``endings.py``)."""
+
+    def is_sought(self, own: Incarnation) -> bool:
+        """Should such a lookup go on?"""
+
+    def looked_up(self, own: Incarnation, routes: tuple[PeerRank, ...]) -> None:
+        """The lookup for a rejected request has ended; without routes, it has failed."""
+
+
 class Finder:
     """The lookups of one decode rank. HTTP requests are asynchronous, unless the profile's ``http_calls`` blocks.
 
@@ -71,11 +80,11 @@ class Finder:
     attempts. A profile without ``endpoint_retry`` has one such entry per request.
     """
 
-    FORGETTABLE: ClassVar = {"_found", "_mappings", "_queried"}
+    FORGETTABLE: ClassVar = {"_found", "_mappings", "_quick_s"}
 
-    def __init__(self, rank: Rank, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
+    def __init__(self, rank: Rank, owner: Owner, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
         self.rank = rank
-        self._on_found = on_found
+        self._owner, self._on_found = owner, on_found
         self._mappings: dict[Plan, Mapping] = {}
         self.host = rank.host
         self._blocked_by: BlockingCall | None = None
@@ -89,13 +98,12 @@ class Finder:
         self._fetching: dict[Wanted, dict[Entry, tuple[int, int]]] = {}
         self._queried: dict[str, int] = {}  # by engine, the size of the last repeated query
         self._quick_s: list[float] = []
-        self.rivals: Rivals | None = None
+        self.first_calls: list[str] = []  # the engine of each HTTP request under way that is no retry
 
     def searches(self) -> int:
         """How many searches are under way."""
         tables: tuple[dict[Any, Any], ...] = (self._asking, self._unanswered, self._fetching)
-        rivals = 0 if self.rivals is None else len(self.rivals.routes)
-        return rivals + sum(len(waiting) for table in tables for waiting in table.values())
+        return sum(len(waiting) for table in tables for waiting in table.values())
 
     def is_asking(self, engine: str) -> bool:
         """Does a lookup wait for this engine's topology, a DP rank, or the endpoint of one of its ranks?"""
@@ -121,11 +129,8 @@ class Finder:
         self._found.pop(engine, None)
 
     def find(self, entry: Entry) -> None:
-        """Start the lookup for a request. The result for one that was rejected goes to ``rivals``."""
+        """Start the lookup for a request."""
         engine = entry.engine
-        if entry.rejected is not None:
-            self.rivals = self.rivals or Rivals(self.rank)
-            self.rivals.put(entry, None)
         if engine in self._topology:
             asking: dict[Entry, Resolution] = {}
             self._resolve(asking, entry)
@@ -175,10 +180,7 @@ class Finder:
         return room is not None and room.poll == "Bootstrapping"
 
     def _is_wanted(self, entry: Entry) -> bool:
-        if entry.rejected is not None:
-            return self.rivals is not None and entry in self.rivals.routes.get(entry.incarnation.room, ())
-        room = self._room(entry)
-        return room is not None and still_looks(self.host.profile, room)
+        return self._is_open(entry) or self._owner.is_sought(entry.incarnation)
 
     # -- DP rank
 
@@ -220,7 +222,7 @@ class Finder:
     def _yields(self, entry: Entry) -> bool:
         """A rejected request does not ask before the one that holds its room, whose entry it could be given."""
         holder = None if entry.rejected is None else self.rank.rooms.get(entry.incarnation.room)
-        return holder is not None and holder.local.poll == "Bootstrapping" and self.rank.timers.has_clock
+        return holder is not None and holder.local.poll == "Bootstrapping"
 
     def _dp_ranks_answered(
         self, engine: str, asking: dict[Entry, Resolution], repeat: int, status: int | str, body: Any
@@ -249,7 +251,7 @@ class Finder:
         profile, timers = self.host.profile, self.rank.timers
         quick_s, now_s = profile.number("dp_query_quick_s"), timers.clock_s()
         self._quick_s = [at_s for at_s in self._quick_s if at_s > now_s - 1.0]
-        if not quick_s or not is_first or not timers.has_clock or len(self._quick_s) >= QUICK_PER_S:
+        if not quick_s or not is_first or len(self._quick_s) >= QUICK_PER_S:
             return profile.number("dp_query_retry_s")
         self._quick_s.append(now_s)
         return quick_s
@@ -354,9 +356,8 @@ class Finder:
 
     def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], gap: str | None) -> None:
         rank, own = self.rank, entry.incarnation
-        if entry.rejected is not None and self.rivals is not None:
-            self.rivals.put(entry, peers)
-            self.rivals.notify(own.room)
+        if entry.rejected is not None:
+            self._owner.looked_up(own, peers)
             return
         self._on_found(own, peers)
         mask = sum([1 << peer.bit for peer in peers])
@@ -371,8 +372,8 @@ class Finder:
 
     def _fail_now(self, cause: str, entry: Entry) -> None:
         """Fail a lookup. The table decides what the end of the set-up then does to a failed room (sglang#24772)."""
-        if entry.rejected is not None and self.rivals is not None:
-            self.rivals.discard(entry)
+        if entry.rejected is not None:
+            self._owner.looked_up(entry.incarnation, ())
             return
         self.host.mark(self.rank.node, "setup_failed")
         self.rank.deliver("RouteUnavailable", entry.incarnation, cause)
@@ -387,7 +388,14 @@ class Finder:
         if waits_for_http(host.profile, route):
             self._blocked_by = BlockingCall()
             reply = partial(self._unblocked, self._blocked_by, host.now, route, reply)
+        if not repeat:
+            insort(self.first_calls, engine)
+            reply = partial(self._first_answered, engine, reply)
         host.request(self.rank.node, engine, route, detail, repeat, reply)
+
+    def _first_answered(self, engine: str, reply: Reply, status: int | str, body: Any) -> None:
+        self.first_calls.remove(engine)
+        reply(status, body)
 
     def blocks(self, resume: Callable[[], None]) -> bool:
         """Is the scheduler blocked in a request? If so, ``resume`` is called when that is answered."""

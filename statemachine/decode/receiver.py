@@ -10,11 +10,10 @@ from typing import ClassVar, Final, Protocol, get_args
 
 from kvpoll.spec.trace import Addressed, Fenced, Pair
 from kvpoll.spec.vocabulary import Incarnation, Poll
-from kvpoll.statemachine.decisions import fences, searches_late
+from kvpoll.statemachine.decisions import fences
+from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.finder import Finder, PeerRank
-from kvpoll.statemachine.decode.memory_waits import Introductions
 from kvpoll.statemachine.decode.successors import Successors
-from kvpoll.statemachine.decode.untold import Untold
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
@@ -38,7 +37,7 @@ from kvpoll.statemachine.ranks.messages import (
 )
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.quarantine import UNPROVEN
-from kvpoll.statemachine.ranks.rank import LIVE, Rank, Trigger
+from kvpoll.statemachine.ranks.rank import DRAINING, LIVE, Rank, Trigger
 
 IS_DUMMY: Final = attrgetter("dummy")
 
@@ -86,10 +85,9 @@ class Receiver(Rank):
         self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
         self.rowless: OrderedDict[Entry, Pages] = OrderedDict()
         self.in_use: dict[Entry, tuple[Pages, Callable[[], bool]]] = {}
-        self.finder = Finder(self, self._found)
-        self.successors = Successors(self)
-        self.introductions = Introductions(self)
-        self.untold = Untold(self, self.finder)
+        self.endings = DecodeEndings(self, self)
+        self.finder = Finder(self, self.endings, self._found)
+        self.successors = Successors(self, self.endings)
         self._taken: PageSet = set[int]() if taken is None else taken  # all pages in ``held``
         self._fences = fences(host.profile)
         self.is_starved = False
@@ -105,8 +103,9 @@ class Receiver(Rank):
             | {"peers": len(self.routes), "searches": searches, "aux_rows": rows}
             | {
                 "rowless": len(self.rowless) + len(self.in_use),
-                "introductions": len(self.introductions.due),
-                "untold": len(self.untold.rooms),
+                "introductions": len(self.endings.backoff.due),
+                "untold": len(self.endings.ends) + len(self.endings.rejected),
+                "endings": len(self.endings.states),
                 "ungranted": len(self.ungranted or ()),
                 "exposed": 0 if self.generations is None else len(self.generations.exposed),
             }
@@ -115,22 +114,33 @@ class Receiver(Rank):
     def can_serve(self) -> bool:
         return not self.stopped and not self.is_starved
 
+    @property
+    def is_drained(self) -> bool:
+        return super().is_drained and not self.endings.holds_drain()
+
     # -- calls of the engine
 
     def admit(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> Entry:
-        """Start a request whose prompt runs on this prefill engine, and on this DP rank if the router has named one."""
-        return self._admit(pair, engine, prefill_dp)
+        """Start a request whose prompt runs on this prefill engine, and on this DP rank if the router has named one.
+
+        During a drain it fails at once, and prefill is notified as of any other failure.
+        """
+        entry = self._admit(pair, engine, prefill_dp)
+        if self.is_draining:
+            self.abort(pair, DRAINING)
+        return entry
 
     def _open(self, entry: Entry) -> None:
-        own = entry.incarnation
-        if not self.deliver("RequestOpened", own):
+        if not self.deliver("RequestOpened", entry.incarnation):
             return
-        if entry.rejected is None or (own.room in self.uses and searches_late(self.host.profile)):
+        if entry.rejected is None:
             self.finder.find(entry)
+        else:
+            self.endings.reject(entry)
 
     def decline(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> None:
         """Report to prefill that this rank will not serve a request."""
-        self.admit(pair, engine, prefill_dp)
+        self._admit(pair, engine, prefill_dp)
         self.abort(pair, DECLINED)
         self.release(pair)
 
@@ -198,7 +208,7 @@ class Receiver(Rank):
             return
         entry.pages = self.held[own.pair] = pages
         self._taken.update(pages)
-        self.introductions.discard(own)
+        self.endings.step("SidesMet", own)
         self.client.pages_taken(entry, pages)
         for row in self.aux.reserve(own, min(1, self.aux.size)) or ():
             entry.row = row
@@ -240,7 +250,7 @@ class Receiver(Rank):
         if isinstance(message, Status):
             self.receive_status(message)
         elif isinstance(message, KeepAliveAck):
-            self.introductions.discard(message.addressed)  # a group fails a request together, so one answer is enough
+            self.endings.step("SidesMet", message.addressed)  # a group fails together, so one answer is enough
             self.deliver("KeepAliveReceived", message.addressed)
         elif isinstance(message, AbortAck):
             self.receive_ack(message)
@@ -261,8 +271,8 @@ class Receiver(Rank):
             self.deliver("AbortRequested", incarnation, OTHER_PROMPT)
         else:
             self.deliver("StatusReceived", incarnation, (index, outcome, cause))
-        if self.untold.rooms and cause not in MISROUTED:
-            self.untold.told(incarnation, index)
+        if cause not in MISROUTED:
+            self.endings.answered(incarnation, index)
 
     def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
         """Has the rank that fills the aux row computed another prompt? Without attempt numbers, nothing else tells two
@@ -276,7 +286,7 @@ class Receiver(Rank):
     def receive_ack(self, message: AbortAck) -> None:
         """A prefill instance has no write of this room left. It cannot speak for another instance of its rank."""
         incarnation, index, epoch = message.addressed, message.bit, message.sender_epoch
-        self.untold.told(incarnation, index)
+        self.endings.answered(incarnation, index)
         routes = [each for each in self.routes.get(self.key(incarnation), ()) if each.bit == index]
         if self._may_be_reading(routes):
             return
@@ -320,42 +330,29 @@ class Receiver(Rank):
             self.unindex(self.routes[key], own.room)
         self.routes[key] = routes
         self.index(self.rooms[own.room])
-        if self.finder.rivals is not None:
-            self.finder.rivals.notify(own.room)
-        if self.renewal_s:
-            self.introductions.add(own)
-        if own.attempt and own.room in self.uses and self.renewal_s and (entry := self.entries.get(own.pair)):
-            self.host.later(self.host.profile.number("reuse_wait_s") / 2, self._confirm_retry, entry)
-
-    def _confirm_retry(self, entry: Entry) -> None:
-        """Tell prefill that a reused room is wanted, if the wait for memory keeps this rank from publishing."""
-        if not entry.pages and self.poll(entry) == "WaitingForInput" and not self.stopped:
-            self.keep_alive(entry)
+        self.endings.holder_changed(own.room)
+        self.endings.step("PrefillFound", own)
 
     def forget(self, incarnation: Incarnation) -> None:
         self.unindex(self.routes.pop(self.key(incarnation), ()), incarnation.room)
-        if self.untold.rooms:
-            self.untold.rooms.pop(incarnation, None)
-        if self.finder.rivals is not None:
-            self.finder.rivals.forget(incarnation.room)
+        self.endings.forget(incarnation)
 
     def poll_changed(self, own: Incarnation, poll: Poll, cause: str | None) -> None:
         self.client.polled(own.pair, poll, cause)
-        if self.finder.rivals is not None:
-            self.finder.rivals.notify(own.room)
+        if self.endings.rejected:
+            self.endings.holder_changed(own.room)
         if self.generations is not None and poll == "Success":
             self.generations.withdraw(own)
         if poll == "Failed":
             self._failed(own)
-        elif poll == "Success" and any(map(IS_DUMMY, self.routes.get(self.key(own), ()))) and own.pair in self.entries:
-            self.untold.add(self.entries[own.pair])
+        elif poll == "Success" and own.pair in self.entries:
+            self.endings.ended("DecodeSucceeded", self.entries[own.pair])
 
     def _failed(self, own: Incarnation) -> None:
-        self.introductions.discard(own)
         if self.generations is not None:
             self.generations.note_failure(own)
         if (entry := self.entries.get(own.pair)) is not None:
-            self.untold.add(entry)
+            self.endings.ended("DecodeFailed", entry)
             if entry in self.rowless:
                 self.client.pages_freed(own, self.rowless.pop(entry), False)
             elif entry in self.in_use:
@@ -476,7 +473,7 @@ class Receiver(Rank):
         return any(each.protection == "reads" and not each.dummy and not confirmed >> each.bit & 1 for each in routes)
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
-        if name == "tombstone" and self.untold.rooms and self.untold.keeps(incarnation):
+        if name == "tombstone" and self.endings.keeps_room(incarnation):
             self.host.mark(self.node, "tombstone_extended")
             self.timers.arm(incarnation, name)
             return
@@ -501,12 +498,7 @@ class Receiver(Rank):
         return room.local.cause is not None or any(map(IS_DUMMY, self.others(room)))
 
     def repair(self, room: Room) -> None:
-        own, local = room.incarnation, room.local
-        is_known = local.poll == "Retired" and self.untold.has_reached_all(room)
-        if not is_known or any(self.successors.is_known(each.node, each.epoch) for each in self.others(room)):
-            self.deliver("LinkRestored", own)
-        if self.renewal_s and local.poll == "WaitingForInput" and local.lease == "Unreserved":
-            self.introductions.add(own)
+        self.endings.step("LinkRestored", room.incarnation)
 
     def rerouted(self, name: str) -> None:
         self.finder.drop(engine_of(name))
@@ -530,8 +522,8 @@ class Receiver(Rank):
             self.deliver("PeerSuspected", room.incarnation)
         elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
             self.deliver("PeerDied", room.incarnation, _mask(lost))
-            if room.local.poll in LIVE and any(self.successors.is_known(each.node, epoch) for each in lost):
-                self.successors.tell(self.rooms[room.incarnation.room])
+            if room.local.poll in LIVE and any(self.peers.has_successor(each.node, epoch) for each in lost):
+                self.endings.step("SuccessorFound", room.incarnation)
 
 
 def _mask(routes: Iterable[PeerRank]) -> int:

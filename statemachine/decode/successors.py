@@ -2,6 +2,7 @@
 
 Decode caches its routes. After a restart it may address the old instance, although the router gave the request to the
 new one. With prefill first, nobody else can tell the new instance, which would hold the KV until its timeout (L2).
+``spec/endings.toml`` decides which requests need the search; this module makes the queries.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ from functools import partial
 from itertools import dropwhile
 from typing import Any, NamedTuple
 
-from kvpoll.statemachine.decisions import tells_failure
 from kvpoll.statemachine.machine import Room
+from kvpoll.statemachine.ranks.endings import Endings
 from kvpoll.statemachine.ranks.host import Listing, PeerInstance, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 
@@ -29,8 +30,8 @@ class Successors:
     checks: the silent ranks that the bootstrap server is being asked about.
     """
 
-    def __init__(self, rank: Rank) -> None:
-        self.rank = rank
+    def __init__(self, rank: Rank, endings: Endings) -> None:
+        self.rank, self._endings = rank, endings
         self.searches: dict[str, list[Search]] = {}
         self.checks: set[str] = set()
 
@@ -49,15 +50,11 @@ class Successors:
             self.rank.host.mark(self.rank.node, "successor_listed")
             self.rank.peers.listed(node, listing)
 
-    def is_known(self, node: str, epoch: int) -> bool:
-        """Would an abort for this instance also go to a successor?"""
-        return any(each != epoch for each in self.rank.peers.recipients(node, epoch, with_successor=True))
+    def _found(self, room: Room) -> None:
+        self._endings.step("SuccessorFound", room.incarnation)
 
-    def tell(self, room: Room) -> None:
-        """Send the abort of a failed room again, now that it reaches a successor."""
-        if tells_failure(self.rank.host.profile, room.local):
-            self.rank.host.mark(self.rank.node, "successor_told")
-            self.rank.deliver("LinkRestored", room.incarnation)
+    def _is_needed(self, room: Room) -> bool:
+        return self._endings.orders("FindSuccessor", "SuccessorMissing", room.incarnation)
 
     def look_for(self, name: str, epoch: int) -> None:
         """An instance of a rank or engine has ended. Search for the successors that are not known yet.
@@ -69,7 +66,7 @@ class Successors:
         known = self.searches.get(engine, [])
         sought = {each.node for each in known if each.epoch == epoch}
         new = [node for node in rank.nodes_of(name, epoch) if node not in sought and rank.concerns(node, epoch)]
-        gone = [node for node in new if not self.is_known(node, epoch)]
+        gone = [node for node in new if not rank.peers.has_successor(node, epoch)]
         self.searches[engine] = known + [Search(node, epoch, until_s) for node in gone]
         if not known:
             self._ask(engine, 0)
@@ -79,9 +76,9 @@ class Successors:
         rank, (node, epoch, until_s) = self.rank, search
         if rank.stopped or rank.timers.clock_s() > until_s:
             return True
-        if not self.is_known(node, epoch):
-            return not any(tells_failure(rank.host.profile, room.local) for room in rank.rooms_of(node, epoch))
-        rank.for_rooms(node, epoch, self.tell, with_owed=True)
+        if not rank.peers.has_successor(node, epoch):
+            return not any(map(self._is_needed, rank.rooms_of(node, epoch)))
+        rank.for_rooms(node, epoch, self._found, with_owed=True)
         return True
 
     def _ask(self, engine: str, repeat: int) -> None:

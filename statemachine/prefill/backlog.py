@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from kvpoll.statemachine.ranks.messages import Abort, Metadata
+from kvpoll.statemachine.ranks.messages import Inquiry
 
 EARLY_MAX: Final = 4096
 """How many messages for later attempts may wait for their room to end."""
@@ -23,7 +23,7 @@ class Backlog:
     """
 
     def __init__(self) -> None:
-        self.early: dict[int, list[Metadata | Abort]] = {}
+        self.early: dict[int, list[Inquiry]] = {}
         self.early_count = 0
         self.announced: dict[int, dict[str, int]] = {}
         self.announced_s: dict[int, float] = {}
@@ -37,7 +37,7 @@ class Backlog:
             self._used = dict(sorted(self._used.items()))
             self.announced = {number: dict(sorted(units.items())) for number, units in self.announced.items()}
 
-    def defer(self, number: int, message: Metadata | Abort) -> bool:
+    def defer(self, number: int, message: Inquiry) -> bool:
         """Keep a message until the current attempt at its room is over. Returns False if it had to be dropped."""
         if self.early_count >= EARLY_MAX:
             return False
@@ -45,7 +45,7 @@ class Backlog:
         self.early.setdefault(number, []).append(message)
         return True
 
-    def resume(self, number: int) -> list[Metadata | Abort]:
+    def resume(self, number: int) -> list[Inquiry]:
         """Remove and return the messages that waited for a room."""
         messages = self.early.pop(number, [])
         self.early_count -= len(messages)

@@ -19,7 +19,7 @@ class DecodeRanks:
     """The tables are by ``Rank.key``.
 
     destinations: what each decode rank has published for a room. askers: the decode ranks that have aborted it.
-    waiters: those that had no pages yet when they sent a keep-alive (``memory_waits.py``). bit: by which they count
+    waiters: those that had no pages yet when they sent a keep-alive (``spec/endings.toml``). bit: by which they count
     this rank.
     """
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Final
 
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.room_uses import replica_of
 from kvpoll.statemachine.ranks.host import Listing
 from kvpoll.statemachine.ranks.messages import Abort, Destination, Metadata
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.uses import use_of
 
 EPOCH_CONFLICT: Final = "epoch_conflict"
 
@@ -55,5 +55,5 @@ def _is_live_sibling(rank: Rank, known: Destination, new: Destination) -> bool:
         sibling = f"{one.node.rpartition('/tp')[0]}/tp{other.bit}", one.epoch
         if sibling != (other.node, other.epoch) and rank.peers.find(*sibling) is not None:
             return False
-    is_same_replica = use_of(known.node, known.incarnation)[0] == use_of(new.node, new.incarnation)[0]
+    is_same_replica = replica_of(known.node) == replica_of(new.node)
     return is_same_replica and known.incarnation.attempt == new.incarnation.attempt

@@ -10,9 +10,10 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine import decisions
+from kvpoll.statemachine.prefill.conflict_relay import conflict_key
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.ranks.endings import Endings
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.ranks.rejections import conflict_key
 from kvpoll.statemachine.roles import Registration
 
 REFRESH_S: Final = 4.0
@@ -34,9 +35,9 @@ class Registrar:
     decode may query them.
     """
 
-    def __init__(self, rank: Rank, on_left: Callable[[], None], decodes: DecodeRanks) -> None:
+    def __init__(self, rank: Rank, on_left: Callable[[], None], decodes: DecodeRanks, endings: Endings) -> None:
         self.rank = rank
-        self._decodes = decodes
+        self._decodes, self._endings = decodes, endings
         self.registration = Registration()
         self.unsent: dict[Incarnation, Placement] = {}
         self.accepted: dict[Incarnation, Placement] = {}
@@ -84,7 +85,7 @@ class Registrar:
     def register_dp_rank(self, own: Incarnation, place: Placement, repeat: int = 0) -> None:
         """Register the DP rank of a request: under its bare room if the sides count attempts by themselves."""
         rank = self.rank
-        key = own.room if own.room in rank.uses else decisions.entry_key(rank.host.profile, own.pair)
+        key = own.room if own.room in rank.numbers else decisions.entry_key(rank.host.profile, own.pair)
         detail = conflict_key(own.room) if place.is_conflict else key, place.dp
         answered = partial(self._dp_rank_answered, own, place)
         rank.host.request(rank.node, rank.config.engine, "POST /register_dp_rank", detail, repeat, answered)
@@ -132,8 +133,7 @@ class Registrar:
         room = self.rank.rooms.get(own.room)
         if room is None or room.incarnation != own:
             return False
-        is_untold = self.rank.timers.has_clock and decisions.tells_failure(self.rank.host.profile, room.local)
-        return room.local.poll == "Bootstrapping" or (is_untold and not self._decodes.instances(own))
+        return room.local.poll == "Bootstrapping" or self._endings.orders("KeepListed", "ListingDue", own)
 
     def _retry(self) -> None:
         self._is_retry_armed = False

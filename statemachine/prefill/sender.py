@@ -1,7 +1,7 @@
 """The prefill side of the protocol: the engine's calls and the machine's actions.
 
-Its parts have one job each: ``inbox`` (decode's messages), ``decode_ranks`` (the answers), ``chunks`` and ``aux_rows``
-(writes), ``registration``, and ``drain``.
+Its parts have one job each: ``inbox`` (decode's messages), ``attempts`` (which attempt each is about), ``decode_ranks``
+(the answers), ``chunks`` and ``aux_rows`` (writes), ``registration``, ``endings`` and ``drain``.
 """
 
 from __future__ import annotations
@@ -10,14 +10,17 @@ from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, get_args
 
 from kvpoll.spec.trace import Pair
-from kvpoll.spec.vocabulary import REFUSALS, Incarnation, Outcome, Poll, WriteOutcome
+from kvpoll.spec.vocabulary import Incarnation, Outcome, Poll, WriteOutcome
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
+from kvpoll.statemachine.prefill.attempts import Attempts
 from kvpoll.statemachine.prefill.aux_rows import AuxRows
+from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.prefill.chunks import SENDING, Chunks
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.prefill.drain import Drain
+from kvpoll.statemachine.prefill.endings import PrefillEndings
 from kvpoll.statemachine.prefill.inbox import Inbox
 from kvpoll.statemachine.prefill.registration import Placement, Registrar
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
@@ -35,7 +38,7 @@ from kvpoll.statemachine.ranks.messages import (
     ToPrefill,
     WriteGrant,
 )
-from kvpoll.statemachine.ranks.rank import CLEARED, KEYS, LIVE, Rank, Trigger
+from kvpoll.statemachine.ranks.rank import CLEARED, DRAINING, KEYS, LIVE, Rank, Trigger
 
 
 class Sender(Rank):
@@ -51,16 +54,20 @@ class Sender(Rank):
         super().__init__(host, client, config, host.machines.sender, prefill_timers(host.profile))
         self.unique_index = unique_index(config.sizes, config.pp, config.tp, config.cp)
         self.decodes = DecodeRanks(self, self.unique_index)
-        self.inbox = Inbox(self, self.decodes)
+        self.attempts = Attempts(self, self.decodes, Backlog())
+        self.endings = PrefillEndings(self.decodes)
+        self.inbox = Inbox(self.attempts, self.endings)
         self.rows = AuxRows(self, config.rows)
         self.chunks = Chunks(self, self.decodes, self.rows)
-        self.registrar = Registrar(self, self._unregistered, self.decodes)
+        self.registrar = Registrar(self, self._unregistered, self.decodes, self.endings)
         self.departure: Drain | None = None
         self.is_server_down = False
         self._stops_writes = decisions.stops_writes(host.profile)
 
     def kept(self) -> dict[str, int]:
         return super().kept() | {
+            "room_numbers": self.numbers.size + len(self.attempts.states.keys() | self.attempts.uses),
+            "endings": len(self.endings.states),
             "destinations": len(self.decodes.destinations),
             "askers": len(self.decodes.askers),
             "waiters": len(self.decodes.waiters),
@@ -86,26 +93,26 @@ class Sender(Rank):
 
     # -- calls of the engine
 
+    def upcoming(self, number: int) -> int:
+        if number in self.rooms and self.attempts.takes_announced(number):
+            return self.rooms[number].incarnation.attempt
+        return super().upcoming(number)
+
     def admit(self, pair: Pair, is_computing: bool = False, prefill_dp: int | None = None) -> Entry:
         """Start a request.
 
         is_computing: the engine computes the prompt before decode gets the request. No timeout runs out until
         ``computed``, except the overall limit. prefill_dp: the DP rank that the router has named to both sides.
         """
-        entry = self._admit(pair, self.config.engine, prefill_dp)
+        entry = self._admit(pair, self.config.engine, prefill_dp, DRAINING if self.is_draining else None)
         if is_computing:
             self._set_computing(entry, True)
-        self.inbox.admits_first = is_computing and self.timers.has_clock
+        self.attempts.admits_first = is_computing
         return entry
 
     def decline(self, number: int, cause: str, reason: str, prefill_dp: int | None = None) -> None:
-        """Report to decode that the engine has ended a request without admitting it. cause: one of ``REFUSALS``.
-
-        Both engines often refuse a request. If decode's refusal came first, this is that request and not a retry.
-        """
-        room = self.rooms.get(number)
-        is_mutual = room is not None and room.local.poll == "Announced" and room.local.cause in REFUSALS
-        pair = number, self.uses.begin(number, room, may_be_retry=not is_mutual)
+        """Report to decode that the engine has ended a request without admitting it. cause: one of ``REFUSALS``."""
+        pair = self.pair_of(number, None)
         if pair not in self.entries:
             entry = self.admit(pair, prefill_dp=prefill_dp)
             self.host.explain(entry.incarnation, reason)
@@ -125,14 +132,17 @@ class Sender(Rank):
         own, config, profile = entry.incarnation, self.config, self.host.profile
         known = list(self.decodes.of(own))
         required = 0 if config.cp else max([each.siblings for each in known]) if known else 1
-        if self.inbox.backlog.announced:
-            self.inbox.await_retry_confirmation(entry)
+        if own.room in self.inbox.backlog.announced:
             self.inbox.backlog.refund(own.room)
-        if self.uses.is_forgotten(own):
+            if own.room in self.numbers and self.key(self.rooms[own.room].incarnation) < self.key(own):
+                self.attempts.dismiss_announcer(self.rooms[own.room])
+        if self.numbers.is_forgotten(own):
             self.reject_request(own)
             return
         if not self.deliver("RequestOpened", own, required):
             return
+        opened = "RequestOpened" if own.room in self.numbers else "NumberedRequestOpened"
+        self.attempts.step(opened if entry.rejected is None else "RequestRejected", own.room)
         for destination in known if known and entry.rejected is None and self.poll(entry) in LIVE else ():
             self.inbox.check(own, destination)
         if config.sizes.dp == 1:
@@ -142,7 +152,7 @@ class Sender(Rank):
         if cause is not None:
             self.host.mark(self.node, "dp_conflict")
             self.deliver("DpConflictFound", own, cause)
-            if self.inbox.conflicts is not None and not self.unique_index and entry.rejected is None and not known:
+            if not self.unique_index and self.endings.orders("ListConflict", "ConflictFound", own):
                 self.registrar.register_dp_rank(own, Placement(dp, is_conflict=True))
         elif decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
             self.registrar.register_dp_rank(own, Placement(dp))
@@ -177,7 +187,7 @@ class Sender(Rank):
         """Reject new requests, and fail at once those that only decode knows of. Admitted requests finish."""
         super().drain()
         self.departure = self.departure or Drain(self, self.decodes, self.registrar)
-        self.timers.spread(self.inbox.never_open, list(self.inbox.backlog.announced))
+        self.timers.spread(self.attempts.never_open, list(self.inbox.backlog.announced))
         self.departure.withdraw()
 
     # -- reports of the host
@@ -235,8 +245,11 @@ class Sender(Rank):
         pair, inbox = own.pair, self.inbox
         self.client.polled(pair, poll, cause)
         entry = self.entries.get(pair) if poll in ("Bootstrapping", "Failed") else None
-        if self.timers.has_clock:
-            self._note_work(own, poll, entry is not None and entry.is_computing)
+        self._note_work(own, poll, entry is not None and entry.is_computing)
+        if poll == "Failed":
+            self.endings.step("PrefillFailed", own)
+        if poll == "Failed" or poll == "Retired":
+            self.attempts.step("AttemptEnded", own.room)
         if self.registrar.accepted and not self.registrar.is_sought(own):
             self.registrar.accepted.pop(own, None)
         if poll == "Failed" and entry is not None and entry.asked:
@@ -245,8 +258,7 @@ class Sender(Rank):
             self.rows.cancel(own)
             self.host.abandon(self.node, own)
         elif inbox.backlog.early_count and poll in CLEARED:
-            for message in inbox.backlog.resume(own.room):
-                self.host.after(0.0, self.receive, message)
+            self.attempts.resume(own.room)
         if poll == "Retired" and self.key is KEYS[True]:
             inbox.shed(own)
         if self.departure is not None:
@@ -260,13 +272,18 @@ class Sender(Rank):
 
     def _set_computing(self, entry: Entry, is_computing: bool) -> None:
         entry.is_computing = is_computing
-        if self.timers.has_clock and self.poll(entry) == "Bootstrapping":
+        if self.poll(entry) == "Bootstrapping":
             self._note_work(entry.incarnation, "Bootstrapping", is_computing)
 
     def forget(self, incarnation: Incarnation) -> None:
         self.decodes.forget(incarnation)
         self.registrar.accepted.pop(incarnation, None)
         self.inbox.backlog.refund(incarnation.room)
+        self.endings.forget(incarnation)
+
+    def forget_number(self, last: Incarnation) -> None:
+        self.attempts.forget(last.room)
+        super().forget_number(last)
 
     def _unregistered(self) -> None:
         if self.departure is not None:

@@ -52,8 +52,7 @@ class Entry:
     engine: the prefill engine that serves it. rejected: why no room was opened for it. is_parked: it waits for an
     aborted request with the same room to end. pages: those published, or sent so far. row: its aux row on decode, or
     -1. chunks: how many were sent. unsent: chunks that wait to be computed. progress: the number of completed chunks at
-    the last renewal check. is_computing: the engine reports that it is still computing the prompt. earlier_abort:
-    the cause with which decode aborted the room before this request came, until decode confirms that it is a retry.
+    the last renewal check. is_computing: the engine reports that it is still computing the prompt.
     prefill_dp: the prefill DP rank that the router has named to both sides, if it has. asked: the decode ranks whose
     grant this request waits for; None before it has asked. sent: with groups, how many pages of each were sent.
     extra_writes: with groups, the writes beyond one per chunk and destination.
@@ -68,7 +67,6 @@ class Entry:
         self.admitted_s = admitted_s
         self.prefill_dp = prefill_dp
         self.rejected: str | None = None
-        self.earlier_abort: str | None = None
         self.pages: Pages = ()
         self.asked: tuple[str, ...] | None = None
         self.row = -1

@@ -140,7 +140,6 @@ class Timers(Protocol):
     """The deadlines of one rank: at most one of each name for a room."""
 
     stopped: bool
-    has_clock: bool
 
     def arm(self, incarnation: Incarnation, name: str) -> None:
         """Start, or start again, the named timer of a room."""
@@ -152,12 +151,12 @@ class Timers(Protocol):
         """Restart the named timer of a room if it is running. Returns whether it was."""
 
     def clock_s(self) -> float:
-        """The time by which the age of a request is measured. Constant on a host without a clock."""
+        """The time by which the age of a request is measured. The host decides when it advances."""
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         """Call ``function`` at this interval until it returns False, unless that is being done already.
 
-        A host without a clock never calls it, so it may only postpone timers or end a request as a timeout would.
+        The explorer calls it only in scenarios with a clock, so no request may need it to succeed without delay.
         """
 
     def spread(self, function: Callable[[Item], object], items: Sequence[Item]) -> None:

@@ -97,6 +97,10 @@ class PeerTable:
         is_listening = peer is not None and all(each.address != peer.address for each in others)
         return [epoch] * is_listening + [each.epoch for each in others[-1:] if with_successor]
 
+    def has_successor(self, name: str, epoch: int) -> bool:
+        """Would an abort for this instance also go to a successor?"""
+        return any(each != epoch for each in self.recipients(name, epoch, with_successor=True))
+
     # -- observations
 
     def meet(self, name: str, listing: Listing) -> PeerInstance:

@@ -16,6 +16,7 @@ from kvpoll.statemachine.decisions import believes_in_attempts, illegal_fact_sto
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import UNOWNED, Argument, IllegalFact, Room, RoomMachine
 from kvpoll.statemachine.ranks import room_index
+from kvpoll.statemachine.ranks.attempt_numbers import AttemptNumbers
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.host import Host, PeerInstance, Problem, engine_of, is_of
@@ -23,7 +24,6 @@ from kvpoll.statemachine.ranks.messages import AnyMessage, Goodbye, Inquiry, Lea
 from kvpoll.statemachine.ranks.peers import PeerTable
 from kvpoll.statemachine.ranks.quarantine import UNPROVEN, Quarantine
 from kvpoll.statemachine.ranks.room_index import Counterpart, RoomIndex
-from kvpoll.statemachine.ranks.uses import Uses
 
 LIVE: Final[frozenset[Poll]] = frozenset({"Bootstrapping", "WaitingForInput", "Transferring"})
 """The polls of a request that has not ended."""
@@ -33,6 +33,9 @@ CLEARED: Final[tuple[Poll, ...]] = ("Retired", "Absent")
 
 Trigger = Inquiry | Literal["drain"] | None
 """What has caused a fact, where an action depends on it: a message that is to be answered, or the drain timeout."""
+
+DRAINING: Final = "endpoint_draining"
+"""The failure of a request that comes during a drain."""
 
 RENEWALS_PER_TIMEOUT: Final = 6
 """Keep-alives per shortest timeout. A few may be lost or late without harm."""
@@ -79,7 +82,7 @@ class Rank(ABC):
         self.held: dict[Pair, Pages] = {}
         self.peers = PeerTable(self)
         self.timers = host.timers(timers_s, self._deadline)
-        self.uses = Uses(remembered_s(profile) if self.role == "receiver" else 0.0, self.timers.has_clock)
+        self.numbers = AttemptNumbers(remembered_s(profile) if self.role == "receiver" else 0.0)
         self.stopped = self.is_draining = False
         shortest_s = min(profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
         self.renewal_s = shortest_s / RENEWALS_PER_TIMEOUT if renews_deadlines(profile) else 0.0
@@ -104,16 +107,22 @@ class Rank(ABC):
         Call ``admit`` in the same step: a message in between may change which attempt is meant.
         """
         if attempt is None:
-            return room, self.uses.begin(room, self.rooms.get(room))
-        self.uses.counted(room)
+            attempt = self.upcoming(room)
+            self.numbers.begin(room, attempt)
+        else:
+            self.numbers.counted(room)
         return room, attempt
 
-    def _admit(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> Entry:
+    def upcoming(self, number: int) -> int:
+        """The attempt that the next request for a room gets, if its engine gives none."""
+        return self.numbers.unused(number, self.rooms.get(number))
+
+    def _admit(self, pair: Pair, engine: str, prefill_dp: int | None, rejection: str | None = None) -> Entry:
         """Record a request. A retry that finds its room being aborted waits a moment: the peer has to answer first."""
         entry = self.entries[pair] = Entry(Incarnation(*pair, self.epoch), engine, self.timers.clock_s(), prefill_dp)
         room = self.rooms.get(pair[0])
-        if self.is_draining:
-            self._reject(entry, "endpoint_draining")
+        if rejection is not None:
+            self._reject(entry, rejection)
         elif room is not None and room.local.cleared and room.local.poll == "Failed" and self.key is KEYS[True]:
             entry.is_parked = True
             self.parked.setdefault(pair[0], []).append(entry)
@@ -228,7 +237,7 @@ class Rank(ABC):
             "timers": self.timers.armed(),
             "leases": len(self.held),
             "rooms_by_peer": len(self.open_rooms.keys() | self.owed_rooms),
-            "room_numbers": self.uses.size,
+            "room_numbers": self.numbers.size,
             "parked": len(self.parked),
         }
 
@@ -270,8 +279,8 @@ class Rank(ABC):
                     self.index(after)
             if local.lease != room[1].lease and (self.quarantine is not None or local.lease in UNPROVEN):
                 self._count_quarantine(after)
-            if self.uses.on_change is not None and "Announced" in (before, poll):
-                self.uses.on_change(number)
+            if "Announced" in (before, poll):
+                self.numbers.changed(number)
         elif not orders:
             return True
         if (change.is_news or host.stream.recording) and host.wants(Stepped):
@@ -319,11 +328,11 @@ class Rank(ABC):
     def forget_number(self, last: Incarnation) -> None:
         """No room of this number is left, so a later request may get the same attempt number."""
         self.host.explain(last, "")
-        if self.uses.forget(last[0], self.timers.clock_s()):
+        if self.numbers.forget(last[0], self.timers.clock_s()):
             self.timers.repeat(EXPIRY_CHECK_S, self._expire_numbers)
 
     def _expire_numbers(self) -> bool:
-        return self.uses.expire(self.timers.clock_s())
+        return self.numbers.expire(self.timers.clock_s())
 
     def _illegal(self, error: IllegalFact, incarnation: Incarnation) -> None:
         host = self.host
@@ -346,11 +355,11 @@ class Rank(ABC):
 
     def _deleted(self, room: Room) -> None:
         """A tombstone has expired or was evicted. Remember its attempt if messages or writes for it may still come."""
-        is_kept = self.timers.has_clock and room.local.poll in UNOWNED and self.key is KEYS[True]
+        is_kept = room.local.poll in UNOWNED and self.key is KEYS[True]
         if is_kept and (
-            room.local.cause or self.uses.remembers(room[0][0]) or not all(map(self.answers, self.others(room)))
+            room.local.cause or self.numbers.remembers(room[0][0]) or not all(map(self.answers, self.others(room)))
         ):
-            self.uses.remember(room.incarnation, room.local.cause)
+            self.numbers.remember(room.incarnation, room.local.cause)
 
     def answers(self, other: Counterpart) -> bool:
         """Has this peer answered its last heartbeat?"""

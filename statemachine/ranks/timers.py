@@ -23,8 +23,6 @@ class Timers:
     they were armed, and each name needs only one pending call of the host (``_rings``).
     """
 
-    has_clock = True
-
     def __init__(self, host: Clock, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> None:
         self.host = host
         self.durations_s = durations_s

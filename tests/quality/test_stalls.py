@@ -10,7 +10,7 @@ from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.dp_table import DpTable
-from kvpoll.statemachine.ranks import uses
+from kvpoll.statemachine.ranks import attempt_numbers
 from kvpoll.statemachine.roles import Machines
 from kvpoll.testing import assert_holds
 
@@ -96,12 +96,14 @@ def test_a_slow_scheduler_step_is_no_stall():
 
 
 def test_remembered_room_numbers_are_bounded_and_expire(monkeypatch):
-    monkeypatch.setattr(uses, "ENDED_MAX", 100)
-    table = uses.Uses(keep_s=10)
+    monkeypatch.setattr(attempt_numbers, "ENDED_MAX", 100)
+    table = attempt_numbers.AttemptNumbers(keep_s=10)
     for number in range(1, 1000):
-        assert table.begin(number, None) == 0
+        assert table.unused(number, None) == 0
+        table.begin(number, 0)
         table.forget(number, 0.0)
-    assert table.size == 100 and table.begin(999, None) == 1
+    assert table.size == 100 and table.unused(999, None) == 1
+    table.begin(999, 1)
     assert not table.expire(10.0) and table.size == 1
 
 

@@ -8,7 +8,6 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.prefill.backlog import EARLY_MAX
 from kvpoll.statemachine.ranks import messages
 from kvpoll.statemachine.ranks.host import Destination
-from kvpoll.statemachine.ranks.uses import Uses
 
 NEXT = Incarnation(A.room, 1, 0)
 
@@ -52,7 +51,6 @@ def test_under_bare_room_numbers_there_is_no_next_attempt() -> None:
 def test_no_use_is_remembered_of_what_was_meant_for_another_life() -> None:
     """It made no room, with whose end it would have been forgotten."""
     rank = Stage().cluster().rank("P0")
-    rank.uses = Uses(60.0)
     publish(rank, A._replace(epoch=9))
     assert not rank.rooms and rank.kept()["room_numbers"] == 0
 
@@ -63,7 +61,6 @@ def test_a_room_takes_the_ranks_of_one_group_each_place_once() -> None:
     rank, refused = stage.cluster().rank("P0"), []
     stage.world.send = lambda node, to, message: refused.append((to, message.cause))
     stage.world.watch_peer = lambda node, peer: None  # these engines are not in the simulated cluster
-    rank.uses = Uses(60.0)
     rank.deliver("RequestOpened", A, 2)
     for node in ("a/dp0/tp0", "a/dp1/tp1", "c/dp0/tp0", "b/dp0/tp1", "a/dp0/tp0"):
         rank.receive(messages.Metadata(A, Destination(node, A, int(node[-1]), (1, 2), 0, 2)))

@@ -65,5 +65,5 @@ def test_the_published_attempts_are_forgotten_with_the_room() -> None:
         stage.served(room=8)
         until(lambda: not stage.prefill._upcoming and not stage.decode.rank.rooms, "the end of the tombstones")
         assert stage.decode._upcoming == {8: 1}
-        stage.decode.do(stage.decode.rank.uses.expire, float("inf"))
+        stage.decode.do(stage.decode.rank.numbers.expire, float("inf"))
         until(lambda: not stage.decode._upcoming, "the expiry")

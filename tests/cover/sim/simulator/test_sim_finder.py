@@ -10,7 +10,6 @@ from support.sim_stage import Played, Stage, shape
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.spec.trace import Admitted, Answered, Requested, Resulted, Sent, Stepped
-from kvpoll.statemachine.decisions import still_looks
 
 ROUTE = "GET /route"
 
@@ -141,7 +140,6 @@ def test_it_looks_no_longer_than_prefill_may_hold_the_request() -> None:
     story.until(200.0)
     last_t, _ = story.asked()[-1]
     assert 3 + 120 - 2 <= last_t <= 3 + 120 + 20 + 1
-    assert not any(still_looks(story.world.profile, room.local) for room in decode_rooms(story))
     assert decode_rooms(story) == []
     assert is_at_rest(story)
 

@@ -1,12 +1,11 @@
-"""Tells the other side about a request that one side rejected before the two had met.
+"""Passes a ``dp_conflict`` from the prefill DP rank that found it to the one that decode has contacted.
 
-A router may wait for both legs of a request. Without this, the other leg would run until its timeout.
-Both classes are active only if the profile has ``late_search``.
+Prefill ranks have no connections to each other, so the bootstrap server's table of DP ranks carries the news. The
+action ``ListConflict`` of the first rank writes the entry, and the second rank polls for it here.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final
@@ -15,10 +14,8 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation
 from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
-from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.messages import Abort, KeepAlive
-from kvpoll.statemachine.ranks.rank import LIVE, Rank
-from kvpoll.statemachine.ranks.room_index import Counterpart
+from kvpoll.statemachine.ranks.messages import KeepAlive
+from kvpoll.statemachine.ranks.rank import Rank
 
 CONFLICT_CHECK_S: Final = 0.5
 """How long a room is only announced before its rank asks whether another DP rank rejected it, and how often it asks."""
@@ -32,12 +29,8 @@ def conflict_key(room: int) -> int:
     return ROOM_MAX + 1 - room
 
 
-class Conflicts:
-    """Passes a ``dp_conflict`` from the prefill DP rank that found it to the one that decode has contacted.
-
-    Prefill ranks have no connections to each other, so the bootstrap server's table of DP ranks carries the news.
-    The first rank's ``Registrar`` writes the entry, and this class looks for it.
-    """
+class ConflictRelay:
+    """The queries of one prefill rank."""
 
     def __init__(self, rank: Rank, backlog: Backlog, decodes: DecodeRanks) -> None:
         self.rank, self._backlog, self._decodes = rank, backlog, decodes
@@ -47,7 +40,7 @@ class Conflicts:
     def ask_about(self, message: KeepAlive) -> None:
         """Check a request that is unknown here until its next keep-alive. Without memory, decode cannot announce it."""
         timers = self.rank.timers
-        if not message.has_published and timers.has_clock:
+        if not message.has_published:
             kept = message, timers.clock_s() + self.rank.renewal_s
             put_newest(self._waiting, (message.addressed.room, message.node), kept, CHECKED_ROOMS)
             timers.repeat(CONFLICT_CHECK_S, self.check)
@@ -97,51 +90,3 @@ class Conflicts:
 
 def _entry_of(own: Incarnation) -> tuple[int, int]:
     return conflict_key(own.room), own.attempt
-
-
-class Rivals:
-    """Sends an abort to the prefill ranks of each request that decode rejected because its room was in use.
-
-    routes: by room, for each such request, its prefill ranks; None while they are looked up.
-    """
-
-    def __init__(self, rank: Rank) -> None:
-        self.rank = rank
-        self.routes: dict[int, dict[Entry, Sequence[Counterpart] | None]] = {}
-
-    def put(self, entry: Entry, routes: Sequence[Counterpart] | None) -> None:
-        """Note a rejected request, or the result of its lookup."""
-        self.routes.setdefault(entry.incarnation.room, {})[entry] = routes
-
-    def discard(self, entry: Entry) -> None:
-        """Send no abort for a request, or no further one."""
-        waiting = self.routes.get(entry.incarnation.room, {})
-        waiting.pop(entry, None)
-        if not waiting:
-            self.forget(entry.incarnation.room)
-
-    def notify(self, number: int) -> None:
-        """Send the aborts for a room that cannot harm the request that holds it.
-
-        A prefill rank that serves the holder may not have heard of it yet, and would apply the abort to it. Such a
-        rank gets the abort only when the holder has ended.
-        """
-        if number not in self.routes:
-            return
-        rank, holder = self.rank, self.rank.rooms.get(number)
-        is_over = holder is None or holder.local.poll not in LIVE
-        serving = set() if holder is None else {each.node for each in rank.others(holder)}
-        for entry, routes in list(self.routes[number].items()):
-            own = entry.incarnation
-            if routes is None:
-                continue
-            if is_over or (serving and serving.isdisjoint(each.node for each in routes)):
-                self.discard(entry)
-                rank.host.mark(rank.node, "rival_aborted")
-                for each in routes:
-                    abort = Abort(own._replace(epoch=each.epoch), rank.config.tp, rank.node, own, "room_in_use")
-                    rank.host.send(rank.node, each.node, abort)
-
-    def forget(self, number: int) -> None:
-        """Stop looking: the room is gone or has a new holder, whose prefill ranks a lookup would now find."""
-        self.routes.pop(number, None)

@@ -1,0 +1,51 @@
+"""A schedule of repeats whose interval doubles, with one timer for all requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from heapq import heappop, heappush
+from typing import Final
+
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.ranks.rank import Rank
+
+CHECK_S: Final = 0.5
+FIRST_S: Final = 0.25
+"""How often the schedule is checked, and the first delay. Each repeat waits as long as the request has so far."""
+
+
+class Backoff:
+    """Calls ``on_due`` for each request whose time has come. due: since when it is scheduled, and its next time."""
+
+    def __init__(self, rank: Rank, on_due: Callable[[Incarnation], None]) -> None:
+        self.rank = rank
+        self.due: dict[Incarnation, tuple[float, float]] = {}
+        self._on_due = on_due
+        self._queue: list[tuple[float, Incarnation]] = []  # a heap, which also has entries that are no longer due
+
+    def settle(self) -> None:
+        """Rebuild the heap, so that the explorer sees equal schedules as equal."""
+        self._queue = sorted([(due_s, own) for own, (_, due_s) in self.due.items()])
+
+    def schedule(self, own: Incarnation) -> None:
+        """Schedule the first call for a request, or its next one."""
+        now_s = self.rank.timers.clock_s()
+        since_s = self.due[own][0] if own in self.due else now_s
+        due_s = now_s + max(FIRST_S, now_s - since_s)
+        self.due[own] = since_s, due_s
+        heappush(self._queue, (due_s, own))
+        self.rank.timers.repeat(CHECK_S, self._check)
+
+    def cancel(self, own: Incarnation) -> None:
+        """Make no further call for a request."""
+        if self.due.pop(own, None) and not self.due:
+            self._queue.clear()
+
+    def _check(self) -> bool:
+        now_s, ready = self.rank.timers.clock_s(), dict[Incarnation, None]()
+        while self._queue and self._queue[0][0] <= now_s:
+            due_s, own = heappop(self._queue)
+            if own in self.due and self.due[own][1] == due_s:
+                ready[own] = None
+        self.rank.timers.spread(self._on_due, list(ready))
+        return bool(self.due)

@@ -1,0 +1,239 @@
+"""Decode's part of ``spec/endings.toml``: its guards, its actions, and what they need to know of each request."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple, Protocol
+
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.backoff import Backoff
+from kvpoll.statemachine.decode.finder import Finder, PeerRank
+from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.endings import OPEN, Endings, Seen
+from kvpoll.statemachine.ranks.engine import remembered_s
+from kvpoll.statemachine.ranks.messages import Abort
+from kvpoll.statemachine.ranks.rank import LIVE, Rank
+
+
+class End(NamedTuple):
+    """An ended request. engine: its prefill. age_s: when its tombstone last expired. answered: a mask of its ranks."""
+
+    engine: str = ""
+    ended_s: float = 0.0
+    age_s: float = 0.0
+    answered: int = 0
+
+
+class Routing(Protocol):
+    """The receiver's lookups, and their results by ``Rank.key``."""
+
+    finder: Finder
+    routes: dict[tuple[int, ...], tuple[PeerRank, ...]]
+
+
+class DecodeEndings(Endings):
+    """The machines of one decode rank. rejected: by room, the requests that found it in use, with their routes."""
+
+    def __init__(self, rank: Rank, routing: Routing) -> None:
+        super().__init__(rank)
+        self.routing = routing
+        self.ends: dict[Incarnation, End] = {}
+        self.rejected: dict[int, dict[Incarnation, Sequence[PeerRank]]] = {}
+        self.backoff = Backoff(rank, self._keep_alive_due)
+
+    # -- facts that come with data
+
+    def ended(self, fact: str, entry: Entry) -> None:
+        """A request has failed or succeeded."""
+        self.step(fact, entry.incarnation)
+        if entry.incarnation in self.states:
+            self.ends[entry.incarnation] = End(entry.engine, self.rank.timers.clock_s())
+
+    def reject(self, entry: Entry) -> None:
+        """A request has found its room in use."""
+        own = entry.incarnation
+        if self.orders("LookUp", "DecodeRejected", own):
+            self.rejected.setdefault(own.room, {})[own] = ()
+            self.ends[own] = End(entry.engine, self.rank.timers.clock_s())
+            self.routing.finder.find(entry)
+
+    def looked_up(self, own: Incarnation, routes: Sequence[PeerRank]) -> None:
+        """The lookup for a rejected request has ended; without routes, it has failed."""
+        if own in self.rejected.get(own.room, ()):
+            self.rejected[own.room][own] = routes
+            self._step_rejected("PrefillFound" if routes else "LookupRefused", own)
+
+    def holder_changed(self, number: int) -> None:
+        """The request that holds a room has found its prefill ranks, or has changed its poll."""
+        for own in list(self.rejected.get(number, ())):
+            self._step_rejected("HolderChanged", own)
+
+    def _step_rejected(self, fact: str, own: Incarnation) -> None:
+        self.step(fact, own)
+        if own not in self.states:
+            del self.rejected[own.room][own], self.ends[own]
+            if not self.rejected[own.room]:
+                del self.rejected[own.room]
+
+    def answered(self, own: Incarnation, index: int) -> None:
+        """The prefill rank with this index knows that a request has ended."""
+        if (end := self.ends.get(own)) is not None:
+            self.ends[own] = end._replace(answered=end.answered | 1 << index)
+            self.step("PrefillAnswered", own)
+
+    def keeps_room(self, own: Incarnation) -> bool:
+        """A tombstone has expired, so at least its duration has passed. Must the room stay?"""
+        if (end := self.ends.get(own)) is None:
+            return False
+        least_s = end.age_s + self.rank.host.profile.number("decode_tombstone_timeout_s")
+        self.ends[own] = end._replace(age_s=max(least_s, self.rank.timers.clock_s() - end.ended_s))
+        return self.orders("KeepRoom", "TombstoneExpired", own)
+
+    def is_sought(self, own: Incarnation) -> bool:
+        """Should the lookup for an ended request go on?"""
+        return self.orders("LookUp", "LookupDue", own)
+
+    def holds_drain(self) -> bool:
+        """Must a drain wait, because prefill is about to be notified of a request?"""
+        return any(self.orders("HoldDrain", "DrainChecked", own) for own in list(self.states))
+
+    def _keep_alive_due(self, own: Incarnation) -> None:
+        self.step("KeepAliveDue", own)
+
+    def forget(self, own: Incarnation) -> None:
+        """Its rejected requests go too: a lookup would now find the prefill ranks of the room's next holder."""
+        for each in (own, *self.rejected.pop(own.room, ())):
+            if self.states.pop(each, None) is not None:
+                self.ends.pop(each, None)
+                self.backoff.cancel(each)
+
+    # -- actions
+
+    def _seen(self, own: Incarnation) -> DecodeSeen:
+        return DecodeSeen(self, own)
+
+    def _act(self, action: str, own: Incarnation) -> None:
+        rank = self.rank
+        if action == "ScheduleKeepAlive":
+            self.backoff.schedule(own)
+        elif action == "CancelKeepAlive":
+            self.backoff.cancel(own)
+        elif action == "SendKeepAlive" and own.pair in rank.entries:
+            rank.keep_alive(rank.entries[own.pair])
+        elif action == "ConfirmRetry":
+            rank.host.later(rank.host.profile.number("reuse_wait_s") / 2, self._confirm_retry, own)
+        elif action == "Repeat":
+            rank.deliver("LinkRestored", own)
+        elif action == "NotifySuccessor":
+            rank.host.mark(rank.node, "successor_told")
+            rank.deliver("LinkRestored", own)
+        elif action == "AbortRejected":
+            rank.host.mark(rank.node, "rival_aborted")
+            for each in self.rejected.get(own.room, {}).get(own, ()):
+                abort = Abort(own._replace(epoch=each.epoch), rank.config.tp, rank.node, own, "room_in_use")
+                rank.host.send(rank.node, each.node, abort)
+
+    def _confirm_retry(self, own: Incarnation) -> None:
+        if self._seen(own).waits_for_memory:
+            self._act("SendKeepAlive", own)
+
+
+class DecodeSeen(Seen):
+    """One request on a decode rank."""
+
+    __slots__ = ("endings",)
+
+    def __init__(self, endings: DecodeEndings, own: Incarnation) -> None:
+        self.rank, self.own, self.endings = endings.rank, own, endings
+
+    @property
+    def _end(self) -> End:
+        return self.endings.ends.get(self.own, End())
+
+    @property
+    def _routes(self) -> Sequence[PeerRank]:
+        return self.endings.routing.routes.get(self.rank.key(self.own), ())
+
+    @property
+    def renews_timeouts(self) -> bool:
+        """Does the profile have keep-alives?"""
+        return self.rank.renewal_s > 0
+
+    @property
+    def is_retry(self) -> bool:
+        """Has the room been used before, with an engine that gives no attempt numbers?"""
+        return self.own.attempt > 0 and self.own.room in self.rank.numbers
+
+    @property
+    def waits_for_memory(self) -> bool:
+        """Is the request set up, but not published?"""
+        rank, entry = self.rank, self.rank.entries.get(self.own.pair)
+        return entry is not None and not entry.pages and rank.poll(entry) == "WaitingForInput" and not rank.stopped
+
+    @property
+    def is_retired(self) -> bool:
+        """Is only its tombstone left?"""
+        return self.room.local.poll == "Retired"
+
+    # -- prefill's ranks
+
+    @property
+    def knows_peer(self) -> bool:
+        """Have they been found?"""
+        return self.room.local.contacted != 0
+
+    @property
+    def has_dummy_peer(self) -> bool:
+        """Does one of them write nothing? Its group would keep the KV if it lacked the metadata."""
+        return True in [each.dummy for each in self._routes]
+
+    @property
+    def all_have_answered(self) -> bool:
+        """Do all of them know that the request has ended?"""
+        return not self.room.local.contacted & ~self._end.answered
+
+    @property
+    def peer_is_silent(self) -> bool:
+        """Has one of them missed its last heartbeat?"""
+        return not all(map(self.rank.answers, self._routes))
+
+    @property
+    def has_successor(self) -> bool:
+        """Would an abort also go to the successor of one of them?"""
+        return any(self.rank.peers.has_successor(each.node, each.epoch) for each in self._routes)
+
+    @property
+    def could_harm_holder(self) -> bool:
+        """Could one of them serve the live request that holds the room? It may not have heard of that yet."""
+        serving = {each.node for each in self.rank.others(self.room)}
+        routes = self.endings.rejected.get(self.own.room, {}).get(self.own, ())
+        return self.room.local.poll in LIVE and (not serving or any(each.node in serving for each in routes))
+
+    # -- lookups and time
+
+    @property
+    def lookup_runs(self) -> bool:
+        """Does a lookup wait for prefill's bootstrap server?"""
+        return self.endings.routing.finder.is_asking(self._end.engine)
+
+    @property
+    def first_lookup_runs(self) -> bool:
+        """Does one wait that has not failed yet?"""
+        return self._end.engine in self.endings.routing.finder.first_calls
+
+    @property
+    def awaits_dp_rank(self) -> bool:
+        """Does one wait for a DP rank that prefill has not registered?"""
+        return self.endings.routing.finder.is_querying(self._end.engine)
+
+    @property
+    def prefill_may_remember(self) -> bool:
+        """Would prefill still keep an abort that it had got when the request ended?"""
+        return self._end.age_s < remembered_s(self.rank.host.profile)
+
+    @property
+    def prefill_may_hold(self) -> bool:
+        """Could prefill's timeout still be running? It starts later for a request that had no DP rank."""
+        if self.endings.states.get(self.own, OPEN).unplaced:
+            return self.prefill_may_remember
+        return self._end.age_s < self.rank.host.profile.number("bootstrap_timeout_s")

@@ -1,0 +1,348 @@
+"""Runs ``spec/attempts.toml`` on a prefill rank: which attempt each request and each of decode's messages is about."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from kvpoll.spec.vocabulary import REFUSALS, Incarnation
+from kvpoll.statemachine import decisions
+from kvpoll.statemachine.machine import ABSENT, UNOWNED, Room
+from kvpoll.statemachine.prefill import room_uses
+from kvpoll.statemachine.prefill.backlog import Backlog
+from kvpoll.statemachine.prefill.conflict_relay import ConflictRelay
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.room_uses import REFUSED, Use, is_same_replica
+from kvpoll.statemachine.ranks.engine import remembered_s
+from kvpoll.statemachine.ranks.messages import Abort, Inquiry, KeepAlive, Metadata
+from kvpoll.statemachine.ranks.rank import KEYS, Rank
+from kvpoll.statemachine.roles import Attempt
+
+UNUSED: Final = Attempt()
+NUMBERED: Final = Attempt("Numbered")
+FACTS: Final = {Metadata: "NewUsePublished", Abort: "NewUseAborted", KeepAlive: "NewUseWaits"}
+
+NO_MESSAGE: Final = KeepAlive(Incarnation(0, REFUSED, -1), "", Incarnation(0, REFUSED, -1), False)
+NO_ROOM: Final = Room(Incarnation(0, REFUSED - 1, -1), ABSENT)
+"""What the guards see of a fact without a message, and of a number without a room."""
+
+
+class Attempts:
+    """The machines of one prefill rank. A profile that ignores attempts has none.
+
+    By room number: states, the known uses, and ended_s, the time of ``NoteTime``. admits_first: decode gets a request
+    only after this rank has admitted it.
+    """
+
+    def __init__(self, rank: Rank, decodes: DecodeRanks, backlog: Backlog) -> None:
+        self.rank, self.decodes, self.backlog = rank, decodes, backlog
+        self.states: dict[int, Attempt] = {}
+        self.uses: dict[int, tuple[Use, ...]] = {}
+        self.ended_s: dict[int, float] = {}
+        self.admits_first = False
+        self.conflicts: ConflictRelay | None = None
+        if rank.config.sizes.dp > 1 and decisions.searches_late(rank.host.profile):
+            self.conflicts = ConflictRelay(rank, backlog, decodes)
+
+    def takes_announced(self, number: int) -> bool:
+        """Would a request without an attempt number get the attempt that decode has announced?"""
+        _, orders = self.rank.host.machines.attempt.decide(self._state(number), "RequestArrived", Seen(self, number))
+        return ("TakeAnnounced", None) in orders
+
+    def meant_by(self, message: Inquiry) -> Incarnation | None:
+        """The local incarnation that a message is about. None if it was answered here, or has to wait."""
+        rank, addressed, number = self.rank, message.addressed, message.addressed.room
+        if addressed.epoch != rank.epoch or rank.key is not KEYS[True]:
+            return addressed
+        use = self._known_use(message) if number in self.uses else None
+        if use is not None and isinstance(message, Abort):
+            self.step("PairedUseAborted", number, message)
+        attempt = self.step(FACTS[type(message)], number, message) if use is None else use.attempt
+        if attempt is None:
+            return None
+        return addressed if attempt == addressed.attempt else addressed._replace(attempt=attempt)
+
+    def _known_use(self, message: Inquiry) -> Use | None:
+        rank, number = self.rank, message.addressed.room
+        uses, current = self.uses[number], rank.rooms.get(number, NO_ROOM).incarnation.attempt
+        if len(uses) > 1:
+            since_s = rank.timers.clock_s() - remembered_s(rank.host.profile)
+            uses = self.uses[number] = room_uses.recent(uses, current, since_s)
+        use = room_uses.find(uses, message.node, message.sender)
+        if use is not None and message.node not in use.nodes and not isinstance(message, KeepAlive):
+            self.uses[number] = room_uses.joined(uses, use, message.node)
+        return use
+
+    def step(self, fact: str, number: int, message: Inquiry = NO_MESSAGE) -> int | None:
+        """Apply a fact and carry out the actions. Returns the attempt to which the message applies, if any."""
+        if self.rank.key is not KEYS[True]:
+            return None
+        state, seen, attempt = self._state(number), Seen(self, number, message), None
+        after, orders = self.rank.host.machines.attempt.decide(state, fact, seen)
+        if after != state:
+            self.states[number] = after
+        for action, argument in orders:
+            if action == "Answer":
+                attempt = seen.current
+            elif action in ("Pair", "PairByNumber", "Announce"):
+                attempt = self._attempt_for(action, seen)
+                self._remember(seen, attempt)
+            else:
+                self._act(action, argument, seen)
+        return attempt
+
+    def _state(self, number: int) -> Attempt:
+        return self.states.get(number) or (NUMBERED if number in self.rank.rooms else UNUSED)
+
+    def forget(self, number: int) -> None:
+        """The rank has no room of this number any more."""
+        self.states.pop(number, None)
+        self.uses.pop(number, None)
+        self.ended_s.pop(number, None)
+
+    # -- actions
+
+    def _attempt_for(self, action: str, seen: Seen) -> int:
+        rank, number, named = self.rank, seen.number, seen.message.addressed.attempt
+        if action != "Announce":
+            return seen.current if action == "Pair" else named
+        if seen.room is not NO_ROOM and not seen.follows_announcer:
+            self.dismiss_announcer(seen.room)
+        for entry in rank.parked.get(number, ()):
+            if entry.incarnation.attempt > seen.current:
+                return entry.incarnation.attempt
+        unused = rank.numbers.unused(number, rank.rooms.get(number))
+        return unused if number in rank.numbers else max(named, unused)  # the engine may give that number
+
+    def dismiss_announcer(self, room: Room) -> None:
+        """Another attempt takes a room over. Notify the decode ranks that had announced it, which count as lost."""
+        if room.local.poll == "Announced" and room.local.cause is None:
+            self.decodes.fail_all(room.incarnation, "decode_lost")
+
+    def _remember(self, seen: Seen, attempt: int) -> None:
+        use = Use(attempt, seen.message.sender, (seen.message.node,), self.rank.timers.clock_s())
+        self.uses[seen.number] = (*self.uses.get(seen.number, ()), use)
+
+    def _act(self, action: str, cause: str, seen: Seen) -> None:
+        rank, own = self.rank, seen.room.incarnation
+        if action == "Resume":
+            self.resume(seen.number)
+        elif action == "NoteTime":
+            self.ended_s[seen.number] = rank.timers.clock_s()
+        elif action == "AwaitUse":
+            rank.host.later(self._wait_s(seen.number), self._use_overdue, own, seen.message)
+        elif action == "AwaitRequest":
+            rank.host.later(self._wait_s(seen.number), self._request_overdue, own)
+        elif action == "FailRequest":
+            rank.host.mark(rank.node, "late_request_failed")
+            rank.fail(own, seen.earlier_cause, "decode gave the request up before it reached prefill")
+        elif action == "EndAnnouncement":
+            self.never_open(seen.number, "its KV has gone to another request with this room")
+        elif seen.message is not NO_MESSAGE:  # a defect can order the others for a fact that has none
+            self._act_on_message(action, cause, seen)
+
+    def _act_on_message(self, action: str, cause: str, seen: Seen) -> None:
+        rank, message = self.rank, seen.message
+        if action == "Refuse":
+            rank.host.mark(rank.node, "use_refused")
+            if seen.room is not NO_ROOM:
+                self._remember(seen, REFUSED)
+            self.decodes.refuse(message, cause)
+        elif action == "RefuseLate":
+            rank.host.mark(rank.node, "late_message_refused")
+            self.decodes.refuse(message, rank.numbers.last_cause(seen.number))
+        elif action == "Defer":
+            if self.backlog.defer(seen.number, message):
+                rank.host.mark(rank.node, "attempt_ahead")
+        elif action == "CheckConflict" and self.conflicts is not None and isinstance(message, KeepAlive):
+            self.conflicts.ask_about(message)
+
+    def resume(self, number: int) -> None:
+        """Handle the deferred messages of a room again."""
+        for message in self.backlog.resume(number):
+            self.rank.host.after(0.0, self.rank.receive, message)
+
+    def never_open(self, number: int, reason: str = "this prefill drains") -> None:
+        """Fail a room at once if it is only announced."""
+        room = self.rank.rooms.get(number)
+        if room is not None and room.local.poll == "Announced":
+            self.rank.host.explain(room.incarnation, reason)
+            self.rank.expire(room.incarnation, "announced")
+
+    def _wait_s(self, number: int) -> float:
+        """A wrong guess leaves the next attempt in the same doubt. So the wait doubles, until it covers the delay."""
+        return self.rank.host.profile.number("reuse_wait_s") * (1 << max(0, self._state(number).guesses - 1))
+
+    def _use_overdue(self, own: Incarnation, message: Inquiry) -> None:
+        if self._is_current(own):
+            self.step("UseOverdue", own.room, message)
+
+    def _request_overdue(self, own: Incarnation) -> None:
+        if self._is_current(own):
+            self.step("RequestOverdue", own.room)
+
+    def _is_current(self, own: Incarnation) -> bool:
+        return self.rank.rooms.get(own.room, NO_ROOM).incarnation == own and not self.rank.stopped
+
+
+class Seen:
+    """One room, and the message that has arrived for it. The guards of the table are its properties."""
+
+    __slots__ = ("attempts", "current", "message", "number", "rank", "room")
+
+    def __init__(self, attempts: Attempts, number: int, message: Inquiry = NO_MESSAGE) -> None:
+        self.attempts, self.rank, self.number, self.message = attempts, attempts.rank, number, message
+        self.room = self.rank.rooms.get(number, NO_ROOM)
+        self.current = self.room.incarnation.attempt
+
+    @property
+    def _uses(self) -> Sequence[Use]:
+        return self.attempts.uses.get(self.number, ())
+
+    @property
+    def _former(self) -> Room:
+        return self.rank.former.get(self.number, (NO_ROOM,))[0]
+
+    @property
+    def _waiters(self) -> dict[str, Incarnation]:
+        return self.attempts.decodes.waiters.get((self.number, self.current), {})
+
+    def _is_from(self, nodes: Sequence[str], theirs: Incarnation) -> bool:
+        return is_same_replica(self.message.node, self.message.sender.epoch, nodes, theirs.epoch)
+
+    @property
+    def earlier_cause(self) -> str:
+        """Why the use before a tentative request has ended."""
+        return (self.message.cause if isinstance(self.message, Abort) else self._former.local.cause) or "decode_lost"
+
+    # -- the room
+
+    @property
+    def has_use(self) -> bool:
+        """Is a use paired with the current attempt?"""
+        return self.current in [use.attempt for use in self._uses]
+
+    @property
+    def is_orphan(self) -> bool:
+        """Has the current attempt failed without a use?"""
+        return self.room.local.cause is not None and not self.has_use
+
+    @property
+    def room_is_busy(self) -> bool:
+        """Does a request, or one of its writes, still hold the room?"""
+        return self.room is not NO_ROOM and self.room.local.poll not in UNOWNED
+
+    @property
+    def was_refused(self) -> bool:
+        """Has the engine declined the request?"""
+        return self.room.local.cause in REFUSALS
+
+    @property
+    def request_is_idle(self) -> bool:
+        """Does the request only wait for decode?"""
+        entry = self.rank.entries.get((self.number, self.current))
+        return self.room.local.poll == "Bootstrapping" and entry is not None and not entry.is_computing
+
+    @property
+    def first_attempt_just_ended(self) -> bool:
+        """Has the room had no other attempt, and has this one ended within ``reuse_wait_s``?"""
+        age_s = self.rank.timers.clock_s() - self.attempts.ended_s.get(self.number, 0.0)
+        return self.current == 0 and age_s < self.rank.host.profile.number("reuse_wait_s")
+
+    @property
+    def announcer_waits(self) -> bool:
+        """Is the room announced by decode ranks that still want it? One that wants no pages may have left."""
+        if self.room.local.poll != "Announced" or self.room.local.cause is not None:
+            return False
+        for each in self.attempts.decodes.of(self.room.incarnation):
+            peer = self.rank.peers.find(each.node, each.epoch)
+            if each.pages and (peer is None or peer.is_replaced or peer.state.state == "Lost"):
+                return False
+        return True
+
+    @property
+    def rank_drains(self) -> bool:
+        """Does the rank admit no further request?"""
+        return self.rank.is_draining
+
+    # -- the message
+
+    @property
+    def names_current(self) -> bool:
+        """Does it have the number of the current attempt?"""
+        return self.message.addressed.attempt == self.current
+
+    @property
+    def is_ahead(self) -> bool:
+        """Does it have a later number, while the room is busy?"""
+        return self.rank.machine.is_ahead(self.room, self.message.addressed)
+
+    @property
+    def names_deleted_room(self) -> bool:
+        """Does it have the number of an attempt whose tombstone has expired?"""
+        return self.rank.numbers.is_forgotten(self.message.addressed)
+
+    @property
+    def may_be_new(self) -> bool:
+        """Could it belong to a request that has not arrived, whatever its number?"""
+        return not self.attempts.admits_first and not self.rank.numbers.engine_counts
+
+    @property
+    def _may_be_numbered(self) -> bool:
+        return self.number not in self.rank.numbers and self.rank.numbers.engine_counts is not False
+
+    @property
+    def is_superseded(self) -> bool:
+        """Is a later attempt known: of the same replica, or of any if the engine may give the numbers?"""
+        attempt = self.message.sender.attempt
+        for use in self._uses:
+            if use.theirs.attempt > attempt and (self._may_be_numbered or self._is_from(use.nodes, use.theirs)):
+                return True
+        return False
+
+    @property
+    def follows_announcer(self) -> bool:
+        """Is it, in that sense, later than the use of the current attempt?"""
+        attempt = self.message.sender.attempt
+        earlier = [use for use in self._uses if use.attempt == self.current and use.theirs.attempt < attempt]
+        return any(self._may_be_numbered or self._is_from(use.nodes, use.theirs) for use in earlier)
+
+    @property
+    def is_duplicate(self) -> bool:
+        """Is it from a second replica, where a retry's request would have been here first?"""
+        is_other = not any(self._is_from(use.nodes, use.theirs) for use in self._uses if use.attempt == self.current)
+        return is_other and self.attempts.admits_first and self.number not in self.rank.parked
+
+    @property
+    def cannot_be_earlier(self) -> bool:
+        """Has this use sent a keep-alive while the current request was live?"""
+        return self._waiters.get(self.message.node) == self.message.sender
+
+    @property
+    def cannot_be_retry(self) -> bool:
+        """Must it belong to the request that has ended: the engine still holds that, or a retry would be here first?"""
+        return self.room_is_busy or self.attempts.admits_first or self.cannot_be_earlier
+
+    @property
+    def another_replica_waits(self) -> bool:
+        """Does another decode replica, which has not aborted, wait for memory for this request?"""
+        return any(
+            not self._is_from((node,), theirs) and room_uses.find(self._uses, node, theirs) is None
+            for node, theirs in self._waiters.items()
+        )
+
+    @property
+    def _paired_attempt(self) -> int:
+        use = room_uses.find(self._uses, self.message.node, self.message.sender)
+        return REFUSED if use is None else use.attempt
+
+    @property
+    def is_of_current(self) -> bool:
+        """Is its use paired with the current attempt?"""
+        return self._paired_attempt == self.current
+
+    @property
+    def aborts_last_success(self) -> bool:
+        """Is its use paired with the last request, and has that succeeded here?"""
+        own, local = self.room if self.room.local.owned else self._former
+        return self._paired_attempt == own.attempt and local.poll in ("Success", "Retired") and local.cause is None
