@@ -22,8 +22,8 @@ TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "
 OBSERVED: Final = frozenset({
     # -- attempts: ``Seen`` in prefill/attempts.py
     "aborts_last_success", "announcer_waits", "another_replica_waits", "cannot_be_earlier", "cannot_be_retry",
-    "first_attempt_just_ended", "follows_announcer", "has_use", "is_ahead", "is_duplicate", "is_of_current",
-    "is_orphan", "is_superseded", "may_be_new", "names_current", "names_deleted_room", "rank_drains",
+    "follows_announcer", "has_use", "is_ahead", "is_duplicate", "is_first_attempt", "is_of_current",
+    "is_orphan", "is_recent", "is_superseded", "may_be_new", "names_current", "names_deleted_room", "rank_drains",
     "request_is_idle", "room_is_busy", "was_refused",
     # -- endings: ``Seen`` in ranks/endings.py, and its subclasses
     "all_have_answered", "awaits_dp_rank", "could_harm_holder", "first_lookup_runs", "has_dummy_peer",
@@ -88,7 +88,7 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     # -- attempts and endings
     **{name: lambda state, detail, _, name=name: observe(detail, name) for name in sorted(OBSERVED)},
     "has_rivals": lambda state, *_: state.rivals,
-    "may_lack_use": lambda state, *_: state.rivals or state.disowned,  # is that true of a request that has ended?
+    "was_disowned": lambda state, *_: state.disowned,
     "follows_orphan": lambda state, *_: state.follows_orphan,
     # -- rendezvous
     "server_was_replaced": lambda state, *_: state.replaced,

@@ -1,4 +1,4 @@
-"""Explores a scenario: checks every interleaving against every invariant that needs no clock."""
+"""Explores a scenario: checks every interleaving against the invariants."""
 
 from __future__ import annotations
 
@@ -6,15 +6,17 @@ import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.explorer import native, offers, proof
+from kvpoll.sim.explorer.clock import ClockedCluster, check_clock
 from kvpoll.sim.explorer.faults import ALWAYS_TRIED, AT_START, add_faults
 from kvpoll.sim.explorer.judges import NOT_JUDGED, judges
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.properties import broken_promises
 from kvpoll.sim.explorer.pull import PullCluster, check_pull
-from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, reuses_rooms
+from kvpoll.sim.explorer.reductions import ALL, OF_PROOFS, WITH_CLOCK, reuses_rooms
 from kvpoll.sim.explorer.search import Broken, Progress, Search, Witnessed
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.topology import SERIALS
@@ -99,14 +101,14 @@ def explore(
         problem = 'only requests that are listed one by one can be explored: write kind = "requests"'
         raise scenario.source.error(("workload", "kind"), problem)
     asks = asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)
-    pulls = profile["transfer"] == "pull"
-    if pulls:
-        check_pull(scenario, profile)
-    kind = PullCluster if pulls else Cluster
+    kind, has_clock = _kind_of(scenario, profile), scenario.timing.tick_s > 0
     known = protocol.invariants
     wanted = known.keys() & (limits.only or known)
     shares = reuses_rooms(asks, scenario.budget) and not scenario.topology.counts_attempts
-    judged = judges(protocol.bounds_of(profile)._replace(reuses_rooms=shares, has_clock=False), tuple(wanted), known)
+    bounds = protocol.bounds_of(profile)._replace(reuses_rooms=shares, has_clock=has_clock)
+    if has_clock:
+        bounds, reductions = scenario.topology.bounds(bounds), reductions & WITH_CLOCK
+    judged = judges(bounds, tuple(wanted), known)
     if known.keys() - INVARIANTS.keys():  # a user's invariant may depend on the cause
         reductions -= {"causes"}
     began = time.monotonic()
@@ -114,7 +116,8 @@ def explore(
     def search_with(chosen: frozenset[str]) -> Search:
         cluster = kind(protocol, profile, scenario.topology, asks, dict(scenario.budget), chosen)
         offers.add_moves(cluster)
-        return Search(cluster.system(scenario.name, add_faults), judged, limits.liveness, limits.memory_bytes)
+        system = replace(cluster.system(scenario.name, add_faults), has_clock=has_clock)
+        return Search(system, judged, limits.liveness, limits.memory_bytes)
 
     search = search_with(reductions - OF_PROOFS)
     reached, stopped, broken, seen = _searched(search, lambda: search_with(reductions), limits, progress)
@@ -139,6 +142,16 @@ def explore(
         frozenset(seen.marks),
         coverage,
     )
+
+
+def _kind_of(scenario: Scenario, profile: Profile) -> Callable[..., Cluster]:
+    if scenario.timing.tick_s:
+        check_clock(scenario, profile)
+        return partial(ClockedCluster, scenario)
+    if profile["transfer"] == "pull":
+        check_pull(scenario, profile)
+        return PullCluster
+    return Cluster
 
 
 class _Searched(NamedTuple):

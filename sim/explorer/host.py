@@ -1,4 +1,4 @@
-"""The explorer's host of the ranks. It has no clock: a requested call happens when the search selects it.
+"""The explorer's host of the ranks. A requested call happens when the search selects it; ``clock_host`` adds a clock.
 
 A *process* is a bootstrap server, the router, or the ranks of an engine that take their turns together, with all its
 pending calls. A step applies one event to one process: the process is thawed, runs the shipped code, and is frozen
@@ -134,7 +134,7 @@ class Timers:
         return 0.0
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
-        """No-op, see ``renew``."""
+        """No-op: no time passes here. Scenarios with ``tick_s`` explore the periodic calls."""
 
     def spread(self, function: Callable[[Shared], object], items: Sequence[Shared]) -> None:
         """Call a function with each item now: an explored cluster has fewer rooms than one slice."""
@@ -353,7 +353,7 @@ class Host(Simulated):
         self.ranks = topology.ranks
         self.process_of = {rank: next(part for part in self.parts if is_of(rank, part)) for rank in self.ranks}
         self.fleet = Fleet(self)  # type: ignore[arg-type]
-        self.process, self.now = Process(), 0.0
+        self.process, self.now = self.PROCESS(), 0.0
         self.tidying: list[Callable[[Process], None]] = []
         self.alive: dict[str, bool] = {}
         self.epochs: dict[str, int] = {}
@@ -399,7 +399,7 @@ class Host(Simulated):
         self.process = process
         alive, epochs, survivors = _tables_of(lives)
         self.alive, self.epochs, self.survivors = alive.copy(), epochs.copy(), survivors.copy()
-        self.now = time_of(lives)
+        self.now = self.time_in(lives)
         act(process, *arguments)
         self.finish()
         if self.alive != alive or self.epochs != epochs:
@@ -436,6 +436,10 @@ class Host(Simulated):
         self.marks.append(mark)
 
     # -- time
+
+    def time_in(self, lives: Lives) -> float:
+        """The time of the current step."""
+        return time_of(lives)
 
     def random(self, purpose: str) -> Any:
         """A generator of constants."""

@@ -7,14 +7,14 @@ remembered, like every other local step.
 The explorer's time advances only when a process dies or starts, so that a death excuses the obligations that began
 before it, but not later ones. A monitor with a time bound therefore never finds a deadline passed. What it would report
 if time went by for ever without another event is *pending*; a behaviour in which the same thing is pending for ever
-breaks the invariant (``properties.py``).
+breaks the invariant (``properties.py``). In a search with a clock (``clock.py``), deadlines also lapse on time.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Mapping
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.explorer.frozen import Frozen
 from kvpoll.sim.explorer.system import Cell
@@ -32,6 +32,12 @@ NOT_JUDGED: Final = {
 """The invariants that need a clock, with the reason. Only the simulator checks them."""
 
 _OWN: Final = ("bounds", "_report", "_wake", "due")
+
+
+class TimePassed(NamedTuple):
+    """The event of a search with a clock: deadlines before ``t`` lapse."""
+
+    t: float
 
 
 class Judged(Frozen):
@@ -59,10 +65,13 @@ class Judge:
 
     def __init__(self, monitor: type[Monitor], bounds: Bounds) -> None:
         self.invariant = monitor.invariant
-        self.hears = monitor.hears
         self._class = monitor
         self._bounds = bounds
         self.tally = SearchTally(self.invariant) if self.invariant in INVARIANTS else None
+
+    def hears(self, event: Any) -> bool:
+        """Whether the monitor handles this event."""
+        return self._class.advance is not Monitor.advance if type(event) is TimePassed else self._class.hears(event)
 
     def hear(self, events: Iterable[Any], seen: Judged | None = None) -> Judged:
         """The monitor's state after these events, starting from ``seen``."""
@@ -73,7 +82,9 @@ class Judge:
         if self.tally:
             monitor.report_to(self.tally)
         for event in events:
-            if self.hears(event):
+            if type(event) is TimePassed:
+                monitor.advance(event.t)
+            elif self.hears(event):
                 getattr(monitor, monitor.handles[type(event)])(event)
             if found:
                 break

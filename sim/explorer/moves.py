@@ -249,7 +249,7 @@ class Cluster:
         their requests are gone. So its channels are closed.
         """
         router, lives, _ = outcome.after
-        if router.active or self.next_asks(router):
+        if router.active or router.admitted < len(self.asks):
             return outcome
         others = [f"{part} > R" for part in self.leaders if part != own]
         closed = tuple((name, CLOSED) for name in others)
@@ -271,9 +271,13 @@ class Cluster:
             outcome = self.outcome(self.host.step(state, lives, acts.go_on, number, when), label)
             yield self.with_news(outcome, lives, "")
 
-    def _of_a_part(self, part: str) -> None:
+    def of_timers(self, part: str) -> None:
+        """Add the moves in which the timers of a process fire."""
         self.add(f"a deadline of {part} passes", "deadline", part, partial(self.ring, False), waits="timers")
         self.add(f"a memory of {part} ends", "memory", part, partial(self.ring, True), waits="timers")
+
+    def _of_a_part(self, part: str) -> None:
+        self.of_timers(part)
         if part in self.leaders:
             self.add(f"{part} hears R", "step", part, self._obey, f"R > {part}")
         for server in self.servers:

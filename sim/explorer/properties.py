@@ -3,7 +3,7 @@
 A violation is *pending* for a timed monitor (``judges.py``) if the monitor would report it when time passed and nothing
 else happened. If the same violation stays pending for ever in some fair behaviour, no bound can be met: the invariant
 is violated, and that behaviour is the counterexample. Invariants with a bound of seconds (``PROMPT``) must not depend
-on a timeout, so they are checked without the deadline moves.
+on a timeout, so they are checked without the deadline moves, unless the search has a clock.
 """
 
 from __future__ import annotations
@@ -99,7 +99,7 @@ def _break(
     search: Search, fair: FairGraph, rows: Any, promise: Promise, path_to: Callable[[int], list[Taken]]
 ) -> Broken | None:
     allowed = None
-    if promise.invariant in PROMPT:
+    if promise.invariant in PROMPT and not search.system.has_clock:
         retries = promise.invariant == STALL
         steps_only = [move.kind == "step" or (retries and _is_retry(move)) for move in search.system.moves]
         allowed = np.array(steps_only, np.bool_)

@@ -29,7 +29,7 @@ REGISTERED: Final = Registration("Registered", 1)
 TURN: Final = " begin_turn"
 """The suffix of the name of a pending call that begins a scheduler's turn."""
 
-OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "contents", "unneeded"})
+OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "contents", "unneeded", "delivered"})
 """The reductions that only the depth-first search uses, so that counterexamples are found without them."""
 
 ALL: Final = OF_PROOFS | {
@@ -44,6 +44,9 @@ ALL: Final = OF_PROOFS | {
     "retired",
     "counts",
 }
+
+WITH_CLOCK: Final = ALL - OF_PROOFS - {"unheeded", "counts"} | {"contents"}
+"""The reductions that are still sound where a message can outlive a tombstone."""
 
 INJECTED: Final = "injected"
 INTERCHANGEABLE: Final = frozenset(
@@ -75,11 +78,11 @@ def applicable(
 ) -> frozenset[str]:
     """The reductions in ``wanted`` that are sound for this scenario and profile."""
     if reuses_rooms(asks, faults):
-        wanted -= {"unheeded", "contents", "receipts", "relays", "unneeded"}
+        wanted -= {"unheeded", "contents", "receipts", "relays", "unneeded", "delivered"}
     if dict(budget.budget(faults))["total"] != 1:
         wanted -= {"causes"}
     if profile.defects or not KEEP_LINKS.issuperset(faults):
-        wanted -= {"receipts", "relays", "unneeded"}
+        wanted -= {"receipts", "relays", "unneeded", "delivered"}
     if profile["transfer"] == "pull":  # registering a lease sends nothing, yet its timing matters
         wanted -= {"silent", *OF_PROOFS}
     return wanted
@@ -147,6 +150,7 @@ def retire(process: Process) -> None:
 def forget_counts(process: Process) -> None:
     """The reduction ``counts``: a prefill rank that is registered forgets how many attempts that took, since it begins
     a new series the next time. It also forgets the probes that its server has missed, since it acts only on an answer.
+    They also decide what its health check reports, which no explored invariant compares with the server's state.
     """
     for worker in getattr(process.body, "workers", {}).values():
         if isinstance(worker.rank, Sender) and worker.rank.registrar.state == "Registered":
@@ -195,12 +199,27 @@ def forget_unneeded(requests: int, process: Process) -> None:
                 worker.kv.free.sort()
 
 
+def forget_notices(process: Process) -> None:
+    """The reduction ``delivered``: ranks forget who has answered an abort, and how a deleted room had ended.
+
+    Without a clock, a tombstone expires only when nothing is in flight. If no message is lost and no room is reused,
+    every abort has been answered by then, and no message about the room follows.
+    """
+    for worker in getattr(process.body, "workers", {}).values():
+        rank = worker.rank
+        if isinstance(rank, Receiver):
+            for own in [own for own, ending in rank.endings.states.items() if ending.state in ("Sent", "Told")]:
+                rank.endings.forget(own)
+        rank.numbers._forgotten.clear()
+
+
 def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process], None]]:
     """The functions of the given reductions that simplify a process before it is frozen."""
     known: dict[str, Callable[[Process], None]] = {
         "retired": retire,
         "counts": forget_counts,
         "contents": forget_contents,
+        "delivered": forget_notices,
         "unneeded": partial(forget_unneeded, requests),
     }
     return [tidy for name, tidy in known.items() if name in reductions]

@@ -95,7 +95,7 @@ class System:
     """A cluster, ready to be explored.
 
     start: events that happened before the first move (processes that started). survey: the events in which an idle node
-    reports its state, from its cell's name and value (R1, O1).
+    reports its state, from its cell's name and value (R1, O1). has_clock: the monitors' deadlines lapse on time.
     """
 
     name: str
@@ -103,6 +103,7 @@ class System:
     moves: Sequence[Move]
     start: tuple[Any, ...] = ()
     survey: Callable[[str, Any], Iterable[Any]] = lambda cell, value: ()
+    has_clock: bool = False
 
 
 CLEAR: Final = ("lost",)

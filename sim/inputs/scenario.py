@@ -85,6 +85,7 @@ class Timing:
     probes: the number of requests that then check for recovery.
     quiet_s: the idle time between the last probe and the check for leaks.
     real_speed: the largest speed-up over wall time at which the race still occurs on real processes.
+    tick_s: gives the explorer a clock with this resolution; 0 is none.
     """
 
     hostile_s: float = 30.0
@@ -92,6 +93,7 @@ class Timing:
     probes: int = 4
     quiet_s: float = 450.0
     real_speed: float = 20.0
+    tick_s: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -228,6 +230,7 @@ def names_available(kind: str = "") -> list[str]:
     "engines": incidents that can be staged on the servers of a real engine.
     "up": clusters to watch with `kvpoll up`.
     "field": further races from public reports.
+    "clock": small scenarios that are explored with a clock.
     "pull": small scenarios for the pull protocol.
     "production": large topologies for campaigns.
     """

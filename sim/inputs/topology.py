@@ -68,6 +68,7 @@ class Topology:
     adapter: the engine adapter whose timeouts and limits apply (``as_adapter``), or "".
     groups: the model's cache groups beside its attention cache.
     numbers_messages: serials reveal every lost control message; without them only a broken connection does.
+    avoids_draining: the router sends no request to an engine that drains. If false, the engine has to reject it.
     stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
 
     The guarantees of the transport, which ``TRANSPORTS`` has presets for:
@@ -107,6 +108,7 @@ class Topology:
     drops_writes: bool = False
     mapped: str = ""
     ends_reads: bool = True
+    avoids_draining: bool = True
 
     def as_adapter(self, name: str) -> Topology:
         """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""

@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, Worker, rank_config
 from kvpoll.spec.trace import GivenUp, Pair
-from kvpoll.spec.vocabulary import NOBODY, Incarnation, Poll
+from kvpoll.spec.vocabulary import NOBODY, NOT_SERVED, Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, SUCCESS
 from kvpoll.statemachine.decode.receiver import DECLINED, Receiver
 from kvpoll.statemachine.prefill.sender import Sender
@@ -114,6 +114,13 @@ class PrefillCall(Call):
             )
             if self.worker.engine.prefill_first:
                 self.start()
+
+    def decline(self) -> None:
+        """Refuse the request instead of admitting it."""
+        self.is_released = True
+        self.worker.rank.decline(self.begin(), NOT_SERVED, "")
+        self.ended(NOT_SERVED)
+        self.worker.retire(self)
 
     def start(self) -> None:
         if self.allocate():
@@ -218,14 +225,15 @@ class DirectWorker(Worker):
         for rid, call in self.jobs.items():
             if call.is_open and call.is_admitted:
                 calls += [f"abort {rid}", f"release {rid}"]
-            elif call.is_open and isinstance(call, DecodeCall):
+            elif call.is_open and (isinstance(call, DecodeCall) or not self.engine.prefill_first):
                 calls.append(f"decline {rid}")
         return calls
 
     def call(self, name: str) -> None:
         """Make one of the ``legal_calls``."""
         method, _, rid = name.partition(" ")
-        cause = {"abort": "aborted", "release": "released", "decline": DECLINED}[method]
+        refusal = DECLINED if isinstance(self.jobs[rid], DecodeCall) else NOT_SERVED
+        cause = {"abort": "aborted", "release": "released", "decline": refusal}[method]
         self.host.emit(GivenUp(self.host.now, self.node, self.jobs[rid].request.pair, cause))
         getattr(self.jobs[rid], method)()
 

@@ -23,7 +23,7 @@ class Fleet(Protocol):
     prefill, decode: what every engine of that side looks like. load_balance: how prefill's controller picks a DP rank,
     by room, least requests, or least tokens. follows_room: does it dispatch by room mod dp? mla: does every tensor rank
     of prefill hold the same KV? latency_s: how long it takes to learn that nobody listens. prefill_first: decode gets a
-    request when prefill has answered (vLLM), not at the same moment (SGLang).
+    request when prefill has answered (vLLM), not at the same moment (SGLang). avoids_draining: as in ``Topology``.
     """
 
     prefill: EngineShape
@@ -33,6 +33,7 @@ class Fleet(Protocol):
     mla: bool
     latency_s: float
     prefill_first: bool
+    avoids_draining: bool
 
     def share(self, tokens: int) -> float:
         """How much of what the ranks of a request can serve at once a prompt takes (``share_of``)."""
@@ -61,6 +62,7 @@ class Router:
         self.computing: set[str] = set()
         self.draining: set[str] = set()
         self.held_drains: set[str] = set()
+        self.sent_to_draining: set[str] = set()
         self.attempts: dict[int, int] = {}
         self.override: Callable[[Request], int] | None = None
         self.reuse_room: Callable[[], int | None] | None = None
@@ -105,8 +107,11 @@ class Router:
         if fleet.prefill_first:
             self.computing.add(rid)
         for side in SIDES:
-            if self.draining and self._engine(side, request) in self.draining:
+            is_draining = self.draining and self._engine(side, request) in self.draining
+            if is_draining:
                 host.emit(GivenUp(host.now, "R", pair, "endpoint_draining"))
+                self.sent_to_draining.add(rid)
+            if is_draining and fleet.avoids_draining:
                 host.after(0.0, self.leg_answered, request, side, "endpoint_draining")
             elif not (self._is_withheld if side == "prefill" else fleet.prefill_first):
                 self._send(side, request, "Request", ("open", request))
@@ -133,8 +138,10 @@ class Router:
                 self._send(side, Request("all", (0, 0), 0.0, 0, 0, number, dp, number, dp), "Drain", ("drain",))
 
     def engine_drained(self, engine: str) -> None:
-        """A drained engine has exited. No request was waiting for it."""
+        """A drained engine has exited. Only a request that was sent during the drain can still wait for it."""
         self.draining.discard(engine)
+        for request, _ in [self.active[rid] for rid in sorted(self.sent_to_draining)]:
+            self._reset(request, engine)
 
     def _use(self, named: int | None) -> tuple[int, int]:
         """The room of a request, and how often its number has been used before."""
@@ -211,9 +218,12 @@ class Router:
         self.draining.discard(name)
         self.held_drains.discard(name)
         for request, _ in list(self.active.values()):
-            for side in self._open_legs(request):
-                if self._engine(side, request) == name:
-                    self.host.after(self.fleet.latency_s, self.leg_answered, request, side, "engine_crashed")
+            self._reset(request, name)
+
+    def _reset(self, request: Request, engine: str) -> None:
+        for side in self._open_legs(request):
+            if self._engine(side, request) == engine:
+                self.host.after(self.fleet.latency_s, self.leg_answered, request, side, "engine_crashed")
 
     def _step(self, request: Request, fact: str, detail: Any) -> None:
         if request.rid not in self.active:
@@ -234,6 +244,7 @@ class Router:
     def _answer(self, request: Request, state: Routed, ok: bool) -> None:
         host = self.host
         del self.active[request.rid]
+        self.sent_to_draining.discard(request.rid)
         self._weigh(request, -1)
         ttft_s = host.now - request.t if ok else None
         if ttft_s is not None:

@@ -191,7 +191,7 @@ class Fleet:
         self.prefill, self.decode = topology.prefill, topology.decode
         self.load_balance, self.follows_room = topology.load_balance, topology.follows_room
         self.latency_s, self.mla = topology.latency_s, topology.mla
-        self.prefill_first = topology.prefill_first
+        self.prefill_first, self.avoids_draining = topology.prefill_first, topology.avoids_draining
         self.draw = cluster.world.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:

@@ -29,7 +29,7 @@ from kvpoll.sim.simulator.transport import Write
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.invariants.monitor import DRAIN, HELD_BACK, STALE_RESUME
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import FaultBegan, Healed, covers, engine_of
+from kvpoll.spec.trace import FaultBegan, FaultEnded, Healed, covers, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 
 FIRST_ROOM: Final = 1001
@@ -49,6 +49,19 @@ FAULTS: Final = (
     "|falsely|loses)"
 )
 """Matches the lines that inject a fault."""
+
+RENAMED: Final = {"_fail_unconfirmed_retry": "_use_overdue", "_end_announcement": "_request_overdue"}
+"""The calls that the orders of earlier releases name differently."""
+
+
+def partition_began(t: float) -> FaultBegan:
+    """The start of a partition that holds back all control messages between ranks."""
+    return FaultBegan(t, "R", "partition", "partition", ("*",))
+
+
+def partition_ended(t: float) -> FaultEnded:
+    """Its end."""
+    return FaultEnded(t, "R", "partition", "partition")
 
 
 class Ask(NamedTuple):
@@ -133,12 +146,18 @@ class Waiting(NamedTuple):
     function: Callable[..., object]
     arguments: tuple[Any, ...]
 
+    @property
+    def name(self) -> str:
+        """Its name in an order. A periodic call has that of the function which it repeats."""
+        name = name_of(self.function)
+        return name_of(self.arguments[1]) if name == "_repeat" else name
+
 
 class OrderedWorld(World):
     """A world that holds back every delayed call between ``hold`` and ``release``."""
 
     KEEPS_TIME = False  # an order is checked as the explorer, which finds it, checks it
-    is_held = False
+    is_held = is_cut = False
     waiting: list[Waiting]
 
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
@@ -150,6 +169,16 @@ class OrderedWorld(World):
 
     later = forget_after = after
 
+    def is_silent(self, node: str, other: str) -> bool:
+        """Whether heartbeats go unanswered. An order's partition is between the ranks only."""
+        return (self.is_cut and other[0] != "B") or super().is_silent(node, other)
+
+    def set_cut(self, is_cut: bool) -> None:
+        """Begin or end a partition."""
+        if is_cut != self.is_cut:
+            self.is_cut = is_cut
+            self.emit((partition_began if is_cut else partition_ended)(self.now))
+
     def hold(self) -> None:
         """Start holding back delayed calls."""
         self.is_held, self.waiting = True, []
@@ -157,12 +186,19 @@ class OrderedWorld(World):
     def release(self) -> None:
         """Schedule the calls that are still held, and stop holding back new ones."""
         self.is_held = False
+        self.set_cut(False)
         for due_s, function, arguments in self.waiting:
             self.after(max(0.0, due_s - self.now), function, *arguments)
 
     def pass_time(self, until_s: float) -> None:
         """Advance the clock to ``until_s``, and run the calls that have no delay."""
         self.env.run(until=max(self.now + STEP_S / 10, until_s))
+
+
+class ClockedWorld(OrderedWorld):
+    """The world for an order of a scenario with ``tick_s``."""
+
+    KEEPS_TIME = True
 
 
 class Missing(BadInput):
@@ -196,6 +232,8 @@ class Order:
 
     def play(self, line: str) -> None:
         """Execute one line. Raises Missing if its step is not pending."""
+        for old, new in RENAMED.items():
+            line = line.replace(old, new)
         what, *then = line.split(" + ")
         if re.search(FAULTS, what):
             self.world.emit(FaultBegan(self.world.now, "R", what, HELD_BACK if " early" in what else "order", ()))
@@ -268,13 +306,14 @@ class Order:
 
     def wake(self, node: str, name: str) -> None:
         """The earliest timer of that name fires, when it is due."""
-        named = [pending for pending in self.world.waiting if name_of(pending.function) == name]
+        named = [pending for pending in self.world.waiting if pending.name == name]
         earliest = min(named, key=lambda pending: pending.due_s, default=None)
-        self._take_when_due(self._find(name, lambda pending: pending is earliest))
+        take = self._take if self.world.KEEPS_TIME else self._take_when_due  # with ticks, only lines pass time
+        take(self._find(name, lambda pending: pending is earliest))
 
     def pass_time(self, seconds: str) -> None:
         """Advance the clock, while all pending calls stay held."""
-        self.world.pass_time(self.world.now + int(seconds))
+        self.world.pass_time(self.world.now + float(seconds))
 
     def hear(self, to: str, node: str, again: str | None, what: str) -> None:
         """Deliver a message. For the router's commands, also run the scheduler step that reads them."""
@@ -489,6 +528,19 @@ class Order:
 
         self.world.waiting = [pending for pending in self.world.waiting if not is_on_it(pending)]
 
+    def begin_partition(self) -> None:
+        """Begin a partition between prefill and decode, which their heartbeats notice."""
+        self.world.set_cut(True)
+        for engine in (*self.cluster.prefill, *self.cluster.decode):
+            self.cluster.disturb(engine.name)
+
+    def end_partition(self, how: str) -> None:
+        """End a partition. Its messages were held back like any others."""
+        self.world.set_cut(False)
+        for left, right in itertools.combinations(self.world.topology.ranks, 2) if how == "are lost" else ():
+            if left[0] != right[0]:
+                self.cut(left, right)
+
     def die(self, engine: str) -> None:
         """An engine dies, and its bootstrap server with it."""
         if engine[0] == "P":
@@ -553,6 +605,8 @@ LINES: Final[dict[Form, Callable[..., None]]] = {
     Form.NO_MEMORY: Order.starve,
     Form.SET_CLOCK_BACK: Order.set_back,
     Form.PARTITION: Order.cut,
+    Form.BEGIN_PARTITION: Order.begin_partition,
+    Form.END_PARTITION: Order.end_partition,
     Form.LOSE_MESSAGE: Order.lose,
     Form.CRASH: Order.die,
     Form.START: Order.start,

@@ -22,7 +22,7 @@ from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.mechanisms.cluster import DetailedCluster
 from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
-from kvpoll.sim.simulator.ordered import Missing, Order, OrderedWorld, asks_of
+from kvpoll.sim.simulator.ordered import ClockedWorld, Missing, Order, OrderedWorld, asks_of
 from kvpoll.sim.simulator.world import Enough as Enough
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.invariants import Coverage
@@ -152,7 +152,7 @@ class Run:
         began = time.perf_counter()
         stream = Stream()
         seed = self.seed if not self.scenario.seed else self.scenario.seed + int(self.seed)
-        kind = OrderedWorld if self.scenario.order else World
+        kind = World if not self.scenario.order else ClockedWorld if self.scenario.timing.tick_s else OrderedWorld
         world = kind(self.protocol, self.profile, self.scenario.topology, seed, stream, self.check)
         arrivals = self.arrivals
         if arrivals is None:

@@ -30,7 +30,7 @@ NO_ROOM: Final = Room(Incarnation(0, REFUSED - 1, -1), ABSENT)
 class Attempts:
     """The machines of one prefill rank. A profile that ignores attempts has none.
 
-    By room number: states, the known uses, and ended_s, the time of ``NoteTime``. admits_first: decode gets a request
+    By room number: states, the known uses, and noted_s, the time of ``NoteTime``. admits_first: decode gets a request
     only after this rank has admitted it.
     """
 
@@ -38,7 +38,7 @@ class Attempts:
         self.rank, self.decodes, self.backlog = rank, decodes, backlog
         self.states: dict[int, Attempt] = {}
         self.uses: dict[int, tuple[Use, ...]] = {}
-        self.ended_s: dict[int, float] = {}
+        self.noted_s: dict[int, float] = {}
         self.admits_first = False
         self.conflicts: ConflictRelay | None = None
         if rank.config.sizes.dp > 1 and decisions.searches_late(rank.host.profile):
@@ -79,7 +79,7 @@ class Attempts:
             return None
         state, seen, attempt = self._state(number), Seen(self, number, message), None
         after, orders = self.rank.host.machines.attempt.decide(state, fact, seen)
-        if after != state:
+        if after != UNUSED or number in self.states:
             self.states[number] = after
         for action, argument in orders:
             if action == "Answer":
@@ -98,7 +98,7 @@ class Attempts:
         """The rank has no room of this number any more."""
         self.states.pop(number, None)
         self.uses.pop(number, None)
-        self.ended_s.pop(number, None)
+        self.noted_s.pop(number, None)
 
     # -- actions
 
@@ -128,7 +128,7 @@ class Attempts:
         if action == "Resume":
             self.resume(seen.number)
         elif action == "NoteTime":
-            self.ended_s[seen.number] = rank.timers.clock_s()
+            self.noted_s[seen.number] = rank.timers.clock_s()
         elif action == "AwaitUse":
             rank.host.later(self._wait_s(seen.number), self._use_overdue, own, seen.message)
         elif action == "AwaitRequest":
@@ -244,10 +244,15 @@ class Seen:
         return self.room.local.poll == "Bootstrapping" and entry is not None and not entry.is_computing
 
     @property
-    def first_attempt_just_ended(self) -> bool:
-        """Has the room had no other attempt, and has this one ended within ``reuse_wait_s``?"""
-        age_s = self.rank.timers.clock_s() - self.attempts.ended_s.get(self.number, 0.0)
-        return self.current == 0 and age_s < self.rank.host.profile.number("reuse_wait_s")
+    def is_first_attempt(self) -> bool:
+        """Has the room had no other attempt?"""
+        return self.current == 0
+
+    @property
+    def is_recent(self) -> bool:
+        """Was the last ``NoteTime`` less than ``reuse_wait_s`` ago?"""
+        age_s = self.rank.timers.clock_s() - self.attempts.noted_s.get(self.number, 0.0)
+        return age_s < self.rank.host.profile.number("reuse_wait_s")
 
     @property
     def announcer_waits(self) -> bool:

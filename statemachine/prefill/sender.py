@@ -110,9 +110,12 @@ class Sender(Rank):
         self.attempts.admits_first = is_computing
         return entry
 
-    def decline(self, number: int, cause: str, reason: str, prefill_dp: int | None = None) -> None:
-        """Report to decode that the engine has ended a request without admitting it. cause: one of ``REFUSALS``."""
-        pair = self.pair_of(number, None)
+    def decline(self, room: int | Pair, cause: str, reason: str, prefill_dp: int | None = None) -> None:
+        """Report to decode that the engine has ended a request without admitting it. cause: one of ``REFUSALS``.
+
+        room: with its attempt, or else this rank counts it.
+        """
+        pair = self.pair_of(room, None) if isinstance(room, int) else room
         if pair not in self.entries:
             entry = self.admit(pair, prefill_dp=prefill_dp)
             self.host.explain(entry.incarnation, reason)

@@ -454,6 +454,7 @@ class Fleet:
         lengths = launcher.plan.lengths
         self.load_balance, self.follows_room, self.mla = lengths.load_balance, lengths.follows_room, lengths.mla
         self.latency_s, self.prefill_first = 0.0, lengths.prefill_first
+        self.avoids_draining = True
         self.draw = launcher.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:

@@ -1,0 +1,127 @@
+"""The explorer's host with a clock, which advances in ticks.
+
+A delay of a tick or more is rounded up to whole ticks, and so is every timer and retry. Anything shorter takes no time,
+and happens in any order with all else in that tick. Each process holds the time, so its steps can still be cached.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from kvpoll.sim.explorer.host import Host, Lives, Process, Timers
+from kvpoll.sim.simulator.ordered import name_of
+from kvpoll.spec.vocabulary import Incarnation
+
+LINKS: Final = "links"
+"""The entry of ``Lives`` that is down during a partition."""
+
+
+class ClockedProcess(Process):
+    """A process with the time. due: (when, name, call) of its delayed calls, earliest first."""
+
+    timers: list[ClockedTimers]  # type: ignore[assignment]
+
+    def __init__(self) -> None:
+        self.now_s = 0.0
+        super().__init__()
+
+    def forget(self) -> None:
+        super().forget()
+        self.due: list[tuple[float, str, Callable[[], None]]] = []
+
+    def settle(self) -> None:
+        super().settle()
+        self.due.sort(key=lambda each: each[:2])
+
+
+class ClockedHost(Host):
+    """The host of all processes. tick_s: the resolution of its clock."""
+
+    PROCESS = ClockedProcess
+    process: ClockedProcess
+    tick_s: float
+
+    def time_in(self, lives: Lives) -> float:
+        return self.process.now_s
+
+    def due_s(self, delay_s: float) -> float:
+        """When a delay that starts now is over."""
+        return round(self.process.now_s + math.ceil(round(delay_s / self.tick_s, 6)) * self.tick_s, 6)
+
+    def is_silent(self, node: str, other: str) -> bool:
+        return not self.alive.get(LINKS, True) and other[0] != "B"
+
+    def emit(self, event: Any) -> None:
+        super().emit(event._replace(t=self.process.now_s))
+
+    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+        timers = ClockedTimers(self, durations_s, fire)
+        self.process.timers.append(timers)
+        return timers
+
+    def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        if delay_s < self.tick_s:
+            super().after(delay_s, function, *arguments)
+        else:
+            self.later(delay_s, function, *arguments)
+
+    def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
+        self.process.due.append((self.due_s(delay_s), name_of(function), partial(function, *arguments)))
+
+    forget_after = later
+
+
+class ClockedTimers(Timers):
+    """The timers of one rank. due: when each running one fires. repeated: the names of its periodic calls."""
+
+    def __init__(
+        self, host: ClockedHost, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+    ) -> None:
+        super().__init__(fire)
+        self.host, self.durations_s = host, durations_s
+        self.due: dict[tuple[Incarnation, str], float] = {}
+        self.repeated: set[str] = set()
+
+    def settle(self) -> None:
+        """Drop the times of the timers that were cancelled or have fired."""
+        self.due = {timer: self.due[timer] for timer in sorted(self.running)}
+
+    def arm(self, incarnation: Incarnation, name: str) -> None:
+        super().arm(incarnation, name)
+        self.due[incarnation, name] = self.host.due_s(self.durations_s[name])
+
+    def renew(self, incarnation: Incarnation, name: str) -> bool:
+        is_running = (incarnation, name) in self.running
+        if is_running:
+            self.arm(incarnation, name)
+        return is_running
+
+    def clock_s(self) -> float:
+        return self.host.process.now_s
+
+    def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
+        name, call = name_of(function), partial(self._repeat, interval_s, function)
+        if name not in self.repeated:
+            self.repeated.add(name)
+            self.host.process.due.append((self.host.due_s(interval_s), name, call))
+
+    def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
+        self.repeated.remove(name_of(function))
+        if not self.stopped and function():
+            self.repeat(interval_s, function)
+
+
+# -- what can happen to such a process, as in ``acts.py``
+
+
+def wake(process: ClockedProcess, place: int) -> None:
+    """Make a delayed call."""
+    process.due.pop(place)[2]()
+
+
+def set_time(process: ClockedProcess, now_s: float) -> None:
+    """Advance the clock."""
+    process.now_s = now_s
