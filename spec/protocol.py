@@ -392,11 +392,11 @@ def parse(source: Source) -> Protocol:
     actions = source.texts(("action",))
     decisions = {name: _decision(source, ("decision", name)) for name in data["decision"]}
     numbers = {name: _number(source, ("numbers", name)) for name in data["numbers"]}
+    bundled = {name: Source(SPEC / file) for name, file in ROLE_FILES.items()}
+    for each in bundled.values():
+        actions = {**actions, **each.texts(("action",))}
     roles = {name: read_role(source, name, actions) for name in data["role"]}
-    for name, file in ROLE_FILES.items():
-        bundled = Source(SPEC / file)
-        actions = {**actions, **bundled.texts(("action",))}
-        roles.setdefault(name, read_role(bundled, name, actions))
+    roles |= {name: read_role(each, name, actions) for name, each in bundled.items() if name not in roles}
     values = _first_answers(decisions, numbers)
     reference = Profile(
         REFERENCE,

@@ -592,6 +592,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "statemachine.prefill.aux_rows.AuxRows.ended", keep_failed_rows),
     ("L4", "writes that wait for an aux row are never posted", "prefill-rows",
      "statemachine.prefill.aux_rows.AuxRows._start_waiting", nothing),
+    ("L11", "a request does not take the attempt that decode has announced", "retry-reaches-decode-first",
+     "statemachine.prefill.attempts.Attempts.takes_announced", no),
     ("R2", "an announced room waits for its owner for ever", "prefill never hears of a request",
      "statemachine.prefill.sender.Sender.arm_deadline", announce_for_ever),
     ("R3", "a server is asked again a hundred times a second", "a server is asked for a rank that it does not know",

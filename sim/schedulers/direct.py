@@ -16,6 +16,7 @@ from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, Worker, rank_co
 from kvpoll.spec.trace import GivenUp, Pair
 from kvpoll.spec.vocabulary import NOBODY, NOT_SERVED, Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, SUCCESS
+from kvpoll.statemachine.decisions import awaits_prefill
 from kvpoll.statemachine.decode.receiver import DECLINED, Receiver
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
@@ -152,7 +153,7 @@ class PrefillCall(Call):
                 self.due(self.send)
 
     def ended(self, cause: str | None) -> None:
-        if cause is not None:
+        if cause is not None or awaits_prefill(self.worker.host.profile):
             self.answer("prefill", cause)
 
 

@@ -127,6 +127,8 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._blame(event.t, event.pair, event.cause)
+        if event.cause == "endpoint_draining":  # a draining prefill reports that to decode under another name
+            self._blame(event.t, event.pair, "never_opened")
 
     def _blame(self, t: float, pair: Pair, cause: str) -> None:
         running = self._running.get(pair)

@@ -116,7 +116,7 @@ class NoResurrection(Monitor):
 
     def on_assigned(self, event: Assigned) -> None:
         """A rank that counts attempts itself may give an old number to a new request, which prefill then adopts."""
-        if event.incarnation.attempt < event.request[1] and self.bounds.has_clock:
+        if event.incarnation.attempt < event.request[1]:
             for cleared in self._cleared.values():
                 if event.incarnation.pair in cleared:
                     del cleared[event.incarnation.pair]

@@ -151,6 +151,9 @@ class Attempts:
         elif action == "RefuseLate":
             rank.host.mark(rank.node, "late_message_refused")
             self.decodes.refuse(message, rank.numbers.last_cause(seen.number))
+        elif action == "Withdraw":
+            self.backlog.withdraw(seen.number, message)
+            self.decodes.refuse(message, "room_in_use")
         elif action == "Defer":
             if self.backlog.defer(seen.number, message):
                 rank.host.mark(rank.node, "attempt_ahead")
@@ -158,9 +161,13 @@ class Attempts:
             self.conflicts.ask_about(message)
 
     def resume(self, number: int) -> None:
-        """Handle the deferred messages of a room again."""
+        """Handle the deferred messages of a room again, after the current step."""
+        if number in self.backlog.early:
+            self.rank.host.after(0.0, self._replay, number)
+
+    def _replay(self, number: int) -> None:
         for message in self.backlog.resume(number):
-            self.rank.host.after(0.0, self.rank.receive, message)
+            self.rank.receive(message)
 
     def never_open(self, number: int, reason: str = "this prefill drains") -> None:
         """Fail a room at once if it is only announced."""
@@ -269,6 +276,11 @@ class Seen:
     def rank_drains(self) -> bool:
         """Does the rank admit no further request?"""
         return self.rank.is_draining
+
+    @property
+    def awaits_first_request(self) -> bool:
+        """Has the rank had no request yet, so that it cannot know whether its engine gives attempt numbers?"""
+        return self.rank.numbers.engine_counts is None
 
     # -- the message
 

@@ -45,6 +45,12 @@ class Backlog:
         self.early.setdefault(number, []).append(message)
         return True
 
+    def withdraw(self, number: int, last: Inquiry) -> None:
+        """Drop the messages that a decode rank has sent for the same attempt before ``last``."""
+        for each in self.resume(number):
+            if (each.node, each.sender) != (last.node, last.sender):
+                self.defer(number, each)
+
     def resume(self, number: int) -> list[Inquiry]:
         """Remove and return the messages that waited for a room."""
         messages = self.early.pop(number, [])

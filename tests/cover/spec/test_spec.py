@@ -390,3 +390,12 @@ def test_texts_of_a_picture_never_overlap() -> None:
             for number, (y, left, right) in enumerate(boxes):
                 below = itertools.takewhile(lambda box, y=y: box[0] < y + 11, boxes[number + 1 :])
                 assert not [box for box in below if box[1] < right and left < box[2]], (role.name, profile.name)
+
+
+def test_a_protocol_file_gets_the_bundled_attempts_and_endings_unless_it_has_its_own() -> None:
+    """The files of earlier releases have neither."""
+    assert "[role.ending]" not in TEXT
+    assert parse(Source("mine.toml", TEXT)).roles["ending"] == REFERENCE.roles["ending"]
+    own = "".join((SPEC / "endings.toml").read_text(encoding="utf-8").partition("[role.ending]")[1:])
+    roles = parse(Source("mine.toml", TEXT + own.replace("Listed: KeepListed", "Listed ignored"))).roles
+    assert [row.end for row in roles["ending"].rows("Listed", "ListingDue")] == ["ignored"]

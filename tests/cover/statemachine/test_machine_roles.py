@@ -303,6 +303,11 @@ def test_sglang_routers_wait_for_both_legs() -> None:
 
 HOUSE = Path(__file__).resolve().parents[3]
 CARRIERS = {
+    "attempt": ["statemachine/prefill/attempts.py"],
+    "ending": [
+        f"statemachine/{name}.py"
+        for name in ("decode/endings", "decode/successors", "prefill/sender", "prefill/registration")
+    ],
     "sender": ["statemachine/prefill/sender.py", "statemachine/ranks/rank.py"],
     "receiver": ["statemachine/decode/receiver.py", "statemachine/ranks/rank.py"],
     "registration": ["statemachine/prefill/registration.py"],

@@ -66,3 +66,19 @@ def test_a_room_takes_the_ranks_of_one_group_each_place_once() -> None:
         rank.receive(messages.Metadata(A, Destination(node, A, int(node[-1]), (1, 2), 0, 2)))
     assert [each.node for each in rank.decodes.destinations[A.pair].values()] == ["a/dp0/tp0", "b/dp0/tp1"]
     assert refused == [("a/dp1/tp1", "room_in_use"), ("c/dp0/tp0", "room_in_use")]
+
+
+def test_the_abort_of_a_later_attempt_is_acknowledged_at_once_and_its_pages_are_never_used() -> None:
+    """Decode's pages were quarantined for as long as the earlier attempt ran."""
+    stage = Stage()
+    rank, sent = stage.cluster().rank("P0"), []
+    stage.world.send = lambda node, to, message: sent.append(message)
+    rank.deliver("RequestOpened", A, 1)
+    publish(rank, NEXT)
+    rank.receive(messages.Abort(NEXT, 0, "D0", NEXT, "client_left"))
+    assert sent == [messages.AbortAck(NEXT, 0, 0)] and rank.rooms[A.room].local.poll == "Bootstrapping"
+    rank.deliver("AbortRequested", A, "prefill_abort")
+    rank.deliver("Cleared", A)
+    stage.until(1.1)
+    rank.deliver("RequestOpened", NEXT, 1)
+    assert rank.rooms[A.room].local.cause == "client_left" and not rank.decodes.of(NEXT)

@@ -82,5 +82,4 @@ def test_each_use_is_written_for_itself_and_the_next_one_is_served(
     assert all(ours == theirs for ours, theirs in router.written), router.written
     served = [router.asked["D"][event.incarnation.attempt] for event in router.of(Committed)]
     assert {(number, number) for number in served} <= router.written
-    if first_s <= second_s or [*router.asked["P"].values()] == [*router.asked["D"].values()]:
-        assert served[-1] == len(tries) + 1
+    assert served[-1] == len(tries) + 1

@@ -1,0 +1,105 @@
+"""A room serves a retry however its earlier attempts have ended. The engines give no attempt numbers."""
+
+from __future__ import annotations
+
+import random
+from itertools import product
+from typing import NamedTuple
+
+import pytest
+from support.sim_stage import Stage, shape
+
+from kvpoll.sim.inputs.topology import Topology
+from kvpoll.spec.trace import Committed
+from kvpoll.statemachine.ranks.host import Request
+
+ROOM, CANCEL_S = 7, 6.0
+
+
+class Try(NamedTuple):
+    """What each engine does with an attempt: "serve", "decline", "abort" (after 0.1 s), or None if it never gets it.
+
+    skew_s: how much later prefill gets it than decode.
+    """
+
+    prefill: str | None = "serve"
+    decode: str | None = "serve"
+    skew_s: float = 0.0
+    replica: int = 0
+
+
+class Room(Stage):
+    """A router that relays no failure, and cancels what still waits after CANCEL_S. cancelled: those attempts."""
+
+    def __init__(self):
+        super().__init__(Topology(decode=shape(count=2), scheduler="direct", counts_attempts=False))
+        self.engines, self.count, self.cancelled = self.cluster(), 0, []
+        self.world.leg_answered = lambda *answer: None
+
+    def is_served(self, attempt: Try) -> bool:
+        world, before = self.world, len(self.of(Committed))
+        request = Request(f"r{self.count}", (ROOM, self.count), world.now, 64, 1, 0, 0, attempt.replica, 0)
+        self.count += 1
+        legs = ("P0", attempt.prefill, attempt.skew_s), (f"D{attempt.replica}", attempt.decode, -attempt.skew_s)
+        for node, deed, late_s in legs:
+            if deed:
+                world.after(max(0.0, late_s), self.arrive, self.engines.worker(node), request, deed)
+        self.until(world.now + CANCEL_S)
+        for worker in [self.engines.worker(node) for node, *_ in legs]:
+            self.cancelled += [attempt] * (request.rid in worker.jobs)
+            worker.accept(("abort", request.rid, "client_left"))
+        self.until(world.now + 2)
+        return len(self.of(Committed)) > before
+
+    def arrive(self, worker, request, deed):
+        worker.accept(("open", request))
+        if deed == "decline":
+            worker.call(f"decline {request.rid}")
+        elif deed == "abort":
+            self.world.after(0.1, worker.accept, ("abort", request.rid, "aborted"))
+
+
+DEEDS = ("serve", "decline", "abort")
+ON_BOTH = [Try(*deeds, skew_s) for deeds in product(DEEDS, DEEDS) for skew_s in (-2.5, -0.3, 0.3, 2.5)]
+ON_ONE = [*(Try(deed, None) for deed in DEEDS), *(Try(None, deed) for deed in DEEDS)]
+
+
+def histories(attempts, length):
+    every = list(product(attempts, repeat=length))
+    for history in random.Random(0).sample(every, min(len(every), 150)):
+        room = Room()
+        for each in history:
+            room.is_served(each)
+        yield history, room
+
+
+@pytest.mark.parametrize("length", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("retry", [Try(skew_s=2.5), Try(skew_s=-2.5, replica=1)], ids=["decode first", "prefill first"])
+def test_after_attempts_that_both_sides_have_ended_a_retry_is_served_however_late_one_side_is(length, retry):
+    """One early abort left prefill an attempt ahead, and every later retry failed."""
+    assert [each for each, room in histories(ON_BOTH, length) if not room.is_served(retry) or room.cancelled] == []
+
+
+@pytest.mark.parametrize("skew_s", [-0.5, 0.5])
+@pytest.mark.parametrize("replica", [0, 1])
+def test_after_attempts_that_reached_one_side_a_retry_is_served_if_its_legs_are_close(skew_s, replica):
+    retry = Try(skew_s=skew_s, replica=replica)
+    assert [each for each, room in histories([Try(), *ON_ONE], 2) if not room.is_served(retry)] == []
+
+
+@pytest.mark.parametrize(("first", "skew_s"), [(Try("abort", None), 1.5), (Try(None, "abort"), -1.5)])
+def test_wrong_guesses_do_not_go_on_for_ever_if_one_side_is_always_late(first, skew_s):
+    room = Room()
+    room.is_served(first)
+    assert [room.is_served(Try(skew_s=skew_s)) for _ in range(4)] == [False, False, True, True]
+
+
+@pytest.mark.parametrize("skew_s", [-0.3, 0.3])
+def test_a_retry_on_another_decode_is_served_after_the_first_has_died_with_the_room_announced(skew_s):
+    room = Room()
+    room.arrive(room.engines.worker("D0"), Request("lost", (ROOM, 9), 1.0, 64, 1, 0, 0, 0, 0), "serve")
+    room.until(2)
+    assert room.engines.rank("P0").rooms[ROOM].local.poll == "Announced"
+    room.engines.engine("D0").crash()
+    room.until(10)
+    assert room.is_served(Try(skew_s=skew_s, replica=1))
