@@ -81,6 +81,8 @@ def tasks(names: Sequence[str], profiles: Iterable[str]) -> list[Task]:
     found += [Task(how, name, REFERENCE, adapter=adapter) for how, name in todo for adapter in ADAPTERS]
     found += [Task("explored", each["model"], profile) for each in candidates() for profile in _profiles_of(each)]
     found += [Task("explored", name, REFERENCE, transport) for name, transport in presets.cases() if name in names]
+    if set(names) >= set(names_available("small")):
+        found += [Task("explored", name, REFERENCE) for name in names_available("clock")]
     return [task for task in dict.fromkeys(found) if not (task.adapter and _loaded(task.scenario).order)]
 
 
@@ -134,7 +136,8 @@ def _limits_of(task: Task, states: int) -> Limits:
 def perform(task: Task, states: int = STATES) -> dict[str, Any]:
     """Run one task. The result has the steps (seconds, for a run) until each violation, and what was checked."""
     protocol, scenario = load(), scenario_of(task)
-    profile = protocol.with_defects(scenario.defects).profile(task.profile)
+    label = scenario.profile if scenario.timing.tick_s else task.profile  # with the timeouts that fit its clock
+    profile = protocol.with_defects(scenario.defects).profile(label)
     if task.how == "run":
         events: list[Any] = []
         outcome = Run(protocol, scenario, profile, faults=scenario.schedule(0), collect=events)()
@@ -283,7 +286,8 @@ def page(matrix: Mapping[str, Any]) -> str:
         by_profile[_as(each["adapter"])].append(each)
     columns = [REFERENCE, *map(_as, ADAPTERS), *(name for name in profiles if name != REFERENCE)]
     explored = [each for each in matrix["found"] if each["how"] == "explored"]
-    names = sorted({each["scenario"] for each in explored if each["profile"] in profiles})
+    clocked = names_available("clock")
+    names = sorted({each["scenario"] for each in explored if each["profile"] in profiles} - set(clocked))
     whole = sum(each["whole"] for each in explored)
     states = sum(each["states"] for each in explored)
     notes: dict[str, int] = {}
@@ -294,7 +298,8 @@ def page(matrix: Mapping[str, Any]) -> str:
         "these results do not cover.",
         "",
         f"Each profile was explored in {len(names)} small scenarios ({', '.join(names)}) and simulated in the "
-        f"{len(names_available()) - 1} others. Of {len(explored)} explorations, {whole} were exhaustive. The rest "
+        f"{len(names_available()) - 1} others. The reference was also explored with a clock ({', '.join(clocked)}). "
+        f"Of {len(explored)} explorations, {whole} were exhaustive. The rest "
         f"stopped at {STATES:,} states, or at {STATES_OF_REFERENCE:,} for the reference. They visited "
         f"{states:,} states in {sum(each['seconds'] for each in explored):,.0f} s of CPU time."
         + f" {matrix['left']} are not done yet; `make matrix` resumes them."

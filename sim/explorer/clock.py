@@ -113,7 +113,8 @@ class ClockedCluster(Cluster):
 
     def _pass_time(self, router: State, lives: Lives, *others: State) -> Iterator[Outcome]:
         states, now_s = (router, *others), self.agenda(router).now_s
-        dues_s = [each[0] for _, calls, timers in map(self.agenda, states) for each in (*calls, *timers)]
+        dues_s = [due_s for each in states for due_s, _ in self.agenda(each).calls]
+        dues_s += [due_s for each in states for due_s, _, _ in self.agenda(each).timers]
         next_s = min([*dues_s, self.arrivals_s[router.admitted]])
         if now_s < next_s < math.inf and not (_is_cut(lives) and next_s > self.hostile_s):
             first, *rest = [self.host.step(each, (), clock_host.set_time, next_s).state for each in states]

@@ -141,7 +141,7 @@ class Router:
         """A drained engine has exited. Only a request that was sent during the drain can still wait for it."""
         self.draining.discard(engine)
         for request, _ in [self.active[rid] for rid in sorted(self.sent_to_draining)]:
-            self._reset(request, engine)
+            self._break_connection(request, engine)
 
     def _use(self, named: int | None) -> tuple[int, int]:
         """The room of a request, and how often its number has been used before."""
@@ -218,9 +218,9 @@ class Router:
         self.draining.discard(name)
         self.held_drains.discard(name)
         for request, _ in list(self.active.values()):
-            self._reset(request, name)
+            self._break_connection(request, name)
 
-    def _reset(self, request: Request, engine: str) -> None:
+    def _break_connection(self, request: Request, engine: str) -> None:
         for side in self._open_legs(request):
             if self._engine(side, request) == engine:
                 self.host.after(self.fleet.latency_s, self.leg_answered, request, side, "engine_crashed")

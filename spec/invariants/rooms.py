@@ -94,6 +94,7 @@ class NoResurrection(Monitor):
 
     def begin(self) -> None:
         self._cleared: defaultdict[str, Recent[Pair, None]] = defaultdict(Recent)
+        self._ahead: Recent[Pair, int] = Recent()  # numbers above their request's attempt, with that attempt
 
     @staticmethod
     def heeds(step: Kind) -> bool:
@@ -116,7 +117,9 @@ class NoResurrection(Monitor):
 
     def on_assigned(self, event: Assigned) -> None:
         """A rank that counts attempts itself may give an old number to a new request, which prefill then adopts."""
-        if event.incarnation.attempt < event.request[1]:
+        if event.incarnation.attempt > event.request[1]:
+            self._ahead.remember(event.incarnation.pair, event.request[1])
+        if self._ahead.get(event.incarnation.pair, event.incarnation.attempt) < event.request[1]:
             for cleared in self._cleared.values():
                 if event.incarnation.pair in cleared:
                     del cleared[event.incarnation.pair]

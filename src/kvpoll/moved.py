@@ -114,6 +114,10 @@ MODULES: Final = {
     "kvpoll.statemachine.ranks.claims": "kvpoll.statemachine.decode.mapping_claims",
     "kvpoll.statemachine.ranks.probes": "kvpoll.statemachine.probes",
     "kvpoll.statemachine.ranks.router": "kvpoll.sim.schedulers.router",
+    "kvpoll.statemachine.ranks.uses": "kvpoll.statemachine.ranks.attempt_numbers",
+    "kvpoll.statemachine.ranks.rejections": "kvpoll.statemachine.prefill.conflict_relay",
+    "kvpoll.statemachine.ranks.memory_waits": "kvpoll.statemachine.decode.backoff",
+    "kvpoll.statemachine.ranks.untold": "kvpoll.statemachine.decode.endings",
     "kvpoll.statemachine.ranks.lockstep": "kvpoll.sim.schedulers.lockstep",
     **{f"{old}.{name}": f"{new}.{name}" for old, (new, names) in PACKAGES.items() for name in names.split()},
 }

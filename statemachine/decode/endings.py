@@ -172,39 +172,39 @@ class DecodeSeen(Seen):
 
     @property
     def is_retired(self) -> bool:
-        """Is only its tombstone left?"""
+        """Is only the request's tombstone left?"""
         return self.room.local.poll == "Retired"
 
     # -- prefill's ranks
 
     @property
     def knows_peer(self) -> bool:
-        """Have they been found?"""
+        """Does this rank know a rank of the other side that has the request?"""
         return self.room.local.contacted != 0
 
     @property
     def has_dummy_peer(self) -> bool:
-        """Does one of them write nothing? Its group would keep the KV if it lacked the metadata."""
+        """Does a prefill rank write nothing? Its group would keep the KV if it lacked the metadata."""
         return True in [each.dummy for each in self._routes]
 
     @property
     def all_have_answered(self) -> bool:
-        """Do all of them know that the request has ended?"""
+        """Do all prefill ranks know that the request has ended?"""
         return not self.room.local.contacted & ~self._end.answered
 
     @property
     def peer_is_silent(self) -> bool:
-        """Has one of them missed its last heartbeat?"""
+        """Has a prefill rank missed its last heartbeat?"""
         return not all(map(self.rank.answers, self._routes))
 
     @property
     def has_successor(self) -> bool:
-        """Would an abort also go to the successor of one of them?"""
+        """Would an abort also go to the successor of a prefill rank?"""
         return any(self.rank.peers.has_successor(each.node, each.epoch) for each in self._routes)
 
     @property
     def could_harm_holder(self) -> bool:
-        """Could one of them serve the live request that holds the room? It may not have heard of that yet."""
+        """Could a prefill rank serve the live request that holds the room? It may not have heard of that yet."""
         serving = {each.node for each in self.rank.others(self.room)}
         routes = self.endings.rejected.get(self.own.room, {}).get(self.own, ())
         return self.room.local.poll in LIVE and (not serving or any(each.node in serving for each in routes))
@@ -218,12 +218,12 @@ class DecodeSeen(Seen):
 
     @property
     def first_lookup_runs(self) -> bool:
-        """Does one wait that has not failed yet?"""
+        """Does a lookup wait that has not failed yet?"""
         return self._end.engine in self.endings.routing.finder.first_calls
 
     @property
     def awaits_dp_rank(self) -> bool:
-        """Does one wait for a DP rank that prefill has not registered?"""
+        """Does a lookup wait for a DP rank that prefill has not registered?"""
         return self.endings.routing.finder.is_querying(self._end.engine)
 
     @property

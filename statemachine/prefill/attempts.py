@@ -286,22 +286,22 @@ class Seen:
 
     @property
     def names_current(self) -> bool:
-        """Does it have the number of the current attempt?"""
+        """Does the message have the number of the current attempt?"""
         return self.message.addressed.attempt == self.current
 
     @property
     def is_ahead(self) -> bool:
-        """Does it have a later number, while the room is busy?"""
+        """Does the message have a later number, while the room is busy?"""
         return self.rank.machine.is_ahead(self.room, self.message.addressed)
 
     @property
     def names_deleted_room(self) -> bool:
-        """Does it have the number of an attempt whose tombstone has expired?"""
+        """Does the message have the number of an attempt whose tombstone has expired?"""
         return self.rank.numbers.is_forgotten(self.message.addressed)
 
     @property
     def may_be_new(self) -> bool:
-        """Could it belong to a request that has not arrived, whatever its number?"""
+        """Could the message belong to a request that has not arrived, whatever its number?"""
         return not self.attempts.admits_first and not self.rank.numbers.engine_counts
 
     @property
@@ -319,14 +319,14 @@ class Seen:
 
     @property
     def follows_announcer(self) -> bool:
-        """Is it, in that sense, later than the use of the current attempt?"""
+        """Does the message's use supersede that of the current attempt?"""
         attempt = self.message.sender.attempt
         earlier = [use for use in self._uses if use.attempt == self.current and use.theirs.attempt < attempt]
         return any(self._may_be_numbered or self._is_from(use.nodes, use.theirs) for use in earlier)
 
     @property
     def is_duplicate(self) -> bool:
-        """Is it from a second replica, where a retry's request would have been here first?"""
+        """Is the message from a second replica, where a retry's request would have been here first?"""
         is_other = not any(self._is_from(use.nodes, use.theirs) for use in self._uses if use.attempt == self.current)
         return is_other and self.attempts.admits_first and self.number not in self.rank.parked
 
@@ -337,7 +337,7 @@ class Seen:
 
     @property
     def cannot_be_retry(self) -> bool:
-        """Must it belong to the request that has ended: the engine still holds that, or a retry would be here first?"""
+        """Does the engine still hold the ended request, would a retry be here first, or has this use waited for it?"""
         return self.room_is_busy or self.attempts.admits_first or self.cannot_be_earlier
 
     @property
@@ -355,11 +355,11 @@ class Seen:
 
     @property
     def is_of_current(self) -> bool:
-        """Is its use paired with the current attempt?"""
+        """Is the message's use paired with the current attempt?"""
         return self._paired_attempt == self.current
 
     @property
     def aborts_last_success(self) -> bool:
-        """Is its use paired with the last request, and has that succeeded here?"""
+        """Is the message's use paired with the last request, and has that succeeded here?"""
         own, local = self.room if self.room.local.owned else self._former
         return self._paired_attempt == own.attempt and local.poll in ("Success", "Retired") and local.cause is None

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.machine import Room
+from kvpoll.statemachine.machine import UNOWNED, Room
 
 ENDED_MAX: Final = 131_072
 """With the default tombstone of prefill, this is enough for 870 requests per second and rank."""
@@ -53,7 +53,9 @@ class AttemptNumbers:
     def unused(self, number: int, room: Room | None) -> int:
         """The first attempt number that neither a request nor the room has had."""
         last = self._last.get(number, self._last_forgotten(number))
-        return 1 + (last if room is None else max(last, room.incarnation.attempt))
+        if room is None or not (room.local.owned or room.local.poll in UNOWNED):  # a defect has opened it in advance
+            return last + 1
+        return max(last, room.incarnation.attempt) + 1
 
     def begin(self, number: int, attempt: int) -> None:
         """This rank has given a request this attempt number."""

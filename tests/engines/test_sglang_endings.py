@@ -4,6 +4,7 @@ SGLang's 300 s. The list of places is in docs/sglang.md.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -77,6 +78,20 @@ def test_a_batch_that_the_api_rejects_in_the_middle_ends_all_other_legs(pair: An
         assert post(pair.decode, batch | {"input_ids": [ASKED, TOO_LONG]}).status_code == 400
         assert "bad_request" in waiting[1].result(SOON_S).text
         assert any(cause in waiting[0].result(SOON_S).text for cause in ("aborted", "bad_request"))
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize(("first", "second"), [("decode", "prefill"), ("prefill", "decode")])
+def test_retries_are_served_in_the_room_of_a_request_that_was_refused_early(pair: Any, first: str, second: str) -> None:
+    meeting, (early, late) = pair.meeting(), (getattr(pair, first), getattr(pair, second))
+    assert post(early, meeting | {"input_ids": TOO_LONG}).status_code == 400
+    until(lambda: has_traced(pair.folder, "prefill", meeting["bootstrap_room"]))
+    assert "bad_request" in post(late, meeting).text
+    for one, other in ((early, late), (early, late), (late, early)):
+        with ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(post, one, meeting)
+            time.sleep(0.3)
+            assert post(other, meeting).ok and waiting.result().ok
 
 
 @pytest.mark.ci

@@ -300,7 +300,7 @@ def test_22901_before_decode_addresses_a_rank_that_has_no_request() -> None:
     ]
     assert not run.resulted("r1").ok
     assert run.resulted("r1").t - admitted.t > 300
-    left = {"rooms": 1, "rooms_by_peer": 1, "destinations": 1, "askers": 1, "room_numbers": 1}
+    left = {"rooms": 1, "rooms_by_peer": 1, "destinations": 1, "askers": 1}
     assert run.left() == {addressed.peer: left}
 
 

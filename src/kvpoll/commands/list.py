@@ -130,6 +130,7 @@ def _scenarios(protocol: Protocol) -> list[dict[str, Any]]:
         "engines": "run --engine",
         "up": "up",
         FIELD: "reproduce",
+        "clock": "explore",
         "production": "run --swarm",
     }
     return [

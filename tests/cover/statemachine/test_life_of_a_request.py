@@ -8,8 +8,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from support.sim_stage import Stage
+
 from kvpoll import sim, statemachine
+from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec import trace
+from kvpoll.statemachine.ranks.host import Request
 
 README = Path(statemachine.__file__).resolve().with_name("README.md")
 
@@ -42,6 +46,29 @@ def test_a_request_takes_the_steps_of_the_page_in_its_order() -> None:
         ["D0 Absent", "P0 Absent"],
     ]
     assert list(filter(None, map(milestone, events))) == [each for step in steps for each in step]
+
+
+def test_a_failure_takes_the_steps_of_the_page() -> None:
+    request, events = {"at_s": 20.0, "input_tokens": 4000, "output_tokens": 16}, []
+    scenario = {"topology": {"link_bytes_per_s": 1e8}, "workload": {"kind": "requests", "requests": [request]}}
+    fault = {"kind": "decode_abort", "share": 1.0, "after_s": 1.0}
+    assert sim.run(scenario | {"timing": {"probes": 0}, "fault": [fault]}, events=events).holds
+    steps = ["P0 Transferring", "D0 Failed", "P0 Failed", "P0 Released kv", "D0 Released kv"]
+    assert [each for each in map(milestone, events) if each in steps] == steps
+
+
+def test_a_retry_takes_the_steps_of_the_page() -> None:
+    stage, states = Stage(Topology(scheduler="direct", counts_attempts=False)), []
+    cluster = stage.cluster()
+    for node, attempt, wait_s in (("D0", 0, 0.5), ("P0", 0, 0.5), ("", 0, 1), ("D0", 1, 0.5), ("P0", 1, 0.5)):
+        if node:
+            cluster.worker(node).accept(("open", Request(f"r{attempt}", (7, attempt), 1.0, 64, 1, 0, 0, 0, 0)))
+        if not states:
+            cluster.worker(node).call("decline r0")
+        stage.until(stage.world.now + wait_s)
+        states.append(cluster.rank("P0").attempts.states[7].state)
+    assert states == re.findall(r"[Tt]he room is ([A-Z]\w+)", README.read_text(encoding="utf-8"))
+    assert len(stage.of(trace.Committed)) == 1
 
 
 def test_the_functions_that_the_page_names_exist() -> None:
