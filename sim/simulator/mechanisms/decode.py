@@ -42,7 +42,7 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         self.ring: dict[Incarnation, bool] = {}
         self.bad_rows: set[Incarnation] = set()
         self.in_flight: set[Incarnation] = set()
-        adapter = ADAPTERS.get(self.host.topology.adapter)
+        adapter = ADAPTERS.get(stage.world.topology.adapter)
         self._frees_during_step = adapter is not None and adapter.frees_during_step
         queued, grant, publish = self.if_queued, super()._grant, super().publish
         self.install(

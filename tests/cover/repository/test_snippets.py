@@ -62,18 +62,28 @@ def test_the_snippet_for_a_transport_passes(tmp_path: Path) -> None:
 
 
 class Engine:
-    """Stands in for the example's, which ``make example`` runs. A request is its prompt, and has one page."""
+    """Stands in for the example's, which ``make example`` runs. A request is its prompt, and has two chunks."""
 
     def __init__(self) -> None:
         self.allocated: list[int] = []
         self.freed: list[int] = []
+        self.begun: set[int] = set()
+        self.last_pass = asyncio.Lock()
 
     def request(self, prompt: list[int]) -> int:
         return prompt[0]
 
     async def allocate(self, request: int, new_tokens: int) -> list[int]:
         self.allocated.append(request)
-        return [request]
+        return [request, request + 10]
+
+    async def compute_chunk(self, request: int) -> tuple[list[int], int | None]:
+        if request not in self.begun:
+            self.begun.add(request)
+            return [request], None
+        async with self.last_pass:
+            assert request not in self.freed, "the pass writes to pages that were freed"
+            return [request + 10], 40
 
     async def generate(self, request: int, new_tokens: int, first_token: int = 40) -> list[int]:
         return [*range(first_token, first_token + new_tokens)]
@@ -105,17 +115,22 @@ def test_the_tutorial_serves_fails_and_is_cancelled_and_frees_each_page_once(tut
         ]
         with pytest.raises(tutorial.TransferFailed, match="another prompt"):
             await asyncio.gather(tutorial.prefill(engines[0], stage.prefill, 2, [7]), decode(2))
-        waiting = decode(3)
-        while 3 not in engines[1].allocated:
-            await asyncio.sleep(0.002)
-        waiting.cancel()
-        while len(engines[0].freed) < 2 or len(engines[1].freed) < 3:
+        async with engines[0].last_pass:  # the client leaves while prefill computes its second chunk
+            computing, waiting = asyncio.create_task(tutorial.prefill(engines[0], stage.prefill, 3, [3])), decode(3)
+            while 3 not in engines[0].begun:
+                await asyncio.sleep(0.002)
+            waiting.cancel()
+            await stage.prefill.transfers[3, 0].pages_returned()
+            await asyncio.to_thread(stage.prefill.status)  # its callbacks have run
+        with pytest.raises(tutorial.TransferFailed, match="aborted"):
+            await computing
+        while len(engines[0].freed) < 3 or len(engines[1].freed) < 3:
             await asyncio.sleep(0.002)
 
     engines = Engine(), Engine()
     with Stage() as stage:
         asyncio.run(asyncio.wait_for(serve(), LIMIT_S))
-        assert [sorted(each.freed) for each in engines] == [[1, 7], [1, 2, 3]] and not stage.decode.transfers
+        assert [sorted(each.freed) for each in engines] == [[1, 3, 7], [1, 2, 3]] and not stage.decode.transfers
 
 
 def test_the_tutorials_step_serves_both_sides(tutorial: SimpleNamespace) -> None:
