@@ -26,6 +26,7 @@ class Device:
     """The device of one process. compute: its default stream. streams: all, by their ``cuda_stream``."""
 
     def __init__(self) -> None:
+        self.pass_s = PASS_S
         self.process, self.changed = current(), Signal()
         self.streams: list[Stream] = []
         self.chosen: dict[Task | None, Stream] = {}
@@ -62,7 +63,7 @@ class Stream:
 
     def launch(self, kernel: Callable[[], object], lags: bool = False) -> None:
         """Queue a function. lags: it is a forward pass, which runs as late as it can, in a thread of its process."""
-        due_t, process = running.kernel.clock.now + PASS_S, self.owner.process
+        due_t, process = running.kernel.clock.now + self.owner.pass_s, self.owner.process
 
         def work(is_awaited: bool) -> bool:
             is_inside = running.task is not None and running.task.process is process

@@ -57,13 +57,15 @@ class Plane(NamedTuple):
 class Model:
     """The forward pass of one rank. planes: of its pools "kv", "window" and "mamba".
 
-    lags: a pass reads and writes its pools only when the host waits for it.
+    lags: a pass reads and writes its pools only when the host waits for it. is_discarded: whether nobody will use a
+    pass's result for a request. It still writes, but what it reads is not checked.
     """
 
     lags = False
 
     def __init__(self, runner: Any, memory: Memory, tp: int, tp_size: int) -> None:
         self._runner, self._memory, self._tp, self._tp_size = runner, memory, tp, tp_size
+        self.is_discarded: Callable[[Job], bool] = lambda job: False
         self.planes: dict[str, list[Plane]] = {"kv": [], "window": [], "mamba": []}
         self._config = config = runner.model.config
         for layer in range(runner.model.start_layer, runner.model.end_layer):
@@ -131,7 +133,7 @@ class Model:
 
     def _recur(self, job: Job, slot: int, begin: int, right: Any) -> None:
         for words, lanes in self.planes["mamba"]:
-            if begin:
+            if begin and not self.is_discarded(job):
                 self._memory.check(job, "Mamba state", words[slot], right[begin - 1] + lanes)
             words[slot] = right[-1] + lanes
 
@@ -143,7 +145,8 @@ class Model:
         for words, lanes in self.planes[pool]:
             expected = right + lanes
             words[new] = expected[len(expected) - len(new) :]
-            self._memory.check(job, "KV" if pool == "kv" else "window KV", words[slots], expected)
+            if not self.is_discarded(job):
+                self._memory.check(job, "KV" if pool == "kv" else "window KV", words[slots], expected)
 
     def _prepare_states(self, batch: Any) -> None:
         """Newer schedulers leave it to the pass to clear a new state, and to copy one from the prefix cache."""

@@ -12,7 +12,7 @@ from kvpoll.testing.backend_cluster import NAMES
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.checks import polls, tables
 from kvpoll.testing.fuzzing.playing.cluster import Job
-from kvpoll.testing.fuzzing.sglang import collectives, contract, front, host, launch, model
+from kvpoll.testing.fuzzing.sglang import collectives, contract, events, front, host, launch, model
 from kvpoll.testing.fuzzing.sglang.pools import Pools
 from kvpoll.testing.fuzzing.virtual import private
 
@@ -62,11 +62,10 @@ class Rank:
         self._arriving: Job | None = None
         self._model = model.Model(self._scheduler.tp_worker.model_runner, cluster.memory, node.tp, engine.tp)
         self._pools = Pools(self._scheduler, self._model, cluster.memory, self._jobs.items)
-        self._model.lags = (
-            node.side == "prefill"
-            and "device_lag" in cluster.case.setup.options
-            and "--disable-overlap-schedule" not in command
-        )
+        self._model.lags = "device_lag" in cluster.case.setup.options and "--disable-overlap-schedule" not in command
+        if self._model.lags and node.side == "decode":
+            self._model.is_discarded = self._is_discarded
+            events.lag_decode(self._scheduler)
         cluster.token_limit = min(cluster.token_limit, self._pools.token_limit())
         self._passes = collectives.Group(f"dp{node.dp}", range(engine.tp * engine.pp))
         self._batch: list[Any] = []
@@ -130,6 +129,10 @@ class Rank:
             self._cluster.stir(self.node)
         checked = [job if each.origin_input_ids[0] else None for each, job in zip(requests, jobs, strict=True)]
         return ModelRunnerOutput(logits_output=self._model.forward(batch, checked), can_run_graph=False)
+
+    def _is_discarded(self, job: Job) -> bool:
+        """With overlap scheduling, a request that has ended is still in one more pass."""
+        return all(each.finished() or each.is_retracted for each, its in self._jobs.items() if its is job)
 
     def _note_moves(self) -> None:
         cluster, name = self._cluster, self.node.name
