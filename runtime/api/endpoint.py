@@ -318,7 +318,7 @@ class Endpoint(RankClient, ABC):
 
         ``Health`` describes the keys.
         """
-        return health.report(self.last_status())
+        return health.report(self.last_status(), self.metrics.uncompared)
 
     def waiting_for_rows(self) -> int:
         """Return how many transfers wait for an aux row of this rank."""

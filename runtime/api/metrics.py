@@ -79,6 +79,7 @@ class EndpointMetrics(Collector):
     The values are plain numbers. In an engine that runs prometheus_client in multiprocess mode, its ``Counter`` and
     ``Histogram`` would write to the engine's files whatever their registry, and add to its series of the same name.
     latencies_ms: of the latest successful transfers, until ``metrics_export`` takes them.
+    uncompared: by part of the weights, the transfers that the engine has accepted without comparing it.
     """
 
     def __init__(self, endpoint: Measured) -> None:
@@ -86,6 +87,7 @@ class EndpointMetrics(Collector):
         self._bootstrap_failed = self._transfer_failed = 0
         self._bootstrap_ms, self._latency_ms = _Histogram(), _Histogram()
         self._outcomes = Counter(ok=0)
+        self.uncompared = Counter[str]()
         self._causes: set[str] = set()
         self.latencies_ms = deque[float](maxlen=LATENCIES_MAX)
 
@@ -122,6 +124,8 @@ class EndpointMetrics(Collector):
         """
         host, help_text = self._endpoint.host, "Transfers that ended, by first cause ('ok' for Success)."
         yield "counter", "kvpoll_transfers", help_text, "cause", dict(self._outcomes)
+        help_text = "Transfers whose KV was used although this part of the weights could not be compared."
+        yield "counter", "kvpoll_uncompared_weights", help_text, "part", dict(self.uncompared)
         if not with_gauges:
             return
         for name, help_text, value in self._gauges(self._endpoint.last_status()):

@@ -163,9 +163,11 @@ class Health(TypedDict):
     """The release of each peer; None for 0.1.0, which reports none."""
     paths: dict[str, PathTaken]
     """On decode with NIXL or Mooncake, how KV has arrived from each prefill rank, and why."""
+    uncompared_weights: dict[str, int]
+    """On decode, by part of the weights: how many transfers were used although it could not be compared."""
 
 
-def report(status: Status) -> Health:
+def report(status: Status, uncompared: dict[str, int] | None = None) -> Health:
     """The result of ``Endpoint.health``."""
     is_stalled = status.is_stalled and status.transfers > 0
     is_able = status.can_serve and not status.is_blocked and not is_stalled and "too_many_peers" not in status.used_up
@@ -189,4 +191,5 @@ def report(status: Status) -> Health:
         "version": RELEASE,
         "peer_versions": dict(status.peer_versions),
         "paths": dict(status.paths),
+        "uncompared_weights": dict(uncompared or {}),
     }

@@ -73,6 +73,9 @@ class AuxRow(NamedTuple):
         return self.room, self.attempt
 
 
+STAMP_DATA_BYTES: Final = STAMP_BYTES - _STAMP.size
+
+
 class Stamp(NamedTuple):
     """The engine's description of the weights that have computed a request's KV.
 
@@ -84,8 +87,8 @@ class Stamp(NamedTuple):
 
     def packed(self) -> bytes:
         """The bytes behind the payload. Raises BadInput if they are more than ``STAMP_BYTES``."""
-        if not 0 < len(self.data) <= STAMP_BYTES - _STAMP.size:
-            raise BadInput(f"a stamp has 1 to {STAMP_BYTES - _STAMP.size} bytes, not {len(self.data)}")
+        if not 0 < len(self.data) <= STAMP_DATA_BYTES:
+            raise BadInput(f"a stamp has 1 to {STAMP_DATA_BYTES} bytes, not {len(self.data)}")
         return _STAMP.pack(len(self.data), zlib.crc32(self.data)) + self.data
 
 

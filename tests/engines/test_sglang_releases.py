@@ -15,6 +15,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -25,7 +26,8 @@ from asking import answered
 from deployments import running
 from sglang_legs import ADMIN_KEY, administer
 
-from kvpoll.engines.sglang import plugin, releases
+from kvpoll.engines.sglang import hooks, plugin, releases
+from kvpoll.engines.sglang.streams import Streams
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.model import ROUNDING, shortfall
@@ -123,6 +125,35 @@ def test_a_plugin_that_cannot_run_logs_why_and_hooks_nothing(
     (error,) = own_log(caplog)
     assert ("backend_choices is missing" if change == "missing import" else "not a plain Enum") in error
     assert HookRegistry._hooks == {}
+
+
+@pytest.mark.parametrize("backend", ["nixl", "kvpoll"])
+def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(monkeypatch, backend: str) -> None:
+    from sglang.srt.plugins.hook_registry import HookRegistry
+
+    settings, later = SimpleNamespace(disaggregation_transfer_backend=backend, disaggregation_mode="prefill"), {}
+    monkeypatch.setattr("sglang.srt.runtime_context.get_disagg", lambda: settings)
+    monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
+    monkeypatch.setattr(hooks, "install_on_top", later.update)
+    monkeypatch.setattr(plugin, "_activate", plugin._activate.__wrapped__)
+    plugin.register()
+    plugin.configure(lambda: None)
+    declared = {
+        f"sglang.srt.{each}" for row in hooks.PATCHES.rows if row.when == "every server" for each in row.targets
+    }
+    assert set(HookRegistry._hooks) == declared and len(later) == (4 if backend == "kvpoll" else 0)
+    with pytest.raises(LookupError, match="not in the adapter's table"):
+        hooks.install({f"{hooks.UPDATER}.flush_cache_after_weight_update": print})
+
+
+def test_a_release_gets_only_the_waits_for_the_gpu_that_it_lacks() -> None:
+    streams, scheduler, release = Streams(), mock.Mock(), version("sglang")
+    streams.begin_step(scheduler)
+    events = scheduler.launch_event, scheduler.device_module.Event()
+    assert (streams.before_send, streams.before_publish()) == (events if release < "1" else (None, None))
+    found = streams.hooks("decode", True) | streams.hooks("prefill", True)
+    assert set(found) == ({hooks.RESTORE_KV, hooks.SEND_PREFIX} if release == "0.5.21" else set())
+    assert not streams.hooks("prefill", False)
 
 
 def test_the_hooks_of_the_plugin_only_pass_on_the_calls_of_another_backend(monkeypatch: pytest.MonkeyPatch) -> None:

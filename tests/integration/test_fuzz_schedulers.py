@@ -100,6 +100,15 @@ class IgnoresEvents(Mooncake):
             )
 
 
+class PublishesAtOnce(Kvpoll):
+    """kvpoll's backend as in release 0.4.0."""
+
+    def make_manager(self, *arguments):
+        manager = super().make_manager(*arguments)
+        manager.streams.before_publish = lambda: None
+        return manager
+
+
 def test_a_transfer_that_does_not_wait_for_the_lagging_device_sends_wrong_kv(played):
     steps = Request(1, tokens=40, shared=40), Request(2, tokens=40, shared=40)
     options = "async_scheduling", "chunks", "prefix_cache"
@@ -107,6 +116,12 @@ def test_a_transfer_that_does_not_wait_for_the_lagging_device_sends_wrong_kv(pla
     cases = [Case(steps=steps, setup=lagging), Case(steps=steps, setup=Setup(options=options))]
     cases.append(Case(steps=(Request(3), Request(4), Wait(until="answer"), *steps), setup=lagging))
     assert [each.broken for each in played(IgnoresEvents, cases)] == [["S5"], [], []]
+
+
+def test_decode_publishes_no_page_that_a_finished_requests_last_pass_still_writes(played):
+    steps = Request(1, tokens=52, answer=5), Wait(until="transfer"), Request(2, tokens=78, answer=5)
+    case = Case(steps=steps, setup=Setup(decode_pages=7, options=("async_scheduling", "device_lag")))
+    assert [played(backend, [case])[0].broken for backend in (PublishesAtOnce, "kvpoll")] == [["S5"], []]
 
 
 def test_a_request_that_prefill_has_lost_or_that_never_fits_times_out_while_another_waits(played):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from itertools import groupby
@@ -92,20 +93,19 @@ def of_files(found: list[Range], loaded: Mapping[str, Sample]) -> dict[str, Samp
 
     loaded: the samples that the engine has taken in. They prevail, because the files may have changed since.
     """
-    in_order = sorted(found, key=lambda each: (each.file, each.begin))
+    counts = Counter(each.name for each in found)
+    sizes = {name: end - begin for name, _, begin, end in found if counts[name] == 1}
+    samples = {name: each for name, each in loaded.items() if each.nbytes == sizes.get(name)}
+    in_order = sorted((each for each in found if each.name not in samples), key=lambda each: (each.file, each.begin))
     by_file = [list(group) for _, group in groupby(in_order, lambda each: each.file)]
-    samples: dict[str, Sample] = {}
-    repeated = set()
     try:
         with ThreadPoolExecutor(READERS, "kvpoll weights") as pool:
             for name, each in (each for of_one_file in pool.map(_read, by_file) for each in of_one_file):
-                if (known := samples.get(name)) is not None:
-                    repeated.add(name)
+                known = samples.get(name)
                 samples[name] = each if known is None else sample(each.nbytes, (known.digest, each.digest))
     except OSError:
         return {}
-    names = (samples.keys() & loaded.keys()) - repeated
-    return samples | {name: loaded[name] for name in names if loaded[name].nbytes == samples[name].nbytes}
+    return samples
 
 
 def digest(samples: Mapping[str, Sample], more: str = "") -> str:

@@ -2,7 +2,7 @@
 
 A cache of the right shape and the wrong meaning gives wrong tokens and no error. The model's settings travel in the
 layout and are compared before any write (``identify``). The prompt (``digest``) travels in the aux row of each
-transfer, and is compared before decode starts.
+transfer, and is compared before decode starts. ``Weights`` stamps the KV of an engine that embeds the runtime.
 """
 
 from __future__ import annotations
@@ -16,6 +16,9 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 from kvpoll.engines import checkpoints
+from kvpoll.engines.file_weights import Update as Update
+from kvpoll.engines.file_weights import Weights as Weights
+from kvpoll.engines.file_weights import adapter_weights as adapter_weights
 from kvpoll.runtime.pools.aux_row import STAMP_BYTES as STAMP_BYTES
 from kvpoll.runtime.pools.layout import MODEL_CHARS_MAX
 

@@ -2,53 +2,27 @@
 
 Tensors pass there whole, before any rank takes its share, so files, parallelism and kernel formats leave no trace.
 A tensor counts only if the model has touched it, or its like in another layer or expert, which may be on another rank.
-
-The result is one digest for each part of the model. It has two halves: the *form* covers names, shapes and dtypes, and
-the rest covers the values. Two parts of one form can be compared. Of two forms, as with fused and separate experts,
-nothing is known.
 """
 
 from __future__ import annotations
 
 import functools
 import hashlib
-import re
+import math
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 from weakref import WeakValueDictionary
 
-import msgspec
 import torch
 from torch.utils._pytree import tree_leaves
 
-from kvpoll.engines import checkpoints
-
-PARTS: Final = {
-    "output head": re.compile(r"lm_head|^output\.|embed_out"),
-    "embeddings": re.compile(r"embed|wte"),
-    "norms": re.compile(r"norm|\bln_"),
-    "attention": re.compile(r"attn|attention|mixer"),
-    "experts": re.compile(r"\.experts\."),
-    "other layers": re.compile(""),
-}
-"""A tensor belongs to the first part whose pattern is in its name. Stamps list the parts in this order."""
-
-FORM_BYTES, PART_BYTES = 3, 7
-UNKNOWN: Final = bytes(PART_BYTES)
+from kvpoll.engines import checkpoints, corners
+from kvpoll.engines.containment import logged
+from kvpoll.engines.digests import NUMBER, PARTS, Record, Sample, hashed, part_of
 
 PIECE_VALUES: Final = 512
-NUMBER: Final = re.compile(r"(?<![^.])\d+(?![^.])")
-
-
-class Sample(NamedTuple):
-    """form: shape and dtype. values: a digest of some; b"" if they are unknown. stored: for a peer of release 0.3.0."""
-
-    size: int
-    form: str
-    values: bytes
-    stored: checkpoints.Sample = checkpoints.Sample(0, b"")
 
 
 def sample(tensor: Any, dtype: torch.dtype) -> Sample:
@@ -56,59 +30,43 @@ def sample(tensor: Any, dtype: torch.dtype) -> Sample:
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter, _Untouched) or tensor.is_meta:
         return Sample(0, "", b"")  # reading another class can be a collective, or be recorded as a load
     try:
-        flat, width = tensor.detach().reshape(-1).contiguous().view(torch.uint8), tensor.element_size()
-        stored = _read(flat, checkpoints.pieces(len(flat)))
-        values = _read(flat, [(at * width, n * width) for at, n in checkpoints.pieces(tensor.numel(), PIECE_VALUES)])
-        is_float = tensor.is_floating_point() and width > 1 and len(values) > 0
-        values = values.view(tensor.dtype).to(dtype) if is_float else values
+        size, width = tensor.numel(), tensor.element_size()
+        places = [(at * width, count * width) for at, count in checkpoints.pieces(size, PIECE_VALUES)]
+        data, split = _read(tensor, places + checkpoints.pieces(size * width)), sum(count for _, count in places)
+        values, is_patch = data[:split], False
+        if is_float := tensor.is_floating_point() and width > 1 and size > 0:
+            numbers = torch.frombuffer(values, dtype=tensor.dtype)
+            is_patch = math.isnan(numbers.max())  # in vLLM's sparse updates, NaN means "as before"
+            values = values if dtype == tensor.dtype else _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
         form = f"{tuple(tensor.shape)} {dtype if is_float else tensor.dtype}"
-        is_patch = is_float and bool(values.isnan().any())  # in vLLM's sparse updates, NaN means "as before"
-        digest = b"" if is_patch else hashlib.sha256(values.view(torch.uint8).numpy().tobytes()).digest()[:16]
-        return Sample(tensor.numel(), form, digest, checkpoints.sample(len(flat), [stored.numpy().tobytes()]))
+        digest = b"" if is_patch else hashlib.sha256(values).digest()[:16]
+        return Sample(size, form, digest, checkpoints.sample(size * width, [bytes(data[split:])]))
     except (RuntimeError, TypeError):
         return Sample(0, "", b"")
 
 
-def _read(flat: torch.Tensor, pieces: list[tuple[int, int]]) -> torch.Tensor:
-    return torch.cat([flat[at : at + size] for at, size in pieces]).cpu()
+def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
+    """The bytes at these offsets. A large model has 100,000 tensors, so this makes few calls of torch."""
+    flat = tensor.detach().ravel().view(torch.uint8)
+    if flat.device.type != "cpu":
+        return bytearray(torch.cat([flat[at : at + size] for at, size in pieces]).cpu().numpy().data)
+    memory = flat.numpy().data
+    return bytearray().join([memory[at : at + size] for at, size in pieces])
 
 
-def digest(samples: Iterable[tuple[str, Sample]]) -> bytes:
-    """The digest of one part. Names count without their prefix, which depends on the tool that has saved them."""
-    found = sorted((_without_prefix(name), each.form, each.values) for name, each in samples)
-    if not all(values for _, _, values in found):
-        return UNKNOWN
-    return hashed([each[:2] for each in found], FORM_BYTES) + hashed(found, PART_BYTES - FORM_BYTES)
-
-
-def hashed(value: Any, nbytes: int) -> bytes:
-    """A digest of plain data."""
-    return hashlib.sha256(msgspec.msgpack.encode(value)).digest()[:nbytes]
-
-
-def _without_prefix(name: str) -> str:
-    number = NUMBER.search(name)
-    return name[number.start() :] if number else ".".join(name.split(".")[-2:])
-
-
-@functools.cache
-def _part(name: str) -> str:
-    return next(part for part, pattern in PARTS.items() if pattern.search(name))
-
-
-class Loaded:
+class Loaded(Record):
     """The tensors of one rank's model. dtype: the model's. layers: its number of layers.
 
     * samples: by name, the newest last. used: the kinds of tensor (``_kind``) that the model has touched.
-    * stored: the same tensors as release 0.3.0 describes them, used or not.
-    * calls: counts the calls with tensors, and the unseen writes. changes: counts those that made a difference.
+    * corners: of the parameters after the first load; None until ``sample_parameters``.
     """
 
     def __init__(self, dtype: torch.dtype = torch.bfloat16, layers: int = 0) -> None:
+        super().__init__()
         self.samples: dict[str, Sample] = {}
         self.used: set[str] = set()
-        self.stored: dict[str, checkpoints.Sample] = {}
-        self.calls = self.changes = 0
+        self.corners: corners.Corners | None = None
+        self._kind = functools.cache(self._kind_of)
         self._dtype, self._layers, self._is_watching = dtype, layers, True
         self._sizes: Counter[str] = Counter()
 
@@ -129,7 +87,15 @@ class Loaded:
             weights = arguments[0] if arguments else more.pop("weights")
             return self._load(lambda sampled: load(sampled, *arguments[1:], **more), weights)
 
+        if hasattr(load, "__func__"):  # SGLang's flash_rl identifies the model's loader by it
+            vars(load_weights)["__func__"] = load.__func__
         return load_weights
+
+    def sample_parameters(self, model: Any, is_last_stage: bool) -> None:
+        """Sample what the first load has left in the model, unless that has been done."""
+        if self.corners is None and isinstance(model, torch.nn.Module):
+            with logged("sampling the model's parameters"):
+                self.corners = corners.on_stage(corners.of_model(model), is_last_stage)
 
     @contextmanager
     def ignoring(self) -> Iterator[None]:
@@ -151,12 +117,13 @@ class Loaded:
                 replaced.setdefault(name, self.samples.pop(name, None))
                 self.samples[name] = sample(tensor, self._dtype)
                 self.stored[name] = self.samples[name].stored
-                if (kind := self._kind(name)) not in self.used:
-                    if type(tensor) is torch.Tensor:
-                        untouched[id(tensor)] = _Untouched.mark(tensor, functools.partial(self.used.add, kind))
-                    else:
-                        self.used.add(kind)
-                yield each
+                if (kind := self._kind(name)) in self.used or type(tensor) is not torch.Tensor:
+                    self.used.add(kind)
+                    yield each
+                else:
+                    view = _Untouched.view_of(tensor, functools.partial(self.used.add, kind))
+                    untouched[id(view)] = view
+                    yield name, view, *each[2:]
 
         try:
             return load(list(sampled()) if isinstance(weights, list | tuple) else sampled())
@@ -171,7 +138,7 @@ class Loaded:
             self.changes += used != self.used or any(self._kind(name) in self.used for name in changed)
             self.calls += bool(replaced)
 
-    def _kind(self, name: str) -> str:
+    def _kind_of(self, name: str) -> str:
         """The name without its numbers. That of a layer behind the model's last one stays: it is an MTP layer."""
         first = NUMBER.search(name)
         at = first.end() if first and int(first[0]) >= self._layers else 0
@@ -180,8 +147,8 @@ class Loaded:
     def _drop_tied_head(self) -> None:
         """Engines and pipeline stages differ in whether they load a head that repeats the embeddings."""
         plain = {name: self.samples[name][:3] for name in self.used if name in self.samples}
-        embeddings = {each for name, each in plain.items() if _part(name) == "embeddings" and each[2]}
-        self.used -= {name for name, each in plain.items() if _part(name) == "output head" and each in embeddings}
+        embeddings = {each for name, each in plain.items() if part_of(name) == "embeddings" and each[2]}
+        self.used -= {name for name, each in plain.items() if part_of(name) == "output head" and each in embeddings}
 
     def _forget(self, names: Iterable[str]) -> None:
         for name in names:
@@ -191,8 +158,7 @@ class Loaded:
     def overwritten(self) -> None:
         """Any tensor may have changed. Each is unknown until it is loaded again."""
         self._forget(list(self.samples))
-        self.stored = {name: each._replace(digest=b"") for name, each in self.stored.items()}
-        self.calls, self.changes = self.calls + 1, self.changes + 1
+        super().overwritten()
 
     def join(self, group: Any) -> None:
         """Add what the other ranks of an engine's group have loaded at the start. A collective.
@@ -207,9 +173,10 @@ class Loaded:
 
         if group.world_size == 1:
             return
-        outlines = of_all_ranks((self.used, hashed(sorted(self.samples.items()), 16)))
-        self.used = self.used.union(*(used for used, _ in outlines))
-        if len({each for _, each in outlines}) > 1:
+        outlines = of_all_ranks((self.used, hashed(sorted(self.samples.items()), 16), self.corners or {}))
+        self.corners = corners.merged(found for _, _, found in outlines)
+        self.used = self.used.union(*(used for used, _, _ in outlines))
+        if len({each for _, each, _ in outlines}) > 1:
             tables, self.samples = of_all_ranks(self.samples), {}
             for name, each in (item for table in tables for item in table.items()):
                 known = self.samples.setdefault(name, each)
@@ -229,7 +196,7 @@ class Loaded:
         found: dict[str, list[tuple[str, Sample]]] = {part: [] for part in PARTS}
         sizes: Counter[str] = Counter()
         for name, each in [item for item in reversed(self.samples.items()) if self._kind(item[0]) in self.used]:
-            part = _part(name)
+            part = part_of(name)
             if each.size and 0 < self._sizes[part] <= sizes[part]:
                 del self.samples[name]
             else:
@@ -239,20 +206,22 @@ class Loaded:
 
 
 class _Untouched(torch.Tensor):
-    """The class of a tensor until any operation or property reads it. It then is the plain tensor that it was.
+    """A view of a tensor that reports when an operation or property first reads it, and is then a plain tensor.
 
-    A mode of torch would miss the loaders that copy in other threads.
+    Neither engine reports which tensors of a checkpoint it uses, and a mode of torch would miss the loaders that copy
+    in other threads. The view cannot keep this class: ``nn.Parameter`` would refuse it, or take it on for good.
     """
 
     @classmethod
-    def mark(cls, tensor: Any, on_touch: Callable[[], None]) -> Any:
-        tensor.kvpoll_on_touch, tensor.__class__ = on_touch, cls
-        return tensor
+    def view_of(cls, tensor: Any, on_touch: Callable[[], None]) -> Any:
+        view = tensor.as_subclass(cls)
+        vars(view).update(vars(tensor), kvpoll_on_touch=on_touch)
+        return view
 
     @staticmethod
-    def restore(tensor: Any) -> Callable[[], None]:
-        tensor.__class__ = torch.Tensor
-        return vars(tensor).pop("kvpoll_on_touch", lambda: None)  # type: ignore[no-any-return]
+    def restore(view: Any) -> Callable[[], None]:
+        view.__class__ = torch.Tensor
+        return vars(view).pop("kvpoll_on_touch", lambda: None)  # type: ignore[no-any-return]
 
     @classmethod
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

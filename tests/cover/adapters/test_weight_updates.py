@@ -9,6 +9,7 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
@@ -77,11 +78,17 @@ MODELS: dict[Weights, Model] = {}
 
 
 def start(
-    found: Tensors, given: dict[str, Any] | None = None, path: str = "", load_format: str = "auto", **more: str
+    found: Tensors,
+    given: dict[str, Any] | None = None,
+    path: str = "",
+    load_format: str = "auto",
+    left: Any = None,
+    **more: str,
 ) -> Weights:
-    """A server that has loaded these tensors."""
+    """A server that has loaded these tensors. left: the parameters that it then has."""
     loaded = Loaded.of(model := Model(**more), torch.bfloat16, 300)
     model.load_weights(found.items())
+    loaded.sample_parameters(left, True)
     MODELS[weights := Weights(given or {}, loaded, (path, None, None), load_format)] = model
     return weights
 
@@ -282,25 +289,116 @@ def test_an_adapter_is_its_tensors_and_its_scale(old: str, caplog: pytest.LogCap
 
 
 def test_the_longest_stamp_fits() -> None:
-    weights = load(start(OLD), {"layers.0.fused": NEW["layers.0.mlp"]}, "v" * 500)
+    weights = load(start(OLD, left=network()), {"layers.0.fused": NEW["layers.0.mlp"]}, "v" * 500)
     weights.draft = start(NEW)
     assert len(weights.stamp(adapter=adapter(NEW, 8)._replace(prompt=bytes(32))).packed()) == STAMP_BYTES
 
 
-@pytest.fixture(scope="module")
-def released() -> Any:
-    """The module of release 0.3.0 that makes and compares stamps."""
+def network(tp: int = 1, changed: str = "", quantized: str = "") -> torch.nn.Module:
+    """The first TP rank's share of a model. changed: a matrix with other values. quantized: a module."""
+
+    def share(name: str, number: int, axis: int = 0) -> torch.Tensor:
+        return (NEW if name == changed else OLD)[f"layers.{number}.mlp"].chunk(tp, axis)[0]
+
+    fused = torch.cat([share(name, at) for at, name in enumerate("qkv")])
+    model = torch.nn.Module()
+    for name, weight in {"attn": fused, "mlp": share("down", 3, 1), "embed": share("embed", 4)}.items():
+        model.add_module(name, layer := torch.nn.Module())
+        layer.weight, layer.quant_method = torch.nn.Parameter(weight), object() if name == quantized else None
+    model.attn.output_partition_sizes = [64 // tp] * 3
+    return model
+
+
+def test_a_loader_that_bypasses_load_weights_is_checked_by_the_parameters(caplog: pytest.LogCaptureFixture) -> None:
+    for prefill in (start(OLD, left=network()), start({}, left=network())):
+        assert problem(prefill, start({}, left=network(2))) == "" == caplog.text
+        for changed, part in {"v": "attention", "down": "other layers", "embed": "embeddings"}.items():
+            assert f"they differ in: {part};" in problem(prefill, start({}, left=network(2, changed)))
+        assert "prefill has replaced the weights" in problem(load(prefill, NEW), start({}, left=network()))
+    assert problem(prefill, start({}, left=network(changed="v"))) == "", "it may have started from the new weights"
+
+
+def test_health_and_a_metric_count_what_was_served_without_comparing() -> None:
+    prefill, decode = start(OLD, left=network()), start({}, left=network(quantized="mlp"))
+    with Stage() as stage:
+        decode.on_uncompared = stage.decode.metrics.uncompared.update
+        assert problem(prefill, decode) == problem(prefill, decode) == ""
+        for each in (prefill, decode):
+            each.named("v1")
+        assert problem(prefill, decode) == ""
+        assert stage.decode.health()["uncompared_weights"] == {"other layers": 2} and stage.decode.health()["ok"]
+        assert b'kvpoll_uncompared_weights_total{node="D",part="other layers"} 2.0' in stage.decode.metrics.text()
+
+
+def test_a_watched_loader_keeps_its_identity_and_gets_ordinary_tensors() -> None:
+    """SGLang's flash_rl checks the function, and some models make a parameter of what they are given."""
+
+    class Keeping:
+        def load_weights(self, weights: Any) -> Any:
+            return [
+                (each.origin, type(given), isinstance(torch.nn.Parameter(each), torch.nn.Parameter))
+                for _, each in weights
+            ]
+
+    Loaded.of(model := Keeping(), torch.bfloat16, 1)
+    (given := torch.ones(2)).origin = "stream"
+    assert model.load_weights.__func__ is Keeping.load_weights
+    assert model.load_weights([("a", given)]) == [("stream", torch.Tensor, True)]
+
+
+def modules_of(commit: str, *names: str) -> dict[str, Any]:
+    """These modules of ``kvpoll.engines`` in a release."""
     found: dict[str, Any] = {}
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("checkpoints", "identity"):
-            command = ["git", "-C", Path(__file__).parent, "show", f"8503b66d:src/kvpoll/engines/{name}.py"]
+        for name in names:
+            command = ["git", "-C", Path(__file__).parent, "show", f"{commit}:src/kvpoll/engines/{name}.py"]
             if (source := subprocess.run(command, capture_output=True, check=False)).returncode:
                 pytest.skip("needs a clone")
             found[name] = ModuleType(f"kvpoll.engines.{name}")
             patch.setitem(sys.modules, found[name].__name__, found[name])
             patch.setattr(f"kvpoll.engines.{name}", found[name])
             exec(source.stdout, vars(found[name]))
-    return found["identity"]
+    return found
+
+
+@pytest.fixture(scope="module")
+def released() -> Any:
+    """The module of release 0.3.0 that makes and compares stamps."""
+    return modules_of("8503b66d", "checkpoints", "identity")["identity"]
+
+
+def test_a_peer_of_0_4_0_is_served_in_either_role(caplog: pytest.LogCaptureFixture) -> None:
+    release = modules_of("69f41d4e", "checkpoints", "tensors", "stamps")
+    loaded = release["tensors"].Loaded.of(model := Model(), torch.bfloat16, 300)
+    model.load_weights(OLD.items())
+    older, own = release["stamps"].Weights({}, loaded), start(OLD, left=network())
+    assert problem(older, own) == problem(own, older) == "" == caplog.text
+    assert problem(older, unseen := start({}, left=network())) == problem(unseen, older) == ""
+    assert "they differ in" in problem(older, load(own, NEW)) and "they differ in" in problem(own, older)
+    kinds = torch.bfloat16, torch.float16, torch.float32, torch.float8_e4m3fn, torch.int32
+    whole = torch.rand(99, 101) * 9
+    for tensor in (whole, whole.T, whole[:, 3], whole[0, 0], whole[:0], whole[:20], whole * torch.nan):
+        for each in map(tensor.to, kinds):
+            assert sample(each, torch.bfloat16) == release["tensors"].sample(each, torch.bfloat16)
+
+
+def test_the_class_of_0_3_0s_manual_decides_as_it_did(released: Any, old: str, new: str, tmp_path: Path) -> None:
+    def story(module: Any) -> list[Any]:
+        weights, peers, model = module.Weights({}, old), [released.Weights({}, each) for each in (old, new)], Model()
+        bad, told = {"layers.0.mlp": OLD["layers.0.mlp"] * torch.inf}, []
+        from_files = {"checkpoint": (old, None, None)}
+        for found, fields in (({}, {"is_refused": True}), (NEW, {}), (bad, {}), ({}, from_files), ({}, {}), (OLD, {})):
+            mark = weights.mark
+            with suppress(ValueError), weights.update(model) as update:
+                model.load_weights(found.items())
+                vars(update).update(fields)
+            told += [(problem(weights, peer), problem(peer, weights), problem(weights, peer, mark)) for peer in peers]
+        adapters = module.adapter_weights(old), module.adapter_weights("", OLD), module.adapter_weights(new), ""
+        with pytest.raises(BadInput, match="no weights found"):
+            module.Weights({}, str(tmp_path))
+        return [*told, *(weights.problem(weights.stamp(None, adapters[0]).data, each) for each in adapters)]
+
+    assert story(identity) == story(released)
 
 
 @pytest.mark.parametrize("packaging", ["plain", "unlisted", "bin"])

@@ -54,6 +54,7 @@ from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.endings import Endings
 from kvpoll.engines.sglang.groups import STATES
 from kvpoll.engines.sglang.quarantine import Quarantine
+from kvpoll.engines.sglang.streams import Streams
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
 from kvpoll.engines.sglang.updates import Updates
 from kvpoll.runtime import DecodeEndpoint, PrefillEndpoint
@@ -128,7 +129,9 @@ class Manager(BaseKVManager):
         self.quarantine = Quarantine(self.group)
         self.endings = Endings(self.quarantine.user_of)
         self.stages = _stages(self.group)
-        hooks.install(self._hooks() | _retraction_hooks(args, server_args, disaggregation_mode.value))
+        self.streams = Streams()
+        waits = self.streams.hooks(disaggregation_mode.value, getattr(server_args, "enable_hierarchical_cache", False))
+        hooks.install(self._hooks() | waits | _retraction_hooks(args, server_args, disaggregation_mode.value))
         first = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
         epoch, machine, name, port, address, board = first
         options.check_node(given, machine)
@@ -140,6 +143,7 @@ class Manager(BaseKVManager):
         else:
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
         self.endings.endpoint = self.endpoint
+        self.weights.on_uncompared = self.endpoint.metrics.uncompared.update
         self._admission = Admission(self.quarantine.watched, self.endpoint.profile.number("admission_timeout_s"))
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)  # SGLang has a line for each request already
         self.admin = options.begin([self.endpoint], given, place)
@@ -251,6 +255,7 @@ class Manager(BaseKVManager):
 
     def _begin_step(self, ingest: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
         """Every scheduler loop reads its input once per step, even while it is paused."""
+        self.streams.begin_step(scheduler)
         for _ in range(len(self.unreleased)):
             self.unreleased.popleft().release()
         with logged("checking quarantined pages"):

@@ -31,7 +31,7 @@ from kvpoll.engines.sglang.groups import (
     paged,
     segmented,
 )
-from kvpoll.engines.sglang.updates import LOADED
+from kvpoll.engines.sglang.updates import served, was_watched
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import ELEMENT_BYTES
@@ -57,16 +57,18 @@ Planes = dict[tuple[int, str], torch.Tensor]
 def weights_of(args: Any, server_args: Any, model: Any, given: dict[str, Any]) -> stamps.Weights:
     """The weights of the model and of its draft, as SGLang has loaded them. A collective."""
 
-    def weights(config: Any, role: str) -> stamps.Weights:
+    def weights(config: Any, loaded: tensors.Loaded) -> stamps.Weights:
         files = config.model_path, config.revision, server_args.download_dir
         load_format = str(getattr(server_args.load_format, "value", server_args.load_format))
-        return stamps.Weights(given, LOADED.get(role) or tensors.Loaded(), files, load_format)
+        return stamps.Weights(given, loaded, files, load_format)
 
-    if "target" in LOADED:
-        LOADED["target"].join(get_parallel().world_group)
-    found = weights(model, "target")
+    target, loaded = served(is_draft=False)
+    if was_watched():
+        loaded.sample_parameters(target, args.pp_rank == get_parallel().pp_size - 1)
+        loaded.join(get_parallel().world_group)
+    found = weights(model, loaded)
     if getattr(args, "kvpoll_draft_pool", None) is not None:
-        found.draft = weights(_draft_model(server_args), "draft")
+        found.draft = weights(_draft_model(server_args), served(is_draft=True)[1])
     return found
 
 

@@ -1,4 +1,4 @@
-"""Installs the adapter's hooks in SGLang's scheduler.
+"""Everything that the adapter patches in SGLang (``PATCHES``), and how it is installed.
 
 SGLang's hook registry only logs a hook that it cannot apply. A server without these hooks would start and then reuse
 pages too early, so every target is checked before it is hooked (``releases``), and again afterwards.
@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from pkgutil import resolve_name
 from typing import Any, Final
 
+from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
 from kvpoll.spec.source import BadInput
 
 PACKAGE: Final = "sglang.srt"
@@ -44,6 +45,140 @@ INIT_STATES: Final = f"{TOKENIZER}._init_req_state"
 RELEASE_STATES: Final = f"{TOKENIZER}._release_req_states_on_failure"
 LAUNCH_SCHEDULERS: Final = "entrypoints.engine.Engine._launch_scheduler_processes"
 NORMALIZE: Final = "managers.io_struct.GenerateReqInput.normalize_batch_and_arguments"
+MATCH_PREFIX: Final = "mem_cache.common.match_kv_cache"
+MATCH_PREFIX_0_5_21: Final = "managers.schedule_policy.match_prefix_for_req"
+RETRACT: Final = "managers.schedule_batch.retract_decode"
+RETRACT_0_5: Final = "managers.schedule_batch.ScheduleBatch.retract_decode"
+RESTORE_KV: Final = "mem_cache.common.restore_kv_cache"
+SEND_PREFIX: Final = "managers.scheduler.Scheduler.maybe_send_cached_prefix_chunk"
+CREATE_MODEL: Final = "model_loader.loader._initialize_model"
+TAKE_ADAPTER_TENSOR: Final = "lora.lora.LoRAAdapter._process_weight"
+BACKENDS: Final = "disaggregation.utils.TransferBackend"
+KV_CLASS: Final = "disaggregation.utils.get_kv_class"
+PUBLISH: Final = "runtime_context.publish"
+MIDDLEWARE: Final = "entrypoints.http_server.app.user_middleware"
+
+PATCHES: Final = Patches(
+    Patch(
+        (BACKENDS, KV_CLASS, PUBLISH),
+        when="every server",
+        why="Registers the backend, and learns whether the server has chosen it.",
+        upstream="A registry of transfer backends, which calls the chosen one in each process",
+    ),
+    Patch(
+        (SETUP_STATE,),
+        when="kvpoll",
+        why="The addresses in KVArgs do not show how a page is laid out.",
+        upstream="The KV pools in KVArgs",
+    ),
+    Patch(
+        (CREATE_SENDER, CREATE_RECEIVER),
+        when="kvpoll",
+        why="A transfer needs its request's prompt, adapter and DP rank.",
+        upstream="The request as an argument of the sender and the receiver",
+    ),
+    Patch(
+        (RELEASE_KV, IS_FULLY_IDLE),
+        when="kvpoll",
+        why="SGLang frees a failed request's pages while a write may still land.",
+        upstream="Deferred release that asks the backend, and has no deadline",
+    ),
+    Patch(
+        (INGEST_REQUESTS,),
+        when="kvpoll",
+        why="Reports progress, frees quarantined pages, and finds the scheduler's streams.",
+        upstream="A call of the manager in each step",
+    ),
+    Patch(
+        (PREPARE_ABORT,),
+        when="kvpoll",
+        why="A client's mistake or abort would get HTTP 500, which routers hold against the server.",
+        upstream="A status code in KVTransferError",
+    ),
+    Patch(
+        (PROCESS_INPUT, STREAM_OUTPUT, SEND_OUTPUT, INIT_STATES, RELEASE_STATES, MIDDLEWARE),
+        when="kvpoll",
+        why="The other server would wait for a request that this one has rejected.",
+        upstream="A call of the backend for each rejected request",
+    ),
+    Patch(
+        (FILL_ROW,),
+        when="kvpoll",
+        why="A value that does not fit the metadata row would end the server.",
+        upstream="Validation of the request",
+    ),
+    Patch(
+        (NORMALIZE,), when="kvpoll", why="With n > 1, all samples get the same room.", upstream="A room for each sample"
+    ),
+    Patch(
+        (LAUNCH_SCHEDULERS, MIDDLEWARE),
+        when="kvpoll",
+        why="Adds the transfers' health to /health and /ready.",
+        upstream="A health check of the backend",
+    ),
+    Patch(
+        (CREATE_MODEL,),
+        when="kvpoll",
+        why="The backend is created only after the weights are loaded.",
+        upstream="A plugin hook before and after a model is loaded",
+    ),
+    LOAD_WEIGHTS,
+    Patch(
+        (
+            f"{UPDATER}.update_weights_from_*",
+            f"{UPDATER}.plugin_weight_update",
+            BEGIN_UPDATE,
+            END_UPDATE,
+            CHECK_WEIGHTS,
+            RECORD_VERSION,
+        ),
+        when="kvpoll",
+        why="KV of other weights would be accepted after an update.",
+        upstream="A call of the backend before and after the weights change, with their version",
+    ),
+    Patch(
+        (TAKE_ADAPTER_TENSOR, LOAD_LORA, LOAD_LORA_TENSORS),
+        when="kvpoll; the last two only with LoRA",
+        why="One name may stand for different adapters on the two servers.",
+        upstream="A digest of the tensors in LoRARef",
+    ),
+    Patch(
+        (MATCH_PREFIX, MATCH_PREFIX_0_5_21),
+        when="decode's prefix cache",
+        why="A transfer needs at least one page, with which the first token arrives.",
+        upstream="A limit of the cache hit that the backend can set",
+    ),
+    Patch(
+        (RETIRE_TRANSFERS, SPLIT_INPUT),
+        when="pipelines",
+        why="All stages must learn of a failed transfer, and end it in the same step.",
+        upstream="A backend's own data in the messages between stages",
+    ),
+    Patch(
+        (PLAN_DECODE, UPDATE_BATCH, RETRACT, RETRACT_0_5),
+        when="decode with Mamba state and overlap scheduling",
+        why="A retraction saves a state that is one token ahead.",
+        upstream="Retraction after the pass in flight has ended",
+    ),
+    Patch(
+        (PROCESS_QUEUES,),
+        when="decode before 1.0",
+        why="No transfer ends while a retracted request waits, which can deadlock.",
+        upstream="Fixed in 1.0",
+    ),
+    Patch(
+        (RESTORE_KV,),
+        when="decode of 0.5.21",
+        why="A finished request's last pass can overwrite a request that is restored.",
+        upstream="Fixed in 0.5.23",
+    ),
+    Patch(
+        (SEND_PREFIX,),
+        when="prefill of 0.5.21 with HiCache",
+        why="A cached prefix is sent while it is still being loaded from the host.",
+        upstream="Fixed in 0.5.23",
+    ),
+)
 
 WAIT_EVENTS: Final = ("_early_send_wait_event", "_next_send_wait_event")
 """The attributes of a sender in which SGLang leaves the GPU event that the next pages have to wait for."""
@@ -51,11 +186,21 @@ WAIT_EVENTS: Final = ("_early_send_wait_event", "_next_send_wait_event")
 
 def install(hooks: Mapping[str, Callable[..., Any]]) -> None:
     """Wrap functions in ``PACKAGE``. Each hook gets the original function, then its arguments. Raises BadInput."""
+    _install(hooks, f"{PACKAGE}.")
+
+
+def install_on_top(hooks: Mapping[str, Callable[..., Any]]) -> None:
+    """As ``install``, also where another plugin has a hook. The registry takes each spelling of a name only once."""
+    _install(hooks, f"{PACKAGE}:")
+
+
+def _install(hooks: Mapping[str, Callable[..., Any]], prefix: str) -> None:
     from sglang.srt.plugins.hook_registry import HookRegistry, HookType  # the start-up check imports this module
 
     before = {name: resolve_name(f"{PACKAGE}.{name}") for name in hooks}
     for name, hook in hooks.items():
-        HookRegistry.register(f"{PACKAGE}.{name}", hook, HookType.AROUND)
+        PATCHES.require(name)
+        HookRegistry.register(prefix + name, hook, HookType.AROUND)
     HookRegistry.apply_hooks()
     skipped = [name for name in hooks if resolve_name(f"{PACKAGE}.{name}") is before[name]]
     if skipped:

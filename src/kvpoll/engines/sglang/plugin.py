@@ -1,7 +1,7 @@
 """Makes ``--disaggregation-transfer-backend kvpoll`` known to SGLang, through SGLang's own way for plugins.
 
 SGLang calls ``register`` early in each of its processes, whatever backend is asked for, so nothing of kvpoll's runtime
-is imported here, and for another backend every hook only calls the original. ``releases`` checks SGLang's
+is imported here, and a server with another backend gets only the registration. ``releases`` checks SGLang's
 internals in two parts: those of the plugin in ``register``, and those of the backend before it is imported.
 """
 
@@ -26,8 +26,7 @@ PLACE: Final = "sglang.srt.disaggregation.utils"
 FAKE_HOST: Final = "2.2.2.2"
 """The bootstrap host with which a request asks for SGLang's fake backend."""
 
-CREATE_MODEL: Final = "sglang.srt.model_loader.loader:_initialize_model"
-WATCHING: Final = Feature("comparing the weights", "", {CREATE_MODEL: ("model_config",)})
+WATCHING: Final = Feature("comparing the weights", "", {f"{hooks.PACKAGE}:{hooks.CREATE_MODEL}": ("model_config",)})
 
 
 def register() -> None:
@@ -44,15 +43,29 @@ def register() -> None:
     add_disagg_transfer_backend_choices([BACKEND])
     names = {each.name: each.value for each in TransferBackend} | {BACKEND.upper(): BACKEND}
     backends = Enum("TransferBackend", names, module=PLACE)  # type: ignore[misc]  # an Enum cannot get another member
-    HookRegistry.register(f"{PLACE}.TransferBackend", backends, HookType.REPLACE)
-    HookRegistry.register(f"{PLACE}.get_kv_class", kv_class, HookType.AROUND)
-    HookRegistry.register(f"{PLACE}.setup_state_kv_args", note_pool, HookType.AROUND)
-    if releases.plugin_has(WATCHING):
-        HookRegistry.register(CREATE_MODEL.replace(":", "."), watch_model, HookType.AROUND)
-    if releases.plugin_has(releases.SAMPLES):
-        HookRegistry.register(f"{hooks.PACKAGE}.{hooks.NORMALIZE}", refuse_samples, HookType.AROUND)
-    if releases.plugin_has(releases.HEALTH):
-        HookRegistry.register(f"{hooks.PACKAGE}.{hooks.LAUNCH_SCHEDULERS}", open_board, HookType.AROUND)
+    HookRegistry.register(f"{hooks.PACKAGE}.{hooks.BACKENDS}", backends, HookType.REPLACE)
+    HookRegistry.register(f"{hooks.PACKAGE}.{hooks.KV_CLASS}", kv_class, HookType.AROUND)
+    HookRegistry.register(f"{hooks.PACKAGE}.{hooks.PUBLISH}", configure, HookType.AROUND)
+
+
+def configure(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+    """SGLang gives this process its settings. Only now is it known whether the server uses kvpoll."""
+    result = original(*arguments, **more)
+    if _is_selected():
+        _activate()
+    return result
+
+
+@cache
+def _activate() -> None:
+    """Install the hooks that are needed before the backend exists. A later engine of this process may not use it."""
+    optional: dict[str, tuple[Feature, Callable[..., Any]]] = {
+        hooks.CREATE_MODEL: (WATCHING, watch_model),
+        hooks.NORMALIZE: (releases.SAMPLES, refuse_samples),
+        hooks.LAUNCH_SCHEDULERS: (releases.HEALTH, open_board),
+    }
+    present = {name: hook for name, (feature, hook) in optional.items() if releases.plugin_has(feature)}
+    hooks.install_on_top({hooks.SETUP_STATE: note_pool, **present})
 
 
 def kv_class(original: Callable[..., Any], transfer_backend: Any, class_type: Any, *rest: Any, **more: Any) -> Any:

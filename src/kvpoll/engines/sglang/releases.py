@@ -20,16 +20,14 @@ from typing import Any, Final
 from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature, Internals
 from kvpoll.engines.sglang import hooks
+from kvpoll.engines.sglang.hooks import MATCH_PREFIX, MATCH_PREFIX_0_5_21, RETRACT, RETRACT_0_5
 from kvpoll.spec.source import BadInput
 
 logger = logging.getLogger(__name__)
 
 TESTED: Final = ("0.5.21", "0.5.23", "1.0.1")
 
-MATCH_PREFIX: Final = "mem_cache.common.match_kv_cache"
-MATCH_PREFIX_0_5_21: Final = "managers.schedule_policy.match_prefix_for_req"
-RETRACT: Final = "managers.schedule_batch.retract_decode"
-RETRACT_0_5: Final = "managers.schedule_batch.ScheduleBatch.retract_decode"
+PREALLOCATION: Final = "disaggregation.decode.DecodePreallocQueue"
 STAGE_STORE: Final = "sglang.srt.disaggregation.pp_consensus_store"
 
 SHARDING: Final = (
@@ -51,6 +49,7 @@ PLUGIN_MEMBERS: Final = {
     "plugins.hook_registry.HookType.AROUND": (),
     "plugins.hook_registry.HookType.REPLACE": (),
     "runtime_context.get_disagg": (),
+    hooks.PUBLISH: (),
 }
 """What the plugin uses in every SGLang process, whatever its backend, with the parameters that each must start with."""
 
@@ -65,6 +64,7 @@ ATTRIBUTES: Final = {
     "disaggregation.decode.DecodeRequest": "req kv_receiver",
     "disaggregation.prefill.PrefillBootstrapQueue": "scheduler metadata_buffers",
     "disaggregation.utils.MetadataBuffers": "output_hidden_states",
+    "managers.scheduler.Scheduler": "enable_overlap device_module",
     "managers.schedule_batch.Req": "kv session disagg_kv_sender disagg_prefill_dp_rank origin_input_ids "
     "origin_input_ids_unpadded output_ids lora_id multimodal_inputs input_embeds",
 }
@@ -309,6 +309,37 @@ def stops_receiving() -> bool:
     """Whether decode leaves its transfers alone while a retracted request waits. SGLang 1.0 moves them in each step."""
     queue = getattr(import_module("sglang.srt.disaggregation.decode"), "DecodeTransferQueue", None)
     return hasattr(queue, "pop_transferred") and not hasattr(queue, "move_transferred")
+
+
+def waits_to_publish() -> bool:
+    """Whether decode holds new pages back until the pass in flight has ended, as SGLang 1.0 does."""
+    return hasattr(resolve_name(f"sglang.srt.{PREALLOCATION}"), "_send_waits_for_forward")
+
+
+def waits_to_send() -> bool:
+    """Whether a pipeline stage gives the sender an event for each chunk, as SGLang 1.0 does."""
+    return hasattr(resolve_name("sglang.srt.managers.scheduler.Scheduler"), "disagg_prefill_result_wait_event")
+
+
+def restores_too_early() -> bool:
+    """Whether decode copies a retracted request back without waiting for the pass in flight, as 0.5.21 does."""
+    names = _names_in(f"{PREALLOCATION}.resume_retracted_reqs")
+    return "restore_kv_cache" in names and "wait_stream" not in names
+
+
+def sends_prefix_too_early() -> bool:
+    """Whether prefill sends a cached prefix that HiCache may still be loading, as 0.5.21 does."""
+    names = _names_in(hooks.SEND_PREFIX)
+    return "send_kv_chunk" in names and "allow_send" not in names
+
+
+def _names_in(function: str) -> tuple[str, ...]:
+    """The names that a function uses; none if this release lacks it."""
+    try:
+        code = inspect.unwrap(resolve_name(f"sglang.srt.{function}")).__code__
+    except (ImportError, AttributeError):
+        return ()
+    return *code.co_names, *code.co_varnames
 
 
 @cache

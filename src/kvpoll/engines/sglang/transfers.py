@@ -251,6 +251,7 @@ class Sender(Transfer, BaseKVSender):
         if self.sent == self.pages:
             row = self.kv_mgr.rows.start_reading(self.row), self.kv_mgr.weights.stamp(self.mark, self.adapter)
         after = next(filter(None, [self.__dict__.pop(name, None) for name in hooks.WAIT_EVENTS]), None)
+        after = after or self.kv_mgr.streams.before_send
         send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.copies is None:
             send()
@@ -334,7 +335,8 @@ class Receiver(Transfer, BaseKVReceiver):
 
     def _publish(self, kv_indices: Any, state_indices: Any) -> None:
         expect = b"" if self.adapter else self.prompt  # equal adapters can have other files, so ``_tell`` compares
-        self.transfer.publish(self.kv_mgr.pages.published(kv_indices, state_indices), expect=expect)
+        pages = self.kv_mgr.pages.published(kv_indices, state_indices)
+        self.transfer.publish(pages, expect=expect, after=self.kv_mgr.streams.before_publish())
 
     def recompute_failed(self, problem: str | Exception) -> None:
         """Fail the request, unless the scheduler has already polled Success. Any thread."""

@@ -8,6 +8,7 @@ one that a later release adds is followed too. LoRA adapters are described by th
 from __future__ import annotations
 
 import re
+import weakref
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from functools import partial
@@ -18,10 +19,8 @@ from kvpoll.engines import identity, stamps, tensors
 from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import hooks, releases
 
-TAKE_ADAPTER_TENSOR: Final = "lora.lora.LoRAAdapter._process_weight"
-
-LOADS: Final = re.compile(r"update_weights_from_\w+|(?!begin_|end_|_)\w+_weight_update")
-"""The updater's methods that load weights. ``record_weight_version_after_update`` and the like do not match."""
+LOADS: Final = re.compile(r"update_weights_from_\w+|plugin_weight_update")
+"""The updater's methods that load weights."""
 
 REQUESTS: Final = re.compile(r"UpdateWeights?From|WeightUpdateReq")
 """The names of the scheduler's inputs that change weights."""
@@ -31,17 +30,33 @@ SEEN_FORMATS: Final = (None, "flattened_bucket")
 
 NO_VERSION: Final = "default"
 
-LOADED: Final[dict[str, tensors.Loaded]] = {}
-"""The records of this process's models, "target" and "draft". The first draft stands for all."""
+_created: Final[list[tuple[bool, Any, tensors.Loaded]]] = []
+"""Whether it is a draft, a weak reference and the record of each model of this process."""
 
 
 def watch(model: Any, model_config: Any) -> None:
     """A model has been created, and is about to be loaded. Adapters of the command line follow before the backend."""
-    is_first = not LOADED
     loaded = tensors.Loaded.of(model, model_config.dtype, model_config.num_hidden_layers)
-    LOADED.setdefault("draft" if model_config.is_draft_model else "target", loaded)
-    if is_first:
-        hooks.install({TAKE_ADAPTER_TENSOR: partial(_take_adapter_tensor, model_config.dtype)})
+    _created.append((bool(model_config.is_draft_model), weakref.ref(model), loaded))
+    if len(_created) == 1:
+        hooks.install({hooks.TAKE_ADAPTER_TENSOR: partial(_take_adapter_tensor, model_config.dtype)})
+
+
+def served(is_draft: bool) -> tuple[Any, tensors.Loaded]:
+    """The model that is served, or None, and its record. The first draft stands for all.
+
+    A loader may also create a model without memory, only to learn its shapes.
+    """
+    for is_a_draft, reference, loaded in _created:
+        model = reference()
+        if is_a_draft == is_draft and model is not None and not all(each.is_meta for each in model.parameters()):
+            return model, loaded
+    return None, tensors.Loaded()
+
+
+def was_watched() -> bool:
+    """Whether this process has created a model. The answer is the same on all ranks."""
+    return bool(_created)
 
 
 def _take_adapter_tensor(dtype: Any, take: Any, adapter: Any, name: str, tensor: Any, *rest: Any, **more: Any) -> Any:

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import params, releases
+from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.room_choice import Arrival, RoomOwners
 
@@ -23,7 +24,8 @@ def join_balancer() -> None:
     """Constrain vLLM's choice of a DP rank, should this process make it."""
     if releases.has(releases.BALANCING):
         client = import_module("vllm.v1.engine.core_client").DPLBAsyncMPClient
-        client.get_core_engine_for_request = with_owners(client.get_core_engine_for_request)
+        choose = with_owners(client.get_core_engine_for_request)
+        PATCHES.replace(client, "DPLBAsyncMPClient.get_core_engine_for_request", choose)
 
 
 def with_owners(choose: Any) -> Any:

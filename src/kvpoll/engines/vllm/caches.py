@@ -85,11 +85,12 @@ class Caches:
         model: identity.Identity,
         tp: tuple[int, int],
         group_by_heads: bool = False,
+        worker: Any = None,
     ) -> None:
         if not isinstance(group_by_heads, bool):
             raise BadInput(f"{GROUP_BY_HEADS} is {group_by_heads!r}; write true or false, without quotes")
         self._tp, self._config, self._group_by_heads = tp, vllm_config, group_by_heads
-        self._heads = Heads(vllm_config)
+        self._heads = Heads(vllm_config, worker)
         self._distinct_heads: dict[str, int] = {}
         self._side = SideStream(next(iter(tensors.values()), None))
         self._groups = releases.groups(config, vllm_config)

@@ -53,6 +53,7 @@ from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.loads import Loads
 from kvpoll.engines.vllm.metrics import PromMetrics, Stats
 from kvpoll.engines.vllm.offers import Offers, without_room
+from kvpoll.engines.vllm.patches import Owners
 from kvpoll.engines.vllm.pauses import Pause
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
@@ -106,11 +107,12 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.extra["numbers"] = timeouts.numbers(self.extra.get("numbers", {}))
         self.groups = releases.groups(kv_cache_config, vllm_config)
         self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
-        self.orders, self.scheduler = Orders(), Scheduler()
+        self._worker, scheduler, core = Owners.find()
+        self.orders, self.scheduler = Orders(), Scheduler(scheduler)
         shared = (vllm_config, kv_cache_config), self.orders, self.scheduler, RoomChoice()
         self.offers = Offers(*shared)
         self.loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"])
-        if (core := releases.caller_with("collective_rpc", "step")) is not None and self.scheduler.own is not None:
+        if core is not None:
             weights.follow_engine_core(core)
             health.answer_in_engine_core(core, self.extra)
         self.pause = Pause(self.scheduler.own, core, self.extra["numbers"], self.offers.resumed)
@@ -266,10 +268,12 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         config, tp, pp = self._vllm_config, get_tp_group(), get_pp_group()
         ranks = tp.rank_in_group, tp.world_size
         self._device = next((each.device for each in kv_caches.values()), self._device)
-        updates = weights.Updates(self.extra, config)
+        updates = weights.Updates(self.extra, config, self._worker)
         by_heads = self.extra.get(vllm_caches.GROUP_BY_HEADS, False)
-        caches = vllm_caches.Caches(kv_caches, config, self._kv_cache_config, self._identify(), ranks, by_heads)
-        self.readiness = readiness = health.Readiness(self.extra, config.parallel_config)
+        caches = vllm_caches.Caches(
+            kv_caches, config, self._kv_cache_config, self._identify(), ranks, by_heads, self._worker
+        )
+        self.readiness = readiness = health.Readiness(self.extra, config.parallel_config, self._worker)
         first = (*self._lead(), readiness.open_board()) if tp.rank_in_group == pp.rank_in_group == 0 else None
         epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(tp.broadcast_object(first))
         options.check_node(self.extra, machine)
@@ -294,6 +298,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.kv_role != "kv_producer":
             settings = options.settings(self._options(place, 1), caches.pool(), name=name, place=place)
             self.receiver = DecodeWorker(settings, caches, updates, self.news)
+            updates.weights.on_uncompared = self.receiver.endpoint.metrics.uncompared.update
             if settings.transport == "shm":
                 logger.warning("vLLM's KV memory cannot be shared, so it is written over tcp in place of shm")
         self.workers = [each for each in (self.sender, self.receiver) if each is not None]

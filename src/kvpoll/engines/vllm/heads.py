@@ -6,14 +6,12 @@ import re
 from functools import cached_property
 from typing import Any
 
-from kvpoll.engines.vllm import releases
-
 
 class Heads:
-    """Use it while vLLM's worker is calling the connector: that is how the models are found."""
+    """The heads of the models of vLLM's worker, which may be None."""
 
-    def __init__(self, vllm_config: Any) -> None:
-        self._config = vllm_config
+    def __init__(self, vllm_config: Any, worker: Any) -> None:
+        self._config, self._worker = vllm_config, worker
 
     def of_layer(self, name: str, is_draft: bool) -> int:
         """As the module around the layer has them, or else as its model's configuration has."""
@@ -29,8 +27,7 @@ class Heads:
     @cached_property
     def _of_modules(self) -> dict[str, int]:
         """By convention, the module that owns an ``Attention`` has ``total_num_kv_heads``."""
-        worker = releases.caller_with("get_model", "initialize_from_config")
-        models = [getattr(worker, getter, lambda: None)() for getter in ("get_model", "get_draft_model")]
+        models = [getattr(self._worker, getter, lambda: None)() for getter in ("get_model", "get_draft_model")]
         return {
             layer.layer_name: total
             for model in models

@@ -21,6 +21,7 @@ from vllm.logger import init_logger
 from kvpoll.engines import options, readiness
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.operations.readiness import READY, SILENCE_S, Board, Reporter
 from kvpoll.runtime.system.addresses import Address, is_loopback, parse_address
@@ -35,8 +36,8 @@ class Readiness:
     server of its own, each DP rank has a board, at that port plus its number on the node.
     """
 
-    def __init__(self, given: Mapping[str, Any], parallel: Any) -> None:
-        self._given, self._parallel = given, parallel
+    def __init__(self, given: Mapping[str, Any], parallel: Any, worker: Any) -> None:
+        self._given, self._parallel, self._worker = given, parallel, worker
         is_balanced_outside = parallel.data_parallel_external_lb or parallel.data_parallel_hybrid_lb
         self._is_shared = "ready_port" in given and not is_balanced_outside
         self.endpoints: list[Endpoint] = []
@@ -63,8 +64,8 @@ class Readiness:
         if self._reporter is None:
             place = place if self._is_shared else place._replace(replica=0, replicas=1)
             self._reporter = readiness.report(self.endpoints, self._given, place, parse_address(board))
-            if (worker := releases.caller_with("get_model", "initialize_from_config")) is not None:
-                worker.kvpoll_board = board
+            if self._worker is not None:
+                PATCHES.replace(self._worker, "Worker.kvpoll_board", board)
 
     def close(self) -> None:
         """Stop reporting, and close the board."""
@@ -80,7 +81,9 @@ def answer_in_engine_core(core: Any, given: Mapping[str, Any]) -> None:
 
     An engine with a process of its own also reports its refusals to that board, for the life of the process.
     """
-    core.kvpoll_board = lambda: next(iter(core.model_executor.collective_rpc(_board_of)), "")
+    PATCHES.replace(
+        core, "EngineCore.kvpoll_board", lambda: next(iter(core.model_executor.collective_rpc(_board_of)), "")
+    )
     with logged("adding the scheduler's state to /ready"):
         if hasattr(core, "shutdown_state") and (board := core.kvpoll_board()):
             replica = core.vllm_config.parallel_config.data_parallel_index
@@ -184,7 +187,11 @@ def join_route() -> None:
         return
     route: Any = import_module("vllm.entrypoints.serve.instrumentator.health")
     find, probe = route.engine_client, Probe()
-    route.engine_client = lambda request: None if (client := find(request)) is None else _Checked(client, probe)
+    PATCHES.replace(
+        route,
+        "health.engine_client",
+        lambda request: None if (client := find(request)) is None else _Checked(client, probe),
+    )
 
     async def ready(request: Any) -> Any:
         problem, client = "", find(request)

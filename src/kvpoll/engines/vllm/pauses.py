@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm.patches import PATCHES
 
 LONG_S: Final = 10.0
 """NixlConnector keeps the blocks of a paused decode for at least 15 s."""
@@ -33,15 +34,15 @@ class Pause:
         self._long_from_s = math.inf
         self._timer: threading.Timer | None = None
         if scheduler is not None and self._limit_s and releases.has(releases.PAUSES):
-            self._set_state, scheduler.set_pause_state = scheduler.set_pause_state, self._set_and_follow
+            PATCHES.around(scheduler, "Scheduler.set_pause_state", self._set_and_follow)
 
     @property
     def is_long(self) -> bool:
         """Is the scheduler paused, and has been for long?"""
         return time.monotonic() >= self._long_from_s
 
-    def _set_and_follow(self, *arguments: Any, **more: Any) -> None:
-        self._set_state(*arguments, **more)
+    def _set_and_follow(self, set_state: Any, *arguments: Any, **more: Any) -> None:
+        set_state(*arguments, **more)
         with logged("following a pause"):
             self._begin() if releases.is_paused(self._scheduler) else self._end()
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm.patches import PATCHES
 
 if TYPE_CHECKING:
     from kvpoll.engines.tensors import Loaded
@@ -23,33 +24,43 @@ def register() -> None:
     """The entry point of the group ``vllm.general_plugins``."""
     with logged("preparing to watch the weights"):
         wrapper = import_module("vllm.v1.worker.worker_base").WorkerWrapperBase
-        init_device = wrapper.init_device
+        PATCHES.around(wrapper, "WorkerWrapperBase.init_device", _init_device)
 
-        @functools.wraps(init_device)
-        def init_and_watch(self: Any, *arguments: Any, **more: Any) -> Any:
-            result = init_device(self, *arguments, **more)
-            with logged("preparing to watch the weights"):
-                transfer = self.vllm_config.kv_transfer_config
-                if transfer and ("kvpoll" in repr(transfer).lower() or f"{__package__}.connector" in sys.modules):
-                    _watch_new_models()
-            return result
 
-        wrapper.init_device = init_and_watch
+def _init_device(call: Any, wrapper: Any, *arguments: Any, **more: Any) -> Any:
+    result = call(wrapper, *arguments, **more)
+    with logged("preparing to watch the weights"):
+        transfer = wrapper.vllm_config.kv_transfer_config
+        if transfer and ("kvpoll" in repr(transfer).lower() or f"{__package__}.connector" in sys.modules):
+            _watch_new_models()
+    return result
 
 
 @functools.cache
 def _watch_new_models() -> None:
-    loader: Any = import_module("vllm.model_executor.model_loader.base_loader")
-    create = loader.initialize_model
+    loader = import_module("vllm.model_executor.model_loader.base_loader")
+    PATCHES.around(loader, "base_loader.initialize_model", _create)
+    PATCHES.around(loader, "base_loader.process_weights_after_loading", _process)
 
-    @functools.wraps(create)
-    def create_and_watch(vllm_config: Any, *arguments: Any, **more: Any) -> Any:
-        model = create(vllm_config, *arguments, **more)
-        with logged("watching the weights"):
-            watch(model, more.get("model_config") or vllm_config.model_config)
-        return model
 
-    loader.initialize_model = create_and_watch
+def _create(call: Any, vllm_config: Any, *arguments: Any, **more: Any) -> Any:
+    model = call(vllm_config, *arguments, **more)
+    with logged("watching the weights"):
+        watch(model, more.get("model_config") or vllm_config.model_config)
+    return model
+
+
+def _process(call: Any, model: Any, model_config: Any, *arguments: Any, **more: Any) -> Any:
+    """Some kernels take the matrices out of the model here."""
+    sample_parameters(model, model_config)
+    return call(model, model_config, *arguments, **more)
+
+
+def sample_parameters(model: Any, model_config: Any) -> None:
+    """Sample what the loader has left in a model. Only the first call counts."""
+    with logged("sampling the model's parameters"):
+        stages = import_module("vllm.distributed.parallel_state").get_pp_group()
+        watch(model, model_config).sample_parameters(model, stages.rank_in_group == stages.world_size - 1)
 
 
 def watch(model: Any, model_config: Any) -> Loaded:

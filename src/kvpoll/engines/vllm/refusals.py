@@ -7,13 +7,13 @@ the connector ignores all but the first for a room. With DP, ``balancing`` sends
 
 from __future__ import annotations
 
-import functools
 import sys
 import uuid
 from http import HTTPStatus
 from typing import Any, Final
 
 from kvpoll.engines import http_calls
+from kvpoll.engines.vllm.patches import PATCHES
 
 APP: Final = "vllm.entrypoints.launchers.app"
 ADD_MIDDLEWARE: Final = "init_entrypoints_middleware"
@@ -24,15 +24,13 @@ RESULTS: Final = (b'"choices"', b'"delta"')
 
 def join_api() -> None:
     """Watch the calls of vLLM's API, should this process serve it."""
-    if (original := getattr(sys.modules.get(APP), ADD_MIDDLEWARE, None)) is None:
-        return
+    if hasattr(sys.modules.get(APP), ADD_MIDDLEWARE):
+        PATCHES.around(sys.modules[APP], f"app.{ADD_MIDDLEWARE}", _add_middleware)
 
-    @functools.wraps(original)
-    def add_middleware(args: Any, app: Any, *rest: Any, **more: Any) -> Any:
-        http_calls.watch(app, Call)
-        return original(args, app, *rest, **more)
 
-    setattr(sys.modules[APP], ADD_MIDDLEWARE, add_middleware)
+def _add_middleware(add: Any, args: Any, app: Any, *rest: Any, **more: Any) -> Any:
+    http_calls.watch(app, Call)
+    return add(args, app, *rest, **more)
 
 
 class Call(http_calls.Call):

@@ -10,8 +10,6 @@ belong to a ``Feature``, so a build that has moved one of them still serves the 
 from __future__ import annotations
 
 import logging
-import sys
-import traceback
 from collections.abc import Mapping
 from importlib import import_module
 from typing import Any, Final, NamedTuple
@@ -316,21 +314,8 @@ def lora(request: Any) -> Any:
     return request.lora_request if has(LORA) else None
 
 
-def scheduler_under_construction() -> Any:
-    """The scheduler that is creating the connector; None in a worker."""
-    kind = import_module("vllm.v1.core.sched.interface").SchedulerInterface
-    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(None))
-    return next((each for each in callers if isinstance(each, kind)), None)
-
-
-def caller_with(*methods: str) -> Any:
-    """The innermost object with these methods among those that are calling the connector, or None."""
-    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
-    return next((each for each in callers if all(hasattr(type(each), name) for name in methods)), None)
-
-
 def is_paused(scheduler: Any) -> bool:
-    """Is the result of ``scheduler_under_construction`` paused? No hook reports that."""
+    """Is this scheduler, if any, paused? No hook reports that."""
     return scheduler is not None and has(PAUSES) and scheduler.pause_state.name != "UNPAUSED"
 
 

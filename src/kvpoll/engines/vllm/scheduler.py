@@ -10,6 +10,7 @@ from vllm.v1.request import RequestStatus
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.engines.vllm.workers import logger
 
 READS_EXTERNAL_KV: Final = {
@@ -28,15 +29,15 @@ class Scheduler:
     another DP rank or server has their room.
     """
 
-    def __init__(self) -> None:
-        self.own = releases.scheduler_under_construction()
+    def __init__(self, own: Any) -> None:
+        self.own = own
         self.refused: dict[str, str] = {}
         self.changed: list[tuple[Any, str, Any]] = []
         if self.own is not None:
-            self._update, self.own.update_from_output = self.own.update_from_output, self._update_and_refuse
+            PATCHES.around(own, "Scheduler.update_from_output", self._update_and_refuse)
         self.duplicates: set[str] = set()
         if self.own is not None and releases.has(releases.DUPLICATES):
-            self._fail, self.own._handle_failed_recving = self.own._handle_failed_recving, self._fail_or_compute
+            PATCHES.around(own, "Scheduler._handle_failed_recving", self._fail_or_compute)
 
     @property
     def is_paused(self) -> bool:
@@ -49,11 +50,11 @@ class Scheduler:
             logger.error("%s has failed: %s", rid, cause)
             self.refused[rid] = cause
 
-    def _update_and_refuse(self, *arguments: Any, **more: Any) -> Any:
+    def _update_and_refuse(self, update: Any, *arguments: Any, **more: Any) -> Any:
         """vLLM fails a request for a connector only after a load, and only under the policy "fail"."""
         causes, self.refused = self.refused, {}
         ended = self.own.finish_requests(causes, RequestStatus.FINISHED_ERROR) if causes else ()
-        outputs = self._update(*arguments, **more)
+        outputs = update(*arguments, **more)
         for request in ended:
             output = EngineCoreOutput(request.request_id, [], finish_reason=FinishReason.ERROR)
             outputs.setdefault(request.client_index, EngineCoreOutputs()).outputs.append(output)
@@ -62,14 +63,14 @@ class Scheduler:
                     output.error = import_module("vllm.outputs").RequestError("kvpoll", causes[request.request_id])
         return outputs
 
-    def _fail_or_compute(self, failed: set[str]) -> Any:
+    def _fail_or_compute(self, fail: Any, failed: set[str]) -> Any:
         """Apply the policy "recompute" to the failed loads of ``duplicates``, and the server's own to the others."""
         policy, self.own.recompute_kv_load_failures = self.own.recompute_kv_load_failures, True
         try:
-            self._fail(failed & self.duplicates)
+            fail(failed & self.duplicates)
         finally:
             self.own.recompute_kv_load_failures = policy
-        return self._fail(failed - self.duplicates)
+        return fail(failed - self.duplicates)
 
     def pass_over(self, request: Any) -> None:
         """Have vLLM heed the answer None for a request, until ``end_step``.
@@ -78,7 +79,7 @@ class Scheduler:
         """
         for name in READS_EXTERNAL_KV.keys() & vars(request).keys():
             self.changed.append((request, name, getattr(request, name)))
-            setattr(request, name, READS_EXTERNAL_KV[name])
+            PATCHES.replace(request, f"Request.{name}", READS_EXTERNAL_KV[name])
 
     def end_step(self) -> None:
         """vLLM has planned a step."""

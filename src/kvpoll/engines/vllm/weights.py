@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import functools
 import json
+import os
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from importlib import import_module
@@ -27,6 +28,7 @@ from vllm.logger import init_logger
 from kvpoll.engines import checkpoints, stamps, tensors
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import plugin, releases
+from kvpoll.engines.vllm.patches import FOLLOWED, PATCHES
 from kvpoll.runtime.pools.aux_row import Stamp
 
 logger = init_logger("vllm.kvpoll")
@@ -38,12 +40,6 @@ ADAPTER_FILES: Final = ("adapter_model.safetensors", "adapter_model.bin", "adapt
 
 WITHOUT_DEVICE: Final = ("checkpoint_prepare", "checkpoint_restore", "elastic_ep_execute")
 """Methods of the worker that keep the weights, and around which the device must not be used."""
-
-FOLLOWED: Final = (
-    "reload_weights", "init_weight_transfer_engine", "start_weight_update", "start_draft_weight_update",
-    "update_weights", "finish_weight_update", "sleep", "wake_up",
-)  # fmt: skip
-"""Methods of the worker, each of which runs through the method of ``Updates`` with its name."""
 
 
 class Adapter(NamedTuple):
@@ -74,8 +70,8 @@ class Updates:
     parameters before the current RPC, with the marks of that time.
     """
 
-    def __init__(self, given: Mapping[str, Any], config: Any) -> None:
-        self._config, self._worker = config, releases.caller_with("get_model", "initialize_from_config")
+    def __init__(self, given: Mapping[str, Any], config: Any, worker: Any) -> None:
+        self._config, self._worker = config, worker
         self.weights = self._weights_of(given, self._worker and self._worker.get_model(), config.model_config)
         if releases.has_draft_layers(config.speculative_config):
             draft = getattr(self._worker, "get_draft_model", lambda: None)()
@@ -88,11 +84,11 @@ class Updates:
         if self._worker is None:
             logger.warning("kvpoll has not found vLLM's worker, so it cannot follow updates of the weights")
             return
-        self._worker.kvpoll_updates = self
+        PATCHES.replace(self._worker, "Worker.kvpoll_updates", self)
         for name in (name for name in FOLLOWED if hasattr(self._worker, name)):
-            around(self._worker, name, getattr(self, name))
+            PATCHES.around(self._worker, f"Worker.{name}", getattr(self, name))
         if self._lora_manager is not None:
-            around(self._lora_manager, "add_adapter", self._add_adapter)
+            PATCHES.around(self._lora_manager, "WorkerLoRAManager.add_adapter", self._add_adapter)
 
     def _weights_of(self, given: Mapping[str, Any], model: Any, model_config: Any) -> stamps.Weights:
         load, parallel = self._config.load_config, self._config.parallel_config
@@ -100,9 +96,11 @@ class Updates:
             logger.warning("kvpoll has not seen vLLM load the weights; if VLLM_PLUGINS is set, add kvpoll to it")
         loaded = plugin.watch(model, model_config)
         if model is not None and model_config is self._config.model_config:
+            plugin.sample_parameters(model, model_config)
             loaded.join(parallel_state.get_tp_group())
             loaded.join(parallel_state.get_pp_group())
-            is_filtered = getattr(parallel, "enable_ep_weight_filter", False) and not parallel.enable_eplb
+            is_elastic = getattr(parallel, "enable_elastic_ep", False)  # a rank that is added later would join alone
+            is_filtered = getattr(parallel, "enable_ep_weight_filter", False) and not is_elastic
             if is_filtered and parallel.enable_expert_parallel and model_config.is_moe:
                 loaded.join(parallel_state.get_ep_group())
         files = model_config.model, model_config.revision, load.download_dir
@@ -133,13 +131,14 @@ class Updates:
 
     def _read_adapter(self, path: str) -> stamps.Adapter:
         """The file that vLLM would choose. The tensors that vLLM itself reads depend on the rank's experts."""
-        load_file = import_module("safetensors.torch").load_file
         try:
             folder = checkpoints.folder(path)
             file = next(each for name in ADAPTER_FILES if (each := folder / name).is_file())
-            found = load_file(file) if file.suffix == ".safetensors" else torch.load(file, "cpu", weights_only=True)
-            samples = {name: tensors.sample(each, self._config.model_config.dtype) for name, each in found.items()}
-            return stamps.Adapter.of(samples, json.loads((folder / "adapter_config.json").read_bytes()), path)
+            with file.open("rb") as opened:  # opening it refreshes a network file system's cached attributes
+                now = os.fstat(opened.fileno())
+            revision = now.st_dev, now.st_ino, now.st_size, now.st_mtime_ns, now.st_ctime_ns
+            config = (folder / "adapter_config.json").read_bytes()
+            return _described_adapter(path, file, config, self._config.model_config.dtype, revision)
         except Exception:  # files that are missing or half written are vLLM's to report
             return stamps.Adapter()
 
@@ -267,15 +266,18 @@ def follow_engine_core(core: Any) -> None:
         tell("named", weight_version)
         return call(weight_version)
 
-    around(core, "collective_rpc", collective_rpc)
+    PATCHES.around(core, "EngineCore.collective_rpc", collective_rpc)
     if hasattr(core, "set_weight_version"):
-        around(core, "set_weight_version", set_weight_version)
+        PATCHES.around(core, "EngineCore.set_weight_version", set_weight_version)
 
 
-def around(owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-    """Have one object's method run as ``wrapper(method, *arguments)``."""
-    method = getattr(owner, name)
-    setattr(owner, name, functools.wraps(method)(lambda *arguments, **more: wrapper(method, *arguments, **more)))
+@functools.lru_cache(256)
+def _described_adapter(path: str, file: Path, config: bytes, dtype: Any, revision: Any) -> stamps.Adapter:
+    """Read an adapter's file once. revision: changes when the file does."""
+    load_file = import_module("safetensors.torch").load_file
+    found = load_file(file) if file.suffix == ".safetensors" else torch.load(file, "cpu", weights_only=True)
+    samples = {name: tensors.sample(each, dtype) for name, each in found.items()}
+    return stamps.Adapter.of(samples, json.loads(config), path)
 
 
 def _in_worker(worker: Any, name: str, *arguments: str) -> None:

@@ -1,0 +1,84 @@
+"""Samples of a model's own parameters, for loaders that bypass ``load_weights``.
+
+However TP splits a matrix, the first rank's share begins with the first row and column of the whole. So that corner is
+the same for all parallel sizes. Parameters that are quantized or rearranged for a kernel are left out, and so are
+experts, because their place and format depend on the deployment.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from itertools import accumulate
+from typing import Any, Final
+
+from kvpoll.engines import digests
+
+COLUMNS: Final = 16
+VOCABULARY_ROWS: Final = 32
+"""The first row alone is often a padding token's zeros."""
+
+OPTIONAL: Final = re.compile(r"vis(ion|ual)|audio|projector|lora|mtp")
+"""Modules that only one of the two servers may have."""
+
+Corners = dict[str, digests.Sample | None]
+"""By parameter name; None for one that cannot be sampled."""
+
+
+def of_model(model: Any) -> Corners:
+    """The corners of the linear layers, embeddings and norms on this rank."""
+    found: Corners = {}
+    for path, module in model.named_modules():
+        name = f"{path.replace('.base_layer', '')}.weight"
+        if OPTIONAL.search(path) or next(module.parameters(recurse=False), None) is None:
+            continue
+        if "expert" in path:
+            found[".experts.weight"] = None
+        elif not hasattr(module, "base_layer"):
+            found[name] = _corner(module, digests.part_of(name))
+    return found
+
+
+def _corner(module: Any, part: str) -> digests.Sample | None:
+    weight, method = getattr(module, "weight", None), getattr(module, "quant_method", None)
+    is_plain = method is None or type(method).__name__.startswith("Unquantized")
+    if weight is None or not is_plain or getattr(module, "use_intel_amx_backend", False):
+        return None
+    if weight.is_meta or not weight.numel() or not weight.is_floating_point() or weight.element_size() < 2:
+        return None
+    if weight.ndim == 1:
+        values = weight.data[:COLUMNS]
+    elif weight.ndim == 2 and part in ("embeddings", "output head"):
+        values = weight.data[:VOCABULARY_ROWS, :COLUMNS]
+    elif weight.ndim == 2:  # a fused layer has one matrix after the other, such as q, k and v
+        starts = accumulate(getattr(module, "output_partition_sizes", ())[:-1], initial=0)
+        values = weight.data[[row for row in starts if row < len(weight)], :COLUMNS]
+    else:
+        return None
+    return digests.Sample(0, f"{tuple(values.shape)} {values.dtype}", digests.hashed(values.tolist(), 16))
+
+
+def merged(ranks: Iterable[Corners]) -> Corners:
+    """The corners of a whole model. ranks: in their order, so that each stage's first TP rank has the say."""
+    return {name: each for own in reversed([*ranks]) for name, each in own.items()}
+
+
+def on_stage(found: Corners, is_last: bool) -> Corners:
+    """Leave out the head and the final norm on an earlier pipeline stage, which may have them without loading them."""
+    return {
+        name: each
+        for name, each in found.items()
+        if is_last or digests.NUMBER.search(name) or digests.part_of(name) not in ("output head", "norms")
+    }
+
+
+def digest(found: Mapping[str, digests.Sample | None]) -> bytes:
+    """One digest for each of ``digests.PARTS``; b"" if nothing was sampled. A tied head does not count."""
+    by_part = {part: {name: found[name] for name in found if digests.part_of(name) == part} for part in digests.PARTS}
+    tied = [*filter(None, by_part["embeddings"].values())]
+    by_part["output head"] = {name: each for name, each in by_part["output head"].items() if each not in tied}
+    parts = []
+    for own in by_part.values():
+        known = [(name, each) for name, each in own.items() if each]
+        parts.append(digests.digest(known) if known or not own else digests.UNKNOWN)
+    return b"".join(parts) * any(found.values())

@@ -1,0 +1,147 @@
+"""``identity.Weights`` of release 0.3.0: an engine's weights as its checkpoint files describe them, through updates.
+
+    weights = Weights(options, path)
+    with weights.update(model) as update:            # around each call that may change them
+        engine_call()
+        update.checkpoint = path, revision, cache    # if it has loaded these files
+
+Sessions, versions, stamps and their comparison are those of ``stamps``. Only updates from tensors need torch.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from kvpoll.engines import checkpoints, digests, stamps
+from kvpoll.engines.checkpoints import WHOLE, Sample
+from kvpoll.spec.source import BadInput
+
+
+@dataclass
+class Update:
+    """As ``stamps.Update``. checkpoint: path, revision and download folder of the files that the call has loaded.
+
+    loaded: what has passed ``load_weights``.
+    """
+
+    checkpoint: tuple[str, str | None, str | None] | None = None
+    is_refused: bool = False
+    is_hidden: bool = False
+    loaded: dict[str, Sample] = field(default_factory=dict)
+
+
+class Weights(stamps.Stamper):
+    """The weights of one rank's model. Use it from one thread.
+
+    given: the engine options. path, revision, cache: as for ``identify``. load_format: the engine's setting. Raises
+    BadInput if it finds no weights, unless they are a draft's.
+    """
+
+    def __init__(
+        self,
+        given: Mapping[str, Any],
+        path: str,
+        revision: str | None = None,
+        cache: str | None = None,
+        load_format: str = "auto",
+        is_draft: bool = False,
+    ) -> None:
+        record, self._is_exact, self._has_label = digests.Record(), True, bool(given.get("model"))
+        record.stored = stamps.stored_at_start(given, (path, revision, cache), load_format, {})
+        super().__init__(given, record)
+        if not self._first_stored and self._is_checked and not is_draft:
+            raise BadInput(
+                f"no weights found for {path} with the load format {load_format}, so kvpoll cannot compare them with "
+                f"the other server's; set the option model to a label for them, {stamps.SKIP}"
+            )
+
+    @contextmanager
+    def update(self, model: Any) -> Iterator[Update]:
+        """Follow one call of the engine that may change the weights of ``model``, a torch module."""
+        update = Update()
+        with self._updating() as outcome:
+            try:
+                with _sampling(model, update.loaded):
+                    yield update
+            finally:
+                files = _of_files(*update.checkpoint) if update.checkpoint else {}
+                outcome.is_refused, outcome.is_hidden = update.is_refused, update.is_hidden and not files
+                self._take(_counted(files or update.loaded), bool(files) and not self._has_label)
+
+    def _take(self, new: dict[str, Sample], is_checkpoint: bool) -> None:
+        """A checkpoint replaces everything, unless it lacks some of the known tensors."""
+        record, old = self.loaded, _counted(self.loaded.stored)
+        if is_checkpoint and (WHOLE in new or new.keys() >= old.keys() - {WHOLE}):
+            record.stored, self._is_exact = new, True
+        else:  # under another name or dtype than the checkpoint's, equal weights have other samples
+            self._is_exact &= all(name in old and old[name].nbytes == each.nbytes for name, each in new.items())
+            record.stored = old | new
+        record.calls += bool(new)
+        record.changes += record.stored != old or not all(each.digest for each in new.values())
+
+    def _without_comparing(self, parts: tuple[str, ...]) -> str | None:
+        return f"layout_mismatch: the weights of the LoRA adapter were not found; load it from a folder, {stamps.SKIP}"
+
+    def _describe(self) -> stamps.Described:
+        stored = checkpoints.digest(self.loaded.stored)
+        return msgspec.structs.replace(self._own, stored=stored, is_exact=self._is_exact and bool(stored))
+
+
+def adapter_weights(
+    path: str, tensors: Mapping[str, Any] | None = None, config: Mapping[str, Any] | None = None
+) -> str:
+    """A LoRA adapter for a stamp; "" if it is unknown. tensors, config: of one that is not loaded from ``path``."""
+    if tensors is None:
+        with suppress(ImportError, OSError, ValueError):
+            config = json.loads((checkpoints.folder(path) / "adapter_config.json").read_bytes())
+    samples = _of_files(path) if tensors is None else {name: _of_tensor(each) for name, each in tensors.items()}
+    return checkpoints.digest(samples, stamps.scale_of(config or {}))
+
+
+@contextmanager
+def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
+    """Sample the tensors that pass ``model.load_weights``. After a call that raises, they count as unknown."""
+    if (load := getattr(model, "load_weights", None)) is None:
+        yield
+        return
+
+    def sampled(each: Any) -> Any:
+        loaded[each[0]] = _of_tensor(each[1])
+        return each
+
+    def load_sampled(weights: Iterable[Any], *rest: Any, **more: Any) -> Any:
+        try:
+            passing = map(sampled, weights)
+            return load(list(passing) if isinstance(weights, list | tuple) else passing, *rest, **more)
+        except BaseException:
+            loaded.update({name: each._replace(digest=b"") for name, each in loaded.items()})
+            raise
+
+    had_own, model.load_weights = "load_weights" in vars(model), load_sampled
+    try:
+        yield
+    finally:
+        if had_own:
+            model.load_weights = load
+        else:
+            del model.load_weights
+
+
+def _of_files(path: str, revision: str | None = None, cache: str | None = None) -> dict[str, Sample]:
+    return checkpoints.of_files(checkpoints.ranges(path, revision, cache), {})
+
+
+def _of_tensor(tensor: Any) -> Sample:
+    from kvpoll.engines.tensors import sample
+
+    return sample(tensor, tensor.dtype).stored if hasattr(tensor, "dtype") else Sample(0, b"")
+
+
+def _counted(samples: Mapping[str, Sample]) -> dict[str, Sample]:
+    return {name: each for name, each in samples.items() if not name.endswith(checkpoints.DERIVED_TENSOR)}

@@ -1,0 +1,52 @@
+"""The table in which an adapter declares what it changes in its engine. An undeclared patch cannot be applied."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from typing import Any, NamedTuple
+
+
+class Patch(NamedTuple):
+    """One row. targets: what is wrapped or replaced; "*" stands for any text. when: the servers that get it.
+
+    why: what goes wrong without it. upstream: the hook or fix in the engine that would replace it.
+    """
+
+    targets: tuple[str, ...]
+    when: str
+    why: str
+    upstream: str
+
+
+class Patches:
+    """The patches of one adapter."""
+
+    def __init__(self, *rows: Patch) -> None:
+        self.rows = rows
+
+    def require(self, target: str) -> None:
+        """Raise LookupError unless a row has this target."""
+        if not any(fnmatchcase(target, each) for row in self.rows for each in row.targets):
+            raise LookupError(f"{target} is patched, but is not in the adapter's table PATCHES; add it with its reason")
+
+    def replace(self, owner: Any, target: str, value: Any) -> None:
+        """Set the attribute of a module, class or object that is the last part of ``target``."""
+        self.require(target)
+        setattr(owner, target.rpartition(".")[2], value)
+
+    def around(self, owner: Any, target: str, wrapper: Callable[..., Any]) -> None:
+        """Have a function or method run as ``wrapper(original, *arguments)``."""
+        original = getattr(owner, target.rpartition(".")[2])
+        self.replace(owner, target, functools.wraps(original)(lambda *given, **more: wrapper(original, *given, **more)))
+
+
+LOAD_WEIGHTS = Patch(
+    ("model.load_weights",),
+    when="kvpoll",
+    why="Samples each whole tensor. To learn which ones the model uses, the first of each kind is passed as a view of "
+    "a Tensor subclass, which becomes a plain tensor when it is first read.",
+    upstream="A callback with the checkpoint name and the tensor of each weight that the model takes",
+)
+"""A row of both adapters."""

@@ -1,0 +1,122 @@
+"""Everything that the adapter patches in vLLM. It imports nothing of vLLM."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from typing import Any, Final, NamedTuple
+
+from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
+
+FOLLOWED: Final = (
+    "reload_weights", "init_weight_transfer_engine", "start_weight_update", "start_draft_weight_update",
+    "update_weights", "finish_weight_update", "sleep", "wake_up",
+)  # fmt: skip
+"""Methods of the worker, each of which runs through the method of ``weights.Updates`` with its name."""
+
+PATCHES: Final = Patches(
+    Patch(
+        ("WorkerWrapperBase.init_device",),
+        when="every server",
+        why="Registration: a plugin gets no configuration, so this learns whether the worker uses kvpoll.",
+        upstream="A class method of the connector that each worker calls before it loads its model",
+    ),
+    Patch(
+        ("base_loader.initialize_model", "base_loader.process_weights_after_loading"),
+        when="kvpoll",
+        why="The connector is created only after the weights are loaded and packed for their kernels.",
+        upstream="A hook before and after a model is loaded",
+    ),
+    LOAD_WEIGHTS,
+    Patch(
+        (
+            *(f"Worker.{name}" for name in FOLLOWED),
+            "Worker.kvpoll_updates",
+            "EngineCore.collective_rpc",
+            "EngineCore.set_weight_version",
+        ),
+        when="kvpoll",
+        why="KV of other weights would be accepted after an update.",
+        upstream="A call of the connector before and after the weights change, with their version",
+    ),
+    Patch(
+        ("WorkerLoRAManager.add_adapter",),
+        when="LoRA",
+        why="One name may stand for different adapters on the two servers.",
+        upstream="A digest of the loaded adapter",
+    ),
+    Patch(
+        ("the call stack",),
+        when="kvpoll",
+        why="Read once for each connector, to find the worker, or the scheduler and the engine core.",
+        upstream="These objects as arguments of the connector, or the other hooks of this table",
+    ),
+    Patch(
+        ("Scheduler.update_from_output",),
+        when="kvpoll",
+        why="A request whose inputs decode lacks must fail, whatever the failure policy.",
+        upstream="A way for a connector to end a request with an error",
+    ),
+    Patch(
+        ("Scheduler._handle_failed_recving",),
+        when="kvpoll",
+        why="A request whose room another rank has is computed, whatever the failure policy.",
+        upstream="A failure policy for each load",
+    ),
+    Patch(
+        ("Request.skip_reading_prefix_cache", "Request.prefix_cache_hit_limit", "Request.has_failed_kv_load"),
+        when="kvpoll, for one step",
+        why="vLLM would schedule a request that the connector has asked it to pass over.",
+        upstream="get_num_new_matched_tokens returning None is heeded for every request",
+    ),
+    Patch(
+        ("Scheduler.set_pause_state",),
+        when="kvpoll",
+        why="A paused decode would keep prefill from completing its own pause.",
+        upstream="A call of the connector when a pause begins and ends",
+    ),
+    Patch(
+        ("health.engine_client", "health.router", "EngineCore.kvpoll_board", "Worker.kvpoll_board"),
+        when="kvpoll",
+        why="Adds the transfers' health to /health, and the route /ready.",
+        upstream="A health check of the connector",
+    ),
+    Patch(
+        ("app.init_entrypoints_middleware",),
+        when="kvpoll",
+        why="Prefill would keep its blocks for a request that decode's API has rejected.",
+        upstream="notify_kv_transfer_request_rejected for every rejection",
+    ),
+    Patch(
+        ("DPLBAsyncMPClient.get_core_engine_for_request",),
+        when="kvpoll",
+        why="The samples and prompts that share a transfer must reach one DP rank.",
+        upstream="An affinity key from the connector",
+    ),
+    Patch(
+        ("kv_connector_protocols.KV_CONNECTOR_PROTOCOLS",),
+        when="Dynamo",
+        why="Dynamo rejects a connector that is not in its table.",
+        upstream="A default protocol in Dynamo",
+    ),
+)
+
+
+class Owners(NamedTuple):
+    """The objects of vLLM that are creating a connector, each None if it is not among them."""
+
+    worker: Any
+    scheduler: Any
+    core: Any
+
+    @classmethod
+    def find(cls) -> Owners:
+        """Find them on the call stack. No hook passes them, and vLLM may import the connector in their constructors."""
+        callers = [frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe(1))]
+
+        def having(*methods: str) -> Any:
+            return next((each for each in callers if all(hasattr(type(each), name) for name in methods)), None)
+
+        scheduler = having("finish_requests", "update_from_output")
+        core = None if scheduler is None else having("collective_rpc", "step")
+        return cls(having("get_model", "initialize_from_config"), scheduler, core)
