@@ -210,6 +210,8 @@ def forget_notices(process: Process) -> None:
         if isinstance(rank, Receiver):
             for own in [own for own, ending in rank.endings.states.items() if ending.state in ("Sent", "Told")]:
                 rank.endings.forget(own)
+        else:
+            rank.attempts.deleted.clear()
         rank.numbers._forgotten.clear()
 
 

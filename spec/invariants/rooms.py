@@ -12,6 +12,9 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 RIVALRY: Final = "RivalOpened"
 """The fact that another request asked for a room in use. It gets the room unless the step emits ``REJECTION``."""
 
+RENUMBERED: Final = 64
+"""When a rank reuses an attempt number it counts on from there, so this many numbers count as unused again."""
+
 
 class Generation(Monitor):
     """S2. A Stepped whose fact was meant for another incarnation than the room's own changes neither poll nor
@@ -122,7 +125,9 @@ class NoResurrection(Monitor):
         if self._ahead.get(event.incarnation.pair, event.incarnation.attempt) < event.request[1]:
             for cleared in self._cleared.values():
                 if event.incarnation.pair in cleared:
-                    del cleared[event.incarnation.pair]
+                    room, first = event.incarnation.pair
+                    for attempt in range(first, first + RENUMBERED):
+                        cleared.pop((room, attempt), None)
                     self._tally.relax("number_reused", event.incarnation.pair)
 
     def on_node_stopped(self, event: NodeStopped) -> None:

@@ -70,7 +70,10 @@ class DecodeEndings(Endings):
 
     def _step_rejected(self, fact: str, own: Incarnation) -> None:
         self.step(fact, own)
-        if own not in self.states:
+        self._drop_if_done(own)
+
+    def _drop_if_done(self, own: Incarnation) -> None:
+        if own not in self.states and own in self.rejected.get(own.room, ()):
             del self.rejected[own.room][own], self.ends[own]
             if not self.rejected[own.room]:
                 del self.rejected[own.room]
@@ -91,7 +94,9 @@ class DecodeEndings(Endings):
 
     def is_sought(self, own: Incarnation) -> bool:
         """Should the lookup for an ended request go on?"""
-        return self.orders("LookUp", "LookupDue", own)
+        is_sought = self.orders("LookUp", "LookupDue", own)
+        self._drop_if_done(own)
+        return is_sought
 
     def holds_drain(self) -> bool:
         """Must a drain wait, because prefill is about to be notified of a request?"""
@@ -172,7 +177,7 @@ class DecodeSeen(Seen):
 
     @property
     def is_retired(self) -> bool:
-        """Is only the request's tombstone left?"""
+        """Is only a tombstone left in the request's room?"""
         return self.room.local.poll == "Retired"
 
     # -- prefill's ranks
@@ -225,6 +230,11 @@ class DecodeSeen(Seen):
     def awaits_dp_rank(self) -> bool:
         """Does a lookup wait for a DP rank that prefill has not registered?"""
         return self.endings.routing.finder.is_querying(self._end.engine)
+
+    @property
+    def just_ended(self) -> bool:
+        """Has the request ended less than ``reuse_wait_s`` ago?"""
+        return self.rank.timers.clock_s() - self._end.ended_s < self.rank.host.profile.number("reuse_wait_s")
 
     @property
     def prefill_may_remember(self) -> bool:

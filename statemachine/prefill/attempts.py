@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import REFUSALS, Incarnation
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.machine import ABSENT, UNOWNED, Room
@@ -13,6 +14,7 @@ from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.prefill.conflict_relay import ConflictRelay
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.prefill.room_uses import REFUSED, Use, is_same_replica
+from kvpoll.statemachine.ranks.attempt_numbers import FORGOTTEN_MAX
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.messages import Abort, Inquiry, KeepAlive, Metadata
 from kvpoll.statemachine.ranks.rank import KEYS, Rank
@@ -31,7 +33,7 @@ class Attempts:
     """The machines of one prefill rank. A profile that ignores attempts has none.
 
     By room number: states, the known uses, and noted_s, the time of ``NoteTime``. admits_first: decode gets a request
-    only after this rank has admitted it.
+    only after this rank has admitted it. deleted: the uses of remembered rooms that no further use was expected for.
     """
 
     def __init__(self, rank: Rank, decodes: DecodeRanks, backlog: Backlog) -> None:
@@ -39,6 +41,7 @@ class Attempts:
         self.states: dict[int, Attempt] = {}
         self.uses: dict[int, tuple[Use, ...]] = {}
         self.noted_s: dict[int, float] = {}
+        self.deleted: dict[int, tuple[Use, ...]] = {}
         self.admits_first = False
         self.conflicts: ConflictRelay | None = None
         if rank.config.sizes.dp > 1 and decisions.searches_late(rank.host.profile):
@@ -96,8 +99,11 @@ class Attempts:
 
     def forget(self, number: int) -> None:
         """The rank has no room of this number any more."""
-        self.states.pop(number, None)
-        self.uses.pop(number, None)
+        state, uses = self.states.pop(number, UNUSED), self.uses.pop(number, ())
+        if state.state == "Paired" and self.rank.numbers.remembers(number):
+            put_newest(self.deleted, number, uses, FORGOTTEN_MAX)
+        elif state != UNUSED:
+            self.deleted.pop(number, None)
         self.noted_s.pop(number, None)
 
     # -- actions
@@ -298,6 +304,12 @@ class Seen:
     def names_deleted_room(self) -> bool:
         """Does the message have the number of an attempt whose tombstone has expired?"""
         return self.rank.numbers.is_forgotten(self.message.addressed)
+
+    @property
+    def is_later_use(self) -> bool:
+        """Were all requests of the deleted room paired, and none of them with the message's use?"""
+        uses = self.attempts.deleted.get(self.number)
+        return self.may_be_new and bool(uses) and not room_uses.find(uses or (), self.message.node, self.message.sender)
 
     @property
     def may_be_new(self) -> bool:

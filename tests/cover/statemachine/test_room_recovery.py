@@ -9,6 +9,7 @@ from typing import NamedTuple
 import pytest
 from support.sim_stage import Stage, shape
 
+from kvpoll import sim
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.spec.trace import Committed
 from kvpoll.statemachine.ranks.host import Request
@@ -103,3 +104,20 @@ def test_a_retry_on_another_decode_is_served_after_the_first_has_died_with_the_r
     room.engines.engine("D0").crash()
     room.until(10)
     assert room.is_served(Try(skew_s=skew_s, replica=1))
+
+
+def test_an_early_refusal_ends_its_request_in_a_room_whose_tombstone_has_expired():
+    """Prefill's numbers had run ahead of decode's, so it took the abort for a late one."""
+    room = Room()
+    for _ in range(2):
+        assert not room.is_served(Try("serve", "decline", 0.3)) and not room.cancelled
+        room.until(room.world.now + 160)
+        assert not room.engines.rank("P0").rooms
+
+
+def test_the_lookup_for_a_rejected_duplicate_does_not_take_the_dp_rank_of_a_later_retry():
+    topology = {"adapter": "sglang", "load_balance": "total_requests", "prefill": {"dp": 2}, "decode": {"idle_s": 0.6}}
+    requests = [{"at_s": at_s, "input_tokens": 512, "output_tokens": 2, "room": ROOM} for at_s in (5, 5.001, 5.002, 12)]
+    for seed in range(4):
+        result = sim.run({"topology": topology, "workload": {"kind": "requests", "requests": requests}}, seed=seed)
+        assert result.holds and "L11" not in result.unchecked
