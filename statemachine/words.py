@@ -21,14 +21,16 @@ TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "
 
 OBSERVED: Final = frozenset({
     # -- attempts: ``Seen`` in prefill/attempts.py
-    "aborts_last_success", "announcer_waits", "another_replica_waits", "cannot_be_earlier", "cannot_be_retry",
-    "follows_announcer", "has_use", "is_ahead", "is_duplicate", "is_first_attempt", "is_of_current",
-    "is_orphan", "is_recent", "is_superseded", "may_be_new", "names_current", "names_deleted_room", "rank_drains",
-    "awaits_first_request", "is_later_use", "request_is_idle", "room_is_busy", "was_refused",
+    "aborts_last_success", "announcer_waits", "another_replica_waits", "awaits_first_request", "cannot_be_earlier",
+    "cannot_be_retry", "follows_announcer", "has_use", "is_ahead", "is_duplicate", "is_first_attempt", "is_later_use",
+    "is_of_current", "is_of_rival", "is_orphan", "is_recent", "is_superseded", "may_be_new", "may_be_numbered",
+    "names_current", "names_deleted_room", "names_rejected", "rank_drains", "request_is_idle", "room_is_busy",
+    "was_refused",
     # -- endings: ``Seen`` in ranks/endings.py, and its subclasses
     "all_have_answered", "awaits_dp_rank", "could_harm_holder", "first_lookup_runs", "has_dummy_peer",
-    "has_successor", "is_retired", "is_retry", "knows_peer", "lookup_runs", "peer_is_silent", "peer_may_wait",
-    "just_ended", "prefill_may_hold", "prefill_may_remember", "renews_timeouts", "searches_late", "waits_for_memory",
+    "has_successor", "is_retired", "is_retry", "just_ended", "knows_peer", "lookup_runs", "peer_is_silent",
+    "peer_may_wait", "prefill_may_hold", "prefill_may_remember", "renews_timeouts", "searches_late",
+    "waits_for_memory",
 })  # fmt: skip
 """The guards that a rank observes. Each is an attribute of the fact's detail, and is documented there."""
 

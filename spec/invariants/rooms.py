@@ -12,9 +12,6 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 RIVALRY: Final = "RivalOpened"
 """The fact that another request asked for a room in use. It gets the room unless the step emits ``REJECTION``."""
 
-RENUMBERED: Final = 64
-"""When a rank reuses an attempt number it counts on from there, so this many numbers count as unused again."""
-
 
 class Generation(Monitor):
     """S2. A Stepped whose fact was meant for another incarnation than the room's own changes neither poll nor
@@ -97,7 +94,6 @@ class NoResurrection(Monitor):
 
     def begin(self) -> None:
         self._cleared: defaultdict[str, Recent[Pair, None]] = defaultdict(Recent)
-        self._ahead: Recent[Pair, int] = Recent()  # numbers above their request's attempt, with that attempt
 
     @staticmethod
     def heeds(step: Kind) -> bool:
@@ -120,14 +116,10 @@ class NoResurrection(Monitor):
 
     def on_assigned(self, event: Assigned) -> None:
         """A rank that counts attempts itself may give an old number to a new request, which prefill then adopts."""
-        if event.incarnation.attempt > event.request[1]:
-            self._ahead.remember(event.incarnation.pair, event.request[1])
-        if self._ahead.get(event.incarnation.pair, event.incarnation.attempt) < event.request[1]:
+        if event.incarnation.attempt < event.request[1]:
             for cleared in self._cleared.values():
                 if event.incarnation.pair in cleared:
-                    room, first = event.incarnation.pair
-                    for attempt in range(first, first + RENUMBERED):
-                        cleared.pop((room, attempt), None)
+                    del cleared[event.incarnation.pair]
                     self._tally.relax("number_reused", event.incarnation.pair)
 
     def on_node_stopped(self, event: NodeStopped) -> None:

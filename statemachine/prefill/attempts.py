@@ -34,6 +34,7 @@ class Attempts:
 
     By room number: states, the known uses, and noted_s, the time of ``NoteTime``. admits_first: decode gets a request
     only after this rank has admitted it. deleted: the uses of remembered rooms that no further use was expected for.
+    rejected: the engine's attempt numbers that found the room in use.
     """
 
     def __init__(self, rank: Rank, decodes: DecodeRanks, backlog: Backlog) -> None:
@@ -42,6 +43,7 @@ class Attempts:
         self.uses: dict[int, tuple[Use, ...]] = {}
         self.noted_s: dict[int, float] = {}
         self.deleted: dict[int, tuple[Use, ...]] = {}
+        self.rejected: dict[int, tuple[int, ...]] = {}
         self.admits_first = False
         self.conflicts: ConflictRelay | None = None
         if rank.config.sizes.dp > 1 and decisions.searches_late(rank.host.profile):
@@ -51,6 +53,16 @@ class Attempts:
         """Would a request without an attempt number get the attempt that decode has announced?"""
         _, orders = self.rank.host.machines.attempt.decide(self._state(number), "RequestArrived", Seen(self, number))
         return ("TakeAnnounced", None) in orders
+
+    def opened(self, own: Incarnation, is_rejected: bool) -> None:
+        """A request has opened its room, or has found it in use."""
+        number, is_numbered = own.room, own.room not in self.rank.numbers
+        if not is_rejected:
+            self.step("NumberedRequestOpened" if is_numbered else "RequestOpened", number)
+            return
+        if is_numbered:
+            self.rejected[number] = (*self.rejected.get(number, ()), own.attempt)[-room_uses.USES_MAX :]
+        self.step("RequestRejected", number)
 
     def meant_by(self, message: Inquiry) -> Incarnation | None:
         """The local incarnation that a message is about. None if it was answered here, or has to wait."""
@@ -105,6 +117,7 @@ class Attempts:
         elif state != UNUSED:
             self.deleted.pop(number, None)
         self.noted_s.pop(number, None)
+        self.rejected.pop(number, None)
 
     # -- actions
 
@@ -296,6 +309,17 @@ class Seen:
         return self.message.addressed.attempt == self.current
 
     @property
+    def names_rejected(self) -> bool:
+        """Does the message have the number of a later attempt that this rank has rejected?"""
+        attempt = self.message.addressed.attempt
+        return attempt > self.current and attempt in self.attempts.rejected.get(self.number, ())
+
+    @property
+    def is_of_rival(self) -> bool:
+        """Is the message the abort of a request that found the room in use on decode?"""
+        return isinstance(self.message, Abort) and self.message.cause == "room_in_use"
+
+    @property
     def is_ahead(self) -> bool:
         """Does the message have a later number, while the room is busy?"""
         return self.rank.machine.is_ahead(self.room, self.message.addressed)
@@ -317,7 +341,8 @@ class Seen:
         return not self.attempts.admits_first and not self.rank.numbers.engine_counts
 
     @property
-    def _may_be_numbered(self) -> bool:
+    def may_be_numbered(self) -> bool:
+        """Could the room's next request come with an attempt number?"""
         return self.number not in self.rank.numbers and self.rank.numbers.engine_counts is not False
 
     @property
@@ -325,7 +350,7 @@ class Seen:
         """Is a later attempt known: of the same replica, or of any if the engine may give the numbers?"""
         attempt = self.message.sender.attempt
         for use in self._uses:
-            if use.theirs.attempt > attempt and (self._may_be_numbered or self._is_from(use.nodes, use.theirs)):
+            if use.theirs.attempt > attempt and (self.may_be_numbered or self._is_from(use.nodes, use.theirs)):
                 return True
         return False
 
@@ -334,7 +359,7 @@ class Seen:
         """Does the message's use supersede that of the current attempt?"""
         attempt = self.message.sender.attempt
         earlier = [use for use in self._uses if use.attempt == self.current and use.theirs.attempt < attempt]
-        return any(self._may_be_numbered or self._is_from(use.nodes, use.theirs) for use in earlier)
+        return any(self.may_be_numbered or self._is_from(use.nodes, use.theirs) for use in earlier)
 
     @property
     def is_duplicate(self) -> bool:

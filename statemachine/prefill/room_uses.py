@@ -44,7 +44,7 @@ def find(uses: Sequence[Use], node: str, theirs: Incarnation) -> Use | None:
     engine = node.partition("/")[0]
     return max(
         (use for use in uses if use.theirs == theirs and is_same_replica(node, theirs.epoch, use.nodes, theirs.epoch)),
-        key=lambda use: (any(each.partition("/")[0] == engine for each in use.nodes), use.attempt),
+        key=lambda use: (node in use.nodes, engine in [each.partition("/")[0] for each in use.nodes], use.attempt),
         default=None,
     )
 

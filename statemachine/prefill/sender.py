@@ -105,6 +105,8 @@ class Sender(Rank):
         ``computed``, except the overall limit. prefill_dp: the DP rank that the router has named to both sides.
         """
         entry = self._admit(pair, self.config.engine, prefill_dp, DRAINING if self.is_draining else None)
+        if self.is_draining and self.endings.orders("KeepListed", "PrefillRejected", entry.incarnation):
+            self._list_dp_rank(entry.incarnation)
         if is_computing:
             self._set_computing(entry, True)
         self.attempts.admits_first = is_computing
@@ -144,8 +146,7 @@ class Sender(Rank):
             return
         if not self.deliver("RequestOpened", own, required):
             return
-        opened = "RequestOpened" if own.room in self.numbers else "NumberedRequestOpened"
-        self.attempts.step(opened if entry.rejected is None else "RequestRejected", own.room)
+        self.attempts.opened(own, entry.rejected is not None)
         for destination in known if known and entry.rejected is None and self.poll(entry) in LIVE else ():
             self.inbox.check(own, destination)
         if config.sizes.dp == 1:
@@ -157,7 +158,13 @@ class Sender(Rank):
             self.deliver("DpConflictFound", own, cause)
             if not self.unique_index and self.endings.orders("ListConflict", "ConflictFound", own):
                 self.registrar.register_dp_rank(own, Placement(dp, is_conflict=True))
-        elif decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
+        else:
+            self._list_dp_rank(own)
+
+    def _list_dp_rank(self, own: Incarnation) -> None:
+        config, profile = self.config, self.host.profile
+        if decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
+            dp = decisions.known_rank(profile, config.dp, config.dp_attention)
             self.registrar.register_dp_rank(own, Placement(dp))
 
     def wanted(self, pair: Pair) -> int:
@@ -214,11 +221,14 @@ class Sender(Rank):
         self.chunks.write_ended(incarnation, outcome)
 
     def keep_alive(self, entry: Entry) -> None:
-        """Renew the timeout of a request that has made progress since the last check."""
+        """Renew the timeout of a request that has made progress since the last check.
+
+        Decode sends no keep-alives to a dummy CP rank. It renews by itself, and fails when its group does.
+        """
         own = entry.incarnation
         destinations = sum(bool(each.pages) for each in self.decodes.of(own))
         completed = entry.chunks * destinations + entry.extra_writes - self.rooms[own.room].local.outstanding
-        if (entry.is_computing and not self.is_stalled) or completed > entry.progress:
+        if ((entry.is_computing or self.config.cp) and not self.is_stalled) or completed > entry.progress:
             entry.progress = completed
             self.deliver("ProgressMade", own)
 

@@ -354,12 +354,14 @@ class Rank(ABC):
         """React to a new poll state, and report it to the client."""
 
     def _deleted(self, room: Room) -> None:
-        """A tombstone has expired or was evicted. Remember its attempt if messages or writes for it may still come."""
-        is_kept = room.local.poll in UNOWNED and self.key is KEYS[True]
-        if is_kept and (
-            room.local.cause or self.numbers.remembers(room[0][0]) or not all(map(self.answers, self.others(room)))
-        ):
-            self.numbers.remember(room.incarnation, room.local.cause)
+        """A tombstone has expired or was evicted. Remember its attempt if messages or writes for it may still come,
+        or if this rank has counted several, so that it does not give their numbers again.
+        """
+        own, local = room
+        if local.poll in UNOWNED and self.key is KEYS[True]:
+            was_reused = self.numbers.remembers(own.room) or (own.attempt > 0 and own.room in self.numbers)
+            if local.cause or was_reused or not all(map(self.answers, self.others(room))):
+                self.numbers.remember(own, local.cause)
 
     def answers(self, other: Counterpart) -> bool:
         """Has this peer answered its last heartbeat?"""
