@@ -64,7 +64,6 @@ ATTRIBUTES: Final = {
     "disaggregation.decode.DecodeRequest": "req kv_receiver",
     "disaggregation.prefill.PrefillBootstrapQueue": "scheduler metadata_buffers",
     "disaggregation.utils.MetadataBuffers": "output_hidden_states",
-    "managers.scheduler.Scheduler": "enable_overlap device_module",
     "managers.schedule_batch.Req": "kv session disagg_kv_sender disagg_prefill_dp_rank origin_input_ids "
     "origin_input_ids_unpadded output_ids lora_id multimodal_inputs input_embeds",
 }
@@ -83,6 +82,7 @@ MEMBERS: Final = {
     "managers.schedule_batch.ReqKvInfo.holds_kv|managers.req.ReqKvInfo.holds_kv": (),
     "managers.scheduler.Scheduler._engine_paused|managers.scheduler_components.pause_state.PauseState.paused": (),
     "mem_cache.base_prefix_cache.BasePrefixCache.claim_kv_row": ("self", "req"),
+    f"{PREALLOCATION}._send_waits_for_forward|managers.scheduler.Scheduler.enable_overlap": (),
     "plugins.hook_registry.HookRegistry.apply_hooks": (),
     **{f"{kind}.{name}": () for kind, names in ATTRIBUTES.items() for name in names.split()},
 }
