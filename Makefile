@@ -144,6 +144,7 @@ matrix: $(FULL_STAMP)
 
 mutants: $(FULL_STAMP)
 	@$(RUN) pytest -q -s tests/quality/test_mutants.py
+	@PYTHONPATH=tests OPENBLAS_NUM_THREADS=1 $(VENV_PYTHON) -P -m mutation.sample $(ARGS)
 
 generated: $(FULL_STAMP)
 	@$(VENV_PYTHON) -P tests/quality/generated.py $(ARGS)

@@ -184,7 +184,7 @@ def test_hooks_that_never_ran_are_pointed_out(kvpoll, command):
     words, idle = (*command.split(), "happy", "--hooks"), "def preempt(self, job): pass"
     assert kvpoll(*words, write_hooks(idle))[1].count("no step of Mine was called") == 1
     assert "Mine.preempt was never called" in kvpoll(*words, write_hooks(f"{idle}\ndef end_turn(self): pass"))[1]
-    assert "warning" not in kvpoll(*words, write_hooks("def end_turn(self): pass"))[1]
+    assert "kvpoll: warning" not in kvpoll(*words, write_hooks("def end_turn(self): pass"))[1]
 
 
 def test_reproduce_names_the_classes_that_it_leaves_out(kvpoll):

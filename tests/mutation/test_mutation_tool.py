@@ -1,0 +1,57 @@
+"""The switches change exactly one thing each, and only a real failure counts as a catch."""
+
+import os
+
+from mutation import trials
+from mutation.switches import Switches
+
+SOURCE = """
+def keep(kept, host, number):
+    host.mark("ignored")
+    if number > 0 and not number % 2:
+        kept.append(number or None)
+"""
+
+
+def kept_by(switches):
+    namespace = {}
+    switches.execute(SOURCE, "<example>", "example", namespace)
+
+    def kept(*numbers):
+        result = []
+        for number in numbers:
+            namespace["keep"](result, type("Host", (), {"mark": str}), number)
+        return result
+
+    return kept
+
+
+def test_each_operand_is_forced_both_ways_and_each_call_removed():
+    switches, results = Switches(), {}
+    kept = kept_by(switches)
+    assert kept(-2, 1, 2) == [2]
+    for number, mutant in switches.mutants.items():
+        switches.active = number
+        results[mutant.name] = kept(-2, 1, 2)
+    assert results == {
+        "example keep: number > 0 -> false": [],
+        "example keep: number > 0 -> true": [-2, 2],
+        "example keep: not number % 2 -> false": [],
+        "example keep: not number % 2 -> true": [1, 2],
+        "example keep: kept.append(number or None) -> removed": [],
+    }
+
+
+def test_only_a_check_that_passes_unchanged_and_fails_with_the_mutant_catches_it():
+    switches = Switches()
+    kept = kept_by(switches)
+    checks = {
+        "broken": lambda: f"always {kept(-2, 1, 2)}",
+        "blind": lambda: kept(-2, 1, 2) * 0 or "",
+        "odd": lambda: "kept" if kept(1) else "",
+        "even": lambda: "" if kept(2) else os._exit(1),
+    }
+    baselines = {name: trials.baseline(switches, check) for name, check in checks.items()}
+    assert sorted(trials.chosen(3, baselines, 60)) == ["blind", "odd"]
+    everything = {name: (check, baselines[name]) for name, check in checks.items()}
+    assert [trials.first_catch(switches, mutant, everything) for mutant in (1, 3, 4)] == ["", "odd: kept", "even: hang"]

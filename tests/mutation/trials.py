@@ -1,0 +1,114 @@
+"""Runs checks in forked processes: once unchanged, to see which mutants each reaches, and then against a mutant."""
+
+from __future__ import annotations
+
+import contextlib
+import multiprocessing
+import os
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, NamedTuple
+
+from mutation.switches import Switches
+
+Check = Callable[[], str]
+"""A simulation, an exploration or a test. It returns what is wrong, or ""."""
+
+WALL_S = 180
+"""A check that takes longer is blocked."""
+
+
+class Baseline(NamedTuple):
+    """A check on the unchanged code: what is wrong, its CPU time, and the mutants that it reaches as a bit set."""
+
+    problem: str
+    cpu_s: float
+    reached: int
+
+
+def _forked(results: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+    """Yield what a generator yields in a child process, until that ends, dies or blocks."""
+    reader, writer = multiprocessing.Pipe(duplex=False)
+    if not (child := os.fork()):
+        try:
+            os.setpgid(0, 0)
+            for stream in (1, 2):
+                os.dup2(os.open(os.devnull, os.O_WRONLY), stream)
+            for result in results():
+                writer.send(result)
+        finally:
+            os._exit(0)
+    writer.close()
+    try:
+        with reader, contextlib.suppress(EOFError):
+            while reader.poll(WALL_S):
+                yield reader.recv()
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(child, signal.SIGKILL)
+        os.waitpid(child, 0)
+
+
+def _problem_of(check: Check, cpu_s: float) -> str:
+    signal.setitimer(signal.ITIMER_PROF, cpu_s)  # its signal ends the process
+    try:
+        return check()
+    except Exception as error:
+        return f"crash: {type(error).__name__}"
+
+
+def baseline(switches: Switches, check: Check) -> Baseline:
+    """Run a check unchanged. It gets a process of its own, so that no cache hides what it reaches."""
+
+    def measured() -> Iterator[Baseline]:
+        switches.reached.clear()
+        problem = _problem_of(check, WALL_S)
+        yield Baseline(problem, time.process_time(), sum(1 << each for each in list(switches.reached)))
+
+    return next(_forked(measured), Baseline("hang", WALL_S, 0))
+
+
+def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> list[str]:
+    """The passing checks that reach a mutant, up to a CPU budget.
+
+    Cheap checks resemble each other, so the next one is always that which reaches most new code for its time.
+    """
+    left = {name: each for name, each in baselines.items() if each.reached >> mutant & 1 and not each.problem}
+    names, covered = [], 0
+    while left and budget_s > 0:
+        gain, name = max(((each.reached & ~covered).bit_count() / each.cpu_s, name) for name, each in left.items())
+        covered = covered | left[name].reached if gain else 0
+        if gain:
+            names.append(name)
+            budget_s -= left.pop(name).cpu_s
+    return names
+
+
+def first_catch(switches: Switches, mutant: int, checks: Mapping[str, tuple[Check, Baseline]]) -> str:
+    """The first of these checks that fails with a mutant, as "check: problem"; or "" if the mutant survives.
+
+    A failure counts only if the check also fails alone, and passes again without the mutant.
+    """
+
+    def problems(names: list[str], active: int | None) -> Iterator[str]:
+        def run() -> Iterator[str]:
+            switches.active = active
+            for check, unchanged in map(checks.get, names):
+                if problem := _problem_of(check, 3 + 10 * unchanged.cpu_s):
+                    yield problem
+                    return
+                yield ""
+
+        yield from _forked(run)
+        yield "hang"
+
+    left = list(checks)
+    while left:
+        name = next((name for name, problem in zip(left, problems(left, mutant), strict=False) if problem), None)
+        if name is None:
+            break
+        if (problem := next(problems([name], mutant))) and not next(problems([name], None)):
+            return f"{name}: {problem}"
+        left = left[left.index(name) + 1 :]
+    return ""

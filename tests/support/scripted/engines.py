@@ -1,0 +1,296 @@
+"""Simulated engines that make the calls of a script."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from dataclasses import dataclass
+
+from kvpoll.runtime import DecodeTransfer, KVPoll, RankGroup
+from kvpoll.sim.schedulers.worker import Job, Worker, rank_config
+from kvpoll.sim.simulator.cluster import Cluster
+from kvpoll.sim.simulator.engines import DecodeEngine, PrefillEngine
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.prefill.sender import Sender
+from kvpoll.statemachine.ranks.host import Request
+
+START_S = 5.0
+"""Time 0 of a script. All ranks have registered by then."""
+
+FIRST_ROOM = 7_000_000
+STEP_S = 0.005
+CHUNK_PAGES = 2
+
+
+@dataclass(frozen=True, eq=False)
+class Leg:
+    """One side of a request: what its engine does, and what it must observe. Times are seconds of the script."""
+
+    engine: str
+    ends: str = "ok"  # a pattern for "ok" or the failure cause; "" if the engine declines the request or dies
+    by: float = 0.2  # the latest time of that end
+    after: float = 0.0  # the earliest
+    free_by: float | None = None  # when the pages must be free; by default, soon after the end
+    at: float = 0.0  # the admission
+    room: int = 0
+    attempt: int = 0
+    dp: int = 0
+    named_dp: int | None = None
+    pages: int = 4
+    wait_s: float = 0.0  # from "ready" until it has pages
+    gap_s: float = 0.0  # between two chunks
+    device_s: float = 0.0  # until the device is done with pages that the rank was given
+    device_fails: bool = False
+    computes_s: float | None = None  # prefill computes the prompt at once, before decode gets the request
+    hold_s: float = 0.0  # decode generates for so long
+    abort_at: float | None = None  # on the engine's last rank
+    releases: bool = False  # instead of that abort
+    declines: str = ""  # with this cause, instead of admitting it
+    takes_held_pages: bool = False  # by mistake, decode publishes the pages of another request
+
+
+class Part(Job):
+    """One rank's part of a leg, with the methods of ``Transfer`` that ``RankGroup`` uses."""
+
+    given_up_as = None
+    is_released = False
+
+    def __init__(self, worker, leg, request):
+        self.worker, self.rank, self.leg, self.lent = worker, worker.rank, leg, []
+        super().__init__(request, Incarnation(*worker.pair_of(request), worker.rank.epoch))
+        self.is_decode, self.seen = leg.engine[0] == "D", (KVPoll.Bootstrapping, None)
+
+    __class__ = property(lambda self: DecodeTransfer if self.is_decode else Part)
+    failure = property(lambda self: self.seen[1])
+    pages_free = property(lambda self: not self.lent)
+
+    def poll(self):
+        if not self.is_released and not self.entry.is_committed:
+            assert self.rank.report(self.entry) == self.seen, "the rank's events and its report differ"
+        return self.seen[0]
+
+    def aux(self):
+        return self.entry.row
+
+    def abort(self, cause):
+        self.given_up_as = self.given_up_as or cause
+        self.rank.abort(self.pair, cause)
+
+    def commit(self):
+        self.rank.commit(self.pair)
+
+    def release(self):
+        self.is_released = True
+        self.rank.release(self.pair)
+
+    def admit(self):
+        leg = self.leg
+        self.worker.by_pair[self.pair] = self
+        if self.is_decode:
+            self.entry = self.rank.admit(self.pair, "P0", leg.named_dp)
+            return
+        self.entry = self.rank.admit(self.pair, leg.computes_s is not None, leg.named_dp)
+        if leg.computes_s is not None:
+            self.worker.later(leg.computes_s, self.rank.computed, self.pair)
+
+    def start(self):
+        """Allocate the pages, and give them to the rank."""
+        if self.is_released:
+            return
+        kv = self.worker.kv
+        self.pages = kv.reserve(self.own, self.leg.pages)
+        if self.is_decode:
+            pages = kv.spread(next(iter(kv.held.values())) if self.leg.takes_held_pages else self.pages)
+            self.lent += pages
+            self.rank.publish(self.pair, pages, self._device(lambda: None))
+        else:
+            if self.leg.ends == "ok" and not self.worker.host.topology.mla and not self.rank.config.cp:
+                assert self.leg.pages <= self.rank.wanted(self.pair) <= len(kv.spread(self.pages))
+            self._send(0)
+
+    def _send(self, first):
+        if self.is_released:
+            return
+        end = first + CHUNK_PAGES
+        pages = self.worker.kv.spread(self.pages, first, end)
+        self.lent += pages
+        is_computed = self._device(lambda: self.worker.compute(self, first, self.pages[first:end]))
+        self.rank.send(self.pair, pages, end >= len(self.pages), None, is_computed)
+        if end < len(self.pages):
+            self.worker.later(self.leg.gap_s, self._send, end)
+
+    def _device(self, work):
+        """Have the device do some work. Returns the function that reports its end, or None if it has ended."""
+        if not self.leg.device_s:
+            work()
+            return None
+        done = []
+        self.worker.later(self.leg.device_s, lambda: done.append(work()))
+
+        def is_done():
+            if done and self.leg.device_fails:
+                raise RuntimeError("the device has failed")
+            return bool(done)
+
+        return is_done
+
+    def free(self):
+        """Reuse the pages, and repeat the calls that must have no effect on a released request."""
+        rank, spare = self.rank, (-1,)
+        self.abort("too_late")
+        self.release()
+        self.lent += spare
+        if self.is_decode:
+            self.commit()
+            rank.publish(self.pair, spare)
+        else:
+            rank.computed(self.pair)
+            rank.send(self.pair, spare, True)
+        assert not self.lent, "the rank keeps pages of a released request"
+        del self.worker.by_pair[self.pair], self.worker.jobs[self.request.rid]
+        if self.pages:
+            self.worker.kv.release(self.own)
+
+
+class ScriptedWorker(Worker):
+    """One rank of a scripted engine. reported_health: what ``can_serve`` was when the rank last announced a change."""
+
+    def __init__(self, engine, group, node):
+        super().__init__(engine, node)
+        place = dict.fromkeys(("pp", "tp", "cp"), 0) | {each[:2]: int(each[2:]) for each in node.split("/")[1:]}
+        config = rank_config(engine, node, **place | {"dp": group.dp})
+        self.rank = (Receiver if node[0] == "D" else Sender)(self.host, self, self.host.configured(config))
+        self.group = RankGroup(self.host, self._all_gather)
+        self.message = self.everyone = None
+        self.reported_health = self.health
+
+    health = property(lambda self: self.rank.can_serve() and not self.rank.is_draining)
+
+    def _all_gather(self, message):
+        """A simulated collective cannot block, so a first step only hands in the message, and raises."""
+        self.message, everyone, self.everyone = message, self.everyone, None
+        if everyone is None:
+            raise BlockingIOError
+        return everyone
+
+    def later(self, delay_s, function, *arguments):
+        """Make a call after a delay, if the rank still runs."""
+
+        def call():
+            if not self.rank.timers.stopped:
+                function(*arguments)
+                self.host.cluster.wake(self)
+
+        if delay_s < math.inf:
+            self.host.after(delay_s, call)
+
+    def accept(self, command):
+        assert command == ("drain",)
+        for worker in self.host.cluster.replica(self.engine.name, self.rank.config.dp):
+            worker.rank.drain()
+
+    def begin(self, leg):
+        room = FIRST_ROOM + leg.room
+        request = Request(f"{leg.room}/{leg.attempt}", (room, leg.attempt), 0.0, 0, 0, 0, 0, 0, 0)
+        if leg.declines and self.node[0] == "P":
+            self.rank.decline(room, leg.declines, "a reason", leg.named_dp)
+        elif leg.declines:
+            self.rank.decline(self.pair_of(request), "P0", leg.named_dp)
+        else:
+            part = self.jobs[request.rid] = Part(self, leg, request)
+            self.group.add(request.rid, part).admit()
+            return part
+        return None
+
+    def polled(self, pair, poll, cause):
+        if pair in self.by_pair and poll in KVPoll.__members__:
+            self.by_pair[pair].seen = KVPoll[poll], cause
+        self.host.cluster.wake(self)
+
+    def pages_freed(self, own, pages, were_taken):
+        for page in pages:
+            self.by_pair[own.pair].lent.remove(page)
+        self.host.cluster.wake(self)
+
+    def committed(self, entry):
+        self.by_pair[entry.incarnation.pair].chunks += 1
+        self.read_pages(self.rank, entry)
+
+    def health_changed(self):
+        self.reported_health = self.health
+        super().health_changed()
+
+
+class _Scripted:
+    def make_worker(self, group, node, cp, tp):
+        return ScriptedWorker(self, group, node)
+
+
+class _Prefill(_Scripted, PrefillEngine):
+    pass
+
+
+class _Decode(_Scripted, DecodeEngine):
+    pass
+
+
+class ScriptedCluster(Cluster):
+    """ended: leg -> its result and time. freed: leg -> when its pages were free. audit: is called after each step."""
+
+    def __init__(self, world, audit):
+        super().__init__(world)
+        self.ended, self.freed, self._awake, self._audit = {}, {}, set(), audit
+
+    def make_prefill(self, number):
+        return _Prefill(self.world, number)
+
+    def make_decode(self, number):
+        return _Decode(self.world, number)
+
+    def replica(self, name, dp):
+        engine = self.engine(name)
+        return [each for each in engine.workers.values() if engine.up and each.rank.config.dp == dp]
+
+    def begin(self, leg):
+        *_, last = [worker.begin(leg) for worker in self.replica(leg.engine, leg.dp)]
+        if leg.abort_at is not None:
+            last.worker.later(leg.abort_at - leg.at, last.release if leg.releases else lambda: last.abort("aborted"))
+
+    def wake(self, worker):
+        key = worker.engine.name, worker.rank.config.dp
+        if key not in self._awake:
+            self._awake.add(key)
+            self.world.after(STEP_S, self._step, key)
+
+    def _step(self, key):
+        self._awake.remove(key)
+        workers, agreed = self.replica(*key), set()
+        for worker in workers:
+            with contextlib.suppress(BlockingIOError):
+                worker.group.step()
+        messages = [worker.message for worker in workers]
+        for worker in workers:
+            worker.everyone = messages
+            events = worker.group.step()
+            agreed.add(tuple((each.rid, each.kind, each.cause) for each in events))
+            for event in events:
+                self._act(worker, event.transfer, event)
+            self._audit(worker)
+        assert len(agreed) <= 1, "the ranks of a group disagree"
+
+    def _act(self, worker, part, event):
+        leg, now = part.leg, self.world.now - START_S
+        self.wake(worker)
+        if event.kind == "ready":
+            worker.later(leg.wait_s, part.start)
+        elif event.kind == "free":
+            self.freed[leg] = now
+            part.free()
+        else:
+            self.ended[leg] = "ok" if event.kind == "succeeded" else event.cause.partition(":")[0], now
+            if event.kind == "succeeded" and part.is_decode:
+                part.commit()
+                part.abort("too_late")
+                assert part.lent and part.chunks == 1, "a committed request must keep its pages, and commit once"
+                worker.later(leg.hold_s, part.release)
