@@ -30,7 +30,7 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo example test test-slow test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants generated reductions tlc clean site
+.PHONY: help demo example test test-slow test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants scripted generated reductions tlc clean site
 
 help::
 	@echo 'Try it:'
@@ -70,7 +70,8 @@ help::
 	@echo '  make soak-hosts       10,000 requests and 50 faults between two hosts, over tcp, NIXL and Mooncake'
 	@echo
 	@echo 'Check the checkers:'
-	@echo '  make mutants          check that each invariant catches a deliberate mistake'
+	@echo '  make mutants          measure how many chosen and random bugs the checks catch'
+	@echo '  make scripted         run all scripted simulations, of which make test runs a seventh'
 	@echo '  make reductions       compare the verdicts of the explorer with and without its reductions (ARGS selects cases)'
 	@echo '  make tlc              check a pair of ranks with TLC and compare with the explorer (ARGS="sglang-0.5.23")'
 	@echo '  make sameness         the branches of statemachine/ that only real engines execute, into reports/sameness.md (an hour)'
@@ -145,6 +146,9 @@ matrix: $(FULL_STAMP)
 mutants: $(FULL_STAMP)
 	@$(RUN) pytest -q -s tests/quality/test_mutants.py
 	@PYTHONPATH=tests OPENBLAS_NUM_THREADS=1 $(VENV_PYTHON) -P -m mutation.sample $(ARGS)
+
+scripted: $(FULL_STAMP)
+	@ALL_SCRIPTS=1 $(RUN) pytest tests/quality/test_scripted.py $(ARGS)
 
 generated: $(FULL_STAMP)
 	@$(VENV_PYTHON) -P tests/quality/generated.py $(ARGS)

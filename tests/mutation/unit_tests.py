@@ -15,7 +15,11 @@ FILES = (
     "cover/sim/schedulers/test_*.py",
     "cover/sim/simulator/test_sim_[bcdfnt]*.py",  # test_sim_run.py compares traces
     "cover/runtime/endpoint/test_*.py",
+    "cover/runtime/bootstrap/test_bootstrap_s*.py",
+    "cover/runtime/test_control_heartbeat.py",
     "cover/runtime/test_host.py",
+    "cover/runtime/test_whose_fault.py",
+    "cover/runtime/transports/test_long_prompts.py",
     "cover/runtime/test_writes.py",
     "cover/runtime/transports/test_path_proofs.py",
     "cover/runtime/transports/test_reads.py",
@@ -46,5 +50,7 @@ def with_checks(use: Callable[[Mapping[str, Check]], None]) -> None:
             return True
 
     files = [str(path) for pattern in FILES for path in sorted(Path(__file__).parents[1].glob(pattern))]
-    if status := pytest.main(["-qs", "--tb=line", "-m", "not slow and not engines", *files], [Plugin]):
+    if status := pytest.main(
+        ["-qs", "--disable-warnings", "--tb=line", "-m", "not slow and not engines", *files], [Plugin]
+    ):
         raise SystemExit(status)

@@ -45,7 +45,9 @@ def test_the_reference_holds_in_every_order(name: str) -> None:
     found = explored(name)
     assert not found.stopped and {name: each.text for name, each in found.broken.items()} == {}
     assert set(found.unfired) <= {"clock_offset"}, "a fault that never strikes"
-    assert found.unjudged.keys() <= {"S2", "S7", "L3", "L4", "L5", "L6", "L7", "L10", "L11", "R2", "R3"}
+    has_no_failure = name == "dp-plain-replicas"
+    assert ("L2" in found.unjudged) == has_no_failure
+    assert found.unjudged.keys() <= {"L2", "S2", "S7", "L3", "L4", "L5", "L6", "L7", "L10", "L11", "R2", "R3"}
 
 
 def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() -> None:

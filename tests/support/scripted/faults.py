@@ -37,6 +37,9 @@ def lost_messages():
             legs = [first("aborted", 2.1, abort_at=2, **stage), second("aborted", 5, **stage)]
             loss = [fault("message_loss", legs[0].engine, 1, 2, message=message)]
             yield Case(f"the {message} of an abort is lost, wait {wait_s}, {name}", legs, topology, loss, silent_from=6)
+        legs = [P("aborted", 1.1, abort_at=1), D("aborted", 1.1)]
+        loss = [fault("message_loss", "D0", 0, 1, message="WriteGrant", count=9)]
+        yield Case(f"prefill aborts while it lacks a grant, {name}", legs, topology | {"transport": "unfenced"}, loss)
         twice = [fault("message_duplicate", "*", 0, 9, share=1.0)]
         yield Case(f"all messages come twice, {name}", served(0), topology | {"transport": "unfenced"}, twice)
 
@@ -69,6 +72,19 @@ def partitions():
         [cut(1, 0.1, "connection_refused")],
         {"heartbeat_retry_s": 0.2},
     )
+
+
+def dummy_ranks():
+    """With MLA, P0/tp1 writes nothing. Decode succeeds without it, but prefill's group needs it."""
+    for (name, counting), for_s, slow_s in product(COUNTING.items(), (5, 25), (0, 9)):
+        topology = {"prefill": {"tp": 2}, "mla": True} | counting
+        faults = [fault("partition", "P0/tp1", 0, for_s, peer="D0")]
+        legs = [P(by=for_s + slow_s + 3, gap_s=slow_s), D(by=for_s + slow_s + 3)]
+        yield Case(f"a dummy rank is cut off for {for_s} s, {slow_s}, {name}", legs, topology, faults)
+    leaves = [(1, lambda cluster: cluster.rank("D0").peers.ended("P0/tp1", 0))]
+    yield Case("a dummy rank leaves early", served(0, 0, 5.2, gap_s=5), SHAPES["mla"], calls=leaves)
+    legs = [P("aborted", 2.1, gap_s=5), D("aborted", 2.1, abort_at=2)]
+    yield Case("an abort does not wait for a dummy rank that has left", legs, SHAPES["mla"], calls=leaves)
 
 
 def bystanders():
@@ -220,7 +236,7 @@ def starvation():
             fenced,
             late,
             calls=calls,
-            facts=serves("D0", (12, False), (17, True)),
+            facts=serves("D0", (12, False), (15, False), (17, True)),
         )
     renew = [(1, lambda cluster: cluster.rank("D0").generations.replace())]
     closed = [
@@ -362,6 +378,7 @@ def unusable_peers():
 FAMILIES = (
     lost_messages,
     partitions,
+    dummy_ranks,
     bystanders,
     crashes,
     failed_writes,

@@ -133,8 +133,8 @@ def sudden_stops():
             most={"KeepAliveAck": 0},
             breaks=["S10", "R1", "L2"],
         )
-    illegal = [(1, lambda cluster: cluster.rank("P0").deliver("PagesReserved", Incarnation(FIRST_ROOM, 0, 0)))]
-    legs = [*served(0, 0, 1.1, ends="illegal_fact", gap_s=9), *served(2)]
+    illegal = [(1, lambda cluster: cluster.rank("P0").deliver("WritePosted", Incarnation(FIRST_ROOM, 0, 0)))]
+    legs = [*served(0, 0, 1.1, ends="illegal_fact", wait_s=9), *served(2)]
     yield Case("an illegal fact fails only its request", legs, calls=illegal, breaks=["S10"])
 
 

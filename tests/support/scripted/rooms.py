@@ -102,6 +102,8 @@ def one_sided_attempts():
 
 
 def late_legs():
+    legs = [D("aborted", abort_at=0.1), P(at=3, by=12.3, attempt=1), D(at=3, by=12.3, attempt=1, wait_s=9)]
+    yield Case("a retry without memory is confirmed in time", legs, COUNTING["uncounted"], values={"reuse_wait_s": 0.1})
     two = {"decode": {"count": 2}}
     for at in (1, 3, 9):
         legs = [P(at=2, by=5.2, attempt=1, gap_s=3), D(by=5.2, attempt=1), Leg("D1", "room_.*", at + 0.1, at=at)]
@@ -150,6 +152,7 @@ def wrong_dp_ranks():
             most={"POST": 45},
             silent_from=135,
         )
+    yield Case("a prefill without DP ignores the named rank", [P(named_dp=3), D(named_dp=3)])
     for name in ("dp by room", "dp by lookup"):
         yield Case(
             f"the router names a DP rank, {name}",
