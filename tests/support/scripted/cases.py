@@ -22,7 +22,7 @@ NEVER = float("inf")
 QUIET_S = 1000
 """Longer than all timeouts and tombstones after the last leg."""
 
-LONG_MEMORIES = ("_forgotten", "dropped", "machine")
+LONG_MEMORIES = ("_forgotten", "deleted", "dropped", "machine")
 """The attributes that may name a room on an idle rank. Each has a size limit."""
 
 SHAPES = {
