@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import subprocess
 import sys
+import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,13 +16,16 @@ import requests
 from asking import alone, answered, counting
 from deployments import BEGIN, COUNT, MODELS, PROMPTS, running, served
 from images import chat, make_placing
+from packaging.version import Version
+from sglang_legs import until
 from support.markers import in_ci
 
 from kvpoll.engines.vllm import releases
 from kvpoll.spec.source import BadInput
+from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Refused
-from kvpoll.staging.servers.vllm import VLLMPair
+from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
 KINDS = {"attention": "llama", "all-windows": "window", "some-windows": "some-windows", "mamba": "granite"}
 
@@ -41,6 +47,31 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
             assert answered(pair, BEGIN, COUNT) == alone(pair, BEGIN, COUNT)
         is_tested = ".".join(version.split(".")[:2]) in releases.INTERNALS.tested
         assert ("has not been tested" not in pair.decode.log.read_text()) == is_tested
+
+
+def test_a_server_is_ready_unless_it_refuses_requests(model: Path, tmp_path: Path) -> None:
+    """From 0.36 on, a pause that does not keep requests refuses new ones. Every release does so while it shuts down."""
+
+    class Pausable(VLLM):
+        def start(self, main, arguments, environment):
+            super().start(main, arguments, environment | {"VLLM_SERVER_DEV_MODE": "1"})
+
+    def await_probes(ready: int) -> None:
+        urls = f"{server.url}/health", f"{server.url}/ready", f"http://127.0.0.1:{port}/ready"
+        time.sleep(1)
+        until(lambda: [requests.get(each, timeout=30).status_code for each in urls] == [200, ready, ready])
+
+    transfer = {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"}
+    transfer |= {"kv_role": "kv_both", "kv_connector_extra_config": {"ready_port": (port := free_port())}}
+    refuses = Version(releases.version()).release >= (0, 36)
+    with closing(Pausable("both", model, tmp_path, transfer, ["--shutdown-timeout", "600"])) as server:
+        server.wait_ready()
+        for route in ("pause?mode=wait", "resume", "pause?mode=keep", "pause?mode=abort", "resume"):
+            requests.post(f"{server.url}/{route}", timeout=60).raise_for_status()
+            await_probes(503 if refuses and route.endswith(("wait", "abort")) else 200)
+        asyncio.run(server.complete(BEGIN, 1, {"do_remote_decode": True}))  # its blocks delay the exit
+        os.kill(server.pid, signal.SIGTERM)
+        until(lambda: "shutting down" in requests.get(f"http://127.0.0.1:{port}/ready", timeout=30).text)
 
 
 def test_an_image_that_only_prefill_has_is_served_where_vllm_passes_on_its_positions(tmp_path: Path) -> None:

@@ -356,3 +356,35 @@ def test_only_a_duplicate_is_computed_under_the_policy_fail(start: Start, cause:
         run(lambda: "r" in decode.ended, decode)
     assert decode.ended["r"].finish_reason == end and not decode.loaded.get("r")
     run(lambda: not decode.held and not prefill.held)
+
+
+@pytest.mark.parametrize("when", ["during", "after"])
+def test_a_second_decode_engine_computes_a_duplicate_and_leaves_the_transfer_alone(start: Start, when: str) -> None:
+    prefill, owner, other, asked = start("prefill"), start("decode"), start("decode"), prompt(70, 3)
+    told = computed(prefill, "r", asked)
+    with holding_writes(prefill) as posted:
+        owner.add("r", asked, told)
+        run(lambda: posted, owner)
+        if when == "during":
+            other.add("r", asked, told)
+            run(lambda: is_loading(other, "r"), other)
+    run(lambda: "r" in owner.ended)
+    if when == "after":
+        other.add("r", asked, told)
+    run(lambda: "r" in other.ended and not any(each.held for each in ENGINES))
+    assert is_served(owner, "r") and is_served(other, "r")
+    assert [transfers(each) for each in ENGINES] == [{"ok": 1}, {"ok": 1}, {"room_in_use": 1}]
+
+
+def test_a_rejection_on_another_decode_engine_spares_a_queued_request(start: Start) -> None:
+    prefill, owner, other, asked = start("prefill"), start("decode"), start("decode"), prompt(70, 4)
+    told, waiters = computed(prefill, "r", asked), own(prefill.ranks[0]).sender.endpoint.rank.decodes.waiters
+    with mock.patch.object(owner.scheduler.kv_cache_manager, "allocate_slots", return_value=None):
+        owner.add("r", asked, told)
+        run(lambda: waiters)
+        other.add("notice", [0], told)
+        other.scheduler.finish_requests("notice", RequestStatus.FINISHED_ABORTED)
+        run(lambda: transfers(other) == {"declined": 1})
+        steps(200)
+    run(lambda: "r" in owner.ended)
+    assert is_served(owner, "r") and transfers(owner) == {"ok": 1}

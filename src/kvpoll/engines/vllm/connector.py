@@ -376,7 +376,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return identity.Identity(digest, (*traits, *more.items()))
 
     def get_handshake_metadata(self) -> Bootstrap | None:
-        return Bootstrap(self.bootstrap) if self.bootstrap else None
+        """Only from the first stage: in a MultiConnector, most other members refuse metadata of a later one."""
+        return Bootstrap(self.bootstrap) if self.bootstrap and not self.place.pp else None
 
     @contained()
     def bind_connector_metadata(self, connector_metadata: Any) -> None:

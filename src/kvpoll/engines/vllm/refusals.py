@@ -46,4 +46,8 @@ class Call(http_calls.Call):
         params = None if self._has_result else self.fields("kv_transfer_params").get("kv_transfer_params")
         if isinstance(params, dict) and params.get("do_remote_prefill"):
             client = self.scope["app"].state.engine_client
-            await client.notify_kv_transfer_request_rejected(f"kvpoll-refused-{uuid.uuid4().hex}", params)
+            # The rank that the router has named may have this room from another API process.
+            ranks = {b"%d" % rank: rank for rank in range(len(getattr(client.engine_core, "core_engines", ())))}
+            rank = ranks.get(dict(self.scope["headers"]).get(b"x-data-parallel-rank", b""))
+            rid = f"kvpoll-refused-{uuid.uuid4().hex}"
+            await client.notify_kv_transfer_request_rejected(rid, params, data_parallel_rank=rank)
