@@ -16,7 +16,9 @@ collect_ignore_glob += (
     if find_spec("sglang") is None
     else []
 )
-collect_ignore = ["day"] if find_spec("vllm") is None and find_spec("sglang") is None else []
+collect_ignore = (
+    ["day", "combinations/test_first_row.py"] if find_spec("vllm") is None and find_spec("sglang") is None else []
+)
 collect_ignore += ["test_example_search.py"] if find_spec("transformers") is None else []
 if find_spec("sglang") is not None:  # before transformers, which remembers a missing torchvision that SGLang 1.0 needs
     import kvpoll.staging.servers.cpu_stubs  # noqa: F401

@@ -81,6 +81,11 @@ $(VLLM)/mooncake/.unpacked: | $(VLLM)/.installed
 	@$(VLLM)/bin/python $(BESIDE) $(@D) $(firstword $(TRANSFER_ENGINES))
 	@touch $@
 
+# SGLang serves /v1/responses only with this package.
+$(SGLANG)/harmony/.unpacked: | $(SGLANG)/.installed
+	@$(SGLANG)/bin/python $(BESIDE) $(@D) openai-harmony==0.0.4
+	@touch $@
+
 .PHONY: test-isolation
 test-isolation: $(SGLANG)/.installed $(VLLM)/nixl/.unpacked $(VLLM)/mooncake/.unpacked
 	@PYTHONPATH='$(abspath $(VLLM))/nixl:$(abspath $(VLLM))/mooncake' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_vllm_isolation.py $(ARGS)
@@ -206,15 +211,28 @@ incidents: $(VLLM)/nixl/.unpacked $(SGLANG)/.installed $(FULL_STAMP) day
 # $(call IN_DAY,vllm) runs Python in an engine's environment, with its router and its built-in connector.
 .PHONY: day test-day
 DAY_OF ?= vllm sglang
-DAY_NEEDS := $(SGLANG)/.deployments $(VLLM)/nixl/.unpacked
-IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath tests/engines):$(abspath tests/compat)':"$$PWD/.venv-$(1)/nixl" \
+DAY_NEEDS := $(SGLANG)/.deployments $(SGLANG)/harmony/.unpacked $(VLLM)/nixl/.unpacked
+IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath tests/engines):$(abspath tests/compat)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
     $(ALONE) .venv-$(1)/bin/python -P
 day: $(DAY_NEEDS) $(FULL_STAMP)
 	@worse=0; for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m day $$engine reports/day.json || worse=1; done; \
 	    $(RUN) kvpoll.reports.pages.day reports; exit $$worse
 
 test-day: $(DAY_NEEDS)
-	@for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m pytest tests/engines/day/test_day.py $(ARGS) || exit 1; done
+	@for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m pytest tests/engines/day/test_day.py \
+	    tests/engines/combinations/test_first_row.py $(ARGS) || exit 1; done
+
+.PHONY: combinations
+COMBINATIONS_OF ?= vllm sglang
+# What vLLM cannot serve on a CPU: an asynchronous pipeline, and offloading with copies that take time.
+FUZZED_ROW = $(VLLM)/bin/kvpoll fuzz --seed 0 --cases 60 --prefill-flags='--pipeline-parallel-size 2 --async-scheduling' \
+    '{"kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": [{"kv_connector": "KvpollConnector"}, {"kv_connector": "OffloadingConnector"}]}}'
+combinations: $(DAY_NEEDS)
+	@failed=0; for engine in $(COMBINATIONS_OF); do $(call IN_DAY,$$engine) -m combinations $$engine $(ARGS) || failed=1; done; \
+	    $(if $(filter vllm,$(COMBINATIONS_OF)),test -n '$(ARGS)' || $(FUZZED_ROW) || failed=1;) exit $$failed
+
+help::
+	@echo '  make combinations     every pair of deployment features, into reports/combinations.md (resumes; ARGS=--help)'
 
 .PHONY: log-messages
 LOGGING := $(addprefix $(SGLANG)/releases/,0.5.10 0.5.13 0.5.23 1.0.1) $(addprefix $(VLLM)/releases/,0.29.0 0.36.0)

@@ -84,7 +84,9 @@ class Command(Server):
 
 def run_router(arguments: list[str], module: str) -> None:
     more = ["--host", "127.0.0.1", "--policy", "round_robin", "--prometheus-host", "127.0.0.1"]
-    os.execv(sys.executable, [sys.executable, "-m", module, *arguments, *more, "--prometheus-port", str(free_port())])
+    # SGLang's router would import all of SGLang, only to see whether it can trace.
+    code = f"import runpy, sys; sys.modules['sglang'] = None; runpy.run_module({module!r}, run_name='__main__')"
+    os.execv(sys.executable, [sys.executable, "-c", code, *arguments, *more, "--prometheus-port", str(free_port())])
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""The support table of docs/engines.md on real SGLang servers. ``make test-deployments`` runs all of it."""
+"""The features of docs/engines.md that ``combinations`` lacks, on real SGLang servers: ``make test-deployments``."""
 
 from __future__ import annotations
 

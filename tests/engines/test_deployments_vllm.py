@@ -1,4 +1,4 @@
-"""The support table of docs/engines.md on real vLLM servers. ``make test-deployments`` runs all of it."""
+"""The features of docs/engines.md that ``combinations`` lacks, on real vLLM servers: ``make test-deployments``."""
 
 from __future__ import annotations
 
@@ -27,14 +27,13 @@ from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Refused, prompt
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
-TP2, PP2, DP2 = (["--" + name + "-parallel-size", "2"] for name in ("tensor", "pipeline", "data"))
+TP2, DP2 = (["--" + name + "-parallel-size", "2"] for name in ("tensor", "data"))
 NODES = [*TP2, "--nnodes", "2"]
 FLAGS = {"granite": ["--no-enable-prefix-caching"]}
 
 TABLE = {
     "prefill-on-two-nodes+decode-dp": ("llama", NODES, DP2),
     "prefill-dp+decode-on-two-nodes": ("llama", DP2, NODES),
-    "prefill-pp": ("llama", PP2, []),
     "mla-tp2-to-tp1": ("mla", TP2, []),
     "mla-tp1-to-tp2": ("mla", [], TP2),
     "more-ranks-than-heads-on-prefill": ("one-kv-head", TP2, []),

@@ -72,6 +72,7 @@ def test_a_server_is_ready_unless_it_refuses_requests(model: Path, tmp_path: Pat
         asyncio.run(server.complete(BEGIN, 1, {"do_remote_decode": True}))  # its blocks delay the exit
         os.kill(server.pid, signal.SIGTERM)
         until(lambda: "shutting down" in requests.get(f"http://127.0.0.1:{port}/ready", timeout=30).text)
+        assert not server.is_ready() and not server.has_ended()
 
 
 def test_an_image_that_only_prefill_has_is_served_where_vllm_passes_on_its_positions(tmp_path: Path) -> None:

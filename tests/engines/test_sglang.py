@@ -45,7 +45,6 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair
         found.close()
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("length", [5, 16, 100, 301])
 def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> None:
     """Pages have 16 tokens, and prefill computes and sends 128 at a time."""

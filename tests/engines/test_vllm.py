@@ -245,7 +245,6 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
     assert caches().pool().layout.order == "NHD"
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("length", [20, 32, 100, 333])
 def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> None:
     asked = prompt(length)
@@ -272,7 +271,6 @@ def test_several_samples_of_one_prompt(pair: Pair) -> None:
     assert is_free(pair.prefill) and is_free(pair.decode)
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("more", [{"n": 3, "temperature": 1, "top_k": 1}, {"prompt": [prompt(200, k) for k in "abc"]}])
 def test_samples_and_lists_of_prompts_strand_no_blocks_on_prefill(pair: Pair, more: dict[str, Any]) -> None:
     """A response names one room, and prefill held the blocks of the others for a minute."""

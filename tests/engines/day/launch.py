@@ -8,14 +8,19 @@ SUPERVISED = "--data-parallel-multi-port-external-lb"
 
 def main(arguments, engine, source=""):
     """source: the folder from which to import kvpoll, if not today's."""
+    use_kvpoll_from(source, __name__, arguments, engine)
+    {"vllm": vllm, "sglang": sglang}[engine](arguments)
+
+
+def use_kvpoll_from(source, module, arguments, engine):
+    """Given a folder, replace this process by one that runs a module's ``main`` with the kvpoll from there."""
     if source:
-        code = f"import sys; from day.launch import main; main(sys.argv[1:], {engine!r})"
+        code = f"import sys; from {module} import main; main(sys.argv[1:], {engine!r})"
         path = os.pathsep.join([source, os.environ["PYTHONPATH"]])
         os.execve(sys.executable, [sys.executable, "-P", "-c", code, *arguments], os.environ | {"PYTHONPATH": path})
     import kvpoll
 
     print(f"kvpoll {kvpoll.__version__}", flush=True)
-    {"vllm": vllm, "sglang": sglang}[engine](arguments)
 
 
 def sglang(arguments):

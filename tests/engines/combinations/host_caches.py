@@ -1,0 +1,63 @@
+"""Runs the engines' host caches on a CPU. Only streams, events and the copy kernel are replaced.
+
+A copy is complete when its call returns, so races with a running copy do not show. Each copy is logged.
+"""
+
+import contextlib
+import ctypes
+from types import SimpleNamespace
+
+STORED, LOADED = "host cache: stored", "host cache: loaded"
+
+
+class Finished:
+    """A stream or an event of a device that has no work left."""
+
+    def __init__(self, *_, **__):
+        self.record = self.synchronize = self.wait = self.wait_event = self.wait_stream = lambda *_, **__: None
+        self.query, self.elapsed_time = lambda: True, lambda other: 1.0
+
+
+def log_calls(owner, name, line):
+    call = getattr(owner, name)
+    setattr(owner, name, lambda *arguments, **more: print(line, flush=True) or call(*arguments, **more))
+
+
+def install_sglang():
+    import torch
+    from sglang.srt.mem_cache import l2_transfer
+    from sglang.srt.mem_cache.pool_host import common, mha
+
+    from kvpoll.staging.servers.cpu_kernels import ignore_pinning
+
+    def copy(src_layers, dst_layers, src_indices, dst_indices, page_size):
+        for source, target in zip(src_layers, dst_layers, strict=True):
+            target[dst_indices] = source[src_indices]
+
+    ignore_pinning()
+    mha.transfer_kv_direct, common._cuda_host_register, torch.cpu.Event = copy, lambda *_: None, Finished
+    log_calls(l2_transfer.L2TransferEngine, "submit_device_to_host", STORED)
+    log_calls(l2_transfer.L2TransferEngine, "submit_host_to_device", LOADED)
+
+
+def install_vllm():
+    import torch
+    from vllm.v1.kv_offload.cpu import gpu_worker, spec
+
+    def copy(sources, targets, sizes, **_):
+        for each in zip(targets.tolist(), sources.tolist(), sizes.tolist(), strict=True):
+            ctypes.memmove(*each)
+
+    def make_worker(self, caches):
+        torch.Tensor.is_cuda = True  # the handlers assert it
+        try:
+            return self.create_worker(caches)
+        finally:
+            del torch.Tensor.is_cuda
+
+    streams = {"Stream": Finished, "current_stream": Finished, "stream": contextlib.nullcontext}
+    gpu_worker.current_platform = SimpleNamespace(is_xpu=bool, **streams)
+    gpu_worker.torch = SimpleNamespace(**vars(torch) | {"Event": Finished})
+    gpu_worker._select_swap_blocks_fn, spec.CPUOffloadingSpec.get_worker = lambda *_, **__: copy, make_worker
+    log_calls(gpu_worker.CPUOffloadingWorker, "submit_store", STORED)
+    log_calls(gpu_worker.CPUOffloadingWorker, "submit_load", LOADED)

@@ -1,0 +1,77 @@
+"""The main process of a server: the engine's own command, with what it needs on a CPU."""
+
+import functools
+import os
+import time
+
+from day import launch
+
+from . import host_caches
+
+POLL_S = 0.01
+
+
+def main(arguments, engine, source=""):
+    """source: the folder from which to import kvpoll, if not today's."""
+    launch.use_kvpoll_from(source, __name__, arguments, engine)
+    if "PROMETHEUS_MULTIPROC_DIR" in os.environ:  # the fork server has imported the library without it
+        from prometheus_client import values
+
+        values.ValueClass = values.MultiProcessValue()
+    if "RECORDS_PAGES" in os.environ:
+        import page_probe
+
+        page_probe.install()
+    {"vllm": vllm, "sglang": sglang}[engine](arguments)
+
+
+def sglang(arguments):
+    from kvpoll.staging.servers.sglang import serve
+
+    if "--hicache-io-backend" in arguments:
+        host_caches.install_sglang()
+    slow_down_polling()
+    serve(arguments, "")
+
+
+def slow_down_polling():
+    """With PP or a host cache, SGLang's schedulers spin in spite of --sleep-on-idle, and starve the one that has work."""
+    from sglang.srt.managers.scheduler_components.request_receiver import SchedulerRequestReceiver
+
+    receive = SchedulerRequestReceiver.recv_requests
+    SchedulerRequestReceiver.recv_requests = functools.wraps(receive)(
+        lambda *arguments, **more: time.sleep(POLL_S) or receive(*arguments, **more)
+    )
+
+
+def vllm(arguments):
+    from kvpoll.staging.servers.vllm import serve
+
+    # isort: split
+    from vllm.entrypoints.launchers.api_server import entry
+
+    if "OffloadingConnector" in str(arguments):
+        host_caches.install_vllm()
+    if "NixlConnector" in str(arguments):
+        launch.let_nixl_sleep()
+    if "--enforce-eager" not in arguments:
+        allow_eager_pipeline()
+        arguments.append("--enforce-eager")
+    entry.main = lambda: launch.vllm_serve(arguments)
+    serve(arguments)
+
+
+def allow_eager_pipeline():
+    """On a CPU, a later stage gets its input buffers only while the model is compiled, which takes a minute."""
+    from vllm.v1.worker.cpu_worker import CPUWorker
+
+    warm_up = CPUWorker.compile_or_warm_up_model
+
+    def allocate_and_warm_up(worker):
+        runner = worker.model_runner
+        runner.intermediate_tensors = runner.model.make_empty_intermediate_tensors(
+            runner.max_num_tokens, runner.dtype, runner.device
+        )
+        return warm_up(worker)
+
+    CPUWorker.compile_or_warm_up_model = allocate_and_warm_up

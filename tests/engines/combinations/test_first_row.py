@@ -1,0 +1,14 @@
+"""The first row of the engine that is installed. Needs ``make test-day``, with whose servers it shares the imports."""
+
+from importlib.util import find_spec
+
+from . import results
+from .run import Runner
+from .table import rows_of
+
+
+def test_no_case_fails(tmp_path):
+    row, records = rows_of("vllm" if find_spec("vllm") else "sglang")[0], results.load()
+    record = Runner(row.engine, tmp_path).run(row, records)
+    assert results.failures(record, records) == {}
+    assert set(results.missed(record[results.KVPOLL])) <= set(results.missed(records[row.name][results.KVPOLL]))
