@@ -26,12 +26,16 @@ def plain(tensors, folder, file="model.safetensors", architecture=None):
     return []
 
 
+def padded(tensors):
+    """The engines round the vocabulary up."""
+    rows = {name: each for name, each in tensors.items() if re.search("embed|head", name)}
+    return tensors | {name: torch.nn.functional.pad(each, (0, 0, 0, -len(each) % 64)) for name, each in rows.items()}
+
+
 def state(tensors, rank=0, size=1, has_scales=False):
     """The parameters of one TP rank, as an engine saves them on a GPU. On a CPU, vLLM would leave out the matrices."""
     found = {}
-    for name, each in tensors.items():
-        if re.search("embed|head", name):
-            each = torch.nn.functional.pad(each, (0, 0, 0, -len(each) % 64))
+    for name, each in padded(tensors).items():
         axis = int(bool(re.search("o_proj|down_proj", name)))
         found[name] = each.chunk(size, axis)[rank].contiguous() if each.ndim == 2 else each
     for layer in {match[0] for name in tensors if (match := re.match(r"model\.layers\.\d+", name))}:
@@ -49,13 +53,13 @@ def sharded(tensors, folder, size=1, has_scales=False):
     return ["--tensor-parallel-size" if has_scales else "--tp-size", str(size)]
 
 
-def mistral(tensors, folder, architecture):
-    """Mistral has its own names, and another order of the rows of q and k."""
+def mistral(tensors, folder, is_vllm):
+    """Mistral has its own names, and another order of the rows of q and k, which only vLLM undoes."""
     found = {}
     for name, each in tensors.items():
-        if re.search("[qk]_proj", name):
+        if is_vllm and re.search("[qk]_proj", name):
             each = each.view(-1, 2, 32, each.shape[1]).transpose(1, 2).reshape(each.shape)
         for ours, theirs in MISTRAL.items():
             name = name.replace(ours, theirs)
         found[name] = each
-    return plain(found, folder, "consolidated.safetensors", architecture)
+    return plain(found, folder, "consolidated.safetensors", "MistralForCausalLM" + "MistralFormat" * (not is_vllm))

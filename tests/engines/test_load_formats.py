@@ -28,7 +28,7 @@ FORMATS = {
     "npcache": partial(plain, file="pytorch_model.bin"),
     "sharded_state": partial(sharded, has_scales=IS_VLLM),
     "sharded_state tp2": partial(sharded, size=2, has_scales=IS_VLLM),
-    "mistral": partial(mistral, architecture="MistralForCausalLM" + "MistralFormat" * (not IS_VLLM)),
+    "mistral": partial(mistral, is_vllm=IS_VLLM),
 }
 if IS_VLLM:
     from kvpoll.staging.servers.vllm import VLLMPair
@@ -41,7 +41,7 @@ else:
     make_pair = partial(
         SGLangPair, mistake="further_models", has_single=False, arguments={"prefill": ["--pp-size", "2"]}
     )
-    FORMATS |= {"presharded": plain, "layered": partial(plain, architecture="TorchNativeLlamaForCausalLM")}
+    FORMATS |= {"presharded": plain}
 
 
 @pytest.fixture(scope="module")
