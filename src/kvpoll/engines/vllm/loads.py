@@ -223,6 +223,7 @@ class Loads:
         if (reported := output.kv_connector_worker_meta) is not None:
             self.pins.add(reported.pin, reported.unpin)
             self._scheduler.duplicates |= reported.duplicates & self.loads.keys()
+            self._orders.duplicates |= reported.duplicates
         self._change_pins()
         received = (output.finished_recving or set()) - self.discarded
         sent = self.discarded.intersection(output.finished_sending or ()) if self.discarded else set()

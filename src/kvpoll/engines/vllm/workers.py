@@ -37,6 +37,7 @@ class Orders(KVConnectorMetadata):
 
     Decode. expect: room and bootstrap address of requests that have arrived. receive: blocks that decode lacks, and the
     digest. discard: requests that have ended during their load. They are reported as sent when that is over.
+    duplicates: acknowledges ``Quarantine.duplicates``.
 
     give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
     adapters: of the requests in ``admit`` and ``receive`` that have one.
@@ -48,6 +49,7 @@ class Orders(KVConnectorMetadata):
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
     receive: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
     discard: set[str] = field(default_factory=set)
+    duplicates: set[str] = field(default_factory=set)
     give_up: dict[str, tuple[int, str]] = field(default_factory=dict)
     adapters: dict[str, Adapter] = field(default_factory=dict)
     has_forward: bool = True
@@ -277,8 +279,8 @@ class DecodeWorker(Worker):
 
     loads: the failed ones whose blocks are not free yet. failed, lost: the requests and the blocks of failed loads, for
     the next report. discarding: see ``Orders.discard``. duplicates: loads whose room another engine has, and
-    whether that has been reported. vLLM applies its failure policy before it passes a step's report on, so such a load
-    fails one step later.
+    whether the scheduler has acknowledged that. Only then may such a load fail, because vLLM applies its failure policy
+    before it passes a step's report on.
     """
 
     def __init__(self, settings: Settings, caches: Caches, updates: Updates, news: threading.Event) -> None:
@@ -297,6 +299,7 @@ class DecodeWorker(Worker):
 
     def carry_out(self, orders: Orders) -> None:
         self.discarding |= orders.discard
+        self.duplicates |= dict.fromkeys(orders.duplicates & self.duplicates.keys(), True)
         self.awaited |= orders.receive
         self.unchecked.update(orders.receive)
         self.unsent |= {rid: load for rid, load in orders.receive.items() if rid not in orders.give_up}
@@ -318,7 +321,6 @@ class DecodeWorker(Worker):
     def report(self) -> Quarantine | None:
         """Take the news for the scheduler, if there is any."""
         found = Quarantine(*self.loads.report(), set(self.duplicates))
-        self.duplicates = dict.fromkeys(self.duplicates, True)
         return found if found.pin or found.unpin or found.duplicates else None
 
     def discarded(self) -> set[str]:
