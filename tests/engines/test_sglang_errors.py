@@ -182,7 +182,7 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
     rows = SimpleNamespace(start_reading=lambda row: lambda: (b"", b""))
     with ThreadPoolExecutor(1) as copies:
         manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, weights=mock.Mock())
-        manager.causes = mock.Mock()
+        manager.causes, manager.streams = mock.Mock(), SimpleNamespace(before_send="the last launch")
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         first, second = Sender(manager, "", 1), Sender(manager, "", 2)
         for sender in (first, second):
@@ -190,6 +190,7 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
             sender.send([5])
     assert (first.poll(), first.cause, broken.release.call_count) == (0, "internal_error: RuntimeError: injected", 1)
     assert second.cause is None and working.send.call_args.args == ((5,), True)
+    assert working.send.call_args.kwargs["after"] == "the last launch"
 
 
 def test_an_argument_of_a_newer_sglang_fails_the_request_by_name() -> None:
