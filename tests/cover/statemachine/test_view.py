@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import sys
 from collections.abc import Iterator
 from functools import partial
@@ -13,6 +14,7 @@ from kvpoll.spec.protocol import Profile, load
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine import ABSENT, STARTS, IllegalFact, Machine
 from kvpoll.statemachine.view import View, as_transitions
+from kvpoll.statemachine.words import OBSERVED
 
 PROTOCOL = load()
 REFERENCE = PROTOCOL.profile("reference")
@@ -51,7 +53,11 @@ DETAILS: dict[str, dict[str, list[Any]]] = {
     "router": {"LegFailed": [("prefill", "boom"), ("decode", "boom")]},
 }
 
-LIMITS = {"outstanding": 2, "attempt": 6, "puts": 3}
+DRAW = random.Random(0)
+OBSERVATIONS = [type("Seen", (), {name: DRAW.random() < n / 7 for name in sorted(OBSERVED)})() for n in range(8)]
+DETAILS |= {role: dict.fromkeys(REFERENCE.roles[role].facts, OBSERVATIONS) for role in ("attempt", "ending")}
+
+LIMITS = {"outstanding": 2, "attempt": 6, "puts": 3, "rivals": 1, "guesses": 1}
 """Counters that grow without end are walked up to here."""
 
 
@@ -87,6 +93,16 @@ def reachable(machine: Machine) -> list[Any]:
                 known.add(after)
                 found.append(after)
     return found
+
+
+@pytest.mark.parametrize("role", ["attempt", "ending"])
+def test_the_memoized_choice_of_a_row_is_the_tables(role: str) -> None:
+    machine = Machine(role, REFERENCE)
+    states = reachable(machine)
+    assert {state[0] for state in states} == set(machine.role.states)
+    for state in states:
+        for fact, seen in examples(role):
+            assert machine.decide(state, fact, seen) == machine.step(state, fact, seen), (state, fact)
 
 
 def walks() -> Iterator[Any]:
