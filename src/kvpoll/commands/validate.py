@@ -96,8 +96,6 @@ def show(trace: Trace | Traces, verdict: Verdict, screen: Screen) -> None:
         more = "" if times == 1 else f" ({times:,} in all)"
         screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {violated.text}{more}", "red")
         screen.say(f"  {INVARIANTS[invariant].name} requires: {INVARIANTS[invariant].sentence}")
-    show_coverage(verdict.coverage, screen)
-    warn_of_unchecked(verdict.coverage, screen)
     for note in verdict.notes:
         screen.say(f"note: {note}")
     told = f"explained by {verdict.profile}"
@@ -106,6 +104,9 @@ def show(trace: Trace | Traces, verdict: Verdict, screen: Screen) -> None:
     broke = f"{with_names(', '.join(verdict.broken))} broke" if verdict.broken else "no invariant broke"
     judged = f"{plural(verdict.lines, 'line')}, {plural(verdict.steps, 'step')} checked"
     screen.say(f"{told}; {broke} ({judged})", "green" if verdict.holds else "red")
+    if verdict.holds:
+        show_coverage(verdict.coverage, screen)
+        warn_of_unchecked(verdict.coverage, screen)
 
 
 def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, Any]:
