@@ -50,7 +50,9 @@ def _script(case: cases.Case) -> str:
 
 
 def _explore(scenario: Scenario) -> str:
-    return "; ".join(f"{name} broke" for name in explore(scenario, PROTOCOL, HOLDS.profile, EXPLORED).broken)
+    return "; ".join(
+        f"{name} broke" for name in explore(scenario, PROTOCOL, PROTOCOL.profile(scenario.profile), EXPLORED).broken
+    )
 
 
 def _explore_proofs(name: str) -> str:

@@ -5,10 +5,15 @@ from types import SimpleNamespace
 import pytest
 from support.peer_stage import Observer
 
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, SUCCESS, Report, given_up
+from kvpoll.statemachine.decode.reads import Reads
+from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.probes import QuickRetries
 from kvpoll.statemachine.ranks.fence import protection
 from kvpoll.statemachine.ranks.host import Listing, Path, PeerInstance
+from kvpoll.statemachine.ranks.messages import Abort
+from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.room_choice import RoomChoice
 from kvpoll.statemachine.serials import FORMER_S, Serials
 
@@ -75,6 +80,27 @@ def test_grants_need_a_transport_without_other_proof_and_a_peer_that_can_ask():
 def test_an_abort_keeps_only_the_cause_of_an_earlier_failure():
     reports = [given_up("aborted", each) for each in (None, Report(SUCCESS), Report(FAILED, "first"))]
     assert reports == [(FAILED, "aborted"), (FAILED, "aborted"), (FAILED, "first")]
+
+
+def test_an_offer_for_an_unknown_room_is_answered_with_a_refusal():
+    answers = {}
+    assert not Reads(answers.__setitem__, None).take(Incarnation(7, 0, 0), "offer")
+    assert answers["offer"]
+
+
+def test_an_abort_withdraws_only_its_own_ranks_deferred_messages():
+    backlog, own = Backlog(), Incarnation(7, 1, 0)
+    first, second = (Abort(own, tp, f"D0/tp{tp}", own, "aborted") for tp in (0, 1))
+    assert backlog.defer(7, first) and backlog.defer(7, second)
+    backlog.withdraw(7, first)
+    assert backlog.resume(7) == [second]
+
+
+def test_a_renewal_starts_no_timer():
+    timers = Timers(SimpleNamespace(now=0.0, after=lambda *call: None), {"waiting": 5.0}, None)
+    timers.arm(Incarnation(7, 0, 0), "waiting")
+    assert not timers.renew(Incarnation(8, 0, 0), "waiting")
+    assert [timers.due_s((room, 0), "waiting") for room in (7, 8)] == [5.0, None]
 
 
 def test_a_request_abandons_only_its_own_room():

@@ -199,6 +199,15 @@ def failed_writes():
         )
 
 
+def mixed_writers():
+    host = {"path_to": lambda node, epoch: Path("pp1" in node, can_offer=False)}
+    legs = [P("decode_.*", 33, gap_s=99), D("prefill_.*", 33, free_by=64)]
+    topology, held = SHAPES["pp"] | {"transport": "nixl"}, [(60, lambda cluster: cluster.rank("D0").held)]
+    yield Case(
+        "a fence does not stop a stage that has mapped the pages", legs, topology, [cut(1, 60)], facts=held, host=host
+    )
+
+
 def serves(node, *expected):
     """Facts from pairs of a time, and whether the rank can serve then."""
     return [
@@ -220,6 +229,13 @@ def starvation():
     yield Case("all aux rows are quarantined", legs, {"decode": {"rows": 1}}, late, facts=starved)
     yield Case("all pages are quarantined", stuck, {"decode": {"kv_pages": 4}}, late, facts=starved)
     yield Case("some pages are quarantined", stuck, {}, late, facts=serves("D0", (12, True)))
+    legs = [
+        *served(0, 0, 1.1, ends="aborted", abort_at=1, free_by=101),
+        *served(2, 2, 62, ends="admission_timeout", wait_s=200),
+    ]
+    yield Case(
+        "a starved decode renews no wait for memory", legs, {"decode": {"rows": 1}}, [late[0] | {"late_s": 100.0}]
+    )
     fenced = {"decode": {"rows": 1}, "transport": "nixl"}
     yield Case(
         "a fence returns the aux rows", [*stuck, *served(2, 2, 5)], fenced, late, facts=serves("D0", (6.1, True))
@@ -382,6 +398,7 @@ FAMILIES = (
     bystanders,
     crashes,
     failed_writes,
+    mixed_writers,
     starvation,
     bootstrap_outages,
     drains,

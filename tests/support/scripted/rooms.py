@@ -102,6 +102,9 @@ def one_sided_attempts():
 
 
 def late_legs():
+    yield Case(
+        "decode's numbered leg comes after the tombstone", [P("aborted", abort_at=0.1), D("aborted", 200.1, at=200)]
+    )
     legs = [D("aborted", abort_at=0.1), P(at=3, by=12.3, attempt=1), D(at=3, by=12.3, attempt=1, wait_s=9)]
     yield Case("a retry without memory is confirmed in time", legs, COUNTING["uncounted"], values={"reuse_wait_s": 0.1})
     two = {"decode": {"count": 2}}
