@@ -18,8 +18,8 @@ from kvpoll.sim.explorer.clock_host import LINKS, ClockedHost
 from kvpoll.sim.explorer.faults import ALWAYS_TRIED
 from kvpoll.sim.explorer.host import Lives, State, Write
 from kvpoll.sim.explorer.judges import TimePassed
-from kvpoll.sim.explorer.moves import Cluster
-from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.explorer.moves import LIVES, Cluster
+from kvpoll.sim.explorer.system import Move, Outcome
 from kvpoll.sim.inputs.scenario import TOTAL, Scenario
 from kvpoll.sim.simulator.ordered import Ask, partition_began, partition_ended
 from kvpoll.spec.protocol import Profile
@@ -127,7 +127,8 @@ class ClockedCluster(Cluster):
             links = [(left, right) for left, right in self.links() if left[0] != right[0]]
             cells = [f"{left} > {right}" for left, right in links]
             self.add("a partition begins", kind, "R", self._cut)
-            self.add("the partition ends", "deadline", "R", partial(self._restore, links), *cells)
+            ends = partial(self._restore, links)  # not by ``add``, which would wait for a message on the last channel
+            self.moves.append(Move("the partition ends", "deadline", ("R", LIVES, *cells), ends))
         return kind == "partition"
 
     def hear(self, to: str, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:

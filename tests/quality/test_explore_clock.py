@@ -58,6 +58,16 @@ def test_a_defect_is_caught_and_its_counterexample_runs(says):
     assert invariant in Run(protocol, scenario, found.profile)().violations
 
 
+@slow
+def test_a_partition_ends_although_no_message_waits_for_it():
+    """The search stopped there, and took a running tombstone for a leak."""
+    scenario = load_scenario(find("clock-tombstones"), PROTOCOL)
+    found = explore(
+        replace(scenario, timing=replace(scenario.timing, hostile_s=2)), PROTOCOL, PROTOCOL.profile("reference")
+    )
+    assert found.holds and not found.stopped and not found.unfired
+
+
 def test_a_fault_that_has_no_meaning_with_a_clock_is_refused():
     with pytest.raises(BadInput, match="with tick_s the explorer does not support slow_rank; remove tick_s"):
         explored("clock-renewals", {"slow_rank": 1})

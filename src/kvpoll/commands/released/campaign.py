@@ -16,6 +16,7 @@ from kvpoll.compat.stores import Database, record_of_row, row_of_record
 from kvpoll.sim.campaigns.campaign import CRASHED, Record, summary
 from kvpoll.sim.campaigns.plan import SWARM, simulator_digest
 from kvpoll.sim.inputs.faults import kinds
+from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.source import BadInput
 
 
@@ -47,7 +48,9 @@ class _ReleasedKeys(Screen):
     """A screen that adds the keys of the first release to a campaign's JSON."""
 
     def json(self, value: Any) -> None:
-        super().json(value | _released_summary(value["runs"]) | {"runs": list(map(row_of_record, value["runs"]))})
+        found = value | _released_summary(value["runs"]) | {"runs": list(map(row_of_record, value["runs"]))}
+        unstored = coverage_json({})  # the SQLite format has no place for these counts
+        super().json({key: each for key, each in found.items() if key not in unstored})
 
 
 def _released_summary(records: Sequence[Record]) -> Record:
