@@ -76,17 +76,26 @@ class RankGroup(Generic[T]):
     * endpoint: this rank's.
     * all_gather: the engine's collective. It takes this rank's message, and returns those of all ranks in the order of
       the ranks. A message can be pickled, or sent as JSON.
+    * waits_for_device: "free" also waits for every ``after`` of the request, as ``pages_reusable`` does. Set it if you
+      use ``after``; each must then happen even if its request fails.
 
     To give up a request, ``abort`` its transfer on any rank and from any thread. An abort that comes too late for the
     step in which the request succeeds has no effect, as after ``commit``. Free pages only on the event "free": a
     transfer's own ``pages_free`` covers one rank.
     """
 
-    def __init__(self, endpoint: _Admits[T], all_gather: Callable[[Reports], Sequence[Reports]]) -> None:
+    def __init__(
+        self,
+        endpoint: _Admits[T],
+        all_gather: Callable[[Reports], Sequence[Reports]],
+        *,
+        waits_for_device: bool = False,
+    ) -> None:
         if is_async(all_gather):
             raise TransferError("all_gather is a coroutine function, which step() cannot await; give a blocking one")
         self._profile = endpoint.profile
         self._all_gather = all_gather
+        self._waits_for_device = waits_for_device
         self._requests: dict[str, _Request[T]] = {}
 
     def __len__(self) -> int:
@@ -109,7 +118,9 @@ class RankGroup(Generic[T]):
         Call it on every rank in every iteration of the scheduler, also without requests. It blocks as ``all_gather``
         does. If that raises, nothing has changed.
         """
-        everyone = self._all_gather({rid: _report(request) for rid, request in self._requests.copy().items()})
+        everyone = self._all_gather(
+            {rid: _report(request, self._waits_for_device) for rid, request in self._requests.copy().items()}
+        )
         known = [rid for rid in everyone[0] if all(rid in rank for rank in everyone)]
         merged = merge_by_request([{rid: Report(*rank[rid][:2]) for rid in known} for rank in everyone])
         events = (self._advance(rid, merged[rid], [rank[rid][2] for rank in everyone]) for rid in known)
@@ -140,12 +151,12 @@ class RankGroup(Generic[T]):
         return GroupEvent(rid, request.agreed, transfer, decision.cause, request.aux)
 
 
-def _report(request: _Request[T]) -> tuple[int, str | None, bool]:
+def _report(request: _Request[T], waits_for_device: bool) -> tuple[int, str | None, bool]:
     transfer = request.transfer
     poll = transfer.poll()
     report = Report(int(poll), transfer.failure)
     if request.agreed in ("succeeded", "failed"):
-        return *report, transfer.is_released and transfer.pages_free
+        return *report, transfer.is_released and (transfer.pages_reusable if waits_for_device else transfer.pages_free)
     if poll is SUCCESS and request.aux is None and isinstance(transfer, DecodeTransfer):
         request.aux = transfer.aux()  # before the check below, since an abort gives the row back
     if transfer.given_up_as is not None or transfer.is_released:  # its poll may stay Success

@@ -120,3 +120,18 @@ def test_a_coroutine_callback_runs_in_the_loop_that_admitted(stage):
         return await asyncio.wait_for(told.get(), LIMIT_S)
 
     assert asyncio.run(main()).rid == "r" and stage.decode.callback_errors == 1
+
+
+@pytest.mark.parametrize("waits", [True, False])
+def test_a_group_frees_the_pages_of_a_failed_request_after_the_device_if_it_is_asked_to(waits):
+    with Stage() as stage:
+        (source, target), done = stage.ready(), []
+        group = RankGroup(stage.prefill, lambda own: [own], waits_for_device=waits)
+        group.add("r", source).send([0], after=lambda: bool(done))
+        source.abort("cancelled")
+        assert [each.kind for each in group.step()] == ["failed"]
+        until(lambda: source.pages_free, "the end of the transfer")
+        before = [each.kind for each in group.step()]
+        done.append(True)
+        assert (before, [each.kind for each in group.step()]) == (([], ["free"]) if waits else (["free"], []))
+        target.release()
