@@ -115,7 +115,10 @@ class Rank(ABC):
 
     def upcoming(self, number: int) -> int:
         """The attempt that the next request for a room gets, if its engine gives none."""
-        return self.numbers.unused(number, self.rooms.get(number))
+        room = self.rooms.get(number)
+        if room is not None and self.key is not KEYS[True] and room.local.poll != "Announced":
+            room = None  # a profile that ignores attempts counts only its own requests
+        return self.numbers.unused(number, room)
 
     def _admit(self, pair: Pair, engine: str, prefill_dp: int | None, rejection: str | None = None) -> Entry:
         """Record a request. A retry that finds its room being aborted waits a moment: the peer has to answer first."""
