@@ -6,7 +6,7 @@ from collections import defaultdict
 from typing import Final
 
 from kvpoll.spec.invariants.monitor import GONE, LIVE_POLLS, OPENING, REJECTION, Kind, Monitor, Recent, said
-from kvpoll.spec.trace import Assigned, NodeStopped, Pair, Stepped
+from kvpoll.spec.trace import Assigned, Healed, NodeStopped, Pair, Stepped
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 
 RIVALRY: Final = "RivalOpened"
@@ -94,6 +94,7 @@ class NoResurrection(Monitor):
 
     def begin(self) -> None:
         self._cleared: defaultdict[str, Recent[Pair, None]] = defaultdict(Recent)
+        self._allows_reuse = self.bounds.has_clock
 
     @staticmethod
     def heeds(step: Kind) -> bool:
@@ -114,9 +115,13 @@ class NoResurrection(Monitor):
             text = f"{event.fact} brought a cleared room back as {after}"
             self.violate(event.t, event.node, pair, text)
 
+    def on_healed(self, event: Healed) -> None:
+        """Without a clock, only the retry after the faults comes late enough for a rank to have forgotten a number."""
+        self._allows_reuse = True
+
     def on_assigned(self, event: Assigned) -> None:
         """A rank that counts attempts itself may give an old number to a new request, which prefill then adopts."""
-        if event.incarnation.attempt < event.request[1]:
+        if event.incarnation.attempt < event.request[1] and self._allows_reuse:
             for cleared in self._cleared.values():
                 if event.incarnation.pair in cleared:
                     del cleared[event.incarnation.pair]

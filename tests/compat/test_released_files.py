@@ -1,4 +1,4 @@
-"""Traces and seed stores of release 0.1.0 still open whole, although the protocol and the simulator have changed."""
+"""Files that releases wrote still open whole, although the protocol and the simulator have changed."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import pytest
 from kvpoll.cli import main
 from kvpoll.sim.inputs.released import TITLES, as_recorded
 from kvpoll.sim.inputs.scenario import find, load_scenario
+from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import load
 
 RELEASED = Path(__file__).with_name("released")
@@ -66,3 +67,11 @@ def test_a_store_of_other_runs_is_kept_but_not_counted(
     capsys.readouterr()
     assert main([*RESUME, str(store)]) == 0
     assert f"keeps 3 seeds from another {key} (" in capsys.readouterr().out and store.read_text().startswith(changed)
+
+
+@pytest.mark.parametrize("path", sorted((RELEASED / "counterexamples").glob("*.toml")), ids=lambda path: path.stem)
+def test_a_counterexample_with_a_reused_room_still_violates_its_invariant(path):
+    """Release 0.4.0 wrote these with `kvpoll explore --adapter sglang`, so the ranks count attempts themselves."""
+    protocol = load()
+    scenario = load_scenario(path, protocol)
+    assert path.stem.rpartition("-")[2] in Run(protocol, scenario, protocol.profile(scenario.profile))().violations
