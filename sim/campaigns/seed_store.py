@@ -2,6 +2,7 @@
 
 A store is JSON lines, in sections. A section is a header, which identifies everything that decides the outcome of a
 seed, followed by one line for each finished seed. Format 1 has exactly one section; format 2 may have several.
+In format 3, a seed's line also counts what each invariant checked and exempted.
 
 A result says nothing about another simulator, protocol or scenario text, so results of different sections are never
 summed. They are never dropped either: after an upgrade the same command appends a new section and runs its seeds again.
@@ -18,7 +19,7 @@ from kvpoll.spec.invariants.coverage import total_of
 from kvpoll.spec.source import BadInput
 
 FORMAT_KEY: Final = "kvpoll_seeds"
-FORMAT_VERSION: Final = 2
+FORMAT_VERSION: Final = 3
 
 _RESULT_KEYS: Final = frozenset({"seed", "verdict", "violations", "faults", "failed_by_first_cause", "repeat"})
 """What a summary reads of each seed."""
