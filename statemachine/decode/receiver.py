@@ -16,6 +16,7 @@ from kvpoll.statemachine.decode.finder import Finder, PeerRank
 from kvpoll.statemachine.decode.successors import Successors
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
+from kvpoll.statemachine.ranks import device_waits
 from kvpoll.statemachine.ranks.client import Client, Entry, RankConfig
 from kvpoll.statemachine.ranks.engine import decode_timers
 from kvpoll.statemachine.ranks.fence import Generations
@@ -167,13 +168,13 @@ class Receiver(Rank):
             self._publish(entry, pages)
 
     def _check_device(self) -> bool:
-        """Publish what has become idle. Requests that share one event cost one query while it is pending."""
-        pending = None
-        for entry, (_, is_idle) in list(self.in_use.items()):
-            if entry in self.in_use and is_idle != pending and not self.stopped:
-                self._publish_if_idle(entry)
-                pending = is_idle if entry in self.in_use else None
-        return bool(self.in_use) and not self.stopped
+        if self.stopped:
+            return False
+        device_waits.check(self.in_use, self._awaited, self._publish_if_idle)
+        return bool(self.in_use)
+
+    def _awaited(self, entry: Entry) -> device_waits.Query | None:
+        return self.in_use[entry][1] if entry in self.in_use else None
 
     def _publish_if_idle(self, entry: Entry) -> None:
         pages, is_idle = self.in_use[entry]

@@ -12,6 +12,7 @@ from kvpoll.statemachine import decisions, groups
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.aux_rows import AuxRows, LastChunk
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.ranks import device_waits
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.fence import Dropped
 from kvpoll.statemachine.ranks.messages import Destination, WriteGrant, WriteRequest
@@ -42,6 +43,7 @@ class Chunks:
     def __init__(self, rank: Rank, decodes: DecodeRanks, rows: AuxRows) -> None:
         self.rank, self.decodes, self.rows = rank, decodes, rows
         self._writes = self._unsent_chunks = 0
+        self._computing: dict[Entry, device_waits.Query] = {}
         self._counts_pages = decisions.counts_pages(rank.host.profile)
 
     @property
@@ -91,6 +93,15 @@ class Chunks:
         entry.asked = asked
         self._send_computed(entry)
 
+    def _check_device(self) -> bool:
+        if self.rank.stopped:
+            return False
+        device_waits.check(self._computing, self._awaited, self._send_computed)
+        return bool(self._computing)
+
+    def _awaited(self, entry: Entry) -> device_waits.Query | None:
+        return self._computing.get(entry) if self.rank.poll(entry) in SENDING else None
+
     def _send_computed(self, entry: Entry) -> None:
         if entry.asked:
             return
@@ -98,10 +109,12 @@ class Chunks:
             pages, last, aux, is_computed = entry.unsent[0]
             try:
                 if is_computed is not None and self.rank.poll(entry) in SENDING and not is_computed():
-                    self.rank.host.after(READY_PAUSE_S, self._send_computed, entry)
+                    self._computing[entry] = is_computed
+                    self.rank.timers.repeat(READY_PAUSE_S, self._check_device)
                     return
             except BaseException as error:  # raised by the device, or by the engine's function
                 self.rank.fail(entry.incarnation, "not_computed", f"{type(error).__name__}: {error}")
+            self._computing.pop(entry, None)
             entry.unsent.popleft()
             self._unsent_chunks -= 1
             self._write(entry, pages, last, aux)

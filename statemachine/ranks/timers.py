@@ -62,8 +62,12 @@ class Timers:
 
     def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         self._repeats.remove(function)
-        if not self.stopped and function():
-            self.repeat(interval_s, function)
+        goes_on = not self.stopped
+        try:
+            goes_on = goes_on and function()
+        finally:  # an exception in one request must not end the checks of the others
+            if goes_on:
+                self.repeat(interval_s, function)
 
     def spread(self, function: Callable[[Item], object], items: Sequence[Item]) -> None:
         """All mass events share one slice, so many at once take no longer than one."""
