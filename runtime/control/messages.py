@@ -33,8 +33,9 @@ from kvpoll.spec.vocabulary import Incarnation
 VERSION: Final = 5
 ASKS: Final = "asks_before_writing"
 SEES_STALLS: Final = "sees_stalls"
-FEATURES: Final = (ASKS, SEES_STALLS)
-"""What this release adds to its wire version. A prefill rank registers both with the bootstrap server."""
+TAKES_DIGESTS: Final = "takes_digests"
+FEATURES: Final = (ASKS, SEES_STALLS, TAKES_DIGESTS)
+"""What this release adds to its wire version. A prefill rank registers them with the bootstrap server."""
 
 _OURS: Final = b"KVP" + bytes([VERSION])
 
@@ -99,7 +100,8 @@ class Metadata(_OfRoom, frozen=True, tag=1):
     decode's own incarnation of the room. pages: int32 little-endian page numbers in prompt order, see
     ``pack_pages``; empty for a dummy. row: aux row, -1 for none. descriptor: of the owner's memory, as its transport
     wrote it. layout: how that memory is laid out, as the pools wrote it. Page numbers are untrusted until they
-    have been compared with the size of the pool that ``layout`` states.
+    have been compared with the size of the pool that ``layout`` states. For a rank that registers ``TAKES_DIGESTS``, a
+    repeated descriptor or layout is replaced by its digest (``hosting/repeats.py``).
     """
 
     index: Index

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.messages import Envelope, pack_pages, shortened, unpack_pages
+from kvpoll.runtime.hosting.repeats import PEERS_MAX, Repeats
 from kvpoll.runtime.hosting.writes import Reach, Writes
 from kvpoll.runtime.pools.published import Published
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decisions import believes_in_attempts, sends_again
 from kvpoll.statemachine.ranks.host import Destination, PeerInstance
 from kvpoll.statemachine.ranks.messages import (
     Abort,
@@ -105,6 +109,9 @@ class Codec:
         self._reasons = reasons
         self._features = features
         self._presumed = presumed
+        self._descriptors, self._layouts = Repeats(), Repeats()
+        self._sends_digests = sends_again(rank.host.profile) and believes_in_attempts(rank.host.profile)
+        self._reported: dict[tuple[str, int], None] = {}
 
     def encode(self, peer: PeerInstance, message: Message) -> wire.Message:
         """Build the wire message."""
@@ -155,7 +162,42 @@ class Codec:
         row = -1 if destination.row is None else destination.row
         position, own = (destination.bit, destination.siblings), destination.incarnation
         form = wire.AskingMetadata if destination.asks_first else wire.Metadata
-        return form(addressed, *position, own, pages, row, descriptor, self._encoded_layout)
+        layout, instance = self._encoded_layout, (peer.own_name, peer.epoch)
+        if self._sends_digests and wire.TAKES_DIGESTS in self._features.get((peer.name, peer.epoch), ()):
+            descriptor = self._descriptors.shorten(instance, descriptor)
+            layout = self._layouts.shorten(instance, layout)
+        return form(addressed, *position, own, pages, row, descriptor, layout)
+
+    def send_in_full(self, node: str, epoch: int) -> None:
+        """Messages to or from a peer were lost, so it may not know this rank's descriptor and layout."""
+        if self._rank.role == "receiver":
+            self._drop((node, epoch))
+
+    def forget(self, peer: PeerInstance) -> None:
+        """A peer is no longer watched. A decode rank that is only idle may still send digests."""
+        if peer.has_ended or self._rank.role == "receiver":
+            self._drop((peer.own_name, peer.epoch))
+
+    def _drop(self, instance: tuple[str, int]) -> None:
+        self._descriptors.forget(instance)
+        self._layouts.forget(instance)
+
+    def restore(
+        self, envelope: Envelope, message: wire.Metadata, report_loss: Callable[[Envelope], None]
+    ) -> wire.Metadata | None:
+        """Replace the digests in a message. None if one is unknown; the first of a series of those is reported."""
+        if message.incarnation.epoch != self._rank.epoch:  # the rank answers that its predecessor is gone
+            return message
+        instance = envelope.node, envelope.epoch
+        descriptor = self._descriptors.restore(instance, message.descriptor)
+        layout = self._layouts.restore(instance, message.layout)
+        if descriptor is not None and layout is not None:
+            self._reported.pop(instance, None)
+            return replace(message, descriptor=descriptor, layout=layout)
+        if instance not in self._reported:
+            put_newest(self._reported, instance, None, PEERS_MAX)
+            report_loss(envelope)
+        return None
 
     def deliver(self, node: str, envelope: Envelope, message: OfRank) -> None:
         """Decode a message of the peer ``node``, and pass it to the rank."""

@@ -32,6 +32,7 @@ from kvpoll.runtime.hosting.outages import Outages
 from kvpoll.runtime.hosting.peer_watch import PeerWatch
 from kvpoll.runtime.hosting.probes import Probes
 from kvpoll.runtime.hosting.silences import SILENT
+from kvpoll.runtime.hosting.tombstones import UntrackingTimers, records_of
 from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.runtime.pools.plan import is_finely_sliced
 from kvpoll.runtime.system.own_host import has_ended
@@ -209,7 +210,12 @@ class Host:
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
         """Create the deadlines of a rank."""
-        return Timers(self, durations_s, lambda own, timer: self._for_room(own[0], fire, own, timer))
+        return UntrackingTimers(
+            self,
+            durations_s,
+            lambda own, timer: self._for_room(own[0], fire, own, timer),
+            lambda own: records_of(self.rank, own),
+        )
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
         """Return ``delay_s`` times a random factor between ``low`` and ``high``."""
@@ -276,6 +282,8 @@ class Host:
             self.plane.send(envelope.endpoint, envelope.node, epoch, closed)
         elif kind is wire.Closed:
             self.writes.fenced(envelope.node, epoch, message.below)
+        elif kind is wire.Missed:
+            self._codec.send_in_full(envelope.node, epoch)
         names = peers.names_of(envelope.node)
         for name in names:
             peer = peers.heard(name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata)
@@ -287,16 +295,24 @@ class Host:
                 peers.restored(name)
             elif kind is wire.Goodbye or (kind is wire.Leaving and kind in self._received):
                 self._codec.deliver(name, envelope, message)
-        if kind is not wire.Goodbye and kind is not wire.Leaving and kind in self._received:
-            if self.stream.recording:
-                label = f"Status {message.outcome}" if kind is wire.Status else kind.__name__
-                self.emit(Delivered(self.now, self.node, names[-1], label, message.incarnation, envelope.serial))
-            if kind is wire.Status:
-                self._note_outcome(names[-1], message)
-            self._sender = names[-1]
-            if kind is wire.Status and message.cause:
-                message = self.peer_watch.with_releases(envelope, message)
-            self._for_room(message.incarnation[0], self._codec.deliver, names[-1], envelope, message)
+        if kind is wire.Metadata and kind in self._received:
+            message = self._codec.restore(envelope, message, self._report_loss)
+        if kind is not wire.Goodbye and kind is not wire.Leaving and kind in self._received and message is not None:
+            self._deliver(names[-1], envelope, kind, message)
+
+    def _deliver(self, name: str, envelope: Envelope, kind: type, message: Any) -> None:
+        if self.stream.recording:
+            label = f"Status {message.outcome}" if kind is wire.Status else kind.__name__
+            self.emit(Delivered(self.now, self.node, name, label, message.incarnation, envelope.serial))
+        if kind is wire.Status:
+            self._note_outcome(name, message)
+        self._sender = name
+        if kind is wire.Status and message.cause:
+            message = self.peer_watch.with_releases(envelope, message)
+        self._for_room(message.incarnation[0], self._codec.deliver, name, envelope, message)
+
+    def _report_loss(self, envelope: Envelope) -> None:
+        self.plane.send(envelope.endpoint, envelope.node, envelope.epoch, wire.Missed(1))
 
     def dropped(self, reason: str, detail: str) -> None:
         """The rank has refused, at one of its limits, the message that it is handling."""
@@ -340,6 +356,7 @@ class Host:
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
         """Release the heartbeats, the channel and the transport's connection of a peer."""
         self.peer_watch.unwatch(peer)
+        self._codec.forget(peer)
         if peer.has_ended and self.presumed is not None:
             self.presumed.peer_ended()
         self.writes.forget(peer.name, peer.epoch)

@@ -258,7 +258,10 @@ class Rank(ABC):
     def deliver(self, kind: str, incarnation: Incarnation, detail: Detail = None, trigger: Trigger = None) -> bool:
         """Offer a fact to its room and carry out the actions of the machine. Returns False if the fact was illegal."""
         number, host = incarnation[0], self.host
-        room = self.rooms.get(number) or self.machine.absent(tuple.__new__(Incarnation, (number, 0, self.epoch)))
+        room = self.rooms.get(number)
+        if room is None:  # a room shares the incarnation of its first fact where it can
+            first = number, 0, self.epoch
+            room = self.machine.absent(incarnation if incarnation == first else Incarnation(*first))
         try:
             after, orders, change = self.machine.take(room, kind, incarnation, detail)
         except IllegalFact as error:

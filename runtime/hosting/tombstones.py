@@ -1,0 +1,75 @@
+"""Keeps the records of finished requests out of the engine's garbage collections.
+
+A busy rank has tens of thousands of tombstones, and a full collection stops every thread while it visits them. CPython
+stops tracking a plain tuple that cannot be part of a cycle, but never a named one. This module applies the same rule to
+the records of a tombstone. They stay the same objects, and reference counting frees them.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable, Iterable
+from gc import is_tracked
+from typing import Any, Final, cast
+
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decode.receiver import Receiver
+from kvpoll.statemachine.prefill.sender import Sender
+from kvpoll.statemachine.ranks.host import Clock
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.timers import Timers
+
+BATCH: Final = 16
+"""How many tombstones are handled at once. That is cheaper for each than one at a time."""
+
+_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+
+
+def untrack(values: Iterable[Any]) -> bool:
+    """Stop tracking the tuples and dictionaries that contain nothing tracked. Returns whether all values are such."""
+    are_all = True
+    for value in filter(is_tracked, values):
+        if type(value) is dict:
+            is_plain = untrack(value) and untrack(value.values())
+        else:
+            is_plain = isinstance(value, tuple) and not type(value).__dictoffset__ and untrack(value)
+        if is_plain:
+            _untrack(value)
+        else:
+            are_all = False
+    return are_all
+
+
+def records_of(rank: Rank, own: Incarnation) -> tuple[object, ...]:
+    """What a rank keeps for a room that has ended."""
+    number, key = own.room, rank.key(own)
+    rooms = own, rank.rooms.get(number), rank.former.get(number)
+    if isinstance(rank, Sender):
+        tables = rank.decodes.destinations, rank.decodes.askers, rank.decodes.waiters
+        return *rooms, rank.attempts.uses.get(number), *[table.get(key) for table in tables]
+    receiver = cast(Receiver, rank)
+    return *rooms, receiver.routes.get(key), receiver.endings.ends.get(own)
+
+
+class UntrackingTimers(Timers):
+    """The timers of a rank, which untrack a room's records some time after its tombstone timer has started."""
+
+    def __init__(
+        self,
+        host: Clock,
+        durations_s: dict[str, float],
+        fire: Callable[[Incarnation, str], None],
+        records: Callable[[Incarnation], Iterable[object]],
+    ) -> None:
+        super().__init__(host, durations_s, fire)
+        self._records = records
+        self._recent: list[Incarnation] = []
+
+    def arm(self, incarnation: Incarnation, name: str) -> None:
+        """Start a timer."""
+        Timers.arm(self, incarnation, name)
+        if name == "tombstone":
+            if len(self._recent) >= BATCH:  # without the newest, whose step is still running
+                untrack([record for own in self._recent for record in self._records(own)])
+                self._recent.clear()
+            self._recent.append(incarnation)
