@@ -17,67 +17,103 @@ from pathlib import Path
 from statistics import median
 from typing import NamedTuple
 
+from engines import not_installed
+from gil.tombstones import tracked_objects
 from measured import Rounds, Row, number
 
 ROOT = Path(__file__).resolve().parents[2]
 ALONE = ("unshare", "-rnpf", "--kill-child", "--mount-proc", "sh", "-ec", 'ip link set lo up; exec "$@"', "-")
 TITLES = {"sglang": "SGLang", "vllm": "vLLM", "nixl": "NIXL", "mooncake": "Mooncake"}
-FIGURES = {"gil_ms": ("GIL time", " ms"), "takes": ("GIL acquisitions", ""), "hand_over_ms": ("hand-over", " ms")}
+FIGURES = {
+    "gil_ms": ("GIL time", " ms"),
+    "hooks_ms": ("scheduler hooks", " ms"),
+    "pickling_ms": ("pickling", " ms"),
+    "takes": ("GIL acquisitions", ""),
+    "hand_over_ms": ("hand-over", " ms"),
+    "steps": ("steps to the first token on a busy decode", ""),
+    "bytes": ("control bytes", " bytes"),
+    "polls": ("polls of a device event that takes 50 ms", ""),
+}
+OF_DECODE = ("hand_over_ms", "steps")
+ABSOLUTE = ("bytes", "polls")
+"""Figures that are not ratios, since a built-in connector may have none."""
 
 
 class Load(NamedTuple):
-    """Batches of requests. switch_s: Python's switch interval; 0 leaves the connector's own."""
+    """A steady stream of ``per_s`` requests a second, or with 0, single requests under a scheduler that never sleeps.
+
+    switch_s: Python's switch interval; 0 leaves the connector's own. event_s: how long a device event is pending.
+    """
 
     tokens: int
-    is_scattered: bool = False
+    per_s: int = 0
     at_once: int = 1
+    is_scattered: bool = False
     switch_s: float = 0.0
-    batches: int = 12
+    length_s: float = 2.0
+    step_s: float = 0.01
+    event_s: float = 0.002
+    counts_bytes: bool = False
 
     def __str__(self):
         words = [f"{self.tokens:,} {'scattered ' * self.is_scattered}tokens"]
-        words += [f"{self.at_once} at once"] * (self.at_once > 1)
+        words += [f"{self.at_once} at once" if self.at_once > 1 else f"{self.per_s} a second"] * bool(self.per_s)
         return ", ".join(words + [f"{self.switch_s * 1e3:g} ms switch interval"] * bool(self.switch_s))
 
 
-SHORT, MANY, LONG = Load(512), Load(512, at_once=32, batches=3), Load(8192, is_scattered=True)
+CALM, BUSY = Load(512, 20), Load(512, 200, length_s=1)
+COUNTED = Load(512, 10, length_s=1, step_s=0.05, counts_bytes=True)
+WAITING = Load(512, 4, length_s=0.5, event_s=0.05)
+SHORT, LONG = Load(512, switch_s=0.005), Load(8192, is_scattered=True, switch_s=0.005)
 CASES = {
     "sglang": [
-        ("nixl", SHORT, "gil_ms", 2),
-        ("nixl", MANY, "gil_ms", None),
-        ("nixl", SHORT._replace(switch_s=0.005), "hand_over_ms", None),
-        ("nixl", LONG._replace(switch_s=0.005), "hand_over_ms", 1.2),
-        ("mooncake", SHORT, "gil_ms", None),
-        ("mooncake", MANY, "gil_ms", None),
-        ("mooncake", LONG, "takes", 1),
-        ("mooncake", SHORT._replace(switch_s=0.005), "hand_over_ms", None),
-        ("mooncake", LONG._replace(switch_s=0.005), "hand_over_ms", 0.6),
+        ("nixl", COUNTED, {"steps": 1, "bytes": 1000}),
+        ("nixl", CALM, {"gil_ms": 2.7}),
+        ("nixl", BUSY, {"gil_ms": None}),
+        ("nixl", WAITING, {"polls": None}),
+        ("nixl", WAITING._replace(per_s=128, at_once=32), {"polls": None}),
+        ("nixl", SHORT, {"hand_over_ms": None}),
+        ("nixl", LONG, {"hand_over_ms": 1.2}),
+        ("mooncake", CALM, {"gil_ms": None}),
+        ("mooncake", BUSY, {"gil_ms": None}),
+        ("mooncake", LONG._replace(switch_s=0), {"takes": 1}),
+        ("mooncake", SHORT, {"hand_over_ms": None}),
+        ("mooncake", LONG, {"hand_over_ms": 0.6}),
     ],
-    "vllm": [("nixl", SHORT, "gil_ms", None), ("nixl", MANY, "gil_ms", None)],
+    "vllm": [
+        ("nixl", COUNTED, {"steps": 1, "bytes": 1000}),
+        ("nixl", CALM, {"gil_ms": 3}),
+        ("nixl", BUSY, {"gil_ms": None}),
+        ("nixl", Load(8192, 20, step_s=0.025), {"hooks_ms": 2, "pickling_ms": 2, "gil_ms": None}),
+    ],
 }
-"""(library, load, figure, target as a multiple of the built-in's)."""
+"""(library, load, the target of each figure)."""
 
 
 def scheduler_cost(rounds: Rounds) -> Iterator[Row]:
-    """A row for each case."""
+    """A row for each figure of each case."""
     for engine, cases in CASES.items():
-        home = ROOT / f".venv-{engine}"
-        if not (stamp := home / ("nixl/.unpacked" if engine == "vllm" else ".installed")).exists():
-            yield Row(TITLES[engine], None, "x", note=f"make {stamp.relative_to(ROOT)}")
+        if note := not_installed(engine):
+            yield Row(TITLES[engine], None, "x", note=note)
             continue
-        rounds.tell(f"{TITLES[engine]}, a minute or two")
-        for (library, load, figure, most), (theirs, ours) in zip(
-            cases, in_engine(engine, home, rounds.count), strict=True
-        ):
-            what, unit = FIGURES[figure]
-            note = f"{number(ours)}{unit}; built-in {number(theirs)}{unit}"
-            yield Row(
-                f"{TITLES[engine]}, {TITLES[library]}, {load}: {what}",
-                round(ours / theirs, 2),
-                "x",
-                note=note,
-                most=most,
-            )
+        rounds.tell(f"{TITLES[engine]}, two or three minutes")
+        results = in_engine(engine, ROOT / f".venv-{engine}", rounds.count)
+        for (library, load, targets), taken in zip(cases, results, strict=True):
+            for figure, most in targets.items():
+                yield row(f"{TITLES[engine]}, {TITLES[library]}, {load}", figure, most, taken)
+    for side, count in zip(("prefill", "decode"), tracked_objects(), strict=True):
+        yield Row(f"GC-tracked objects of a finished request on {side}", max(0, round(count, 1)), "", most=2)
+
+
+def row(case, figure, most, taken):
+    """taken: the figures by round, connector (the built-in one first) and side."""
+    (what, unit), sides = FIGURES[figure], {1: ""} if figure in OF_DECODE else {0: "prefill ", 1: "decode "}
+    theirs, ours = ([median(each[at][side].get(figure, 0) for each in taken) for side in sides] for at in (0, 1))
+    note = ", ".join(name + number(value) for name, value in zip(sides.values(), ours, strict=True)) + unit
+    if any(theirs):
+        note += f"; built-in {' and '.join(map(number, theirs))}{unit}"
+    value, unit = (sum(ours), unit) if figure in ABSOLUTE else (sum(ours) / sum(theirs), "x")
+    return Row(f"{case}: {what}", round(value, 2), unit, note=note, most=most)
 
 
 def in_engine(engine, home, rounds):
@@ -95,14 +131,16 @@ def in_engine(engine, home, rounds):
 
 
 def measure(engine, rounds):
-    """For each case, the built-in's figure and kvpoll's. The first round, which connects, does not count."""
+    """For each case, what ``row`` takes. A first stream connects each pair."""
     start = import_module(f"gil.on_{engine}").start
     for library in dict.fromkeys(case[0] for case in CASES[engine]):
         with ExitStack() as stack:
             pairs = [start(stack, Path(tempfile.gettempdir()), library, is_kvpoll) for is_kvpoll in (False, True)]
-            for _, load, figure, _ in (case for case in CASES[engine] if case[0] == library):
-                taken = [[play(load)[figure] for play in pairs] for _ in range(1 + rounds)]
-                yield [median(each) for each in zip(*taken[1:], strict=True)]
+            for play in pairs:
+                play(CALM._replace(length_s=0.5))
+            for _, load, targets in (case for case in CASES[engine] if case[0] == library):
+                is_timed = targets.keys().isdisjoint(ABSOLUTE)
+                yield [[play(load) for play in pairs] for _ in range(rounds if is_timed else 1)]
 
 
 if __name__ == "__main__":

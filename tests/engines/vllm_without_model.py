@@ -212,7 +212,7 @@ class Engine:
             config = EngineArgs(
                 str(model),
                 dtype="bfloat16",
-                max_model_len=2048,
+                max_model_len=arguments.pop("max_model_len", 2048),
                 max_num_seqs=4,
                 enforce_eager=True,
                 skip_tokenizer_init=True,
@@ -229,9 +229,9 @@ class Engine:
         self.core.model_executor.forward = self._forward
 
     def add(self, rid: str, prompt: Tokens, params: dict[str, Any], **more: Any) -> None:
-        """Start a request for one token. more: ``prompt_logprobs``, and arguments of vLLM's ``Request``."""
+        """Start a request. more: ``max_tokens`` (by default 1), ``prompt_logprobs``, and arguments of vLLM's ``Request``."""
         extra, logprobs = {"kv_transfer_params": dict(params)}, more.pop("prompt_logprobs", None)
-        sampling = SamplingParams(max_tokens=1, extra_args=extra, prompt_logprobs=logprobs)
+        sampling = SamplingParams(max_tokens=more.pop("max_tokens", 1), extra_args=extra, prompt_logprobs=logprobs)
         hasher = self.core.request_block_hasher
         self.scheduler.add_request(Request(rid, [*prompt], sampling, None, block_hasher=hasher, **more))
 

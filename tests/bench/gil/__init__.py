@@ -1,1 +1,1 @@
-"""What the ``scheduler`` benchmark runs in an engine's environment."""
+"""The processes of the ``scheduler`` benchmark."""
