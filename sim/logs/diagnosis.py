@@ -8,10 +8,23 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
-from kvpoll.sim.logs.errors import ANCHORS, PROCESSES_MAX, Error, Form, is_routine, is_source, is_tolerated, printable
+from kvpoll.sim.logs.errors import (
+    ANCHORS,
+    PROCESSES_MAX,
+    SERVED,
+    Error,
+    Form,
+    is_chatter,
+    is_routine,
+    is_source,
+    is_tolerated,
+    printable,
+    stage_in,
+)
 from kvpoll.sim.logs.history import DEADLY, REAL, TRACEBACK_LINES, Log, Sighting
 from kvpoll.sim.logs.messages import LogMessage, Pattern, family_of, known_messages, patterns
 from kvpoll.sim.logs.reading import COLOUR, CONTAINER, LogFile, unwrapped
+from kvpoll.sim.logs.search import Anchor, Search
 from kvpoll.sim.outcomes.catalogue import Race
 
 SKEW_S: Final = 60
@@ -57,6 +70,7 @@ class Diagnosis:
         self.groups: dict[str, Group] = {}
         self.files: list[LogFile] = []
         self._logs: dict[tuple[str, str], Log] = {}
+        self._outlived: list[Group] = []
 
     @property
     def is_empty(self) -> bool:
@@ -65,11 +79,16 @@ class Diagnosis:
 
     def read(self, name: str, advance: Callable[[int], None] = lambda nbytes: None) -> None:
         """Add a log file, or standard input for "-". Raises BadInput."""
-        by_anchor: dict[str, list[Pattern]] = {anchor: [] for anchor in ANCHORS}
+        by_anchor: dict[Anchor, list[Pattern]] = {anchor: [] for anchor in (*zip(ANCHORS), *SERVED)}
         for each in patterns():
-            by_anchor.setdefault(each.anchor, []).append(each)
+            by_anchor.setdefault(each.parts, []).append(each)
+
+        def relevant(line: str, anchors: list[Anchor]) -> list[Anchor]:
+            return [each for each in anchors if by_anchor[each]] if is_chatter(line) else anchors
+
         self.files.append(file := LogFile(name))
-        for number, line, anchors in file.lines_with(by_anchor, advance):
+        self._review(has_transfer_failed=True)  # the new file may show one
+        for number, line, anchors in file.lines_with(Search(by_anchor, relevant), SERVED, advance):
             log, line = self._log_of(name, line)
             if not anchors:
                 log.scanner.read_time(line)
@@ -78,6 +97,20 @@ class Diagnosis:
             possible = [each for anchor in anchors for each in by_anchor[anchor]]
             for part in unwrapped(line).splitlines():
                 self._add(part, log, number, possible)
+            if SERVED[1] in anchors and stage_in(line) == "served":  # in JSON, its status is another string
+                log.reached("served", number)
+        self._review(any(each.failed_line > (each.ready_line or 0) for each in self._logs.values()))
+
+    def _review(self, has_transfer_failed: bool) -> None:
+        """Decide again which errors the servers have outlived. The set-up faults among them are only hints."""
+        for group in self._outlived:
+            group.is_hint = False
+        outlived = [each for log in self._logs.values() for each in log.review(has_transfer_failed)]
+        current = {name for log in self._logs.values() for each in log.errors(*REAL) for name in each.names}
+        groups = [self.groups[name] for each in outlived for name in each.names if name not in current]
+        self._outlived = [each for each in groups if not each.is_hint]
+        for group in self._outlived:
+            group.is_hint = True
 
     def paste(self, text: str) -> None:
         """Add pasted lines. They may be wrapped, or only a part of a message."""
@@ -103,10 +136,16 @@ class Diagnosis:
 
     def _add(self, line: str, log: Log, number: int, possible: Iterable[Pattern]) -> None:
         if is_routine(line):
+            log.reached(stage_in(line), number)
             return
         error = log.scanner.error_in(RAY_REPEATS.sub("", line))
-        if log.scanner.is_ready and log.ready_line is None:
-            self._doubt(log.started(number))
+        self._doubt(log.reached(stage_in(line), number))
+        if error is not None and log.is_of_shutdown(error):
+            if error.form in REAL:
+                log.add(error._replace(form="survived"), number, ())
+            if error.form in REAL or error.form == "symptom":
+                possible = [each for each in possible if each.message.cause is None]
+            error = None
         if error is not None and error.frame:  # for NIXL's bare statuses, only the call tells what has failed
             line, possible = f"{line} (raised at {error.frame})", patterns()
         is_survived = error is not None and error.form == "survived"
@@ -114,6 +153,9 @@ class Diagnosis:
         if messages and not is_survived:
             error = _known_error(error, example, [] if is_source(line) else messages)
         is_transfer = any(not each.is_normal for each in messages)
+        is_report = any(not (each.is_normal or (each.is_general and each.has_traceback)) for each in messages)
+        if (is_report or ("event=failed" in line and not is_survived)) and not log.errors(*DEADLY):
+            log.failed_line = number
         if is_transfer or (error is not None and error.form not in ("survived", "warning")):
             self._doubt(log.failed(number, error is not None and error.form in DEADLY, is_transfer))
         if error is not None:
@@ -218,7 +260,7 @@ class Diagnosis:
         is_explained = not family and any(each.error.form == "fatal" and not each.names for each in firsts[:1])
 
         def is_noise(hint: Group) -> bool:
-            return is_explained or hint.message.is_general or (is_healthy and hint.line < (hint.log.ready_line or 0))
+            return is_explained or hint.message.is_general or (is_healthy and hint.line < hint.log.worked_line)
 
         groups = [each for each in groups if not (self.files and each.is_hint and is_noise(each))]
         if family and all(each.message is not family.message for each in groups):

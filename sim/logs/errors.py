@@ -17,9 +17,12 @@ ANCHORS: Final = (
     "what():", "terminate called", "panicked", "assert", "exit code", ", line ", ".cpp:", ".cc:", "sigsegv", "sigabrt",
     "fired up", "startup complete", "traceback", "stopiteration", "queue.", ".timeout", "httpx.", "double free", "(): ",
     "sigbus", "illegal instruction", "keyboardinterrupt", "corrupted size", "cannot ", "could not ", "unable to ",
-    "timed out", "mismatch", "conflict", "refused",
+    "timed out", "mismatch", "conflict", "refused", "sigterm", "shut", "server_args=", "non-default args",
 )  # fmt: skip
 """Each line that matters here contains one of these in lower case."""
+
+SERVED: Final = (("post /", " ok"), ("request completed", "success"))
+"""The same for a line that reports a successful request."""
 
 CHARACTERS_MAX: Final = 400
 PROCESSES_MAX: Final = 1000
@@ -71,7 +74,7 @@ _SYMPTOM: Final = re.compile(
 _REJECTION: Final = re.compile(
     r"maximum (?:context|allowed|model) length|model's context length|VLLMValidationError|The model `.*` does not exist"
     r"|400 Bad Request|Request is disconnected|ClientDisconnect|cause=(?:bad_request|aborted|client_left|declined)"
-    r"|\[http_server\] Error: (?!.*KVTransferError)"
+    r"|\[http_server\] Error: (?!.*KVTransferError)|room_in_use: another request had"
 )
 _ROUTINE: Final = re.compile(
     r"Local segment descriptor not found|Found ulimit of|Ignore import error|Unable to register cu\w+ factory"
@@ -81,6 +84,14 @@ _ROUTINE: Final = re.compile(
 """What is logged at a normal start, and lines that quote settings or prompts, which may contain any text."""
 
 _READY: Final = re.compile(r"The server is fired up|Application startup complete")
+_SERVED: Final = re.compile(
+    r"POST /\S*(?:completions|generate|responses|messages)\S* \S+ 200 OK|request completed.*status\W+success"
+)
+_LAUNCHED: Final = re.compile(r"\bserver_args=|non-default args: ")
+_STOPPING: Final = re.compile(
+    r"SIGTERM received|[Rr]eceived (?:signal[= ])?(?:SIGTERM|SIGINT|shutdown signal)|(?:^|[\])]:? )KeyboardInterrupt"
+    r"|\[shutdown\] (?:EngineCore: exiting busy loop|API server: shutdown triggered)|Shutting down FastAPI HTTP server"
+)
 _ANNOUNCEMENTS: Final[dict[Form, re.Pattern[str]]] = {
     "fatal": re.compile(r"hit an exception|(?:EngineCore|WorkerProc) failed|encountered a fatal error"),
     "thread": re.compile(r"Exception in thread"),
@@ -133,18 +144,17 @@ class _Traceback:
 class Scanner:
     """Follows the lines of one log. time_s: the latest time that it has shown, within the year; 0 before the first.
 
-    has_time, is_ready: whether the last line has a time, and whether it reports the end of the server's startup.
+    has_time: whether the last line has a time.
     """
 
     def __init__(self) -> None:
-        self.time_s, self.has_time, self.is_ready = 0, False, False
+        self.time_s, self.has_time = 0, False
         self._tracebacks: dict[str, _Traceback] = {}
 
     def error_in(self, line: str) -> Error | None:
         """The error that a line reports, if any."""
         line = line[: 10 * CHARACTERS_MAX].rstrip()
         self.read_time(line)
-        self.is_ready = _READY.search(line) is not None
         if is_tolerated(line):
             return _warning(line)
         traceback = self._traceback_of(line)
@@ -194,6 +204,29 @@ def _error(form: Form, line: str, start: int, traceback: _Traceback) -> Error:
 def _warning(line: str) -> Error | None:
     is_failure = _FAILURE.search(line) and not (_NO_FAILURE.search(line) or _REJECTION.search(line))
     return Error("warning", printable(line)) if is_failure else None
+
+
+def stage_in(line: str) -> Literal["launched", "ready", "served", "stopping", ""]:
+    """What a line says of the server's progress. stopping: it was asked to shut down."""
+    if _LAUNCHED.search(line):
+        return "launched"
+    if is_routine(line):
+        return ""
+    return (
+        "served"
+        if _SERVED.search(line)
+        else "ready"
+        if _READY.search(line)
+        else "stopping"
+        if _STOPPING.search(line)
+        else ""
+    )
+
+
+def is_chatter(line: str) -> bool:
+    """Whether a line reports no failure, whatever its numbers are, and no other line can be wrapped in it."""
+    is_low = is_tolerated(line) and _warning(line.replace("0", "1")) is None
+    return is_low and not re.search(r'\{\s*"|\r.|most recent call|::subprocess:', line) and not stage_in(line)
 
 
 def is_routine(line: str) -> bool:

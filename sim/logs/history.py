@@ -18,6 +18,9 @@ TRACEBACK_LINES: Final = 200
 QUIET_S: Final = 900
 """An error that has not recurred for this long explains no later failure. The engines' timeouts are shorter."""
 
+SHUTDOWN_S: Final = 120
+"""A server that still logs so long after it was asked to stop has not stopped."""
+
 DEADLY: Final[tuple[Form, ...]] = ("crash", "fatal")
 REAL: Final[tuple[Form, ...]] = (*DEADLY, "thread", "error")
 
@@ -27,7 +30,7 @@ class Sighting:
     """The first occurrence of an error. names: the known messages in its line. time_s: see ``Scanner``.
 
     last_line: of its last occurrence. until_s: the first time that the log shows from there on, or 0.
-    has_consequence: a transfer or a process has failed soon after it.
+    has_consequence: a transfer or a process has failed soon after it. is_outlived: see ``Log.review``.
     """
 
     error: Error
@@ -38,6 +41,7 @@ class Sighting:
     last_line: int = 0
     until_s: int = 0
     has_consequence: bool = False
+    is_outlived: bool = False
 
     @property
     def place(self) -> str:
@@ -65,6 +69,8 @@ class Log:
     """One server's lines while they are read. container: its prefix, in a file that several share.
 
     seen: its first errors by form, and by their text without numbers. ready_line: where its startup has ended.
+    served_line: its last successful request. failed_line: its last failed transfer before any crash. stopping_s: when
+    it was asked to shut down.
     """
 
     name: str
@@ -72,12 +78,20 @@ class Log:
     scanner: Scanner = field(default_factory=Scanner)
     seen: dict[Form, dict[str, Sighting]] = field(default_factory=dict)
     ready_line: int | None = None
+    served_line: int = 0
+    failed_line: int = 0
+    stopping_s: int | None = None
     _undated: set[Sighting] = field(default_factory=set)
 
     def add(self, error: Error, line: int, names: tuple[str, ...]) -> None:
         """Keep an error, or note that it has recurred."""
         key = " ".join(names) or re.sub(r"\w*\d\w*|\s", "", error.text)
-        if key in (own := self.seen.setdefault(error.form, {})) or names or len(own) < ERRORS_MAX:
+        own = self.seen.setdefault(error.form, {})
+        if key not in own and len(own) >= ERRORS_MAX and error.form not in (*DEADLY, "survived"):
+            last_key, last = next(reversed(own.items()))
+            if not last.names and last.last_line < self.served_line:  # the new one may be the end of the server
+                del own[last_key]
+        if key in own or names or len(own) < ERRORS_MAX:
             seen = own.setdefault(key, Sighting(error, self, line, self.scanner.time_s, names))
             seen.last_line, seen.until_s = line, 0
             self._undated.add(seen)
@@ -86,6 +100,49 @@ class Log:
         """Date the errors since the previous line with a time. Tracebacks and UCX's lines have none of their own."""
         while self.scanner.has_time and self._undated:
             self._undated.pop().until_s = self.scanner.time_s
+
+    def reached(self, stage: str, line: int) -> list[Sighting]:
+        """Take the result of ``stage_in``. Returns the errors that this sets aside."""
+        if stage == "served":
+            self.served_line = line
+        elif stage == "stopping":
+            self.stopping_s = None if self.errors(*DEADLY) else self.scanner.time_s
+        elif stage:
+            self.stopping_s = None
+        return self.started(line) if stage == "ready" and self.ready_line is None else []
+
+    def is_of_shutdown(self, error: Error) -> bool:
+        """Whether an error is a usual part of a shutdown. A failed startup stops its processes before it reports."""
+        if self.stopping_s is None or 0 < self.stopping_s < self.scanner.time_s - SHUTDOWN_S:
+            return False
+        if error.form in DEADLY:
+            return re.search(r"Killed|code:? -9", error.text) is not None
+        return error.form not in REAL or self.worked_line > 0
+
+    @property
+    def worked_line(self) -> int:
+        """The last line that shows a working server, or 0."""
+        return max(self.ready_line or 0, self.served_line)
+
+    def review(self, has_transfer_failed: bool) -> list[Sighting]:
+        """Set aside the errors after which the server has worked, and return them.
+
+        A server with a broken transport also starts and answers, so none is set aside if a transfer has failed.
+        """
+        crash = next((each.line for each in self.errors(*DEADLY)), None)
+        until = self.served_line
+        if crash is not None:
+            ready = self.ready_line or 0
+            until = max(min(until, crash - TRACEBACK_LINES), ready if ready < crash else 0)
+        lesser = [
+            each
+            for form, own in self.seen.items()
+            if form not in (*DEADLY, "thread", "survived")
+            for each in own.values()
+        ]
+        for each in lesser:
+            each.is_outlived = not has_transfer_failed and each.last_line < until
+        return [each for each in lesser if each.is_outlived]
 
     def started(self, line: int) -> list[Sighting]:
         """Set aside the unknown errors and failed imports in spite of which the server is ready. Returns them."""
@@ -130,4 +187,7 @@ class Log:
 
     def errors(self, *forms: Form) -> list[Sighting]:
         """The errors of these forms, in order."""
-        return sorted((each for form in forms for each in self.seen.get(form, {}).values()), key=lambda each: each.line)
+        found = [each for form in forms for each in self.seen.get(form, {}).values() if not each.is_outlived]
+        if "survived" in forms:
+            found += [each for own in self.seen.values() for each in own.values() if each.is_outlived]
+        return sorted(found, key=lambda each: each.line)

@@ -35,12 +35,16 @@ class LogMessage(NamedTuple):
 
 
 class Pattern(NamedTuple):
-    """One text of a message. anchor: its longest part that no log format escapes, in lower case."""
+    """One text of a message. anchor: its longest part that no log format escapes, in lower case.
+
+    parts: all such parts, the longest first.
+    """
 
     anchor: str
     regex: re.Pattern[str]
     message: LogMessage
     is_hint: bool = False
+    parts: tuple[str, ...] = ()
 
 
 @functools.cache
@@ -67,9 +71,10 @@ def patterns() -> list[Pattern]:
     """The texts of all messages."""
     hints = {text for cause in known_causes().values() for own in cause.hints.values() for text in own}
     return [
-        Pattern(max(re.findall(r"[\w .:,()-]+", text.lower()), key=len), regex_of(text), message, text in hints)
+        Pattern(parts[0], regex_of(text), message, text in hints, tuple(parts))
         for message in known_messages().values()
         for text in message.texts
+        if (parts := sorted(re.findall(r"[\w .:,()-]+", text.lower()), key=len, reverse=True))
     ]
 
 

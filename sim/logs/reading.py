@@ -11,9 +11,12 @@ import re
 import sys
 import zlib
 from collections.abc import Callable, Collection, Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.sim.logs.search import COLOUR as COLOUR
+from kvpoll.sim.logs.search import Anchor, Search, plain
 from kvpoll.spec.source import BadInput
 
 BLOCK_BYTES: Final = 1 << 18
@@ -22,11 +25,14 @@ LINE_BYTES_MAX: Final = 1 << 22
 
 OVERLAP_BYTES: Final = 100
 OTHER_ARCHIVES: Final = (b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9", b"7z\xbc\xaf")
-COLOUR: Final = re.compile(rb"(?:\x1b|\\{1,8}(?:u001[bB]|x1[bB]|033)|#033|\^\[)\[[0-9;]{0,40}[mK]|\[\d\d?m(?![s\]])")
 CONTAINER: Final = re.compile(r"\[pod/(\S+)\] |([a-z][\w.-]*) +\| ")
 """The prefixes of ``kubectl logs --prefix`` and ``docker compose logs``."""
 
-_LETTERS: Final = bytes(each if each in range(ord("a"), ord("z") + 1) else ord(" ") for each in range(256))
+OWN_RECORD: Final = frozenset({"levelname", "logger", "target", "caller", "lineno"})
+"""Keys of a record that the program itself has written. A collector's level only says which stream a line came from."""
+
+_OWN_FORM: Final = re.compile(r"\W|\d|[A-Z]{4}|[EFIW]\d{4}|[\w.]+(?:Error|Exception)\b|Exception|Traceback|Fatal|Segm")
+"""The start of a line that has a prefix of its own, or belongs to a traceback or a crash."""
 
 
 class LogFile:
@@ -36,36 +42,24 @@ class LogFile:
         self.name, self.lines, self.is_truncated = name, 0, False
 
     def lines_with(
-        self, anchors: Collection[str], advance: Callable[[int], None]
-    ) -> Iterator[tuple[int, str, list[str]]]:
-        """The lines that contain any of these lower-case texts, with their numbers and those texts.
+        self, search: Search, frequent: Collection[Anchor], advance: Callable[[int], None]
+    ) -> Iterator[tuple[int, str, list[Anchor]]]:
+        """The lines that a search finds, with their numbers and anchors.
 
-        The lines next to them come too, without texts, because they may have the time that an error's line lacks.
-        advance: is told how many bytes of the file have been read. Raises BadInput.
+        The lines next to them come too, without anchors, because they may have the time that an error's line lacks.
+        frequent: of consecutive hits with only one of these anchors, the last is enough. advance: is told how many
+        bytes of the file have been read. Raises BadInput.
         """
-        is_line_open = False
-        longest = {each: max(each.encode().translate(_LETTERS).split(), key=len, default=b"") for each in anchors}
+        is_line_open, alone = False, [[each] for each in frequent]
         for block in self._blocks(advance):
-            if any(each in block for each in (b"\x1b", b"\\", b"#033", b"^", b"[0m")):
-                block = COLOUR.sub(b"", block)
-            block = block if block.isascii() else block.replace("\N{NO-BREAK SPACE}".encode(), b" ")
-            lowered, hits, counted = block.lower(), dict[tuple[int, int], list[str]](), 0
-            words = b" ".join(set(lowered.translate(_LETTERS).split()))  # few, so most anchors are ruled out quickly
-            for anchor in [each for each, word in longest.items() if word in words]:
-                end, sought = 0, anchor.encode()
-                while (at := lowered.find(sought, end)) >= 0:
-                    end = block.find(b"\n", at) + 1 or len(block)
-                    hits.setdefault((block.rfind(b"\n", 0, at) + 1, end), []).append(anchor)
-            for start, end in [*hits, (len(block), 0)]:  # a block's last and first lines may be next to another's hit
-                if start:
-                    hits.setdefault((block.rfind(b"\n", 0, start - 1) + 1, start), [])
-                if end < len(block):
-                    hits.setdefault((end, block.find(b"\n", end) + 1 or len(block)), [])
-            for (start, end), found in sorted(hits.items()):
-                self.lines, counted = self.lines + block.count(b"\n", counted, start), start
-                yield self.lines + 1, block[start:end].decode(errors="replace"), found
-            self.lines += block.count(b"\n", counted)
-            is_line_open = not block.endswith(b"\n")
+            is_line_open, block = not block.endswith(b"\n"), block.removesuffix(b"\n")
+            lines = block.split(b"\n")
+            pairs = pairwise([*search.hits(block, lines).items(), (-1, [])])
+            hits = {index: own for (index, own), (_, following) in pairs if own != following or own not in alone}
+            near = {index + step for index in (-1, *hits, len(lines)) for step in (-1, 0, 1)}
+            for index in sorted(each for each in near if 0 <= each < len(lines)):
+                yield self.lines + index + 1, plain(lines[index]).decode(errors="replace"), hits.get(index, [])
+            self.lines += len(lines) - is_line_open
         self.lines += is_line_open
 
     def _blocks(self, advance: Callable[[int], None]) -> Iterator[bytes]:
@@ -144,4 +138,9 @@ def _strings(value: Any) -> Iterator[str]:
         for key in sorted(value, key=lambda key: "time" not in key and key != "ts"):
             is_message = key in ("message", "msg") or (key == "exc_info" and level.startswith("WARN"))
             for text in _strings(value[key]):
-                yield from (f"[{level}] {each}" for each in text.splitlines()) if level and is_message else [text]
+                for line in text.splitlines():
+                    is_own = not OWN_RECORD.isdisjoint(value) and not (level == "INFO" and _OWN_FORM.match(line))
+                    has_level = is_own or (
+                        level.startswith("WARN") and (key == "exc_info" or not _OWN_FORM.match(line))
+                    )
+                    yield f"[{level}] {line}" if level and is_message and has_level else line

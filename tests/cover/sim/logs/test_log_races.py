@@ -151,6 +151,7 @@ def serving(time):
 
 HEADER = "Traceback (most recent call last):"
 DEATH = (f"Scheduler hit an exception: {HEADER}", '  File "/x/a.py", line 1, in step', "KeyError: 3")
+SERVED = 'INFO:     127.0.0.1:1 - "POST /v1/completions HTTP/1.1" 200 OK\n'
 REFUSED = "Error fetching prefill server info from bootstrap: Connection refused"
 
 
@@ -168,6 +169,9 @@ HARMLESS = {
     "old exceptions": at("08:00", *(f"ValueError: {each}" for each in "abcdef")) + serving("08:00"),
     "a stray request": at("10:00", "Disaggregated request received without room") + serving("10:00"),
     "a retry": at("10:00", "Prefill register attempt 1 failed: Failed to establish a new connection"),
+    "a fault during the startup": at("10:00", "OSError: Cannot assign requested address", "Application startup complete."),
+    "errors between requests": at("10:00", *(f"ValueError: {each}" for each in "abcdef")) + SERVED * 300,
+    "an earlier shutdown": SERVED + at("10:00", "SIGTERM received.", "RuntimeError: closed", "server_args=()"),
     "a late prefill": at("08:00", REFUSED) + serving("08:00"),
 }  # fmt: skip
 
@@ -216,6 +220,48 @@ def test_a_peers_death_explains_only_what_happened_after_it(listed, time, is_mer
 def test_a_warning_is_shown_if_the_server_hangs_after_it(listed, end):
     Path("a").write_text(f"[W102 10:00:00.1 socket.cpp:1] gai error: Name or service not known\n{end}")
     assert ("unresolved-name" in listed("a")) == (not end)
+
+
+@pytest.mark.parametrize(
+    ("text", "proof"),
+    [
+        ("{}\nERROR 01-02 10:00:00 EngineDeadError: ended", "INFO [shutdown] EngineCore: exiting busy loop"),
+        (SERVED + "{}\nSIGQUIT received. It usually means one child failed.\nKilled", "SIGTERM received."),
+        ("ERROR:    Exception in ASGI application\nKeyError: 3\n{}", SERVED),
+        (
+            "I0102 10:00:00.1 1 a.cpp:1] Failed to load plugin 'A' from any directory\n{}",
+            "INFO request completed status=success",
+        ),
+    ],
+)
+def test_a_requested_shutdown_or_a_later_success_makes_an_error_harmless(listed, text, proof):
+    for line in (proof, ""):
+        Path("a").write_text(text.format(line))
+        assert ("No known transfer error" in listed("a")) == bool(line)
+
+
+def test_a_fault_that_the_server_has_outlived_counts_if_a_transfer_fails_in_any_log(listed):
+    fault = "E0102 10:00:00.1 7 r.cpp:2] Failed to register memory 0x1: Bad address [14]\n"
+    Path("a").write_text(f"{fault}Application startup complete.\n{SERVED}")
+    Path("b").write_text(TIMEOUT)
+    assert [leads(listed(*logs, "--json")) for logs in ("a", "ab", "ba")] == [[], ["no-gpudirect"], ["no-gpudirect"]]
+
+
+@pytest.mark.parametrize("level", ["info", "warning", "error"])
+def test_a_collectors_level_changes_no_answer(listed, level):
+    text = NOISE + at("10:01", *DEATH, "zmq.error.ZMQError: Too many open files")
+    Path("a").write_text(text)
+    plain = listed("a")
+    Path("a").write_bytes(each_line(lambda line: json.dumps({"level": level, "message": line}))(text.strip()))
+    assert listed("a") == plain
+
+
+def test_routine_lines_are_not_examined_one_by_one(monkeypatch):
+    examined = []
+    monkeypatch.setattr(Diagnosis, "_add", lambda self, line, *rest: examined.append(line))
+    Path("a").write_text("".join(f"INFO request {number:x}: failed=0\n{SERVED}" for number in range(1000)))
+    Diagnosis().read("a")
+    assert examined == [SERVED.strip()]
 
 
 def test_a_fault_of_the_restart_is_not_the_cause_of_the_crash(listed):
