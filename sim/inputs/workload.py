@@ -199,7 +199,7 @@ class Played(NamedTuple):
     rows: the number of rows in the file. from_first_row: time counts from the earliest row, not from 0. without_output:
     rows with 0 output tokens, which are played with one. without_prompt: rows with 0 prompt tokens, which are skipped.
     unit_note: the rate that an assumed unit of time gives, and how to change the unit. is_unit_doubtful: that rate
-    is implausible.
+    is implausible. untimed: the turns of the file that should wait for an answer, and are played without that wait.
     """
 
     arrivals: list[Arrival]
@@ -213,6 +213,7 @@ class Played(NamedTuple):
     without_prompt: int
     unit_note: str = ""
     is_unit_doubtful: bool = False
+    untimed: int = 0
 
     def as_json(self) -> dict[str, object]:
         """The fields, with the number of played rows in place of the arrivals."""
@@ -225,6 +226,7 @@ class Played(NamedTuple):
         for count, what in (
             (self.without_output, "with 0 output tokens played with 1"),
             (self.without_prompt, "with 0 prompt tokens skipped"),
+            (self.untimed, "later turns do not wait for the previous answer, so they come early"),
             (self.rows - len(self.arrivals) - self.without_prompt, "after the end of the run (see --minutes)"),
         ):
             parts += [f"{count:,} {what}"] if count else []
@@ -275,6 +277,7 @@ class WorkloadFile:
             len(inside) - len(places),
             rows.unit_note,
             rows.is_unit_doubtful,
+            rows.untimed,
         )
 
 

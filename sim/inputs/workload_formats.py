@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvpoll.sim.inputs.workload_meaning import CLOSED_LOOP, Meaning, with_round_time
 from kvpoll.sim.inputs.workload_nesting import Fields, flattened, lists_in, name_sets
 from kvpoll.sim.inputs.workload_rows import NAME_THEM, normalized, read_rows
 from kvpoll.spec.source import BadInput
@@ -41,14 +42,26 @@ SESSION_LISTS: Final = ("requests", "subrequests", "turns")
 
 
 class Format(NamedTuple):
-    """A public format. columns: time, prompt length, output length, and any others that identify it."""
+    """A public format. columns: time, prompt length, output length, and any others that identify it.
+
+    added: the columns whose tokens the prompt has besides.
+    """
 
     name: str
     columns: tuple[str, ...]
     unit: str | None
+    added: tuple[str, ...] = ()
 
+
+TRACELAB: Final = Format("TraceLab", ("timingevents", "inputtokenstotal", "outputtokens"), None)
+UNTIMED_ROUNDS: Final = Format("TraceLab CSV", ("roundidx", "inputlen", "outputlen", "toolwaitafterms"), None)
+"""It is recognized only to be refused with the reason."""
 
 FORMATS: Final = (
+    TRACELAB,
+    Format(
+        "TraceLab CSV", ("arrivaltime", "inputlen", "outputlen", "prefixlen", "toolwaitafterms"), "ms", ("prefixlen",)
+    ),
     Format("Qwen-Bailian", ("timestamp", "inputlength", "outputlength", "chatid", "parentchatid"), "s"),
     Format("Mooncake", ("timestamp", "inputlength", "outputlength"), "ms"),
     Format("Azure LLM inference", ("timestamp", "contexttokens", "generatedtokens"), None),
@@ -78,7 +91,9 @@ def format_of(names: Collection[str]) -> Format | None:
         (*_OUTPUTS, *(known.columns[2] for known in FORMATS)),
     )
     columns = tuple(next((name for name in each if name in names), "") for each in choices)
-    return Format("generic", columns, _UNIT_OF_COLUMN[columns[0]]) if all(columns) else None
+    if all(columns):
+        return Format("generic", columns, _UNIT_OF_COLUMN[columns[0]])
+    return UNTIMED_ROUNDS if all(name in names for name in UNTIMED_ROUNDS.columns) else None
 
 
 def named_format(fields: str) -> Format:
@@ -89,7 +104,9 @@ def named_format(fields: str) -> Format:
             f"--trace-fields {fields!r}: give three names: the time, the prompt length and the output length"
         )
     suffix = re.findall(r"[A-Z]?[a-z]+|[A-Z]+", fields.split(",")[0])[-1:]
-    return Format("custom", columns, next((each.lower() for each in suffix if each.lower() in TIME_UNITS), None))
+    unit = next((each.lower() for each in suffix if each.lower() in TIME_UNITS), None)
+    *added, prompt = map(normalized, fields.split(",")[1].split("+"))
+    return Format("custom", (columns[0], prompt, columns[2], *added), unit, tuple(added))
 
 
 @dataclass
@@ -97,7 +114,7 @@ class Requests:
     """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they were dates.
 
     unit_note: the rate that the unit gives, if it was taken from the column names. is_unit_doubtful: that rate is
-    implausible.
+    implausible. untimed: the turns whose time follows from that of an earlier one.
     """
 
     format: str = ""
@@ -109,11 +126,13 @@ class Requests:
     outputs: array[int] = field(default_factory=lambda: array("i"))
     unit_note: str = ""
     is_unit_doubtful: bool = False
+    untimed: int = 0
 
 
 def read_requests(path: Path, time_unit: str | None = None, fields: str | None = None) -> Requests:
     """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load. Raises BadInput."""
     found, known, clock, is_ragpulse = Requests(), None, _Clock(), True
+    meaning: Meaning | None = None
     named = None if fields is None else named_format(fields)
 
     def recognized(names: Collection[str]) -> Format | None:
@@ -130,22 +149,32 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
             if known is None:
                 wanted = fields or "time, prompt length and output length"
                 raise ValueError(f"no {wanted} among the keys {', '.join(next(name_sets(row)))[:200]}; {NAME_THEM}")
+            if known is UNTIMED_ROUNDS:
+                raise ValueError(f"the rows have no times: {CLOSED_LOOP}")
+            row = with_round_time(row) if known is TRACELAB else row
             for time, request in clock.requests_in(row, known.columns, time_unit or known.unit):
                 found.times.append(time)
-                found.inputs.append(_tokens(request.get(known.columns[1]), "prompt length"))
+                meaning = meaning or Meaning(request, known.columns, known.name in ("generic", "Mooncake"))
+                meaning.add(number, time, request)
+                prompt = _tokens(request.get(known.columns[1]), "prompt length")
+                for name in known.added:
+                    prompt = _tokens(prompt + _tokens(request.get(name), "prefix length"), "prompt length")
+                found.inputs.append(prompt)
                 found.outputs.append(_tokens(request.get(known.columns[2]), "output length"))
             if len(found.times) > ROWS_MAX:
                 raise ValueError(f"at most {ROWS_MAX:,} rows are read; cut the file")
         except ValueError as error:
             raise BadInput(f"{path}:{number}: {error}") from None
-    if known is None or not found.times:
+    if known is None or meaning is None:
         raise BadInput(f"{path}:1: the file has no rows; give a workload with one request a row")
+    if problem := meaning.problem(found.inputs, found.outputs):
+        raise BadInput(f"{path}: {problem}")
     if clock.doubtful and not clock.has_decimal_comma:
         problem = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
         raise BadInput(f"{path}: {problem}; write times with a decimal point and no separator")
     if is_ragpulse and known.name == "Mooncake" and time_unit is None and _fit_seconds(found.times):
         known = RAGPULSE
-    found.format = known.name
+    found.format, found.untimed = known.name, clock.untimed
     found.unit, found.is_absolute = (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
     if time_unit is None and not found.is_absolute:
         _question_unit(path, found)
@@ -239,6 +268,7 @@ class _Clock:
         self.has_dates: bool | None = None
         self.has_decimal_comma = False
         self.doubtful = ""
+        self.untimed = 0
         self._sessions: dict[str, float] = {}
 
     def requests_in(
@@ -263,6 +293,7 @@ class _Clock:
                     time = origin + given
                 elif time is not None:
                     time += self._pause(turn, "delay", unit)
+                    self.untimed += turn is not turns[0]
                 yield from self.requests_in(turn, columns, unit, time)
                 time = None if time is None else time + self._pause(turn, "toolduration", unit)
 
@@ -284,6 +315,7 @@ class _Clock:
             time = self._read(value)
         elif str(session) in self._sessions and _number(row.get("delay")) >= 0:
             time = self._sessions[str(session)] + _number(row["delay"])  # a later turn of a conversation
+            self.untimed += 1
         else:
             raise ValueError("the row has no time; fill it in, or delete the row")
         if session is not None and not self.has_dates:

@@ -34,7 +34,17 @@ def weka(*times):
     return {"id": "a", "requests": [first, {"t": 1, "type": "subagent", "requests": later}, {"t": 2, "requests": []}]}
 
 
+def tracelab(t, prompt, output):
+    kinds = {"tool_result": 0, "user_message": 10 + t, "text": 30}
+    events = [{"event_type": kind, "timestamp": f"2026-06-01T05:40:{at:06.3f}Z"} for kind, at in kinds.items()]
+    return {"input_tokens_total": prompt, "prefix_tokens": 50, "output_tokens": output, "timing_events": events}
+
+
+ROUNDS = "id,arrival_time,round_idx,prefix_len,input_len,output_len,tool_wait_after_ms\n0,0,0,0,600,5,9\n0,1500,1,605,595,7,0\n1,3000,0,40,50,1,0\n"
+PLAIN = "name,time_s,input_len,output_len\na,0,600,5\nb,1.5,1200,7\nc,3,90,1\n"
 FILES = {
+    "tracelab": (lines(tracelab(*each[:3]) for each in WANTED), "TraceLab", "dates"),
+    "rounds with their own times": (ROUNDS, "TraceLab CSV", "ms"),
     "llmservingsim": (lines(rows((0, 15e8, 3e9), SERVING_SIM)), "LLMServingSim", "ns"),
     "a session": (lines([{"sub_requests": []}, {"arrival_time_ns": 0, "sub_requests": TURNS}]), "LLMServingSim", "ns"),
     "requests and sessions": (
@@ -243,3 +253,26 @@ def test_a_command_warns_of_an_implausible_unit_until_it_is_given(tmp_path, monk
     for unit in ([], ["--time-unit", "ms"]):
         assert main([*words, "./s.toml", "--trace", "w.csv", *unit]) == 0
         assert ("10.5 a second; to settle it, pass --time-unit" in capsys.readouterr().err) == (not unit)
+
+
+@pytest.mark.parametrize(
+    ("text", "reason"),
+    [
+        (ROUNDS.replace("1500", "0"), "previous one is answered"),
+        (ROUNDS.replace("arrival_time", "other"), "previous one is answered"),
+        (ROUNDS.replace("tool_wait", "other"), "may or may not include prefixlen"),
+        (PLAIN + "Average,1.5,630,4", "line 5 sums up"),
+        (PLAIN + ",4.5,1890,13", "last row has the total"),
+    ],
+)
+def test_rows_that_are_not_whole_requests_with_times_are_refused(tmp_path, text, reason):
+    (path := tmp_path / "rows").write_text(text)
+    with pytest.raises(BadInput, match=reason):
+        WorkloadFile(path).played()
+
+
+def test_a_prompt_may_be_a_sum_and_turns_that_come_early_are_counted(tmp_path):
+    (path := tmp_path / "rows").write_text(ROUNDS.replace("tool_wait", "other"))
+    assert WorkloadFile(path, "ms", "arrival_time,prefix_len+input_len,output_len").played().arrivals == WANTED
+    path.write_text(FILES["a session"][0])
+    assert "2 later turns do not wait" in str(WorkloadFile(path).played())
