@@ -78,6 +78,10 @@ def test_what_cannot_run_gets_one_line(words, problem, capsys):
 
 def test_a_finding_alone_cannot_make_an_engine_load_code(tmp_path, capsys):
     assert Given(("--swa-full-tokens-ratio=0.5", "--page-size", "1"), fields='{"a": {"b": [true]}}').unsafe() is None
+    for flag in ("--disaggregation-decode-enable-radix-cache", "--encoder-only", "--hicache-io-backend=direct"):
+        assert Given((flag,)).unsafe() is None
+    for flag in ("--trust-remote-code", "--decode-log-directory", "--code-revision", "--profile-dir"):
+        assert Given((flag,)).unsafe() == flag
     case = {"given": {"decode_flags": ["--scheduler-cls", "theirs.Scheduler"]}}
     (path := tmp_path / "case.jsonl").write_text(json.dumps({"kvpoll_fuzz": 3, "case": case}))
     assert perform(["fuzz", "NixlConnector", "--replay", str(path)]) == 2

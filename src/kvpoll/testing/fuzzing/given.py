@@ -26,7 +26,9 @@ CONTEXT_MIN: Final = 64
 
 _FLAG: Final = re.compile(r"--?[A-Za-z]")
 _PLAIN: Final = re.compile(r"[\w-]*|[\d.e+-]+")
-_LOADS: Final = re.compile(r"file|path|dir|folder|cls|class|module|plugin|processor|code|^--config")
+_LOADS: Final = re.compile(
+    r"(?<!pro)file|path|dir(?!ect(?!or))|folder|cls|class|module|plugin|processor|(?<!de)(?<!en)code|^--config"
+)
 
 
 class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
