@@ -50,14 +50,14 @@ class Campaign:
         with (self.out / f"baselines-{digest[:12]}.jsonl").open("a+", buffering=1) as store:
             store.seek(0)
             known = {name: trials.Baseline("", cpu_s, int(bits, 16)) for name, cpu_s, bits in map(json.loads, store)}
-            for done, (name, check) in enumerate(checks.items(), 1):
-                if name not in known:
-                    print(f"\runchanged code: check {done} of {len(checks)}", end="", file=sys.stderr)
-                    problem, cpu_s, reached = known[name] = trials.baseline(self.switches, check)
-                    if problem:
-                        print(f"\rleft out, because it fails on the unchanged code: {name}: {problem}", flush=True)
-                    else:
-                        print(json.dumps([name, cpu_s, hex(reached)]), file=store)
+            new = [name for name in checks if name not in known]
+            for done, result in enumerate(trials.baselines(self.switches, [checks[name] for name in new])):
+                print(f"\runchanged code: check {done + 1} of {len(new)}", end="", file=sys.stderr)
+                problem, cpu_s, reached = known[new[done]] = result
+                if problem:
+                    print(f"\rleft out, because it fails on the unchanged code: {new[done]}: {problem}", flush=True)
+                else:
+                    print(json.dumps([new[done], cpu_s, hex(reached)]), file=store)
         print(file=sys.stderr)
         return {name: known[name] for name in checks if not known[name].problem}
 
@@ -95,7 +95,7 @@ class Campaign:
         lines = ["# Mechanical mutants", "", f"`{command}` tried {len(self.drawn)} of the {len(mutants):,} mutants of"]
         lines += [f"`statemachine/`. {' '.join(self.reach)}", "The survivors are model-labelled.", ""]
         lines += ["| Result | Mutants |", "|---|---|", *(f"| {each} | {counts[each]} |" for each in kinds)]
-        for kind in reversed(kinds):
+        for kind in (each for each in reversed(kinds) if each != SIMULATED):
             rows = sorted((mutants[each].name, why) for each, (its, why) in self.results.items() if its == kind)
             lines += ["", f"## {kind}", "", "```text", *(f"{name}\n    {why}" for name, why in rows), "```"]
         return "\n".join(lines) + "\n"

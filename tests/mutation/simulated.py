@@ -12,7 +12,7 @@ from functools import partial
 
 from mutation.trials import Check
 from quality import generated
-from support import proof_model
+from support import part_models, proof_model
 from support.scripted import FAMILIES, cases
 
 from kvpoll.sim.campaigns import mutants
@@ -27,6 +27,9 @@ from kvpoll.spec.protocol import REFERENCE, load
 
 PROTOCOL = load()
 HOLDS = Expectation(PROTOCOL.profile(REFERENCE), (), (), (), ())
+DEFECTS = {"one-rank-frees-the-group": "group-release"}
+"""The decisions that no scenario has an expectation for, and a scenario in which each does harm."""
+
 SWARMS = 72
 EXPLORED = Limits(states=2_000, first=True)
 
@@ -59,6 +62,16 @@ def _explore_proofs(name: str) -> str:
     return "; ".join(sorted(proof_model.marks_of(name) - proof_model.SAFE))
 
 
+def _explore_part(model) -> str:
+    return next(model(), "")
+
+
+def _defect(name: str, scenario: Scenario) -> str:
+    profile = PROTOCOL.profile(f"{REFERENCE}+{name}")
+    broken = Run(PROTOCOL, scenario, profile, 0, faults=scenario.schedule(0))().violations
+    return "" if broken.keys() & set(profile.defects[-1].breaks) else "the defect breaks none of its invariants"
+
+
 def checks() -> Iterator[tuple[str, Check]]:
     """Every check with its name."""
     for folder in ("", "engines", "field", "small", "clock"):
@@ -71,6 +84,9 @@ def checks() -> Iterator[tuple[str, Check]]:
             if folder in ("small", "clock"):
                 yield f"explore {name}", partial(_explore, scenario)
     yield from ((f"run '{name}'", partial(_run, mutants.scenario(name))) for name in mutants.SMALL)
+    for defect, name in DEFECTS.items():
+        yield f"run {name} with {defect}", partial(_defect, defect, load_scenario(find(name), PROTOCOL))
+    yield from ((f"explore the part {each.__name__}", partial(_explore_part, each)) for each in part_models.MODELS)
     for family in FAMILIES:
         yield from ((f"script '{case.name}'", partial(_script, case)) for case in family())
     yield from ((f"run swarm {number}", partial(_swarm, number)) for number in range(SWARMS))

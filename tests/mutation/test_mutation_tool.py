@@ -51,7 +51,7 @@ def test_only_a_check_that_passes_unchanged_and_fails_with_the_mutant_catches_it
         "odd": lambda: "kept" if kept(1) else "",
         "even": lambda: "" if kept(2) else os._exit(1),
     }
-    baselines = {name: trials.baseline(switches, check) for name, check in checks.items()}
+    baselines = dict(zip(checks, trials.baselines(switches, list(checks.values())), strict=True))
     assert sorted(trials.chosen(3, baselines, 60)) == ["blind", "odd"]
     everything = {name: (check, baselines[name]) for name, check in checks.items()}
     assert [trials.first_catch(switches, mutant, everything) for mutant in (1, 3, 4)] == ["", "odd: kept", "even: hang"]

@@ -7,7 +7,9 @@ import multiprocessing
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from heapq import heappop, heappush
 from typing import Any, NamedTuple
 
 from mutation.switches import Switches
@@ -17,6 +19,8 @@ Check = Callable[[], str]
 
 WALL_S = 180
 """A check that takes longer is blocked."""
+
+BATCH = 20
 
 
 class Baseline(NamedTuple):
@@ -58,15 +62,21 @@ def _problem_of(check: Check, cpu_s: float) -> str:
         return f"crash: {type(error).__name__}"
 
 
-def baseline(switches: Switches, check: Check) -> Baseline:
-    """Run a check unchanged. It gets a process of its own, so that no cache hides what it reaches."""
+def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]:
+    """Run checks unchanged. A few share a process, since a fork costs as much as a small simulation."""
 
-    def measured() -> Iterator[Baseline]:
-        switches.reached.clear()
-        problem = _problem_of(check, WALL_S)
-        yield Baseline(problem, time.process_time(), sum(1 << each for each in list(switches.reached)))
+    def measured(batch: Sequence[Check]) -> Iterator[Baseline]:
+        for check in batch:
+            switches.reached.clear()
+            began_s, problem = time.process_time(), _problem_of(check, WALL_S)
+            reached = sum(1 << each for each in list(switches.reached))
+            yield Baseline(problem, time.process_time() - began_s + 1e-3, reached)
 
-    return next(_forked(measured), Baseline("hang", WALL_S, 0))
+    done = 0
+    while done < len(checks):
+        results = list(_forked(partial(measured, checks[done : done + BATCH]))) or [Baseline("hang", WALL_S, 0)]
+        done += len(results)
+        yield from results
 
 
 def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> list[str]:
@@ -75,13 +85,18 @@ def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> l
     Cheap checks resemble each other, so the next one is always that which reaches most new code for its time.
     """
     left = {name: each for name, each in baselines.items() if each.reached >> mutant & 1 and not each.problem}
-    names, covered = [], 0
+    names: list[str] = []
     while left and budget_s > 0:
-        gain, name = max(((each.reached & ~covered).bit_count() / each.cpu_s, name) for name, each in left.items())
-        covered = covered | left[name].reached if gain else 0
-        if gain:
-            names.append(name)
-            budget_s -= left.pop(name).cpu_s
+        covered, queue = 0, sorted((-each.reached.bit_count() / each.cpu_s, name) for name, each in left.items())
+        while queue and budget_s > 0:  # a gain only falls, so it is updated when it comes first
+            before, name = heappop(queue)
+            gain = -(left[name].reached & ~covered).bit_count() / left[name].cpu_s
+            if gain == before:
+                names.append(name)
+                covered |= left[name].reached
+                budget_s -= left.pop(name).cpu_s
+            elif gain:
+                heappush(queue, (gain, name))
     return names
 
 

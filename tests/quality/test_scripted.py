@@ -4,13 +4,14 @@ import os
 from dataclasses import replace
 
 import pytest
+from support.part_models import MODELS
 from support.scripted import FAMILIES
 from support.scripted.cases import Case, D, P, problems
 
 from kvpoll.runtime.api import rank_group
 
-STRIDE = 1 if os.environ.get("ALL_SCRIPTS") else 7
-"""``make scripted`` runs all cases, and ``make test`` every seventh of each family."""
+STRIDE = 1 if os.environ.get("ALL_SCRIPTS") else 9
+"""``make scripted`` runs all cases, and ``make test`` every ninth of each family."""
 
 CASES = {case.name: case for family in FAMILIES for case in family()}
 
@@ -19,6 +20,11 @@ CASES = {case.name: case for family in FAMILIES for case in family()}
 def test_each_side_ends_as_the_script_says(family):
     cases = list(family())[::STRIDE]
     assert {each.name: found for each in cases if (found := problems(each))} == {}
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_each_part_keeps_its_promises_in_every_order(model):
+    assert set(model()) == set()
 
 
 def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():

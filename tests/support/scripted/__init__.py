@@ -4,9 +4,10 @@ The ranks, network, transport, bootstrap servers, faults and monitors are the si
 cancellations would hide a failure that the protocol does not pass on. The ranks of an engine agree through the
 runtime's own ``RankGroup``.
 
-``engines`` makes the calls, ``cases`` runs and checks one case, and the other modules list the cases.
+``engines`` makes the calls, and ``cases`` runs and checks one case. In every case, ``checked_host`` requires a reason
+for each message, timer and call of a rank, and ``recounts`` compares its tables. The other modules list the cases.
 """
 
-from support.scripted import calls, faults, instances, rooms
+from support.scripted import corners, variations
 
-FAMILIES = (*calls.FAMILIES, *faults.FAMILIES, *instances.FAMILIES, *rooms.FAMILIES)
+FAMILIES = (*variations.ALL, *corners.FAMILIES, *variations.FAMILIES)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import math
+import re
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from kvpoll.runtime import DecodeTransfer, KVPoll, RankGroup
@@ -14,6 +16,8 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Request
+from support.scripted import recounts
+from support.scripted.checked_host import CheckedHost
 
 START_S = 5.0
 """Time 0 of a script. All ranks have registered by then."""
@@ -35,18 +39,22 @@ class Leg:
     at: float = 0.0  # the admission
     room: int = 0
     attempt: int = 0
+    prefill: str = "P0"  # where decode looks for it
     dp: int = 0
     named_dp: int | None = None
     pages: int = 4
     wait_s: float = 0.0  # from "ready" until it has pages
     gap_s: float = 0.0  # between two chunks
-    device_s: float = 0.0  # until the device is done with pages that the rank was given
+    device_s: float = 0.0  # until the device is done with pages that the rank was given; negative if it is
+    event: Callable[[], bool] | None = None  # reports that instead, for several requests
     device_fails: bool = False
     computes_s: float | None = None  # prefill computes the prompt at once, before decode gets the request
     hold_s: float = 0.0  # decode generates for so long
+    on_success: str = "commit"  # decode's first call then; or "release", or "abort"
     abort_at: float | None = None  # on the engine's last rank
     releases: bool = False  # instead of that abort
     declines: str = ""  # with this cause, instead of admitting it
+    reason: str = ""  # a pattern for the explanation of its failure
     takes_held_pages: bool = False  # by mistake, decode publishes the pages of another request
 
 
@@ -55,9 +63,11 @@ class Part(Job):
 
     given_up_as = None
     is_released = False
+    setups = 0
 
     def __init__(self, worker, leg, request):
         self.worker, self.rank, self.leg, self.lent = worker, worker.rank, leg, []
+        self.taken = []
         super().__init__(request, Incarnation(*worker.pair_of(request), worker.rank.epoch))
         self.is_decode, self.seen = leg.engine[0] == "D", (KVPoll.Bootstrapping, None)
 
@@ -78,7 +88,8 @@ class Part(Job):
         self.rank.abort(self.pair, cause)
 
     def commit(self):
-        self.rank.commit(self.pair)
+        if self.leg.on_success == "commit" or self.given_up_as:
+            self.rank.commit(self.pair)
 
     def release(self):
         self.is_released = True
@@ -88,7 +99,7 @@ class Part(Job):
         leg = self.leg
         self.worker.by_pair[self.pair] = self
         if self.is_decode:
-            self.entry = self.rank.admit(self.pair, "P0", leg.named_dp)
+            self.entry = self.rank.admit(self.pair, leg.prefill, leg.named_dp)
             return
         self.entry = self.rank.admit(self.pair, leg.computes_s is not None, leg.named_dp)
         if leg.computes_s is not None:
@@ -99,13 +110,18 @@ class Part(Job):
         if self.is_released:
             return
         kv = self.worker.kv
+        assert self.setups == self.is_decode, "the end of decode's lookup must be reported once"
         self.pages = kv.reserve(self.own, self.leg.pages)
         if self.is_decode:
-            pages = kv.spread(next(iter(kv.held.values())) if self.leg.takes_held_pages else self.pages)
+            pages = kv.spread(self.pages)
+            if self.leg.takes_held_pages:
+                pages = (pages[0], *[*kv.held.values()][-2])
             self.lent += pages
             self.rank.publish(self.pair, pages, self._device(lambda: None))
         else:
-            if self.leg.ends == "ok" and not self.worker.host.topology.mla and not self.rank.config.cp:
+            if self.rank.config.cp or (self.worker.host.topology.mla and self.rank.config.tp):
+                assert self.rank.wanted_by_group(self.pair) == (0,)
+            elif self.leg.ends == "ok":
                 assert self.leg.pages <= self.rank.wanted(self.pair) <= len(kv.spread(self.pages))
             self._send(0)
 
@@ -122,9 +138,12 @@ class Part(Job):
 
     def _device(self, work):
         """Have the device do some work. Returns the function that reports its end, or None if it has ended."""
-        if not self.leg.device_s:
+        if self.leg.device_s <= 0:
             work()
-            return None
+            return (lambda: True) if self.leg.device_s else None
+        if self.leg.event:
+            work()
+            return self.leg.event
         done = []
         self.worker.later(self.leg.device_s, lambda: done.append(work()))
 
@@ -134,6 +153,21 @@ class Part(Job):
             return bool(done)
 
         return is_done
+
+    def use(self):
+        """Decode from the pages, or give them up at the last moment."""
+        if self.leg.on_success == "commit":
+            self.commit()
+            self.abort("too_late")
+            self.commit()
+            assert self.lent and self.chunks == 1, "a committed request must keep its pages, and commit once"
+            self.worker.later(self.leg.hold_s, self.release)
+            return
+        if self.leg.on_success == "abort":
+            self.abort("aborted")
+            self.commit()
+        self.release()
+        assert self.chunks == (self.leg.on_success == "release"), "a success counts as committed unless it is aborted"
 
     def free(self):
         """Reuse the pages, and repeat the calls that must have no effect on a released request."""
@@ -159,13 +193,60 @@ class ScriptedWorker(Worker):
     def __init__(self, engine, group, node):
         super().__init__(engine, node)
         place = dict.fromkeys(("pp", "tp", "cp"), 0) | {each[:2]: int(each[2:]) for each in node.split("/")[1:]}
-        config = rank_config(engine, node, **place | {"dp": group.dp})
-        self.rank = (Receiver if node[0] == "D" else Sender)(self.host, self, self.host.configured(config))
+        config = self.host.configured(rank_config(engine, node, **place | {"dp": group.dp}))
+        self.rank = (Receiver if node[0] == "D" else Sender)(CheckedHost(self.host, self), self, config)
+        self.rank.numbers.on_change = lambda room: self.upcoming.update({room: self.rank.upcoming(room)})
+        self.cleared_rows, self.upcoming, self.untold_polls = set(), {}, []
+        self._is_audit_due, self._condition = False, self.condition
         self.group = RankGroup(self.host, self._all_gather)
         self.message = self.everyone = None
         self.reported_health = self.health
 
     health = property(lambda self: self.rank.can_serve() and not self.rank.is_draining)
+
+    @property
+    def condition(self):
+        """All that the rank's health depends on."""
+        rank = self.rank
+        listing = (rank.registrar.state, rank.is_server_down) if rank.role == "sender" else ("Registered", False)
+        return rank.stopped, rank.is_starved, rank.is_draining, *listing
+
+    def require(self, holds, problem):
+        if not holds:
+            self.host.cluster.found.append(f"{self.node} at {self.host.now - START_S:.3f} s: {problem}")
+
+    def stepped(self, event):
+        """The rank has traced a step. The client must get the same news."""
+        if event.poll_after != event.poll_before:
+            self.untold_polls.append((event.incarnation.room, event.poll_after, event.cause))
+        if event.fact == "DeadlineReached":
+            self.require(self.rank.host.counts[f"deadline_{event.detail}"], "a timeout is not counted")
+        self._audit_soon()
+
+    def receive(self, message):
+        super().receive(message)
+        self._audit_soon()
+
+    def _audit_soon(self):
+        if not self._is_audit_due:
+            self._is_audit_due = True
+            self.host.after(STEP_S / 2, self.audit)
+
+    def audit(self):
+        """Compare what the rank reports to its engine, and its own tables, with its rooms."""
+        rank, self._is_audit_due = self.rank, False
+        if rank.timers.stopped:
+            return
+        is_well = self.condition == (False, False, False, "Registered", False)
+        self.require(self.health == self.reported_health == is_well, "the health is wrong, or was not announced")
+        self.require(not self.untold_polls, "the client has missed a change of a poll")
+        is_busy = any(each.lent or not each.is_released for each in self.jobs.values())
+        self.require(not rank.is_drained or (rank.is_draining and not is_busy), "the rank is drained too early")
+        for room in () if self.engine.counts_attempts else {*self.upcoming, *rank.rooms}:
+            if not any(each.is_replaced or each.state.misses for each in rank.host.met):  # a loss is not announced
+                self.require(self.upcoming.get(room, 0) == rank.upcoming(room), "the next attempt was not announced")
+        for problem in recounts.problems(rank):
+            self.require(False, problem)
 
     def _all_gather(self, message):
         """A simulated collective cannot block, so a first step only hands in the message, and raises."""
@@ -204,12 +285,31 @@ class ScriptedWorker(Worker):
         return None
 
     def polled(self, pair, poll, cause):
+        if (pair[0], poll, cause) in self.untold_polls:
+            self.untold_polls.remove((pair[0], poll, cause))
+        else:
+            self.require(self.rank.entries[pair].rejected, f"{poll} is reported without a step")
         if pair in self.by_pair and poll in KVPoll.__members__:
             self.by_pair[pair].seen = KVPoll[poll], cause
         self.host.cluster.wake(self)
 
+    def setup_finished(self, entry):
+        if part := self.by_pair.get(entry.incarnation.pair):
+            part.setups += 1
+
+    def clear_row(self, row):
+        self.cleared_rows.add(row)
+        super().clear_row(row)
+
+    def pages_taken(self, entry, pages):
+        self.by_pair[entry.incarnation.pair].taken += pages
+
     def pages_freed(self, own, pages, were_taken):
+        host = self.rank.host
+        if were_taken and self.rank.role == "receiver" and host.fences:
+            self.require(host.counts["refused", own.pair], "pages are free before their writes are refused")
         for page in pages:
+            self.require((page in self.by_pair[own.pair].taken) == were_taken, "pages_freed contradicts pages_taken")
             self.by_pair[own.pair].lent.remove(page)
         self.host.cluster.wake(self)
 
@@ -218,7 +318,8 @@ class ScriptedWorker(Worker):
         self.read_pages(self.rank, entry)
 
     def health_changed(self):
-        self.reported_health = self.health
+        self.require(self._condition != self.condition or self.rank.is_draining, "needless health event")
+        self.reported_health, self._condition = self.health, self.condition
         super().health_changed()
 
 
@@ -236,11 +337,12 @@ class _Decode(_Scripted, DecodeEngine):
 
 
 class ScriptedCluster(Cluster):
-    """ended: leg -> its result and time. freed: leg -> when its pages were free. audit: is called after each step."""
+    """ended: leg -> its result and time. freed: leg -> when its pages were free. found: the problems so far."""
 
-    def __init__(self, world, audit):
+    def __init__(self, world, stops):
         super().__init__(world)
-        self.ended, self.freed, self._awake, self._audit = {}, {}, set(), audit
+        self.stops, self.messages = stops, []
+        self.ended, self.freed, self._awake, self.found = {}, {}, set(), []
 
     def make_prefill(self, number):
         return _Prefill(self.world, number)
@@ -253,9 +355,27 @@ class ScriptedCluster(Cluster):
         return [each for each in engine.workers.values() if engine.up and each.rank.config.dp == dp]
 
     def begin(self, leg):
-        *_, last = [worker.begin(leg) for worker in self.replica(leg.engine, leg.dp)]
+        workers = self.replica(leg.engine, leg.dp)
+        if not workers or workers[0].rank.stopped:
+            return
+        *_, last = [worker.begin(leg) for worker in workers]
         if leg.abort_at is not None:
             last.worker.later(leg.abort_at - leg.at, last.release if leg.releases else lambda: last.abort("aborted"))
+
+    def sent(self, to, message):
+        self.messages.append((self.world.now - START_S, to, message))
+
+    def scheduled(self, engine, function):
+        """A rank waits for the call of a function. Stop its engine first, if the case says so."""
+        if self.stops[:2] == (engine.name, getattr(function, "func", function).__name__):
+            self.world.after(0.0, self._stop, engine, self.stops[2])
+            self.stops = ()
+
+    def _stop(self, engine, exits):
+        if exits:
+            engine.crash()
+        for rank in engine.ranks.values():
+            rank.stop_loop("a bug")
 
     def wake(self, worker):
         key = worker.engine.name, worker.rank.config.dp
@@ -276,7 +396,6 @@ class ScriptedCluster(Cluster):
             agreed.add(tuple((each.rid, each.kind, each.cause) for each in events))
             for event in events:
                 self._act(worker, event.transfer, event)
-            self._audit(worker)
         assert len(agreed) <= 1, "the ranks of a group disagree"
 
     def _act(self, worker, part, event):
@@ -289,8 +408,7 @@ class ScriptedCluster(Cluster):
             part.free()
         else:
             self.ended[leg] = "ok" if event.kind == "succeeded" else event.cause.partition(":")[0], now
+            reason = worker.rank.host.reasons.get(part.pair, event.cause or "")
+            worker.require(re.search(leg.reason, reason), f"the reason is {reason!r}, expected {leg.reason!r}")
             if event.kind == "succeeded" and part.is_decode:
-                part.commit()
-                part.abort("too_late")
-                assert part.lent and part.chunks == 1, "a committed request must keep its pages, and commit once"
-                worker.later(leg.hold_s, part.release)
+                part.use()

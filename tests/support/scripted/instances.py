@@ -206,7 +206,13 @@ def full_tables():
             D(at=6, by=7.2, room=4),
             P(at=7, by=7.2, room=4),
         ]
-        yield Case(f"decode announces too many rooms, {name}", legs, counting, limits=two)
+        yield Case(
+            f"decode announces too many rooms, {name}",
+            legs,
+            counting,
+            facts=[(2, lambda cluster: cluster.rank("P0").host.counts["dropped too_many_rooms"])],
+            limits=two,
+        )
         legs = [D("aborted", room=room, abort_at=0.1) for room in (0, 1)]
         legs += [D(at=1, by=2.2, room=2), P(at=2, by=2.2, room=2), P("aborted", 4.1, at=3, room=1)]
         yield Case(f"an aborted announcement gives way, {name}", legs, counting, limits=two)
