@@ -202,7 +202,8 @@ class NixlTransport(TwoPathTransport):
         """For host memory, leave out cma, which would defeat the fence. UCX's environment variables take precedence."""
         if self._backend != "UCX":
             return
-        is_local = self._is_local and "device_list" not in self._parameters
+        names_devices = "device_list" in self._parameters or self._setting("NET_DEVICES") not in ("", "lo")
+        is_local = self._is_local and not names_devices and _allows(self._setting("TLS") or "all", "tcp")
         own = ("TLS=tcp,NET_DEVICES=lo" if is_local else "TLS=^cma") if is_host_memory else ""
         settings = [NON_BLOCKING, "" if is_host_memory else IPC_READS, self._parameters.get("engine_config", own)]
         self._parameters["engine_config"] = ",".join(filter(None, settings))
@@ -255,12 +256,16 @@ class NixlTransport(TwoPathTransport):
 
 def bypasses(selection: str, regions: Sequence[Region]) -> list[str]:
     """The transports of ``BYPASSES`` that this value of UCX_TLS allows and that could reach this memory."""
-    names = {each.strip().removeprefix("\\") for each in selection.removeprefix("^").split(",")}
     possible = ["cma", *(name for name in ("knem", "xpmem") if Path("/dev", name).exists())]
     if any(region.kind == "cuda" for region in regions):
         possible += ["cuda_ipc", *(["rocm_ipc"] if Path("/dev/kfd").exists() else [])]
-    is_named = {name: not names.isdisjoint({name, "all", *BYPASSES[name]}) for name in possible}
-    return [name for name in possible if is_named[name] != selection.startswith("^")]
+    return [name for name in possible if _allows(selection, name, *BYPASSES[name])]
+
+
+def _allows(selection: str, *aliases: str) -> bool:
+    """Whether this value of UCX_TLS allows the transport that has these names."""
+    names = {each.strip().removeprefix("\\") for each in selection.removeprefix("^").split(",")}
+    return names.isdisjoint({"all", *aliases}) == selection.startswith("^")
 
 
 def _is_installed(module: str) -> bool:
