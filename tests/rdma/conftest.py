@@ -40,6 +40,8 @@ def fork_server() -> Iterator[None]:
 
 
 def pytest_runtest_logreport(report: pytest.TestReport) -> None:
-    """A full run takes long, so show a failure at once."""
+    """A full run takes long, so show each test's duration and a failure at once."""
+    if report.when == "call":
+        print(f" {report.duration:.0f} s {report.head_line}", flush=True)
     if report.failed:
-        print(f"\n{report.longreprtext[-3000:]}")
+        print(f"\n{report.longreprtext[-3000:]}", flush=True)

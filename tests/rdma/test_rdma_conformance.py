@@ -12,6 +12,7 @@ from support import host_engine
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Death, Transport, Wake
 from kvpoll.runtime.transports.mooncake import MooncakeAgent
+from kvpoll.runtime.transports.mooncake.transport import _columns
 from kvpoll.runtime.transports.writing.writer_thread import Broken
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.harness.worker import Place, Report, Worker, WorkerEnded, enter_namespace
@@ -115,14 +116,14 @@ class FencingParty(Party):
     def resubmit_failed_batches(self) -> None:
         """Write with Mooncake's synchronous call, as kvpoll 0.1.0 does."""
 
-        def write(agent: Any, body: Any, part: Any) -> None:
-            if agent._engine.batch_transfer_sync_write(body.session, *(column.tolist() for column in part[:3])):
+        def write(agent: Any, body: Any, part: Any, is_read: bool, is_test: bool = False) -> None:
+            if agent._engine.batch_transfer_sync_write(body.session, *_columns(part)):
                 raise Broken("the batch has failed")
 
-        MooncakeAgent.write = write
+        pytest.MonkeyPatch().setattr(MooncakeAgent, "start", write)  # which fails if there is no such method
 
     def keep_handshake_port(self) -> None:
-        MooncakeAgent._end_handshakes = lambda agent, port: None
+        pytest.MonkeyPatch().setattr(MooncakeAgent, "_end_handshakes", lambda agent, port: None)
 
     def open_generation(self, generation: int) -> bytes:
         self._made.open_generation(generation)

@@ -161,7 +161,7 @@ def test_rdma_packets_are_dropped(pair: Pair) -> None:
 
 @NEEDS_SWITCH
 def test_both_networks_are_cut(pair: Pair) -> None:
-    room = pair.in_the_middle_of_a_write()
+    room = pair.in_the_middle_of_a_write(mbit=2)  # cutting starts several programs
     pair.decode.cut()
     assert pair.end_of(room) != "ok"
     settled(pair.prefill, pair.decode)

@@ -78,7 +78,7 @@ class HostEngine(Engine):
             "quarantined": health["quarantined_pages"],
             "aux_rows": self.endpoint.rank.kept().get("aux_rows", 0),
             "writes": len(self.endpoint.host.writes),
-            "defects": len(health["defects"]) + len(self.endpoint.violations),
+            "defects": [*health["defects"], *map(str, self.endpoint.violations)] or 0,
         }
 
     def counts(self):

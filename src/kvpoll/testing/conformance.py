@@ -17,11 +17,9 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 
-from kvpoll.runtime.bootstrap.server import BootstrapServer
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
 from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.runtime.transports.writing import posting as descriptors
-from kvpoll.spec.protocol import load
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.testing.party import Numbers, Party, SpawnedParty
@@ -360,10 +358,9 @@ class TransportConformance:
     # --- what an endpoint relies on ----------------------------------------------------------------
 
     def test_two_endpoints_serve_a_request(self) -> None:
-        with self.stage() as stage, BootstrapServer(load(), load().profile("reference"), port=0) as server:
+        with self.stage() as stage:
+            stage.owner.serve(stage.writer.serve("", True), False)
             parties, until_s = (stage.writer, stage.owner), time.monotonic() + self.limit_s
-            for party in parties:
-                party.serve(server.address, party is stage.writer)
             while None in (problems := [party.served() for party in parties]) and not any(problems):
                 assert time.monotonic() < until_s, f"a request must end within {self.limit_s:g} s"
                 time.sleep(0.002)

@@ -174,9 +174,10 @@ class Party:
         """Call a method of the transport whose arguments and result are plain data."""
         return getattr(self._made, method)(*arguments)
 
-    def serve(self, bootstrap: str, is_prefill: bool) -> None:
-        """Start an endpoint on a new transport, and one side of a request."""
+    def serve(self, bootstrap: str, is_prefill: bool) -> str:
+        """Start an endpoint on a new transport, and one side of a request. Returns ``Serving.bootstrap``."""
         self._serving = Serving(self._suite, bootstrap, is_prefill)
+        return self._serving.bootstrap
 
     def served(self) -> str | None:
         """Advance that request. Returns None until it has ended; then what went wrong, or ""."""
@@ -251,7 +252,7 @@ class Party:
         """Close the transport. Returns the seconds that took, and the names of its threads that still run."""
         began = time.monotonic()
         if self._serving is not None:
-            self._serving.endpoint.close()
+            self._serving.close()
         if self._transport is not None:
             self._transport.close()
         took_s = time.monotonic() - began

@@ -6,10 +6,11 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvpoll.runtime import DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.pool import to_host
 from kvpoll.runtime.transports.gpu.cuda_device import index_of, torch_with_cuda
 from kvpoll.runtime.transports.interface import Death, Wake
+from kvpoll.spec.protocol import REFERENCE, load
 
 LAYOUT: Final = Layout((0,), pages=64, page_tokens=4, heads=1, head_dim=32, rows=2)
 SENT: Final = range(40)
@@ -18,9 +19,15 @@ TOKEN: Final = 7
 
 
 class Serving:
-    """An endpoint with the transport and the memory of a ``TransportConformance``."""
+    """An endpoint with the transport and the memory of a ``TransportConformance``.
+
+    Without the address of a bootstrap server it starts one, since a suite may put its processes in a network namespace.
+    """
 
     def __init__(self, suite: Any, bootstrap: str, is_prefill: bool) -> None:
+        self._server = None if bootstrap else BootstrapServer(load(), load().profile(REFERENCE), port=0).start()
+        self.bootstrap = bootstrap = bootstrap if self._server is None else self._server.address
+
         class Tested:
             """``Settings`` takes a class."""
 
@@ -44,6 +51,12 @@ class Serving:
         else:
             self.endpoint = DecodeEndpoint(Settings(LAYOUT, pool=self._pool, transport=Tested))
             self._transfer = self.endpoint.admit(1, bootstrap)
+
+    def close(self) -> None:
+        """End the endpoint and the bootstrap server."""
+        self.endpoint.close()
+        if self._server is not None:
+            self._server.close()
 
     def outcome(self) -> str | None:
         """Take the request's next step. Returns None until it has ended; then what went wrong, or ""."""
