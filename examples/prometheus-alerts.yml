@@ -16,6 +16,13 @@ groups:
         annotations:
           summary: "{{ $labels.node }} keeps {{ $value }} pages for a peer that may still write to them"
 
+      - alert: KvpollSlowPath
+        expr: kvpoll_peer_paths{way=~"rdma_reads|tcp"} > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.node }} has fallen back to {{ $labels.way }}; paths in its health has the reason"
+
       # With vLLM's recompute policy, clients get right answers while every transfer fails.
       - alert: KvpollTransfersFailing
         expr: |

@@ -25,6 +25,7 @@ from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX as CONNE
 from kvpoll.runtime.observability.metrics_server import MetricsServer
 from kvpoll.runtime.system.addresses import Address, parse_host
 from kvpoll.runtime.system.threads import Defects
+from kvpoll.runtime.transports.capabilities import WAYS
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
 from kvpoll.statemachine.decode.receiver import DECLINED, OTHER_PROMPT
@@ -133,6 +134,9 @@ class EndpointMetrics(Collector):
         yield "gauge", "kvpoll_messages_dropped", "Control messages dropped.", "reason", host.plane.dropped.copy()
         help_text = "Writes that this rank received and did not place."
         yield "gauge", "kvpoll_writes_discarded", help_text, "reason", dict(host.capabilities.discards())
+        ways = [path["way"] for path in host.capabilities.paths().values()]
+        help_text = "Prefill ranks by the way that their KV arrives over NIXL or Mooncake."
+        yield "gauge", "kvpoll_peer_paths", help_text, "way", {way: ways.count(way) for way in WAYS}
 
     def _gauges(self, status: health.Status) -> Iterator[tuple[str, str, float]]:
         endpoint, host = self._endpoint, self._endpoint.host

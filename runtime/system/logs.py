@@ -18,6 +18,7 @@ request has ``room``, ``attempt``, ``rid``; a failure has its first ``cause``. E
     write_discarded                        decode did not place a write (``peer``, ``reason``, ``count``); rate-limited
     data_path                              how KV arrives over NIXL or Mooncake (``peer``, ``way``, ``reason``)
     mappings_refused, mappings_kept        the library cannot unmap a dead peer's GPU memory
+    mappings_repeated                      it may map a peer's GPU memory again for each transfer (``peer``)
     violated                               an invariant (``invariant``, ``text``), in monitored mode
     closed                                 the endpoint has ended
     note                                   anything else that is logged below this logger (``text``)

@@ -8,16 +8,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, Protocol, TypedDict
+from typing import Any, Final, Literal, Protocol, TypedDict, get_args
 
 from kvpoll.runtime.transports.interface import Transport
 from kvpoll.spec.vocabulary import Incarnation
 
+Way = Literal["writes", "reads", "rdma_reads", "tcp", "refused"]
+"""The library's writes or reads on the link that it chooses; then the fallbacks: its reads through a NIC because it
+must not map the memory, kvpoll's tcp, or none because the option ``tcp_fallback`` forbids that.
+"""
+
+WAYS: Final[tuple[Way, ...]] = get_args(Way)
+FALLBACKS: Final = ("rdma_reads", "tcp", "refused")
+
 
 class PathTaken(TypedDict):
-    """How KV arrives from one prefill rank: by the library's writes or reads, or over tcp instead; and why."""
+    """How KV arrives from one prefill rank, and why."""
 
-    way: Literal["writes", "reads", "tcp"]
+    way: Way
     reason: str
 
 
@@ -56,7 +64,7 @@ class Agents(Protocol):
 class ReadPath(Protocol):
     """Prefill can offer its pages, and decode can read them (``reading/paths.py``).
 
-    always_reads: the user has asked for that. on_leftovers: called with a generation that has read from a lost peer.
+    always_reads: the user has asked for that. on_leftovers: called with a generation that keeps state of a lost peer.
     """
 
     always_reads: bool

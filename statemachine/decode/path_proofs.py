@@ -1,24 +1,38 @@
 """The proof of a read path: whether decode reads an offer, and what prefill does if it does not.
 
 A region of prefill's memory is proved when a sample of it, read through the library, equals the bytes that prefill has
-sent. Until then its offers are answered with ``UNPROVED``, and prefill repeats them with samples. If the library cannot
-read, reads other bytes, or must not map the memory, the answer is ``SEND``, and prefill sends the KV itself. Neither
-answer places a byte or fails the request. For ``reads.py``, each is a read that has ended and drained.
+sent. Until then its offers are answered with ``UNPROVED``, and prefill repeats them with samples.
+
+* A path *fails* if the library cannot read, reads other bytes, or must not map the memory. It is avoided for a while.
+  Offers then take its *detour*, a second path that maps nothing. Without one the answer is ``SEND``, and prefill sends
+  the KV itself.
+* A proof is *inconclusive* if the library does not answer in time, or if prefill may have reused the sampled pages. It
+  is repeated, and the path is not avoided.
+
+Neither answer places a byte or fails the request. For ``reads.py``, each is a read that has ended and drained.
 """
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Hashable, Set
 from typing import Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
+from kvpoll.spec.bounded import put_newest
 from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
 
 UNPROVED: Final = "the path is not proved; repeat the offer with samples"
 SEND: Final = "decode cannot read this; send the bytes"
+NO_FALLBACK: Final = "decode cannot read this, and its transport option tcp_fallback is false"
 
 RETRY_S: Final = 1.0
 RETRY_MAX_S: Final = 600.0
 """A path that has failed is tried again after a pause, which doubles between these limits."""
+
+SILENCES_MAX: Final = 2
+"""After this many timeouts in a row, offers no longer wait for the library's answer. They are sent until it comes."""
+
+DIFFERENCES_MAX: Final = 256
+"""How many offers are remembered whose samples have differed."""
 
 Samples_contra = TypeVar("Samples_contra", contravariant=True)
 Samples = TypeVar("Samples")
@@ -39,8 +53,10 @@ class Facts(NamedTuple):
     * repeats: prefill understands both answers. A prefill of 0.3.0 fails the request instead.
     * claim: the memory that a read may map, if any.
     * stays_mapped: the library keeps that mapping when the connection is closed.
-    * leak: it keeps it until decode exits, and the operator has not allowed that. This text has the remedy.
+    * leak: it keeps it until decode exits, and the operator has forbidden that. This text has the remedy.
     * read_bytes_min: the library reads no shorter range.
+    * has_detour: another path takes the offers while this one is avoided.
+    * may_send: the operator allows prefill to send the KV. Otherwise the request fails.
     """
 
     repeats: bool = True
@@ -48,26 +64,38 @@ class Facts(NamedTuple):
     stays_mapped: bool = False
     leak: str = ""
     read_bytes_min: int = 0
+    has_detour: bool = False
+    may_send: bool = True
 
 
 class Path(Protocol[Samples_contra]):
-    """The library, as a ``Proof`` uses it. ``open`` and ``differs`` may block, and raise one of ``errors``."""
+    """The library, as a ``Proof`` uses it. ``open`` and ``differs`` may block, and raise Silent or ``errors``."""
 
     @property
     def errors(self) -> tuple[type[Exception], ...]: ...
 
     def now_s(self) -> float: ...
 
-    def open(self) -> bool:
-        """Make sure of a connection, which may map memory. Returns False if the offer was cancelled meanwhile."""
+    def open(self, waits: bool) -> bool:
+        """Make sure of a connection, which may map memory. Returns False if the offer was cancelled meanwhile.
+
+        Without ``waits`` it raises Silent at once, and the attempt goes on until the next call.
+        """
 
     def differs(self, samples: Samples_contra) -> bool:
         """Read the sampled bytes into scratch memory, and compare them."""
 
     def on_proved(self, reason: str) -> None: ...
 
+    def on_unread(self, reason: str) -> None:
+        """An offer is read neither here nor through the detour."""
+
     def on_failed(self, error: Exception) -> None:
-        """Prefill sends its KV for a while, so the connection can be closed."""
+        """The path is avoided for a while, so the connection can be closed."""
+
+
+class Silent(Exception):
+    """The library has reported neither success nor an error in time."""
 
 
 class Unreadable(Exception):
@@ -81,19 +109,31 @@ class Proof(Generic[Samples]):
         self._path, self._claims, self._facts = path, claims, facts
         self._proved: frozenset[int] = frozenset()
         self._retry_at_s, self._pause_s = 0.0, RETRY_S
-        self._has_claim = self._has_differed = False
+        self._has_claim, self._silences, self._failure = False, 0, ""
+        self._differed: dict[Hashable, None] = {}
 
-    def answer(self, regions: Set[int], shortest: int, samples: Samples | None) -> str | None:
-        """The answer to an offer from these regions, or None if it is read. shortest: its shortest range, in bytes."""
-        if self._path.now_s() < self._retry_at_s:
-            return SEND
-        errors: tuple[type[Exception], ...] = (Unreadable, *self._path.errors)
-        try:
-            return self._prove(regions, shortest, samples)
-        except errors as error:
-            self._retry_at_s, self._pause_s = self._path.now_s() + self._pause_s, min(2 * self._pause_s, RETRY_MAX_S)
-            self._path.on_failed(error)
-            return SEND
+    def takes_detour(self) -> bool:
+        """Whether a new offer goes to the detour instead. Any thread may ask."""
+        return self._facts.has_detour and self._is_avoided()
+
+    def answer(self, regions: Set[int], shortest: int, samples: Samples | None, offer: Hashable) -> str | None:
+        """The answer to an offer from these regions, or None if it is read.
+
+        shortest: its shortest range, in bytes. offer: is equal only for the repetitions of one offer.
+        """
+        if shortest < self._facts.read_bytes_min:
+            return self._unread(f"ranges of {shortest} bytes are too short for the NIC")
+        if not self._is_avoided():
+            errors: tuple[type[Exception], ...] = (Unreadable, *self._path.errors)
+            try:
+                return self._prove(regions, samples, offer)
+            except Silent as error:
+                self.disconnected()
+                self._silences = min(self._silences + 1, SILENCES_MAX)
+                return UNPROVED if self._facts.repeats and self._is_patient() else self._unread(str(error))
+            except errors as error:
+                self._fail(error)
+        return UNPROVED if self._facts.has_detour else self._unread(self._failure)
 
     def may_continue(self) -> bool:
         """Whether a read that has begun may start its next part."""
@@ -110,26 +150,38 @@ class Proof(Generic[Samples]):
             self._has_claim = False
             self._claims.release(self._facts.claim, self._facts.stays_mapped)
 
-    def _prove(self, regions: Set[int], shortest: int, samples: Samples | None) -> str | None:
+    def _is_avoided(self) -> bool:
+        return self._path.now_s() < self._retry_at_s
+
+    def _is_patient(self) -> bool:
+        return self._silences < SILENCES_MAX
+
+    def _fail(self, error: Exception) -> None:
+        self._failure = str(error)
+        self._path.on_failed(error)
+        self._retry_at_s, self._pause_s = self._path.now_s() + self._pause_s, min(2 * self._pause_s, RETRY_MAX_S)
+
+    def _unread(self, reason: str) -> str:
+        self._path.on_unread(reason)
+        return SEND if self._facts.may_send else f"{NO_FALLBACK}: {reason}"
+
+    def _prove(self, regions: Set[int], samples: Samples | None, offer: Hashable) -> str | None:
         repeats = self._facts.repeats
-        if shortest < self._facts.read_bytes_min:
-            if repeats:  # other offers can still be read
-                return SEND
-            raise Unreadable(f"ranges of {shortest} bytes are too short for the NIC")
         self._take_claim()
-        if not self._path.open() or regions <= self._proved:
+        if not self._path.open(self._is_patient()) or regions <= self._proved:
             return None
         if samples is None and repeats:
             return UNPROVED
         if samples is not None and self._path.differs(samples):
-            if self._has_differed:
+            # Prefill may have withdrawn the offer and reused its pages. Only by repeating it does it show otherwise.
+            if offer in self._differed:
                 raise Unreadable("the library reads other bytes than prefill holds, probably through a stale mapping")
-            self._has_differed = True  # prefill may have withdrawn the offer, and reused its pages
+            put_newest(self._differed, offer, None, DIFFERENCES_MAX)
             return UNPROVED
         reason = "samples of prefill's memory were read back" if repeats else "prefill is too old to send samples"
         self._path.on_proved(reason)
         self._proved = self._proved.union(regions)
-        self._pause_s, self._has_differed = RETRY_S, False
+        self._pause_s, self._silences = RETRY_S, 0
         return None
 
     def _take_claim(self) -> None:

@@ -10,6 +10,10 @@ $(MOCK_CUDA)/.unpacked: | $(VENV)/pyvenv.cfg
 	@$(VENV_PYTHON) $(BESIDE) $(@D) nixl==1.5.2 nixl-cu12==1.5.2 mooncake-transfer-engine-cuda13==0.3.14
 	@touch $@
 
+$(MOCK_CUDA)/oldest/.unpacked: $(MOCK_CUDA)/.unpacked
+	@$(VENV_PYTHON) $(BESIDE) $(@D) nixl==1.4.0 nixl-cu12==1.4.0
+	@touch $@
+
 $(MOCK_CUDA)/libcuda.so.1: $(MOCK_CUDA)/.unpacked $(wildcard $(MOCK_SOURCE)/*.[ch])
 	@$(call MOCK_LIBRARY,libcudart.so.13) -Wl,--default-symver $(MOCK_SOURCE)/runtime.c
 	@$(call MOCK_LIBRARY,libnvidia-ml.so.1) $(MOCK_SOURCE)/nvml.c
@@ -19,7 +23,7 @@ engines test-cuda: export KVPOLL_MOCK_CUDA := $(abspath $(MOCK_CUDA))
 engines: $(MOCK_CUDA)/libcuda.so.1
 
 # In a PID namespace of their own, the tests can give a process the id of a dead one.
-test-cuda: $(FULL_STAMP) $(MOCK_CUDA)/libcuda.so.1
+test-cuda: $(FULL_STAMP) $(MOCK_CUDA)/libcuda.so.1 $(MOCK_CUDA)/oldest/.unpacked
 	@$(ALONE) unshare -pf --kill-child --mount-proc $(RUN) pytest -m engines tests/cuda $(ARGS)
 
 help::

@@ -21,6 +21,8 @@ from kvpoll.staging.harness.worker import Place, Worker
 
 LAYOUT = Layout((0, 1), pages=128, page_tokens=16, heads=2, head_dim=128, dtype="uint8", rows=8)
 NUMBERS = {"drain_timeout_s": 0.5, "heartbeat_interval_s": 0.2, "heartbeat_max_silent": 100}
+FABRIC = {"rack": 1, "allocates_fabric": True}
+NEIGHBOUR = {"rack": 1, "node": 9}
 
 
 class GpuPages(Pages):
@@ -112,6 +114,12 @@ class GpuEngine(Engine):
 
         threading.Thread(target=watch).start()
 
+    def library(self):
+        return self.endpoint.transport.library.version
+
+    def reading_threads(self):
+        return sum("nixl-to-" in each.name for each in threading.enumerate())
+
     def generations(self):
         return list(self.endpoint.transport.agents)
 
@@ -151,6 +159,17 @@ class Cluster(ExitStack):
         """The outcomes of a request on these ranks."""
         room = self.begin(*ranks, **given)
         return {outcome(rank, room) for rank in ranks}
+
+
+def with_nvlink_between_nodes():
+    """Mooncake's x86 wheel lacks it, and moves the bytes over TCP. So only kvpoll's choice is tested."""
+    import mooncake.engine
+
+    mooncake.engine.SUPPORT_MNNVL = True
+
+
+def paths(decode):
+    return sorted(each["way"] for each in decode.call("health")["paths"].values())
 
 
 def outcome(rank, room):

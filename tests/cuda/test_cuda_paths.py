@@ -1,10 +1,12 @@
-"""The recipes of docs/recipes.md with the libraries' own CUDA code: which path they take, and what a fault does on it."""
+"""The libraries' own CUDA code: when KV leaves its path, and what a fault does on that path."""
 
 import os
+import time
+from functools import partial
 from pathlib import Path
 
 import pytest
-from cuda_ranks import LAYOUT, Cluster, outcome
+from cuda_ranks import FABRIC, LAYOUT, NEIGHBOUR, NUMBERS, Cluster, outcome, paths, with_nvlink_between_nodes
 from support.emulated_cuda import driver
 from support.endpoint_stage import until
 
@@ -16,19 +18,12 @@ pytestmark = [
 ONE_NODE = "nixl", {}
 GB200 = "nixl", {"UCX_TLS": "cuda_copy,cuda_ipc,tcp", "UCX_CUDA_IPC_ENABLE_MNNVL": "y"}
 NVLINK = "mooncake", {"MC_INTRANODE_NVLINK": "1"}
-FABRIC = {"rack": 1, "allocates_fabric": True}
-NEIGHBOUR = {"rack": 1, "node": 9}
 MAPPED = pytest.mark.parametrize(
     ("recipe", "here", "there"),
     [(ONE_NODE, {}, {}), (GB200, FABRIC, NEIGHBOUR), (NVLINK, {}, {})],
     ids=["nixl", "nixl-gb200", "mooncake"],
 )
 BOTH = pytest.mark.parametrize("recipe", [ONE_NODE, NVLINK], ids=["nixl", "mooncake"])
-REQUEST_BYTES = 12 * len(LAYOUT.planes) * LAYOUT.page_bytes
-
-
-def paths(decode):
-    return sorted(each["way"] for each in decode.call("health")["paths"].values())
 
 
 def stall_in_a_read(cluster, prefill, decode):
@@ -37,23 +32,6 @@ def stall_in_a_read(cluster, prefill, decode):
     room = cluster.begin(prefill, decode, chunks=1)
     until(lambda: decode.call("count", "copies_left") == 0 and decode.call("count", "queued"), "queued copies")
     return room
-
-
-@MAPPED
-def test_kv_is_read_through_lasting_mappings_which_end_with_prefill(tmp_path, recipe, here, there):
-    with Cluster(tmp_path, *recipe) as cluster:
-        prefill, decode = cluster.prefill(**here), cluster.decode(**there)
-        assert cluster.serve(prefill, decode) == {"ok"}
-        imports = decode.call("count", "imports")
-        assert cluster.serve(prefill, decode) == {"ok"}
-        assert decode.call("count", "peer_bytes") == 2 * REQUEST_BYTES
-        assert decode.call("count", "imports") == imports and decode.call("count", "imported_bytes") >= LAYOUT.kv_bytes
-        assert [each.call("count", "calls_without_context") for each in (prefill, decode)] == [0, 0]
-        assert paths(decode) == ["reads"] and "way=reads" in decode.place.log.read_text()
-        prefill.kill()
-        until(lambda: decode.call("count", "imported_bytes") == 0, "the end of the mappings")
-        until(lambda: 0 not in decode.call("generations"), "the fence")
-        assert decode.call("count", "device_waits") == 0, "which would break a graph capture"
 
 
 @pytest.mark.parametrize(
@@ -78,41 +56,25 @@ def test_what_cannot_be_mapped_is_sent_and_prefill_outlives_its_decode(tmp_path,
         assert cluster.serve(prefill, successor) == {"ok"}
 
 
-@pytest.mark.parametrize(
-    ("recipe", "way"),
-    [
-        (("nixl", {"UCX_TLS": "tcp,cuda_copy"}), "writes"),
-        (("mooncake", {"MC_FORCE_TCP": "1"}), "writes"),
-        (("mooncake", {"MC_FORCE_MNNVL": "1"}), "reads"),  # this build has no NVLink between nodes, and uses TCP
-    ],
-    ids=["nixl", "mooncake", "mooncake-gb200"],
-)
-def test_kv_passes_through_the_network(tmp_path, recipe, way):
-    with Cluster(tmp_path, *recipe) as cluster:
-        prefill, decode = cluster.prefill(**FABRIC), cluster.decode(**NEIGHBOUR)
-        assert cluster.serve(prefill, decode) == {"ok"} and paths(decode) == [way]
-        for name in ("calls_without_context", "imports"):
-            assert [each.call("count", name) for each in (prefill, decode)] == [0, 0], name
-
-
-def test_fabric_memory_is_read_with_the_default_transports_of_ucx(tmp_path):
-    with Cluster(tmp_path, "nixl", {"UCX_CUDA_IPC_ENABLE_MNNVL": "y"}) as cluster:
-        prefill, decode = cluster.prefill(**FABRIC), cluster.decode(**NEIGHBOUR)
-        assert cluster.serve(prefill, decode) == {"ok"} and decode.call("count", "peer_bytes") == REQUEST_BYTES
-
-
-def without_handshakes():
+def with_late_handshakes(flag):
+    """Prefill's UCX answers only once this file exists."""
     from kvpoll.runtime.transports.agents import agent_peer
     from kvpoll.runtime.transports.nixl import NixlAgent
     from kvpoll.runtime.transports.reading.proving_peer import ProvingPeer
+    from kvpoll.statemachine.decode import path_proofs
 
-    NixlAgent.progress, ProvingPeer.test_limit_s, agent_peer.FRESH_AFTER_S = lambda self: None, 0.5, 0.25
+    progress = NixlAgent.progress
+    NixlAgent.progress = lambda self: flag.exists() and progress(self)
+    ProvingPeer.test_limit_s, agent_peer.FRESH_AFTER_S, path_proofs.RETRY_S = 0.5, 0.25, 600
 
 
-def test_a_prefill_whose_ucx_does_not_answer_sends_its_kv(tmp_path):
+def test_a_prefill_sends_its_kv_only_until_its_ucx_answers(tmp_path):
     with Cluster(tmp_path, *ONE_NODE) as cluster:
-        prefill, decode = cluster.prefill(prepare=without_handshakes), cluster.decode(prepare=without_handshakes)
-        assert cluster.serve(prefill, decode) == {"ok"} and paths(decode) == ["tcp"]
+        prepare = partial(with_late_handshakes, tmp_path / "answers")
+        prefill, decode = cluster.prefill(prepare=prepare), cluster.decode(prepare=prepare)
+        assert cluster.serve(prefill, decode) == cluster.serve(prefill, decode) == {"ok"} and paths(decode) == ["tcp"]
+        (tmp_path / "answers").touch()
+        until(lambda: cluster.serve(prefill, decode) == {"ok"} and paths(decode) == ["reads"], "the proof")
 
 
 def test_mooncakes_nvlink_refuses_to_be_written_to(tmp_path):
@@ -122,39 +84,38 @@ def test_mooncakes_nvlink_refuses_to_be_written_to(tmp_path):
         assert "decode must read" in decode.place.log.read_text()
 
 
-def with_ucx_started():
-    from nixl_cu12._api import nixl_agent, nixl_agent_config
-
-    return nixl_agent("another connector", nixl_agent_config(enable_prog_thread=False))
-
-
-def with_nvlink_between_nodes():
-    """The x86 wheel lacks it, and moves the bytes over TCP. So only kvpoll's choice is tested."""
-    import mooncake.engine
-
-    mooncake.engine.SUPPORT_MNNVL = True
-
-
 @pytest.mark.parametrize(
     ("recipe", "prepare"),
-    [
-        (("nixl", {"UCX_CUDA_IPC_CACHE": "y"}), int),
-        (ONE_NODE, with_ucx_started),
-        (("mooncake", {"MC_FORCE_MNNVL": "1"}), with_nvlink_between_nodes),
-    ],
-    ids=["cached", "ucx-started-first", "mooncake-gb200"],
+    [(("nixl", {"UCX_CUDA_IPC_CACHE": "y"}), int), (("mooncake", {"MC_FORCE_MNNVL": "1"}), with_nvlink_between_nodes)],
+    ids=["cached", "mooncake-gb200"],
 )
-def test_memory_that_could_not_be_unmapped_is_mapped_only_with_keep_mappings(tmp_path, recipe, prepare):
+def test_memory_that_could_not_be_unmapped_is_not_mapped_if_keep_mappings_is_false(tmp_path, recipe, prepare):
     with Cluster(tmp_path, *recipe) as cluster:
-        prefill, safe = cluster.prefill(prepare=prepare), cluster.decode(prepare=prepare)
-        keeping = cluster.decode(prepare=prepare, settings={"options": {"keep_mappings": True}})
-        assert cluster.serve(prefill, safe) == cluster.serve(prefill, keeping) == {"ok"}
-        assert (paths(safe), paths(keeping), safe.call("count", "imports")) == (["tcp"], ["reads"], 0)
-        assert "keep_mappings=true" in safe.place.log.read_text() and "mappings_kept" in keeping.place.log.read_text()
-        if recipe[0] == "nixl":
-            prefill.kill()
-            until(lambda: 0 not in keeping.call("generations"), "the fence")
-            assert keeping.call("count", "imported_bytes") >= LAYOUT.kv_bytes
+        prefill = cluster.prefill(prepare=prepare)
+        decode = cluster.decode(prepare=prepare, settings={"options": {"keep_mappings": False}})
+        assert cluster.serve(prefill, decode) == {"ok"}
+        assert (paths(decode), decode.call("count", "imports")) == (["tcp"], 0)
+        assert "mappings_refused" in decode.place.log.read_text()
+
+
+def test_the_death_of_one_prefill_costs_another_no_mapping(tmp_path):
+    with Cluster(tmp_path, *ONE_NODE) as cluster:
+        victim, other, decode = cluster.prefill(), cluster.prefill(), cluster.decode()
+        assert cluster.serve(victim, decode) == cluster.serve(other, decode) == {"ok"}
+        imports = decode.call("count", "imports")
+        victim.kill()
+        until(lambda: decode.call("reading_threads") == 1, "the end of its connection")
+        time.sleep(2 * NUMBERS["drain_timeout_s"])  # after which a fence would have begun
+        assert cluster.serve(other, decode) == {"ok"}
+        assert (decode.call("count", "imports"), decode.call("generations"), paths(decode)) == (imports, [0], ["reads"])
+
+
+def with_a_nic():
+    """UCX's emulated reads stand in for RDMA, which cannot reach the mock's memory."""
+    from kvpoll.runtime.transports.agents import nics
+    from kvpoll.runtime.transports.nixl import transport
+
+    nics.active, transport.NO_EMULATION = lambda names: {"mlx5_0"}, {"PROTO_EMULATION_ENABLE": "y"}
 
 
 def without_claims():
@@ -174,23 +135,25 @@ def without_any_check():
     ("variables", "prepare", "way", "ends"),
     [
         ({}, int, "reads", {"ok"}),
-        ({"UCX_CUDA_IPC_CACHE": "y"}, int, "tcp", {"ok"}),
+        ({"MOCK_NIXL": "oldest"}, int, "tcp", {"ok"}),
+        ({"MOCK_NIXL": "oldest"}, with_a_nic, "rdma_reads", {"ok"}),
+        ({"UCX_CUDA_IPC_CACHE": "y"}, with_a_nic, "rdma_reads", {"ok"}),
         ({"UCX_CUDA_IPC_CACHE": "y"}, without_claims, "tcp", {"ok"}),
         ({"UCX_CUDA_IPC_CACHE": "y"}, without_any_check, "reads", {"ok", "wrong bytes"}),
     ],
-    ids=["default", "cached", "only-samples", "mutant"],
+    ids=["default", "oldest", "oldest-nic", "cached-nic", "only-samples", "mutant"],
 )
 def test_a_successor_with_the_same_pid_and_addresses_is_not_read_through_a_stale_mapping(
     tmp_path, variables, prepare, way, ends
 ):
     with Cluster(tmp_path, "nixl", GB200[1] | variables) as cluster:
-        decode = cluster.decode(prepare=prepare, settings={"options": {"keep_mappings": True}}, **NEIGHBOUR)
+        decode = cluster.decode(prepare=prepare, **NEIGHBOUR)
         decode.call("health")
         first = cluster.prefill(node=1, **FABRIC)
         assert cluster.serve(first, decode) == {"ok"}
         pid, addresses, bootstrap = first.pid, first.call("addresses"), cluster.bootstrap()
         first.kill()
-        until(lambda: 0 not in decode.call("generations"), "the fence")
+        until(lambda: not decode.call("reading_threads"), "the end of the connection")
         assert os.getpid() == 1, "only in a PID namespace of its own"
         decode.pause()  # a new thread would take the id
         Path("/proc/sys/kernel/ns_last_pid").write_text(str(pid - 1))
@@ -198,6 +161,22 @@ def test_a_successor_with_the_same_pid_and_addresses_is_not_read_through_a_stale
         decode.resume()
         assert (second.pid, second.call("addresses")) == (pid, addresses)
         assert cluster.serve(second, decode) == ends and paths(decode) == [way]
+
+
+def looking_alike():
+    from kvpoll.statemachine.decode.mapping_claims import Claim
+
+    Claim.collides = lambda self, other: self.process != other.process
+
+
+def test_prefill_does_not_write_through_a_mapping_that_may_be_another_decodes(tmp_path):
+    with Cluster(tmp_path, *ONE_NODE) as cluster:
+        prefill = cluster.prefill(prepare=looking_alike)
+        first, second = (cluster.decode(settings={"options": {"reads": False}}) for _ in range(2))
+        assert cluster.serve(prefill, first) == {"ok"}
+        assert "leave out the transport options reads=false" in " ".join(cluster.serve(prefill, second))
+        first.kill()
+        until(lambda: cluster.serve(prefill, second) == {"ok"}, "the end of the first one's claim")
 
 
 @MAPPED

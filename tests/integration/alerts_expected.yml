@@ -6,6 +6,8 @@ tests:
     input_series:
       - { series: 'kvpoll_healthy{node="D"}', values: 1x5 0 1x20 }
       - { series: 'kvpoll_pages_quarantined{node="D"}', values: 0x5 40x2 0x20 }
+      - { series: 'kvpoll_peer_paths{node="D",way="reads"}', values: 8x27 }
+      - { series: 'kvpoll_peer_paths{node="D",way="tcp"}', values: 0x5 1x1 0x20 }
       - { series: 'kvpoll_transfers_total{node="D",cause="ok"}', values: 0+100x5 0+100x20 }
       - { series: 'kvpoll_transfers_total{node="D",cause="declined"}', values: 0+50x26 }
       - { series: 'kvpoll_transfers_total{node="D",cause="client_left"}', values: 0+50x26 }
@@ -13,12 +15,18 @@ tests:
     promql_expr_test:
       - { expr: 'max_over_time(ALERTS{alertstate="firing"}[30m])', eval_time: 25m, exp_samples: [] }
 
-  - name: health and quarantine
+  - name: health, path and quarantine
     interval: 1m
     input_series:
       - { series: 'kvpoll_healthy{node="P"}', values: 1x2 0x20 }
       - { series: 'kvpoll_pages_quarantined{node="D"}', values: 0x2 40x20 }
+      - { series: 'kvpoll_peer_paths{node="D",way="tcp"}', values: 0x2 1x20 }
     alert_rule_test:
+      - eval_time: 9m
+        alertname: KvpollSlowPath
+        exp_alerts:
+          - exp_labels: { severity: warning, node: D, way: tcp }
+            exp_annotations: { summary: D has fallen back to tcp; paths in its health has the reason }
       - eval_time: 6m
         alertname: KvpollUnhealthy
         exp_alerts:

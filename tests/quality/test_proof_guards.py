@@ -10,8 +10,15 @@ from kvpoll.statemachine.decode.path_proofs import Proof, next_step
 @pytest.mark.parametrize("faults", [1, pytest.param(2, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", SETUPS)
 def test_the_unchanged_code_holds_and_takes_the_expected_paths(name, faults):
-    unused = {"sent"} if SETUPS[name].is_healthy else {"read"} if name in ("no link", "never unmapped") else set()
-    assert marks_of(name, faults) == SAFE - unused
+    unread = name in ("no link", "never unmapped", "no answer", "no fallback")
+    is_silent_twice = faults == 2 and SETUPS[name].facts.repeats
+    unsent = name == "no fallback" or (SETUPS[name].is_healthy and not is_silent_twice)
+    assert marks_of(name, faults) == SAFE - {"read" * unread, "sent" * unsent}
+
+
+def test_the_differences_of_two_withdrawn_offers_do_not_add_up():
+    with mutated(Proof._prove, "offer in self._differed", "self._differed"):
+        assert "healthy path given up" in marks_of("healthy", 2, until="healthy path given up")
 
 
 @pytest.mark.parametrize(
@@ -22,18 +29,25 @@ def test_the_unchanged_code_holds_and_takes_the_expected_paths(name, faults):
         (next_step, "answer == UNPROVED", "False", "healthy", "failed without a fault"),
         (next_step, "answer == SEND", "False", "no link", "failed without a fault"),
         (next_step, "answer == UNPROVED", "True", "no link", "repeats for ever"),
-        (Proof.answer, "self._path.now_s() < self._retry_at_s", "False", "no link", "retried at once"),
+        (Proof.answer, "self._is_avoided()", "False", "no link", "retried at once"),
+        (Proof.answer, "self._is_patient()", "False", "healthy", "healthy path given up"),
+        (Proof.answer, "self._is_patient()", "True", "no answer", "repeats for ever"),
+        (Proof.answer, "self._facts.repeats and ", "", "old prefill", "failed without a fault"),
+        (Proof.answer, "self._facts.has_detour", "False", "detour", "healthy path given up"),
+        (Proof.takes_detour, "self._is_avoided()", "False", "detour", "repeats for ever"),
+        (Proof._unread, "self._facts.may_send", "True", "no fallback", "forbidden fallback"),
+        (Proof._prove, "self._is_patient()", "True", "no answer", "every offer waits"),
         (Proof.may_continue, "bool(self._proved)", "True", "unreported key", "wrong bytes"),
         (Proof.disconnected, "frozenset()", "self._proved", "unreported key", "wrong bytes"),
         (Proof.closed, "if self._has_claim", "if False", "successor", "healthy path given up"),
         (Proof.closed, "self._facts.stays_mapped", "False", "cached successor", "wrong bytes"),
-        (Proof._prove, "if shortest <", "if False and shortest <", "short ranges", "emulated read"),
+        (Proof.answer, "if shortest <", "if False and shortest <", "short ranges", "emulated read"),
         (Proof._prove, "regions <= self._proved", "self._proved", "one stale region", "wrong bytes"),
         (Proof._prove, "samples is None and repeats", "False", "one stale region", "wrong bytes"),
         (Proof._prove, " and repeats", "", "old prefill", "failed without a fault"),
         (Proof._prove, "self._path.differs(samples)", "False", "unreported key", "wrong bytes"),
-        (Proof._prove, "if self._has_differed", "if True", "healthy", "healthy path given up"),
-        (Proof._prove, "if self._has_differed", "if False", "one stale region", "repeats for ever"),
+        (Proof._prove, "if offer in self._differed", "if True", "healthy", "healthy path given up"),
+        (Proof._prove, "if offer in self._differed", "if False", "one stale region", "repeats for ever"),
         (Proof._take_claim, " or self._has_claim", "", "successor", "healthy path given up"),
         (Proof._take_claim, "if self._facts.leak", "if False", "never unmapped", "mapped for ever"),
         (Proof._take_claim, "self._claims.take(claim)", "None", "replicas", "wrong bytes"),

@@ -9,7 +9,15 @@ from typing import NamedTuple
 
 from kvpoll.sim.explorer.frozen import Frozen
 from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
-from kvpoll.statemachine.decode.path_proofs import RETRY_MAX_S, Facts, Proof, next_step
+from kvpoll.statemachine.decode.path_proofs import (
+    NO_FALLBACK,
+    RETRY_MAX_S,
+    SILENCES_MAX,
+    Facts,
+    Proof,
+    Silent,
+    next_step,
+)
 from kvpoll.statemachine.decode.reads import Reads
 
 
@@ -23,6 +31,7 @@ class Setup(NamedTuple):
     equal_samples: bool = False  # as with two replicas; then only the claims can
     stale_region: int | None = None
     can_read: bool = True
+    answers: bool = True
     is_healthy: bool = False  # every request should be read
     in_turn: bool = False  # the second prefill succeeds the first
 
@@ -38,9 +47,12 @@ SETUPS = {
     "one stale region": Setup(stale_region=1),
     "no link": Setup(can_read=False),
     "short ranges": Setup(facts=Facts(read_bytes_min=2)),
+    "no answer": Setup(answers=False),
+    "no fallback": Setup(can_read=False, facts=Facts(may_send=False)),
+    "detour": Setup(stale_region=1, facts=Facts(has_detour=True), is_healthy=True),
     "never unmapped": Setup(facts=CACHED._replace(leak="it would leak")),
 }
-FAULTS = ("withdraw", "cancel", "cut", "wait")
+FAULTS = ("withdraw", "cancel", "cut", "wait", "delay")
 SAFE = {"read", "sent", *FAULTS}
 """The marks of paths and faults. Every other mark is a violation."""
 
@@ -54,6 +66,7 @@ class Library:
         self.world, self.name, self.mapped, self.has_failed = world, name, [None, None], False
         claim = Claim("pid 7" if world.setup.reports_key else name, name, ((0, 2),), name)
         self.proof = Proof(self, world.claims, world.setup.facts._replace(claim=claim))
+        self.detour = Detour(world, name) if world.setup.facts.has_detour else None
 
     def owner(self, region):
         world = self.world
@@ -65,8 +78,14 @@ class Library:
     def now_s(self):
         return self.world.now_s
 
-    def open(self):
-        self.world.require(not self.has_failed, "retried at once")
+    def open(self, waits):
+        world = self.world
+        world.require(not self.has_failed, "retried at once")
+        if world.is_slow or not world.setup.answers:
+            world.is_slow, world.timeouts = False, world.timeouts + waits
+            world.require(world.timeouts <= SILENCES_MAX, "every offer waits")
+            self.unmap()
+            raise Silent
         if not self.world.setup.can_read:
             raise ConnectionError
         return bool(self.owner(0))
@@ -78,7 +97,10 @@ class Library:
     def on_proved(self, reason):
         pass
 
+    on_unread = on_proved
+
     def on_failed(self, error):
+        self.world.require(not self.world.setup.is_healthy or self.detour, "healthy path given up")
         self.has_failed = True
         self.close()
 
@@ -89,6 +111,20 @@ class Library:
     def unmap(self):
         if not self.world.setup.facts.stays_mapped:
             self.mapped = [None, None]
+
+
+class Detour(Library):
+    """A path that maps nothing."""
+
+    def __init__(self, world, name):
+        self.world, self.name, self.has_failed, self.detour = world, name, False, None
+        self.proof = Proof(self, world.claims, Facts())
+
+    def owner(self, region):
+        return self.name
+
+    def unmap(self):
+        pass
 
 
 class Request:
@@ -103,10 +139,11 @@ class Request:
 
     def arrive(self):
         if self.world.reads.take(self.room, self.room):
-            self.stage = "prove"
+            path = self.world.paths[self.path.name]
+            self.stage, self.path = "prove", path.detour if path.proof.takes_detour() else path
 
     def prove(self):
-        answer = self.path.proof.answer(set(self.regions), len(self.regions), self if self.repeats else None)
+        answer = self.path.proof.answer(set(self.regions), len(self.regions), self if self.repeats else None, self.room)
         self.stage = "read"
         if answer is not None:
             self.world.reads.ended(self.room, self.room, answer, True)
@@ -141,10 +178,14 @@ class Request:
         if step == "complete":
             world.require(self.placed == (True,) * len(self.regions), "wrong bytes")
         elif step == "fail" or not world.setup.facts.repeats:
-            world.require(self.is_hit, "failed without a fault")
+            is_refused = not world.setup.facts.may_send and NO_FALLBACK in self.answer
+            is_too_old = not world.setup.facts.repeats and step == "send" and world.timeouts
+            world.require(self.is_hit or is_refused or is_too_old, "failed without a fault")
         else:
-            world.require(step != "send" or not world.setup.is_healthy, "healthy path given up")
-            world.require(self.repeats <= 3, "repeats for ever")
+            may_send = not world.setup.is_healthy or world.timeouts == SILENCES_MAX
+            world.require(step != "send" or may_send, "healthy path given up")
+            world.require(step != "send" or world.setup.facts.may_send, "forbidden fallback")
+            world.require(self.repeats <= 5, "repeats for ever")
             self.stage = "send" if step == "send" else "arrive"
         if not self.stage and world.setup.in_turn:
             self.path.close()
@@ -167,6 +208,9 @@ class Request:
         for each in self.world.requests:
             each.is_hit |= each.path is self.path and each.stage == "read"
 
+    def delay(self):
+        self.world.is_slow = self.world.setup.answers
+
     def wait(self):
         self.world.now_s += RETRY_MAX_S
         for each in self.world.paths.values():
@@ -176,6 +220,7 @@ class Request:
 class World:
     def __init__(self, setup, faults):
         self.setup, self.faults_left, self.now_s, self.marks = setup, faults, 0.0, set()
+        self.is_slow, self.timeouts = False, 0
         self.claims, self.reads = Claims(), Reads(self.answered, self.cancelled)
         self.paths = {name: Library(self, name) for name in setup.prefills}
         self.requests = [Request(self, room) for room in (0, 1)]
@@ -190,7 +235,7 @@ class World:
         self.marks |= set() if holds else {violation}
 
 
-for kind in (Library, Request, World):
+for kind in (Library, Detour, Request, World):
     kind.__module__ = "kvpoll.model"  # ``Frozen`` copies only the objects of kvpoll
 
 

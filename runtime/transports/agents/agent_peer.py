@@ -52,6 +52,10 @@ BUFFER_WAIT_S: Final = STUCK_S + 0.1
 """If no staging buffer has become free for this long, sick peers hold them all, and parts go without one."""
 
 
+class Unanswered(Refused):
+    """A test of a connection has ended with neither an answer nor an error."""
+
+
 class Agent(Protocol):
     """One instance of an engine. ``body`` is a peer's descriptor. Safe to use from several threads."""
 
@@ -71,7 +75,10 @@ class Agent(Protocol):
         """Are all its bytes placed? Raises Broken."""
 
     def keep_mapped(self, body: Any) -> None:
-        """Keep a peer's GPU memory mapped until ``disconnect``, where each read would otherwise map it again."""
+        """Keep a peer's GPU memory mapped until ``disconnect``, where each transfer would otherwise map it again.
+
+        Call it after a transfer has completed. Raises TransportError, once for a connection.
+        """
 
     def disconnect(self, body: Any) -> None:
         """Drop the connection to an owner; the next write makes a new one."""
@@ -283,7 +290,8 @@ class AgentPeer(EnginePeer):
             except (Broken, Refused) as error:
                 why, errors = one_line(error), errors + 1
         if self._reader is not None:
-            raise Refused(f"{self._owner} cannot be read ({why}){self.transport.read_advice}")
+            kind = Refused if errors else Unanswered
+            raise kind(f"{self._owner} cannot be read ({why}){self.transport.read_advice}")
         raise Refused(f"{self._owner} cannot be reached: {why}")
 
     def _is_answered(self, ticket: _Ticket) -> bool:

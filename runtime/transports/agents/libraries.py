@@ -39,10 +39,10 @@ LIBRARIES: Final = {
     "nixl": Library(
         "NIXL",
         "nixl",
-        ("1.5.1", "1.5.2"),
+        ("1.4.0", "1.5.1", "1.5.2"),
         "1.4.0",
         "keeps a dead prefill's GPU memory mapped although UCX's cache is off",
-        "a new prefill with the same process id and addresses sends its KV over tcp; other peers are read as usual",
+        "a new prefill with the same process id and addresses takes a fallback; other peers are read as usual",
     ),
 }
 """By the name of the transport."""
@@ -57,7 +57,7 @@ class Release(NamedTuple):
     @property
     def is_flawed(self) -> bool:
         """Is it known to have the library's flaw?"""
-        return bool(self.version) and _numbers(self.version) < _numbers(self.library.sound_from)
+        return bool(self.version) and is_before(self.version, self.library.sound_from)
 
     def __str__(self) -> str:
         title, _, tested, sound_from, flaw, response = self.library
@@ -88,6 +88,11 @@ def markdown() -> str:
     for title, _, tested, sound_from, flaw, response in LIBRARIES.values():
         rows.append((title, f"{sound_from} and later", ", ".join(tested), f"It {flaw}. So {response}."))
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
+
+
+def is_before(version: str, other: str) -> bool:
+    """Whether a release is older than another."""
+    return _numbers(version) < _numbers(other)
 
 
 def _numbers(version: str) -> list[int]:

@@ -283,7 +283,7 @@ class MooncakeTransport(TwoPathTransport):
 
     host, advertise: the address that peers are given is ``advertise``, or else ``host``. protocol, device: as
     ``TransferEngine.initialize`` takes them; device may be a table from GPU number to its NICs. allow_all_interfaces:
-    start although the engine's ports are open to other machines. fence, reads, keep_mappings: see
+    start although the engine's ports are open to other machines. fence, reads, keep_mappings, tcp_fallback: see
     ``TwoPathTransport``. nics: like device, but checked; see ``nics.of_gpu``.
     """
 
@@ -312,9 +312,10 @@ class MooncakeTransport(TwoPathTransport):
         fence: bool | None = None,
         reads: bool | None = None,
         nics: str | Mapping[Any, str] = "",
-        keep_mappings: bool = False,
+        keep_mappings: bool | None = None,
+        tcp_fallback: bool = True,
     ) -> None:
-        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads, keep_mappings)
+        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads, keep_mappings, tcp_fallback)
         if not allow_all_interfaces:
             refuse_open_interfaces()
         self._host, self._protocol = resolve(advertised(host, advertise)), protocol

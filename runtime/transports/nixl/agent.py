@@ -19,6 +19,7 @@ import numpy as np
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Region, TransportError
+from kvpoll.runtime.transports.nixl.ipc_cache import VIEWS_FROM, allows_views
 from kvpoll.runtime.transports.nixl.lists import Lists
 from kvpoll.runtime.transports.plans.parts import Part, Side
 from kvpoll.runtime.transports.plans.ranges import Integers
@@ -41,6 +42,7 @@ class Descriptor(Body, omit_defaults=True):
 
     kind: of the KV memory; device: its device number (0 for host). on_host: the regions that are host memory beside a
     GPU's. generation, scratch: see ``generations.py``. process, cached_as: its ``process_id``, and UCX's name for it.
+    is_mapped: it is a decode rank that never reads, and whose GPU memory a writer may map.
     """
 
     agent: str
@@ -53,6 +55,7 @@ class Descriptor(Body, omit_defaults=True):
     scratch: int = 0
     process: str = ""
     cached_as: str = ""
+    is_mapped: bool = False
 
 
 class _Ticket:
@@ -89,13 +92,14 @@ class NixlAgent:
         parameters: dict[str, str],
         device: int | None,
         has_thread: bool = True,
+        is_mapped: bool = False,
     ) -> None:
-        self.name, self._device = name, device
+        self.name, self._device, self._is_mapped = name, device, is_mapped
         self._lock = _TimedLock()
         self._registered: list[Any] = []
         self._remotes: set[str] = set()
         self._lists: dict[str, Lists] = {}
-        self._can_view = backend == "UCX" and parameters.get("ucx_error_handling_mode") != "none"
+        self._can_view = backend == "UCX" and allows_views(parameters)
         self._views: dict[str, int | None] = {}
         self._tickets: weakref.WeakSet[_Ticket] = weakref.WeakSet()
         self._agent = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=has_thread, backends=[]))
@@ -141,6 +145,7 @@ class NixlAgent:
             on_host=on_host,
             process=process_id(os.getpid()),
             cached_as=f"the process id {os.getpid()} in {Path('/proc/self/ns/pid').readlink()}",
+            is_mapped=self._is_mapped,
             **common,
         )
 
@@ -184,18 +189,26 @@ class NixlAgent:
         return self._agent.get_xfer_descs(rows.view(np.uint64).reshape(-1, 3), _memory(side))
 
     def keep_mapped(self, body: Descriptor) -> None:
-        """A memory view holds UCX's mappings while its cache is off. Older NIXL has none, and maps for each read.
+        """A memory view holds UCX's mappings while its cache is off.
 
-        The call waits for UCX's handshake without a limit. A completed read shows that this is over, except without
-        error handling, where there may be none.
+        The call waits for UCX's handshake without a limit. A completed transfer shows that this is over.
         """
-        rows = [
-            (*each, body.device, body.agent) for place, each in enumerate(body.regions) if place not in body.on_host
-        ]
-        with self._lock, contextlib.suppress(Exception):
-            if self._can_view and body.agent not in self._views:
-                self._views[body.agent] = None
-                self._views[body.agent] = self._agent.prep_mem_view(self._agent.get_remote_descs(rows, "VRAM"))
+        with self._lock:
+            if body.agent in self._views or body.agent not in self._remotes:
+                return
+            self._views[body.agent] = None
+            rows = [(*each, body.device, body.agent) for at, each in enumerate(body.regions) if at not in body.on_host]
+            why = f"it needs NIXL {VIEWS_FROM} and UCX's error handling"
+            try:
+                if self._can_view and hasattr(self._agent, "prep_mem_view"):
+                    self._views[body.agent] = self._agent.prep_mem_view(self._agent.get_remote_descs(rows, "VRAM"))
+                    return
+            except Exception as error:  # NIXL's exceptions share no class
+                why = one_line(error)
+        raise TransportError(
+            f"there is no memory view ({why}); if NVLink or CUDA IPC leads to this peer, each transfer maps its "
+            "memory again, which UCX_CUDA_IPC_CACHE=y avoids"
+        )
 
     def _remove(self, remote: str) -> None:
         self._lists.pop(remote, None)

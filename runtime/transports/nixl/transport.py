@@ -14,7 +14,7 @@ What was measured, and what follows from it:
   a second agent without that thread.
 - Without RDMA or a mapping, UCX emulates a read with messages, and the process that serves it can crash if the reader
   vanishes. The reading agent has that protocol switched off, so such a read fails before it is sent.
-- UCX's cache keeps a peer's GPU memory mapped until this process ends (openucx/ucx#11753), so it is switched off.
+- UCX's cache keeps a peer's GPU memory mapped until this process ends; see ``ipc_cache.py``.
 - Deregistering memory does not stop a write in flight. Destroying the agent does, unless the writer reaches the memory
   by itself (``BYPASSES``).
 
@@ -24,7 +24,6 @@ UCX chooses its own devices and transports. GPU memory is registered as VRAM; th
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import logging
 import os
 import secrets
@@ -38,17 +37,16 @@ from kvpoll.runtime.system.addresses import is_loopback
 from kvpoll.runtime.transports.agents.agent_peer import Agent
 from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.agents.libraries import release_of
+from kvpoll.runtime.transports.agents.mappings import MappingWriter
 from kvpoll.runtime.transports.agents.nics import chosen
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
+from kvpoll.runtime.transports.nixl import ipc_cache
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
 from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writing.posting import Body, one_line
-
-MODULES: Final = ("nixl", "nixl_cu13", "nixl_cu12")
-"""The package that engines import, which picks the build for their CUDA; then the builds themselves."""
 
 BYPASSES: Final = {
     "cma": ("sm", "shm"),
@@ -71,6 +69,9 @@ IPC_READS: Final = "CUDA_IPC_ENABLE_GET_ZCOPY=on"
 NO_EMULATION: Final = {"PROTOS": "^get/am*", "PROTO_EMULATION_ENABLE": "n"}
 """Either one keeps UCX from emulating reads. The second needs UCX 1.21, and gives the clearer message."""
 
+ONLY_TRANSPORTS: Final = "TL[S]"
+"""UCX takes a setting's name as a pattern. Under the plain name, NIXL would drop the value if ``UCX_TLS`` is set."""
+
 OFF: Final = ("n", "no", "off", "0")
 NIC_READ_BYTES_MIN: Final = 65
 """UCX has no native read of fewer bytes from a GPU over mlx5 (``cap.get.min_zcopy`` in its ``rc_iface.c``)."""
@@ -81,7 +82,7 @@ class NixlTransport(TwoPathTransport):
 
     module: the NIXL package; by default the one that is installed. device: number of the GPU; by default that of the
     memory. backend, parameters: as ``create_backend`` takes them. host: on a loopback address, UCX listens only there.
-    advertise, fence, reads, keep_mappings: see ``TwoPathTransport``. nics: see ``nics.of_gpu``.
+    advertise, fence, reads, keep_mappings, tcp_fallback: see ``TwoPathTransport``. nics: see ``nics.of_gpu``.
     progress_thread: whether a prefill rank starts NIXL's progress thread; by default only for host memory.
     """
 
@@ -111,18 +112,22 @@ class NixlTransport(TwoPathTransport):
         advertise: str | None = None,
         reads: bool | None = None,
         nics: str | Mapping[Any, str] = "",
-        keep_mappings: bool = False,
+        keep_mappings: bool | None = None,
+        tcp_fallback: bool = True,
     ) -> None:
-        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads, keep_mappings)
+        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads, keep_mappings, tcp_fallback)
         os.environ.setdefault("NIXL_LOG_LEVEL", "ERROR")
-        module = module or next(filter(_is_installed, MODULES), MODULES[0])
+        module = module or ipc_cache.installed_module()
         self._api = load_engine(f"{module}._api", "nixl")
         self.library = release_of("nixl", self._api)
         logging.getLogger(self._api.__name__).setLevel(logging.WARNING)
         self._device, self._backend, self._parameters = device, backend, dict(parameters or {})
         self._is_local = is_loopback(host)
         self._progress_thread, self._wanted_nics = progress_thread, nics
-        self._reading: dict[int, Agent] = {}
+        self._reading: dict[tuple[int, bool], Agent] = {}  # by generation, and whether it may map
+        self._ipc = ""  # the transport by which UCX may map GPU memory
+        if backend != "UCX":
+            self.read_advice = ""
         self._starting = threading.Lock()
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
@@ -133,37 +138,44 @@ class NixlTransport(TwoPathTransport):
             if self._progress_thread is None:
                 self._progress_thread = is_host_memory
             self.needs_progress = not (self._progress_thread or self.is_written_to)
-            if not is_host_memory and self._backend == "UCX":
-                self._switch_cache_off()
+            if self._backend == "UCX":
+                found = bypasses(self._setting("TLS") or "all", regions)
+                self._ipc = next((name for name in ("rocm_ipc", "cuda_ipc") if name in found), "")
+            if self._ipc:
+                self._choose_cache()
             self.start_agent()
-            self.read_bytes_min = NIC_READ_BYTES_MIN if self._nics and not is_host_memory else 0
+            if self._nics and not is_host_memory and self._backend == "UCX":
+                self.read_bytes_min, self.has_detour = NIC_READ_BYTES_MIN, bool(self._ipc)
         return super()._export(regions, generation)
 
-    def _switch_cache_off(self) -> None:
-        """UCX demands one value in the whole process. So it goes into the environment, unless UCX has started."""
-        if not self._setting("CUDA_IPC_CACHE") and b"/libuct_cuda" not in Path("/proc/self/maps").read_bytes():
-            os.environ["UCX_CUDA_IPC_CACHE"] = "n"
+    def _choose_cache(self) -> None:
+        has_views = hasattr(getattr(self._api, "nixl_agent", None), "prep_mem_view")
+        ipc_cache.choose(self._parameters, has_views and ipc_cache.allows_views(self._parameters), self._may_leak)
         self.keeps_mappings = self._setting("CUDA_IPC_CACHE").lower() not in OFF
         if self.keeps_mappings:
-            self._note_leak("start decode with UCX_CUDA_IPC_CACHE=n")
-        elif self.library.is_flawed and self.is_written_to:
+            upgrade = "" if has_views else f"NIXL {ipc_cache.VIEWS_FROM} or later and "
+            self._note_leak(f"start decode with {upgrade}UCX_CUDA_IPC_CACHE=n")
+        elif self.library.is_flawed:
             self.keeps_mappings = True
-            self._log("mappings_kept", level=logging.WARNING, remedy=str(self.library), text=KEPT)
+            if self.is_written_to:
+                self._log("mappings_kept", level=logging.WARNING, remedy=str(self.library), text=KEPT)
 
-    def reading_agent(self, generation: int) -> Agent:
-        """Started at the generation's first read, since it registers the memory again."""
+    def reading_agent(self, generation: int, maps: bool = True) -> Agent:
+        """Started at its first read, since it registers the memory again."""
         if self._backend != "UCX":
             return super().reading_agent(generation)
+        if (started := self._reading.get((generation, maps))) is not None:  # without waiting for another's start
+            return started
         with self._starting:
-            if generation not in self._reading:
+            if (generation, maps) not in self._reading:
                 self._check_reads()
-                agent = self._new_agent(partial(self._make_agent, reads=True))
+                agent = self._new_agent(partial(self._make_agent, reads=True, maps=maps))
                 with contextlib.ExitStack() as undo:
                     undo.callback(agent.close)
                     self._register_with(agent, self.regions, generation)
                     undo.pop_all()
-                self._reading[generation] = agent
-            return self._reading[generation]
+                self._reading[generation, maps] = agent
+            return self._reading[generation, maps]
 
     def _check_reads(self) -> None:
         if not self.links:
@@ -173,14 +185,20 @@ class NixlTransport(TwoPathTransport):
             raise TransportError("UCX might emulate the reads; unset UCX_PROTO_ENABLE and UCX_PROTO_EMULATION_ENABLE")
 
     def mapping_key(self, body: Descriptor, generation: int) -> str | None:
-        is_mapped = body.kind == "cuda" and self.mapped_by(body.process.split()) is not None
+        is_mapped = self._ipc and body.kind == "cuda" and self.mapped_by(body.process.split()) is not None
         return body.cached_as if is_mapped else None
 
+    def _reach(self, body: Any) -> Any:
+        if isinstance(body, Descriptor) and body.is_mapped and (key := self.mapping_key(body, 0)) is not None:
+            return MappingWriter(self, body, self.writes, key)
+        return super()._reach(body)
+
     def _close_agents(self, generation: int) -> None:
-        if generation in self._reading:
-            self._reading[generation].progress()  # UCX unmaps when it sees that a copy has ended
-            self._reading[generation].close()
-            del self._reading[generation]
+        for key in ((generation, True), (generation, False)):
+            if key in self._reading:
+                self._reading[key].progress()  # UCX unmaps when it sees that a copy has ended
+                self._reading[key].close()
+                del self._reading[key]
         super()._close_agents(generation)
 
     def _shut(self) -> None:
@@ -215,21 +233,23 @@ class NixlTransport(TwoPathTransport):
             return f"a call into NIXL has not returned for {STUCK_S:g} s"
         return super().obstacle()
 
-    def _make_agent(self, reads: bool = False) -> NixlAgent:
+    def _make_agent(self, reads: bool = False, maps: bool = True) -> NixlAgent:
         # Names must differ between agents, or an old one's metadata would be taken for the new one's.
         name = f"{self.node}#{self.epoch}#{secrets.token_hex(4)}"
         has_thread, parameters = not (self.needs_progress or reads), dict(self._parameters)
         if reads:
             parameters["engine_config"] += "".join(f",{name}={value}" for name, value in NO_EMULATION.items())
+        if not maps:
+            parameters["engine_config"] += f",{ONLY_TRANSPORTS}=^{self._ipc}"
+        is_mapped = bool(self._ipc) and self.is_written_to and not (self._may_read or self._is_never_mapped)
         try:
-            return NixlAgent(self._api, name, self._backend, parameters, self._device, has_thread)
+            return NixlAgent(self._api, name, self._backend, parameters, self._device, has_thread, is_mapped)
         except Exception as error:  # NIXL's exceptions share no class
             text = f"nixl does not start with its backend {self._backend}: {one_line(error)}"
             raise TransportError(f"{text}; {advice('start', str(error))}") from None
 
     def _setting(self, name: str) -> str:
-        given = dict(each.partition("=")[::2] for each in self._parameters.get("engine_config", "").split(","))
-        return os.environ.get(f"UCX_{name}") or given.get(name, "")
+        return ipc_cache.setting(name, self._parameters)
 
     def _find_mapper(self, regions: Sequence[Region]) -> Mapper | None:
         if self._backend != "UCX":
@@ -245,7 +265,7 @@ class NixlTransport(TwoPathTransport):
         """All but those on which UCX emulates reads. Its IPC handles are valid within one PID namespace."""
         if self._backend != "UCX":
             return super()._find_links(regions)
-        has_ipc = not {"cuda_ipc", "rocm_ipc"}.isdisjoint(bypasses(self._setting("TLS") or "all", regions))
+        has_ipc = bool(self._ipc)
         namespace = f"{machine()} {Path('/proc/self/ns/pid').readlink()}"
         found = {"rdma": bool(self._nics), "fabric": has_ipc and self._has_fabric(), namespace: has_ipc}
         return tuple(name for name, exists in found.items() if exists)
@@ -266,10 +286,3 @@ def _allows(selection: str, *aliases: str) -> bool:
     """Whether this value of UCX_TLS allows the transport that has these names."""
     names = {each.strip().removeprefix("\\") for each in selection.removeprefix("^").split(",")}
     return names.isdisjoint({"all", *aliases}) == selection.startswith("^")
-
-
-def _is_installed(module: str) -> bool:
-    try:
-        return importlib.util.find_spec(module) is not None
-    except ValueError:
-        return False

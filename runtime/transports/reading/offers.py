@@ -84,12 +84,16 @@ class SendingPeer(TcpPeer):
 
 @dataclass
 class _Ticket:
-    """A part, and the numbers of the frames that stand for it; None while it waits to be repeated after ``answer``."""
+    """A part, and the numbers of the frames that stand for it; None while it waits to be repeated after ``answer``.
+
+    answered: the number of the frame that got this answer.
+    """
 
     write: Write
     part: Any
     frames: range | None
     answer: str = ""
+    answered: int = 0
 
     @property
     def step(self) -> str:
@@ -111,6 +115,7 @@ class OfferPeer(SendingPeer):
         self._late_until_s = 0.0
         self._repeats: deque[_Ticket] = deque()
         self._samples: Samples | None = None
+        self._sampled = 0  # the number of the last offer with samples
 
     def frames(self, plan: Planned) -> Iterator[Any]:
         """``CompactCopies`` to offer, and ``Plan``s whose bytes are sent."""
@@ -154,7 +159,7 @@ class OfferPeer(SendingPeer):
         except Refused as refusal:
             if next_step(str(refusal)) == "fail":
                 raise
-            ticket.frames, ticket.answer = None, str(refusal)
+            ticket.frames, ticket.answer, ticket.answered = None, str(refusal), ticket.frames[-1]
             self._repeats.append(ticket)
             self.nudge()
             return False
@@ -174,10 +179,13 @@ class OfferPeer(SendingPeer):
         return True
 
     def _repetition(self, ticket: _Ticket) -> Iterator[Any]:
+        """Decode takes offers in order, so samples that were sent after a refused offer serve its repetition too."""
         own = self._transport
         if ticket.step == "send":
             return super().frames(CompactPlan(ticket.part, own.space, self.space))
-        self._samples = samples.take(ticket.part, own.space, own.regions, self._source.device)
+        if ticket.step == "sample" and self._sampled <= ticket.answered:
+            self._samples = samples.take(ticket.part, own.space, own.regions, self._source.device)
+            self._sampled = self._sent + 1
         return iter([ticket.part])
 
     def _note(self, answers: list[wire.Answer]) -> None:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 
@@ -26,7 +26,7 @@ from kvpoll.runtime.system.addresses import advertised, listening_host
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES, Agent
 from kvpoll.runtime.transports.agents.generations import AgentTransport
-from kvpoll.runtime.transports.capabilities import Capabilities, PathTaken
+from kvpoll.runtime.transports.capabilities import FALLBACKS, Capabilities, PathTaken, Way
 from kvpoll.runtime.transports.gpu.cuda_device import index_of, torch_with_cuda
 from kvpoll.runtime.transports.interface import Allows, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.plans.ranges import Space
@@ -76,15 +76,17 @@ class TwoPathTransport(AgentTransport):
 
     listens: the host and the advertised address at which decode takes offers. fence: False never replaces decode's
     agent, which reads need too; True declares that no writer maps the memory. reads: always or never read.
-    keep_mappings: read even through mappings that the library never releases.
+    keep_mappings: False maps no memory that the library would never release. tcp_fallback: False fails a request whose
+    KV the library cannot read.
 
     keeps_mappings: an agent's ``disconnect`` does not unmap a peer's memory. read_bytes_min: it reads no shorter range.
-    leak: why decode must map no memory, if that is so.
+    leak: why decode must map no memory, if that is so. has_detour: there is a reading agent that maps nothing.
     """
 
     keeps_mappings = True
     read_bytes_min = 0
     leak = ""
+    has_detour = False
 
     def __init__(
         self,
@@ -95,11 +97,13 @@ class TwoPathTransport(AgentTransport):
         listens: tuple[str, str | None],
         fence: bool | None,
         reads: bool | None,
-        keep_mappings: bool = False,
+        keep_mappings: bool | None = None,
+        tcp_fallback: bool | None = None,
     ) -> None:
         self.reader: Reader | None = None
         super().__init__(node, epoch, wake, on_death)
-        for option, value in (("fence", fence), ("reads", reads), ("keep_mappings", keep_mappings)):
+        switches = {"fence": fence, "reads": reads, "keep_mappings": keep_mappings, "tcp_fallback": tcp_fallback}
+        for option, value in switches.items():
             if value not in (None, True, False):
                 raise TransportError(f"{self.name}: the option {option} is {value!r}; give true or false")
         self.can_fence = fence is None or bool(fence)
@@ -107,7 +111,7 @@ class TwoPathTransport(AgentTransport):
             raise TransportError(f"{self.name}: only the fence ends a failed read; leave out fence=false or reads=true")
         self.always_reads, self._may_read = bool(reads), self.can_fence and (reads is None or bool(reads))
         self._listens, self._is_never_mapped = listens, bool(fence)
-        self._may_leak = keep_mappings
+        self._may_leak, self.may_send = keep_mappings in (None, True), tcp_fallback in (None, True)
         self._mapper: Mapper | None = None
         self.links: tuple[str, ...] = ()
         self._writer = os.urandom(8)
@@ -139,18 +143,26 @@ class TwoPathTransport(AgentTransport):
     def mapping_key(self, body: Any, generation: int) -> str | None:
         """The key under which the library caches mappings of a peer (``claims.py``); None if it makes none."""
 
-    def reading_agent(self, generation: int) -> Agent:
+    def reading_agent(self, generation: int, maps: bool = True) -> Agent:
         """The agent through which a generation reads. May block. Raises TransportError if it must not read."""
         return self.agents[generation]
+
+    def keep_mapped(self, agent: Agent, body: Any) -> None:
+        """Have a peer's memory mapped once, where the library has no cache that does so."""
+        try:
+            if not self.keeps_mappings:
+                agent.keep_mapped(body)
+        except TransportError as error:
+            self._log("mappings_repeated", level=logging.WARNING, peer=body.node, text=one_line(error))
 
     def _note_leak(self, remedy: str) -> None:
         """The library would keep each mapping until this process ends, so that a dead prefill could not restart."""
         if self.is_written_to and self._may_leak:
             self._log("mappings_kept", level=logging.WARNING, remedy=remedy, text=KEPT)
         elif self.is_written_to:
-            remedy += ", or accept that with the transport option keep_mappings=true"
+            remedy += ", or accept that by leaving out the transport option keep_mappings=false"
             self.leak = f"the library would keep a dead prefill's GPU memory allocated; {remedy}"
-            self._log("mappings_refused", level=logging.WARNING, text=f"tcp replaces NVLink and CUDA IPC: {self.leak}")
+            self._log("mappings_refused", level=logging.WARNING, text=f"NVLink and CUDA IPC are not used: {self.leak}")
 
     # -- the path to a peer
 
@@ -162,13 +174,13 @@ class TwoPathTransport(AgentTransport):
     def has_gpu_memory(self) -> bool:
         return self._select_device is not None
 
-    def note_path(self, node: str, epoch: int, way: Literal["writes", "reads", "tcp"], reason: str) -> None:
+    def note_path(self, node: str, epoch: int, way: Way, reason: str) -> None:
         """Record how KV arrives from a prefill rank, and log a change. Any thread. epoch: -1 for all of them."""
         known = self._paths.get((node, epoch))
         if known is None or known["way"] != way:
             with self._lock:
                 put_newest(self._paths, (node, epoch), PathTaken(way=way, reason=reason), PATHS_MAX)
-            level = logging.WARNING if way == "tcp" else logging.INFO
+            level = logging.WARNING if way in FALLBACKS else logging.INFO
             self._log("data_path", level=level, peer=node, transport=self.name, way=way, reason=reason)
 
     def _note_unoffered(self, node: str, epoch: int) -> None:
@@ -204,11 +216,12 @@ class TwoPathTransport(AgentTransport):
         return self._mapper.name if self._mapper and (self._mapper.crosses_machines or not is_elsewhere) else None
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
+        if not generation:
+            self._mapper = None if self._is_never_mapped and self.reaches_host else self._find_mapper(regions)
         body = super()._export(regions, generation)
         self.links = self._find_links(regions)
         if generation or not self.is_written_to:
             return body
-        self._mapper = None if self._is_never_mapped and self.reaches_host else self._find_mapper(regions)
         if self._may_read and self.pinned and (self.always_reads or self._mapper or self.on_device.any()):
             first, last = (each.strip() for each in self._port_range())
             allowed = range(int(first), int(last) + 1) if first.isdecimal() and last.isdecimal() else range(0)
@@ -240,7 +253,7 @@ class TwoPathTransport(AgentTransport):
         assert self.reader is not None, "this transport does not read"
         self.reader.invite(node, incarnation, generation)
         receiver, on_device = self.reader.receiver, tuple(np.flatnonzero(self.on_device).tolist())
-        links = () if self.leak or node in self._unreadable else self.links
+        links = () if self.may_send and (self.leak or node in self._unreadable) else self.links
         place = self._advertised, receiver.port, receiver.secret_of(node)
         return encode(
             self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_device, links, True)

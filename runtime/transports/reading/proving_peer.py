@@ -5,46 +5,55 @@
 
 from __future__ import annotations
 
-import threading
 import time
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, Protocol
+from typing import Any, Final, Protocol
 
 import numpy as np
 
-from kvpoll.runtime.transports.agents.agent_peer import Agent, AgentPeer
+from kvpoll.runtime.transports.agents.agent_peer import Agent, AgentPeer, Unanswered
+from kvpoll.runtime.transports.agents.mappings import CLAIMS, claim_of
+from kvpoll.runtime.transports.capabilities import Way
 from kvpoll.runtime.transports.gpu.cuda_device import peek
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
 from kvpoll.runtime.transports.plans.compact import CompactPlan
 from kvpoll.runtime.transports.plans.parts import Part, Side
 from kvpoll.runtime.transports.reading.samples import Samples
 from kvpoll.runtime.transports.writing.posting import PostedWrites, Write
-from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
-from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
-from kvpoll.statemachine.decode.path_proofs import Facts, Proof
+from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pause_s
+from kvpoll.statemachine.decode.path_proofs import UNPROVED, Facts, Proof, Silent
 
-CLAIMS: Final = Claims(threading.Lock())
-"""One table for the process, like UCX's cache."""
+GLANCE_S: Final = 0.005
+"""How long an offer waits for a library that has been silent. Prefill drives its agent only during offers."""
 
 
 class Library(Protocol):
     """What a ``ProvingPeer`` needs of its transport; see ``TwoPathTransport``."""
 
     keeps_mappings: bool
+    keeps_connections: bool
+    has_detour: bool
+    may_send: bool
     leak: str
     read_bytes_min: int
 
-    def reading_agent(self, generation: int) -> Agent: ...
+    def reading_agent(self, generation: int, maps: bool = True) -> Agent: ...
+    def keep_mapped(self, agent: Agent, body: Any) -> None: ...
     def mapping_key(self, body: Any, generation: int) -> str | None: ...
     def withhold_links(self, node: str) -> None: ...
     def sample_space(self, nbytes: int) -> Region: ...
-    def note_path(self, node: str, epoch: int, way: Literal["writes", "reads", "tcp"], reason: str) -> None: ...
+    def note_path(self, node: str, epoch: int, way: Way, reason: str) -> None: ...
 
 
 @dataclass(slots=True, eq=False)
 class Read(Write):
-    """The read of one offer. regions: those of prefill that it touches. shortest: the bytes of its shortest range."""
+    """The read of one offer. regions: those of prefill that it touches. shortest: the bytes of its shortest range.
 
+    offer: is equal only for the repetitions of one offer.
+    """
+
+    offer: Hashable = None
     samples: Samples | None = None
     regions: set[int] = field(default_factory=set)
     shortest: int = 0
@@ -57,25 +66,32 @@ class Read(Write):
 
 
 class ProvingPeer(AgentPeer):
-    """One agent of prefill, as one generation of decode reads it."""
+    """One agent of prefill, as one generation of decode reads it.
 
-    test_limit_s = 10.0  # prefill must have time left to send the bytes
+    maps: false for the detour through a NIC. detour_reason: why that is taken. on_retired: is called after ``depart``,
+    once this peer makes no more calls into the library, with whether decode's agent may still keep something for it.
+    """
+
+    test_limit_s = 10.0  # prefill takes an answer for a sign of life, and needs one within 30 s
     errors = Refused, Broken, TransportError
 
-    def __init__(self, transport: Any, body: Any, reads: PostedWrites, generation: int) -> None:
+    def __init__(self, transport: Any, body: Any, reads: PostedWrites, generation: int, maps: bool = True) -> None:
         super().__init__(transport, body, reads, transport.agents[generation])
         library: Library = transport
-        self._library, self._own_generation = library, generation
-        self._is_departed, self._claim = False, self._mapped_memory()
-        facts = Facts(bool(body.process), self._claim, library.keeps_mappings, library.leak, library.read_bytes_min)
-        self._proof = Proof[Samples](self, CLAIMS, facts)
+        self._library, self._own_generation, self._maps = library, generation, maps
+        self.on_retired: Callable[[bool], None] = lambda has_leftovers: None
+        self._is_departed = self._is_retired = self._was_silent = False
+        self._probe: Any = None
+        self.detour_reason = ""
+        key, repeats = library.mapping_key(body, generation) if maps else None, bool(body.process)
+        self._claim = None if key is None else claim_of(body, key)
+        has_detour = library.has_detour and repeats and key is not None
+        limits = library.keeps_mappings, library.leak, library.read_bytes_min
+        self._proof = Proof[Samples](self, CLAIMS, Facts(repeats, self._claim, *limits, has_detour, library.may_send))
 
-    def _mapped_memory(self) -> Claim | None:
-        body = self.body
-        if (key := self._library.mapping_key(body, self._own_generation)) is None:
-            return None
-        regions = tuple(each for each, on_device in zip(body.regions, self._on_device, strict=True) if on_device)
-        return Claim(key, body.process, regions or tuple(body.regions), self._owner)
+    def takes_detour(self) -> bool:
+        """Whether a new offer goes to the peer that maps nothing. Any thread."""
+        return self._proof.takes_detour()
 
     def connect(self) -> None:
         """Answer the next offer at once unless its path is proved."""
@@ -85,33 +101,62 @@ class ProvingPeer(AgentPeer):
             return
         read = self._queue[0]
         assert isinstance(read, Read)
-        self._is_departed = False
-        if (answer := self._proof.answer(read.regions, read.shortest, read.samples)) is not None:
+        if (answer := self._proof.answer(read.regions, read.shortest, read.samples, read.offer)) is not None:
             self._writes.fail(read, answer)
+        elif not self._maps and read.is_pending:
+            self._note("rdma_reads", self.detour_reason)
+
+    def _note(self, way: Way, reason: str) -> None:
+        if not self._is_departed and self._gone is None:
+            self._library.note_path(self.body.node, self.body.epoch, way, reason)
 
     # -- the ``Path`` of the proof
 
     def now_s(self) -> float:
         return time.monotonic()
 
-    def open(self) -> bool:
-        self._reader = self._library.reading_agent(self._own_generation)
-        super().connect()
+    def open(self, waits: bool) -> bool:
+        self._reader = self._library.reading_agent(self._own_generation, self._maps)
+        answered_s = self._answered_s
+        if self._is_silent and not waits:
+            self._glance()
+        try:
+            super().connect()
+        except Unanswered as error:
+            raise Silent(str(error)) from None
+        if self._claim is not None and self._answered_s > answered_s:  # before the samples, which would map it too
+            self._library.keep_mapped(self._reader, self.body)
         return self._queue[0].is_pending
 
-    def on_proved(self, reason: str) -> None:
-        if self._claim is not None and self._reader is not None:
-            self._reader.keep_mapped(self.body)
-        self._library.note_path(self.body.node, self.body.epoch, "reads", reason)
+    def _glance(self) -> None:
+        """Start or continue a test of the connection that outlasts the offer. Raises Silent until it is answered."""
+        probe, self._probe = self._probe, None
+        probe, began_s = probe or self._start(self._test_part(), None), time.monotonic()
+        while not self.landed(probe):
+            if time.monotonic() > began_s + GLANCE_S:
+                self._probe = probe
+                raise Silent(f"{self._owner} cannot be read (no answer yet)")
+            time.sleep(pause_s(began_s))
 
-    def on_failed(self, error: Exception) -> None:
-        self._library.note_path(self.body.node, self.body.epoch, "tcp", one_line(error))
+    def on_proved(self, reason: str) -> None:
+        if self._maps:
+            self._note("reads", reason)
+
+    def on_unread(self, reason: str) -> None:
+        reason = " ".join(reason.split())
+        reason = reason if self._maps else f"{self.detour_reason}; over RDMA: {reason}"
+        self._note("tcp" if self._library.may_send else "refused", reason)
         if not self.body.process:
             self._library.withhold_links(self.body.node)
-        self._unmap()
+
+    def on_failed(self, error: Exception) -> None:
+        if self._maps:
+            self.detour_reason = one_line(error)
+        if not self.holds:  # otherwise the GPU may still be copying, and the fence does this
+            self.close()
 
     def differs(self, samples: Samples) -> bool:
-        """Read the samples into scratch memory, and compare them. Raises Refused or Broken."""
+        """Read the samples into scratch memory, and compare them. Raises Silent, Refused or Broken."""
         offsets, lengths = np.array(samples.offsets), np.array(samples.lengths)
         regions, scratch = (
             self.space.regions_of("source", offsets, lengths),
@@ -123,29 +168,33 @@ class ProvingPeer(AgentPeer):
             own = Side(np.array([scratch.address]), here[which], scratch.kind == "cuda")
             part = Part(own, Side(np.array([0]), there[which], on_device), lengths[which])
             if not self._is_answered(self._start(part, None)):
-                raise Refused("the library does not complete a read")
+                raise Silent("the library does not complete a read")
         return peek([scratch], self.transport.bounces.device) != samples.content
 
     def _disconnected(self) -> None:
+        self._was_silent |= self._is_silent
         self._proof.disconnected()
 
     # -- the end of the mappings
 
     def depart(self) -> None:
-        """Prefill is lost or has exited: unmap its memory as soon as no read needs it. Any thread."""
+        """The agent is lost, gone or replaced: unmap its memory as soon as no read needs it. Any thread."""
         self._is_departed = True
+        with self._lock:
+            if self._gone is None:
+                self._begin()  # a peer that has had no read has no thread yet
         self.nudge()
 
     def _rest(self) -> None:
-        if self._is_departed:
-            self._unmap()
+        if self._is_departed and not self.holds and self._gone is None:
+            self.close()
+            self._is_retired = True
+            self.on_retired(self._library.keeps_connections or self._was_silent)
+            self.end(UNPROVED)  # prefill repeats an offer that has just arrived, and a new peer takes it
         super()._rest()
 
-    def _unmap(self) -> None:
-        if not self.holds:  # otherwise the GPU may still be copying, and the fence does this
-            self._is_departed = False
-            self.close()
-
     def close(self) -> None:
-        super().close()
-        self._proof.closed()
+        if not self._is_retired:  # the connection may be a successor's by now
+            self._probe = None
+            super().close()
+            self._proof.closed()

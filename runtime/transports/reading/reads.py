@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Allows, Tag, TransportError
@@ -42,6 +42,14 @@ class _Read:
         self.lane.reply(self.number, refusal)
 
 
+class _Route(NamedTuple):
+    """A prefill instance, the descriptor of one of its agents, and whether reads may map its memory."""
+
+    instance: tuple[str, int]
+    agent: bytes
+    maps: bool = True
+
+
 class Reader:
     """The reads of one decode rank. Safe to use from any thread. It listens at the first free one of ``ports``.
 
@@ -57,7 +65,7 @@ class Reader:
         self._posted = PostedWrites(self._report)
         self._table = Reads[_Read](_Read.answer, lambda read, reason: self.fail(read.handle, reason))
         self._reads: dict[int, _Read] = {}
-        self._peers: dict[int, dict[tuple[str, int], dict[bytes, ProvingPeer]]] = {}  # by generation, instance, agent
+        self._peers: dict[int, dict[_Route, ProvingPeer]] = {}  # by generation
         for port in ports:
             try:
                 self.receiver = wire.Receiver(space, partial(_OfferLane, self), host, port, transport.discards)
@@ -100,7 +108,8 @@ class Reader:
             if not 0 < copies.total <= self._space.total:
                 raise ValueError(f"an offer of {copies.total} bytes")
             plan = CompactPlan(copies, peer.space, self._space)
-            write = Read(Tag(offer.room, offer.number), plan, samples=offer.samples)
+            identity = offer.samples and (offer.room, hash((offer.target, offer.grids)))
+            write = Read(Tag(offer.room, offer.number), plan, offer=identity, samples=offer.samples)
             if offer.samples is not None:
                 offer.samples.check(peer.space, write.regions)
         except (ValueError, OverflowError, TransportError) as error:
@@ -124,14 +133,24 @@ class Reader:
 
     def _peer(self, generation: int, lane: _OfferLane) -> ProvingPeer:
         """What reads from the lane's agent. The caller holds the lock. Raises TransportError."""
-        transport = self._transport
-        known = self._peers.setdefault(generation, {}).setdefault((lane.node, lane.epoch), {})
-        if lane.agent not in known:
-            body = decode(transport.name, lane.agent, transport.form, lane.node, lane.epoch)
-            known[lane.agent] = ProvingPeer(transport, body, self._posted, generation)
-            if len(known) > 1:
-                self.on_leftovers(generation)
-        return known[lane.agent]
+        route = _Route((lane.node, lane.epoch), lane.agent)
+        peer = self._peer_on(generation, route)
+        if not peer.takes_detour():
+            return peer
+        detour = self._peer_on(generation, route._replace(maps=False))
+        detour.detour_reason = peer.detour_reason
+        return detour
+
+    def _peer_on(self, generation: int, route: _Route) -> ProvingPeer:
+        transport, known = self._transport, self._peers.setdefault(generation, {})
+        if route not in known:
+            body = decode(transport.name, route.agent, transport.form, *route.instance)
+            for other, peer in known.items():
+                if other.instance == route.instance and other.agent != route.agent:
+                    peer.depart()
+            known[route] = ProvingPeer(transport, body, self._posted, generation, route.maps)
+            known[route].on_retired = partial(self._retired, generation, route)
+        return known[route]
 
     def _report(self) -> None:
         """Report the reads that have ended or drained."""
@@ -148,16 +167,23 @@ class Reader:
     def departed(self, node: str, epoch: int) -> None:
         """A prefill instance is lost or has exited."""
         with self._lock:
-            for generation, instances in self._peers.items():
-                for peer in instances.get((node, epoch), {}).values():
-                    peer.depart()
-                    self.on_leftovers(generation)
+            for known in self._peers.values():
+                for route, peer in known.items():
+                    if route.instance == (node, epoch):
+                        peer.depart()
+
+    def _retired(self, generation: int, route: _Route, has_leftovers: bool) -> None:
+        """Forget a peer. Replacing the agent makes all others connect and map again, so only leftovers cause that."""
+        with self._lock:
+            self._peers.get(generation, {}).pop(route, None)
+        if has_leftovers:
+            self.on_leftovers(generation)
 
     def end_peers(self, generation: int) -> list[ProvingPeer]:
         """Fail the reads of a generation and refuse further ones. Returns its peers, whose threads will end."""
         with self._lock:
             self._table.close(generation)
-            peers = [peer for known in self._peers.get(generation, {}).values() for peer in known.values()]
+            peers = list(self._peers.get(generation, {}).values())
         for peer in peers:
             peer.end(FENCED, 0)
         return peers

@@ -40,9 +40,11 @@ def from_vllm(extra):
 
 ADDED = [
     {"options": {"allow_all_interfaces": True, "nics": "mlx5_0,mlx5_1,mlx5_2,mlx5_3"}},
-    {"options": {"allow_all_interfaces": True, "keep_mappings": True}},
+    {"options": {"allow_all_interfaces": True}},
     {"advertise": "10.0.0.1"},
     {"numbers": {"bootstrap_timeout_s": 120}},
+    {"options": {"backend": "LIBFABRIC"}},
+    {"options": {"backend": "LIBFABRIC"}},
 ]
 
 

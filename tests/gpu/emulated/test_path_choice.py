@@ -12,6 +12,7 @@ from support.endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage
 from support.nixl_double import OPTIONS, Library
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime.transports.agents.mappings import CLAIMS
 from kvpoll.runtime.transports.nixl import transport as nixl
 from kvpoll.runtime.transports.plans import parts
 from kvpoll.runtime.transports.reading import paths
@@ -71,6 +72,20 @@ def test_nothing_is_read_if_the_user_keeps_emulation_on(link, monkeypatch, caplo
         monkeypatch.setenv(name, value)
     hand_over(**NIXL)
     assert not link.operations and "might emulate" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("backend", "transports", "is_read"),
+    [("UCX", "all", False), ("UCX", "rc,sm,cuda_copy", True), ("LIBFABRIC", "all", True)],
+)
+def test_a_prefill_that_looks_like_another_is_read_where_nothing_is_mapped(
+    link, monkeypatch, backend, transports, is_read
+):
+    monkeypatch.setenv("UCX_TLS", transports)
+    monkeypatch.setattr(nixl.NixlTransport, "_find_links", lambda *given: ("rdma",))
+    monkeypatch.setattr(CLAIMS, "take", lambda claim: claim)
+    hand_over(transport="nixl", options=OPTIONS | {"backend": backend})
+    assert link.operations == ({"READ"} if is_read else set())
 
 
 @pytest.mark.parametrize(("sizes", "operation"), [((1, 2), "WRITE"), ((2, 1), "READ")])

@@ -8,8 +8,10 @@ internals in two parts: those of the plugin in ``register``, and those of the ba
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from enum import Enum
 from functools import cache
 from typing import Any, Final
@@ -66,6 +68,11 @@ def _activate() -> None:
     }
     present = {name: hook for name, (feature, hook) in optional.items() if releases.plugin_has(feature)}
     hooks.install_on_top({hooks.SETUP_STATE: note_pool, **present})
+    with logged("preparing the transfer library"), suppress(BadInput):  # the backend reports bad options
+        from kvpoll.engines import library_settings, recipes
+
+        given = recipes.json_object(os.environ.get(recipes.VARIABLE, "{}"), recipes.VARIABLE)
+        library_settings.before_model_loads(recipes.of_sglang(given, None).options)
 
 
 def kv_class(original: Callable[..., Any], transfer_backend: Any, class_type: Any, *rest: Any, **more: Any) -> Any:

@@ -45,7 +45,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 )
 from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 
-from kvpoll.engines import identity, options, recipes
+from kvpoll.engines import identity, library_settings, options, recipes
 from kvpoll.engines.containment import contained, logged
 from kvpoll.engines.vllm import balancing, dynamo, health, internals, plugin, refusals, timeouts, weights
 from kvpoll.engines.vllm import caches as vllm_caches
@@ -138,6 +138,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         recipe = recipes.of_vllm(config.kv_connector_extra_config, **changed)
         for warning in recipe.warnings if role is KVConnectorRole.SCHEDULER else ():
             logger.warning("%s", warning)
+        if getattr(self._vllm_config.cache_config, "enable_extensible_kv_cache", False):
+            library_settings.for_extensible_cache(recipe.options["transport"])
         return recipe.options
 
     @classmethod

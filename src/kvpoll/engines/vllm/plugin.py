@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import functools
 import sys
+from contextlib import suppress
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from kvpoll.engines.containment import logged
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.patches import PATCHES
+from kvpoll.spec.source import BadInput
 
 if TYPE_CHECKING:
     from kvpoll.engines.tensors import Loaded
@@ -28,12 +30,23 @@ def register() -> None:
 
 
 def _init_device(call: Any, wrapper: Any, *arguments: Any, **more: Any) -> Any:
+    with logged("preparing the transfer library"):
+        _prepare_library(wrapper.vllm_config.kv_transfer_config)
     result = call(wrapper, *arguments, **more)
     with logged("preparing to watch the weights"):
         transfer = wrapper.vllm_config.kv_transfer_config
         if transfer and ("kvpoll" in repr(transfer).lower() or f"{__package__}.connector" in sys.modules):
             _watch_new_models()
     return result
+
+
+def _prepare_library(transfer: Any) -> None:
+    """Not within a MultiConnector, whose other connectors may need UCX's cache. The connector reports bad options."""
+    if getattr(transfer, "kv_connector", None) == "KvpollConnector":
+        from kvpoll.engines import library_settings, recipes
+
+        with suppress(BadInput):
+            library_settings.before_model_loads(recipes.of_vllm(transfer.kv_connector_extra_config).options)
 
 
 @functools.cache

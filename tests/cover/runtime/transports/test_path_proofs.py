@@ -1,15 +1,18 @@
 """The proof of a read path with the double of NIXL, and what one sick peer may hold."""
 
+import threading
+
 import msgspec
 import pytest
-from support.endpoint_stage import Stage, until
+from support.endpoint_stage import LIMIT_S, Stage, fill, over, until
 from support.nixl_double import OPTIONS, Agent, Library
 
+from kvpoll.runtime import KVPoll
 from kvpoll.runtime.pools.pool import zeros
 from kvpoll.runtime.transports.gpu import bounce
 from kvpoll.runtime.transports.nixl import agent as nixl_agent
 from kvpoll.runtime.transports.nixl import transport as nixl
-from kvpoll.runtime.transports.reading import proving_peer
+from kvpoll.runtime.transports.reading import proving_peer, samples
 from kvpoll.statemachine.decode import path_proofs as proofs
 from kvpoll.statemachine.decode.mapping_claims import Claim, Claims
 
@@ -20,13 +23,15 @@ def library(monkeypatch):
     return Library(monkeypatch)
 
 
-def reading():
-    return Stage(transport="nixl", options=OPTIONS | {"reads": True})
+def reading(**options):
+    return Stage(transport="nixl", options=OPTIONS | {"reads": True} | options)
 
 
 def way_of_a_request(stage):
     stage.served()
     [path] = stage.decode.health()["paths"].values()
+    [counts] = [values for _, name, *_, values in stage.decode.metrics.own() if name == "kvpoll_peer_paths"]
+    assert counts[path["way"]] == sum(counts.values()) == 1
     return path["way"]
 
 
@@ -51,11 +56,57 @@ def test_samples_are_compared_once_and_a_difference_must_repeat(library, monkeyp
         assert len(compared) == min(2, differences + 1)
 
 
+def test_aborts_during_the_proof_do_not_count_against_the_path(library, monkeypatch):
+    differs, found = proving_peer.ProvingPeer.differs, []
+
+    def after_an_abort(peer, taken):
+        if len(found) < 3:
+            source.abort()
+            over(source)
+            fill(stage.prefill, (0, 1), 100 + len(found))
+        found.append(differs(peer, taken))
+        return found[-1]
+
+    monkeypatch.setattr(proofs, "RETRY_S", 600)
+    monkeypatch.setattr(proving_peer.ProvingPeer, "differs", after_an_abort)
+    with reading() as stage:
+        for count in (1, 2, 3):
+            source, target = stage.ready()
+            source.send((0, 1))
+            until(lambda count=count: len(found) == count, "the comparison")
+            over(target)
+        assert way_of_a_request(stage) == "reads" and found == [True, True, True, False]
+
+
+def test_a_burst_at_first_contact_is_sampled_once(library, monkeypatch):
+    take, taken, connect, gate = samples.take, [], Agent.add_remote_agent, threading.Event()
+    monkeypatch.setattr(samples, "take", lambda *given: taken.append(1) or take(*given))
+    monkeypatch.setattr(Agent, "add_remote_agent", lambda *given: gate.wait(LIMIT_S) and connect(*given))
+    with reading() as stage:
+        pairs = [stage.ready((page,)) for page in range(4)]
+        for page, (source, _) in enumerate(pairs):
+            source.send((page,), last=True)
+        until(lambda: len(stage.decode.transport.reader._reads) >= 4, "the offers")
+        gate.set()
+        assert {target.wait(timeout_s=LIMIT_S) for _, target in pairs} == {KVPoll.Success} and len(taken) == 1
+
+
+def test_without_the_fallback_only_an_unreadable_path_fails_requests(library, monkeypatch):
+    with reading(tcp_fallback=False) as stage:
+        assert way_of_a_request(stage) == "reads"
+    monkeypatch.setattr(Agent, "transfer", lambda *given: "ERR")
+    with reading(tcp_fallback=False) as stage:
+        source, target = stage.ready()
+        source.send((0, 1), last=True)
+        assert target.wait(timeout_s=LIMIT_S) is KVPoll.Failed and "tcp_fallback is false" in target.failure
+        assert [each["way"] for each in stage.decode.health()["paths"].values()] == ["refused"]
+        over(source, target)
+
+
 def test_ranges_too_short_for_the_nic_are_sent(library):
     with reading() as stage:
         stage.decode.transport.read_bytes_min = 1 << 30
-        stage.served()
-        assert not library.operations
+        assert way_of_a_request(stage) == "tcp" and not library.operations
 
 
 def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails(library, monkeypatch):

@@ -80,6 +80,7 @@ def test_decode_reads_only_into_what_it_has_published_to_that_rank(library, mist
 
 def test_a_broken_read_keeps_its_room_and_its_buffer_until_its_agent_is_destroyed(library, monkeypatch):
     monkeypatch.setattr(bounce, "BUFFERS_MAX", 1)
+    monkeypatch.setattr(bounce, "STUCK_S", 600)
     monkeypatch.setattr(agent_peer, "BUFFER_WAIT_S", 0.01)
     with connected() as (decode, memory, offer):
         library.outcome, quiet = "ERR", threading.Event()

@@ -38,7 +38,7 @@ def install(**settings):
     from support.emulated_cuda import memory, streams, torch_api
 
     torch_api.install()
-    sys.path.insert(0, FOLDER)
+    sys.path[:0] = [f"{FOLDER}/oldest", FOLDER] if os.environ.get("MOCK_NIXL") == "oldest" else [FOLDER]
     # UCX patches the machine code of the real driver to see allocations.
     os.environ.update(UCX_MEM_CUDA_HOOK_MODE="none", UCX_MEMTYPE_CACHE="n")
     driver, *_ = (ctypes.CDLL(Path(FOLDER, name), ctypes.RTLD_GLOBAL) for name in LIBRARIES)
