@@ -170,7 +170,8 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
 
 def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) -> None:
     for reason, count in report.refused.items():
-        screen.say(f"not tested, because {plural(count, 'deployment')} did not start: {reason}", "yellow")
+        verb = "finish" if reason.startswith(import_module("kvpoll.testing.fuzzing.checks.gaps").LACKS) else "start"
+        screen.say(f"not tested, because {plural(count, 'deployment')} did not {verb}: {reason}", "yellow")
     tested = f"{report.tested}: " * bool(report.tested)
     screen.say(f"{tested}{_counts(report)} in {report.elapsed_s:,.0f} s ({report.cpu_s:,.0f} s of CPU)", "bold")
     if report.unexamined:

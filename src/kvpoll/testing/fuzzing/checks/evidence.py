@@ -3,8 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
 from kvpoll.testing.fuzzing.checks.sources import Raised
+
+
+class Sent(NamedTuple):
+    """A client's request. answer: how many tokens it asks for. is_local: it goes to decode without the proxy."""
+
+    room: int
+    prompt: list[int]
+    answer: int
+    fields: dict[str, Any]
+    is_local: bool
 
 
 @dataclass
@@ -13,10 +24,14 @@ class Evidence:
 
     commands: by side, the command line that starts such an engine. raised: the exceptions that nothing has handled.
     left: by rank and table, the rooms of the entries that have leaked. blamed: by rank and broken rule of the engine's
-    contract, the connector's code that broke it.
+    contract, the connector's code that broke it. requests: all but the retries. preempted: their rooms, in vLLM.
+    flushes_before_probes: decode's prefix cache was flushed before the probe requests.
     """
 
     commands: dict[str, list[str]] = field(default_factory=dict)
     raised: list[Raised] = field(default_factory=list)
     left: dict[tuple[str, str], frozenset[int]] = field(default_factory=dict)
     blamed: dict[tuple[str, str], str] = field(default_factory=dict)
+    requests: list[Sent] = field(default_factory=list)
+    preempted: set[int] = field(default_factory=set)
+    flushes_before_probes: bool = False

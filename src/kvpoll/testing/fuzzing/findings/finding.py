@@ -64,6 +64,11 @@ class Finding:
         return list(dict.fromkeys(violated.invariant for violated in self.violations))
 
     @property
+    def follows_preemption(self) -> bool:
+        """Whether the first violation is that of a preempted request. A full pool and several commands preempt."""
+        return any(each.pair and each.pair[0] in self.evidence.preempted for each in self.violations[:1])
+
+    @property
     def name(self) -> str:
         """The invariants and ingredients, for a file name."""
         return re.sub(r"[ _]", "-", "-".join([*sorted(self.broken), *sorted(ingredients(self.case))]))[:160]

@@ -14,9 +14,11 @@ import msgspec
 
 from kvpoll.reports.viewer import wording
 from kvpoll.spec import RELEASE, trace
-from kvpoll.testing.fuzzing.case import ROOM_BASE, WINDOW_TOKENS, describe
+from kvpoll.testing.fuzzing.case import ROOM_BASE, WINDOW_TOKENS, describe, ingredients
 from kvpoll.testing.fuzzing.checks.calls import STORE
-from kvpoll.testing.fuzzing.findings.causes import broken_rule
+from kvpoll.testing.fuzzing.checks.sources import without_line
+from kvpoll.testing.fuzzing.findings import http_steps
+from kvpoll.testing.fuzzing.findings.causes import broken_rule, symptoms
 from kvpoll.testing.fuzzing.findings.finding import FORMATS, Finding
 from kvpoll.testing.fuzzing.playing.player import PROBE_ROOMS
 
@@ -40,6 +42,20 @@ TITLES: Final = {
     "L10": "a request fails or stalls because of another one's fault",
     "R1": "ended requests leak memory",
 }
+TRIGGERS: Final = {
+    "abort;": "an abort",
+    "rejects;": "a rejection",
+    "crash;": "a restart",
+    "_(fail|partial|late);": "a transfer error",
+    "(lost|drop);": "a lost message",
+    "retry;|room reuse": "a retry",
+    "retract;": "a preemption",
+    "(flush|reset);": "a cache reset",
+    "(slow|block|pause|starve|delay|busy|very late|late_start);": "a delay",
+}
+"""The disturbances that a title names, by patterns of ingredients."""
+
+OPERATOR: Final = {"flush": "the operator resets the cache", "preemption": "the operator preempts all requests"}
 OPTIONS: Final = {
     "window": f"some of the model's layers have a sliding window of {WINDOW_TOKENS} tokens",
     "mamba": "some of the model's layers have a Mamba state",
@@ -64,13 +80,17 @@ SHOWN: Final = (
 
 def report(finding: Finding, backend: str) -> str:
     """The report of a finding that has violations. backend: the arguments of ``kvpoll fuzz`` that name its code."""
-    first, evidence, (deployment, *steps) = finding.violations[0], finding.evidence, describe(finding.case)
+    evidence, is_alone = finding.evidence, finding.case.topology.alone
+    deployment = describe(finding.case)[0].replace("decode alone", "one server")
+    steps = http_steps.steps(finding.case, evidence, _probes(finding))
+    commands = [f"# {side}\n" * (not is_alone) + _wrapped(words) for side, words in sorted(evidence.commands.items())]
+    names = "D0 is the server, and R its client" if is_alone else "P0 is prefill, D0 is decode, and R is the proxy"
     case = json.dumps({"kvpoll_fuzz": FORMATS[-1], "case": msgspec.to_builtins(finding.case)})
     versions = f"Python {platform.python_version()}; found by the fuzzer of kvpoll {RELEASE}, on a CPU"
     sections = {
         "What happens": [
             *(
-                f"- On {_node(each.node)}, at {each.t:.3f} s, {_title(each)}"
+                f"- On {_node(each.node, is_alone)}, at {each.t:.3f} s, {_title(each)}"
                 + f": {_inline(each.text)}" * (not broken_rule(each))
                 for each in finding.violations
             ),
@@ -81,11 +101,11 @@ def report(finding: Finding, backend: str) -> str:
             f"{finding.tested or backend}; {versions}. The model is a stub that checks the KV that it reads.",
             f"\nDeployment: {deployment}.",
             *(f"- `{each}`: {OPTIONS[each]}." for each in finding.case.setup.options if each in OPTIONS),
-            *_block("sh", (f"# {side}\n{_wrapped(words)}" for side, words in sorted(evidence.commands.items())[::-1])),
+            *_block("sh", commands[::-1]),
         ],
         "Requests and faults": [
-            *(f"{number}. {step}" for number, step in enumerate([*steps, "plain requests, as a health check"], 1)),
-            "\nA room is the number of a request. P0 and D0 are the prefill and decode engines, and R is the proxy.",
+            *(f"{number}. {step}" for number, step in enumerate(steps, 1)),
+            f"\nNo step waits unless it says so. A room is the number of a request. {names}.",
         ],
         "Connector calls": _block("text", _timeline(finding)),
         "Traceback": _block("text", dict.fromkeys(each.traceback.rstrip() for each in evidence.raised)),
@@ -96,7 +116,36 @@ def report(finding: Finding, backend: str) -> str:
         ],
     }
     parts = [f"## {name}\n\n" + "\n".join(lines).strip() for name, lines in sections.items() if lines]
-    return "\n\n".join([f"# {finding.tested or backend}: {_title(first)}", *parts]) + "\n"
+    return "\n\n".join([f"# {finding.tested or backend}: {_headline(finding)}", *parts]) + "\n"
+
+
+def _probes(finding: Finding) -> frozenset[int]:
+    """The rooms of the probe requests that were sent before the first violation, unless it is another request's."""
+    first = finding.violations[0]
+    rooms = {first.pair[0]} if first.pair else set[int]().union(*finding.evidence.left.values())
+    rooms = rooms or {_room(each) for each in finding.events if each.t <= first.t}
+    return frozenset(room for room in rooms if room >= ROOM_BASE + PROBE_ROOMS)
+
+
+def _headline(finding: Finding) -> str:
+    """What goes wrong, where, and after what."""
+    first, case = finding.violations[0], finding.case
+    what = _title(first)
+    code = next((each.code for each in finding.causes if each.key in symptoms(first)), None)
+    if first.invariant == "S10" and (raised := re.search(r"(\w+) in (\S+ \(\S+\)):", without_line(first.text))):
+        what, code = raised[1], code or raised[2]
+    elif first.invariant == "R1":
+        code = " and ".join(text.partition(": ")[2] for _, text in symptoms(first)[:2])
+    elif first.invariant == "S1" and (posted := re.search(r"from (\S+ \(\S+\))", without_line(first.text))):
+        code = posted[1]
+    side = "" if case.topology.alone else {"P": " on prefill", "D": " on decode"}.get(first.node[0], "")
+    has = " ".join(f"{each};" for each in ingredients(case))
+    triggers = [name for pattern, name in TRIGGERS.items() if re.search(pattern, has)]
+    after = " after " + " and ".join(triggers[:2]) if triggers else ""
+    after = " after a preemption" if finding.follows_preemption else after
+    fields = sorted({name for step in case.steps for name in getattr(step, "fields", ())})
+    needs = " and ".join([*case.setup.options, *fields]) * finding.is_shrunk
+    return what + f" in {code}" * bool(code) + side + after + f", with {needs}" * bool(needs)
 
 
 def _title(violated: trace.Violated) -> str:
@@ -105,7 +154,9 @@ def _title(violated: trace.Violated) -> str:
     return TITLES.get(violated.invariant, f"{violated.invariant} is violated")
 
 
-def _node(name: str) -> str:
+def _node(name: str, is_alone: bool) -> str:
+    if is_alone:
+        return "the client" if name == "R" else f"the server ({name})"
     return {"P": f"prefill ({name})", "D": f"decode ({name})", "B": "the bootstrap server"}.get(name[0], "the proxy")
 
 
@@ -116,6 +167,7 @@ def _timeline(finding: Finding) -> Iterator[str]:
     events: list[Any] = [each for each in finding.events if isinstance(each, kinds)]
     events = sorted([*(each for each in events if each.t <= end_t), *finding.violations], key=lambda each: each.t)
     events = [each for each in events if not (isinstance(each, trace.WriteSettled) and each.ok)]
+    events = [each for each in events if not (isinstance(each, trace.FaultEnded) and each.kind in OPERATOR)]
     events = [
         next(same) for _, same in groupby(events, lambda each: (each.node, _room(each), each.t, wording.label(each)))
     ]
@@ -131,6 +183,7 @@ def _timeline(finding: Finding) -> Iterator[str]:
     yield from [f"({begin} earlier lines)"] * bool(begin)
     for each in events[begin : begin + LINES_MAX]:
         text = f">>> {_title(each)}" if isinstance(each, trace.Violated) else wording.label(each)
+        text = OPERATOR.get(each.kind, text) if isinstance(each, trace.FaultBegan) else text
         text += f", by {each.code}" if getattr(each, "call", "") == STORE else ""
         yield f"{each.t:8.3f}  {each.node:{width}}  {_room(each) or '':4}  {text}"
     yield from [f"({len(events) - begin - LINES_MAX} later lines)"] * (len(events) > begin + LINES_MAX)
@@ -142,10 +195,16 @@ def _room(event: Any) -> int:
 
 def _wrapped(words: list[str]) -> str:
     lines = [""]
-    for word in map(shlex.quote, words):
+    for word in map(_quoted, words):
         lines += ["   "] * (len(lines[-1]) + len(word) > 110)
         lines[-1] += f" {word}"
     return " \\\n".join(lines).strip()
+
+
+def _quoted(word: str) -> str:
+    """A shell takes a word as an assignment only if its name is not quoted."""
+    name, _, value = word.partition("=")
+    return f"{name}={shlex.quote(value)}" if re.match(r"[A-Z_][A-Z0-9_]*=", word) else shlex.quote(word)
 
 
 def _inline(text: str) -> str:

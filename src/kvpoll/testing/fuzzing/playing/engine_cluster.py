@@ -16,6 +16,7 @@ from kvpoll.spec import trace
 from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.checks import sources, tags
 from kvpoll.testing.fuzzing.checks.calls import Calls
+from kvpoll.testing.fuzzing.checks.evidence import Sent
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.checks.unread import Unread
 from kvpoll.testing.fuzzing.given import merged
@@ -93,6 +94,11 @@ class EngineCluster(Cluster):
         found = merged(self.case.given.body(), *(self.fields[name] for name in job.request.fields))
         found |= {"stop_token_ids": [tags.answer(job)]} if "stop_token" in job.request.fields else {}
         return found | ({"cache_salt": tags.salt(job)} if tags.salt(job) else {})
+
+    def as_sent(self, job: Job) -> Sent:
+        """A request as its client has sent it."""
+        request = job.request
+        return Sent(job.incarnation.room, tags.prompt(job), request.answer, self.body(job), request.route == "local")
 
     @abstractmethod
     def held(self) -> dict[str, dict[str, int]]:

@@ -31,6 +31,7 @@ from kvpoll.testing.fuzzing.case import (
     Wait,
     late_starts,
 )
+from kvpoll.testing.fuzzing.checks import gaps
 from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.checks.message_events import with_messages
 from kvpoll.testing.fuzzing.checks.places import placed
@@ -113,6 +114,7 @@ class Player:
 
     def start(self) -> None:
         """Start the cluster. Raises BadInput if it cannot start although nothing was done to it."""
+        gaps.called.clear()
         for fault in (late := late_starts(self._cluster.case)):
             self._injector.begin(fault)
         self._injector.start()
@@ -120,6 +122,7 @@ class Player:
             self._run(self._is_up, START_S)
             if self._cluster.is_broken:
                 stopped = self._cluster.events[-1]
+                gaps.refuse([stopped.cause])
                 raise BadInput(f"{stopped.node} does not start: {stopped.cause}")
             if self._engines and (waiting := [name for name, each in self._processes.items() if not each.is_ready]):
                 raise BadInput(f"{waiting[0]} does not start: it waits in {self._engines.waits_in(waiting[0])}")
@@ -157,6 +160,10 @@ class Player:
             return Run([], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events))
         events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
         violations = placed(invariants.judge(events, bounds, cluster.invariants).violations, events)
+        if engines and violations:
+            gaps.refuse([*(each.traceback for each in cluster.evidence.raised), *cluster.logged.values()])
+            jobs = [each.job for each in self._router.requests if not each.job.retries]
+            cluster.evidence.requests = list(map(engines.as_sent, jobs))
         return Run(events, violations, cluster.logged, cluster.has_loaded, frozenset(cluster.fired), cluster.evidence)
 
     def _is_up(self) -> bool:
@@ -265,6 +272,7 @@ class Player:
             texts[request.text] = max(texts.get(request.text, 0), min(longest, request.shared))
         if self._engines and self._engines.cache_faults and texts and self._router.is_up("decode"):
             self._engines.command("decode", "flush", True)  # so that they load from the connector's cache
+            self._engines.evidence.flushes_before_probes = True
         count = 0 if self._cluster.is_broken else max(case.topology.prefill.dp, case.topology.decode.dp)
         for text, shared in ([*texts.items()] or [(0, 0)]) * count:
             tokens = shared + (4 if (shared + 5) % PAGE_TOKENS > 2 else 1)  # a page's end has bugs of its own

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case
+from kvpoll.testing.fuzzing.checks import gaps
 from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of
 from kvpoll.testing.fuzzing.findings.finding import Finding, finding_of
 from kvpoll.testing.fuzzing.findings.known import Known, describe_entry, digest
@@ -193,7 +194,7 @@ class Search:
         name = digest(self._driver.title, case)
         if not self._known or name not in self._known.cases:
             self._cases_left += count * (sum(refused.values()) < REFUSALS_MAX + self.report.cases)
-        elif "S10" not in self._known.cases[name]:
+        elif "S10" not in self._known.cases[name] and not reason.startswith(gaps.LACKS):
             self._outcomes[name], run = ["S10"], stopped(case, f"the deployment no longer starts: {reason}")
             (cause,) = causes_of(case, run).values()
             if not any(cause.is_same(each) for each in self._main):
@@ -236,7 +237,8 @@ class Search:
         for first, main in zip(report.findings, self._main, strict=True) if is_repeatable else ():
             # A case is minimal only for its main symptom. Another one that also shows with less has its own cause.
             causes = [each for each in first.causes if each.key == main.key or not {*own.needs} < {*each.needs}]
-            if any(each.is_akin(own, is_shrunk) for each in causes):
+            is_after_preemption = main.is_same(own) and first.follows_preemption and finding.follows_preemption
+            if is_after_preemption or any(each.is_akin(own, is_shrunk) for each in causes):
                 first.variants.append(finding)
                 first.causes += (own,)
                 return finding

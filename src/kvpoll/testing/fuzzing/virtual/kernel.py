@@ -14,7 +14,7 @@ import time
 import traceback
 from asyncio import events
 from collections.abc import Callable, Iterable
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from greenlet import getcurrent, greenlet
 
@@ -127,7 +127,7 @@ class Process:
     """
 
     def __init__(self, kernel: Kernel, name: str, make: Callable[[], Callable[[], Any] | None]) -> None:
-        self.kernel, self.name, self.variables = kernel, name, private.initial()
+        self.kernel, self.name, self.variables = kernel, name, private.Values()
         self.is_ready = self.is_paused = self.is_dead = self.is_starved = False
         self.errors: list[tuple[str, str]] = []
         self.tasks: list[Task] = []
@@ -199,8 +199,6 @@ class Kernel(dict[str, Process]):
     is_busy: the clock moves in small steps now, so a thread can be delayed by one without causing a timeout.
     files: by descriptor. listeners: by port or address. dialling: ZeroMQ connections that wait for a listener.
     """
-
-    _loaded: ClassVar[list[Process | None]] = [None]  # whose private variables are in place
 
     def __init__(self, is_virtual: bool = True) -> None:
         super().__init__()
@@ -278,10 +276,8 @@ class Kernel(dict[str, Process]):
 
     def enter(self, process: Process) -> None:
         """Put a process's private variables in place, so that the player can call code that reads them."""
-        if (loaded := self._loaded[0]) is not process:
-            before, self._loaded[0] = private.swap(process.variables), process
-            if loaded is not None:
-                loaded.variables = before
+        if private.Values.loaded is not process.variables:
+            process.variables.load()
 
 
 def current() -> Process:

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import copy
 import dis
+import functools
 import inspect
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from types import CodeType, FunctionType, ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 
 _STORE_GLOBAL: Final = dis.opmap["STORE_GLOBAL"]
 _FRESH: Final[dict[type, Callable[[Any], Any]]] = {
     type(threading.Lock()): lambda _: threading.Lock(),
     type(threading.RLock()): lambda _: threading.RLock(),
+    type(functools.cache(int)): lambda cached: functools.lru_cache(**cached.cache_parameters())(cached.__wrapped__),
 }
+_LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
 
 
 class _Variable(NamedTuple):
@@ -28,17 +32,24 @@ class _Variable(NamedTuple):
 _variables: Final[list[_Variable]] = []
 _owners: Final[list[Any]] = []
 _names: Final[list[str]] = []
+_known: Final[set[tuple[int, str]]] = set()
+_versions: Final[dict[int, list[Any]]] = {}
+"""By the id of a copied value or of one of its copies: that value, followed by all its copies."""
 
 
 def variable(owner: Any, name: str, fresh: Callable[[Any], Any] | None = None) -> None:
-    """Give each process its own value of an attribute. Call this before any process starts.
+    """Give each process its own value of an attribute.
 
     fresh: makes a new process's value from the present one. By default containers are copied and locks are new.
     """
-    if not any(each.owner is owner and each.name == name for each in _variables):
-        _variables.append(_Variable(owner, name, getattr(owner, name), fresh or _fresh))
+    if (id(owner), name) not in _known:
+        value = getattr(owner, name)
+        _known.add((id(owner), name))
+        _variables.append(_Variable(owner, name, _versions.get(id(value), [value])[0], fresh or _fresh))
         _owners.append(owner)
         _names.append(name)
+        if Values.loaded is not None and (own := Values.loaded.complete()[-1]) is not value:
+            setattr(owner, name, own)
 
 
 def module(found: ModuleType) -> None:
@@ -50,7 +61,7 @@ def module(found: ModuleType) -> None:
         for name, value in list(vars(owner).items()):
             is_empty = isinstance(value, dict | list | set | deque) and not value
             is_empty |= value is None and owner is not found and "instance" in name.lower()  # a singleton
-            if (is_empty or type(value) in _FRESH) and not name.endswith("_") and name != "_field_defaults":
+            if (is_empty or type(value) in _LOCKS) and not name.endswith("_") and name != "_field_defaults":
                 variable(owner, name)
             elif isinstance(value, FunctionType | classmethod | staticmethod):
                 function: Any = inspect.unwrap(value)  # type: ignore[arg-type]
@@ -67,21 +78,60 @@ def _assigned(code: CodeType) -> Iterator[str]:
             yield from _assigned(constant)
 
 
+def is_copied(value: Any) -> bool:
+    """Whether each process gets a new one of this value: a container, a lock or a cached function."""
+    return issubclass(type(value), dict | list | set | deque) or type(value) in _FRESH
+
+
 def _fresh(value: Any) -> Any:
-    if isinstance(value, dict | list | set | deque):
-        return copy.copy(value)
-    return _FRESH[type(value)](value) if type(value) in _FRESH else value
+    return _FRESH.get(type(value), copy.copy)(value) if is_copied(value) else value
 
 
-def initial() -> list[Any]:
-    """The values for a new process."""
-    return [each.fresh(each.initial) for each in _variables]
+class Values:
+    """The private values of one process. loaded: those that are in place."""
+
+    loaded: ClassVar[Values | None] = None
+
+    def __init__(self) -> None:
+        self._values: list[Any] = []
+        self._copies: dict[int, Any] = {}  # by the original's id, so that two names of one object stay one object
+        self.complete()
+
+    def complete(self) -> list[Any]:
+        """Add the values of the variables that were declared since the last call, and return all."""
+        for _, _, initial, fresh in _variables[len(self._values) :]:
+            self._values.append(self._copy(initial) if fresh is _fresh and is_copied(initial) else fresh(initial))
+        return self._values
+
+    def _copy(self, original: Any) -> Any:
+        if id(original) not in self._copies:
+            own = self._copies[id(original)] = _fresh(original)
+            _versions[id(own)] = _versions.setdefault(id(original), [original])
+            _versions[id(own)].append(own)
+        return self._copies[id(original)]
+
+    def load(self) -> None:
+        """Put these values in place, and save those that were there."""
+        before = list(map(getattr, _owners, _names))
+        for owner, name, old, new in zip(_owners, _names, before, self.complete(), strict=True):
+            if old is not new:
+                setattr(owner, name, new)
+        if Values.loaded is not None:
+            Values.loaded._values = before
+        Values.loaded = self
 
 
-def swap(values: list[Any]) -> list[Any]:
-    """Put a process's values in place, and return those that were there."""
-    before = list(map(getattr, _owners, _names))
-    for owner, name, old, new in zip(_owners, _names, before, values, strict=True):
-        if old is not new:
-            setattr(owner, name, new)
-    return before
+@contextmanager
+def added_everywhere() -> Iterator[None]:
+    """What is added to a private container meanwhile is added to its copies in all processes too."""
+    values = {id(each): each for each in map(getattr, _owners, _names) if isinstance(each, dict | list | set)}
+    before = [(each, copy.copy(each)) for each in values.values()]
+    yield
+    for own, former in before:
+        for other in _versions.get(id(own), ()) if len(own) > len(former) else ():
+            if isinstance(own, list):
+                other += [each for each in own[len(former) :] if id(each) not in map(id, other)]
+            elif isinstance(own, dict):
+                other.update({key: own[key] for key in own if key not in former})
+            else:
+                other.update(own.difference(former))

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from typing import Final
+
+VARIABLES: Final = {"VLLM_USE_V2_MODEL_RUNNER": "1", "VLLM_SERVER_DEV_MODE": "1"}
+"""The second adds the routes that pause an engine and reset its caches."""
 
 
-def serve_command(arguments: Mapping[str, object], transfer: Mapping[str, object]) -> list[str]:
+def serve_command(
+    arguments: Mapping[str, object], transfer: Mapping[str, object], variables: Mapping[str, str] | None = None
+) -> list[str]:
     """arguments: fields of ``EngineArgs``. transfer: the ``--kv-transfer-config``."""
-    words = ["VLLM_USE_V2_MODEL_RUNNER=1", "vllm", "serve", "MODEL"]
+    words = [f"{name}={value}" for name, value in {**VARIABLES, **(variables or {})}.items()]
+    words += ["vllm", "serve", "MODEL"]
     for name, value in {**arguments, "kv_transfer_config": transfer}.items():
         flag = name.replace("_", "-")
         if isinstance(value, bool):

@@ -67,6 +67,7 @@ def _model_of(case: Case, side: str) -> Any:
     text.num_key_value_heads = shape.total_num_kv_heads = kv_heads(options)
     text.num_hidden_layers = shape.total_num_hidden_layers = layer_count(case)
     shape.is_deepseek_mla = "mla" in options or "hybrid_mla" in options
+    shape.head_size *= 1 + shape.is_deepseek_mla  # a latent vector takes the place of a key and a value
     return model
 
 
@@ -103,6 +104,9 @@ def engine_config(case: Case, site: Site, transfer: Config, executor: type) -> A
     engine = EngineArgs(model.model, **arguments(case, site), **own)
     model.max_model_len, engine.create_model_config = engine.max_model_len, lambda: model
     config = engine.create_engine_config()
+    if config.speculative_config is not None:  # the stub drafts without layers, so it has no cache
+        draft = config.speculative_config.draft_model_config
+        draft.hf_text_config.num_hidden_layers = draft.model_arch_config.total_num_hidden_layers = 0
     if "mamba" in options:  # as vLLM does for a hybrid model
         cache = config.cache_config
         cache.mamba_page_size_padded = cache.block_size * model.get_num_kv_heads(config.parallel_config) * HEAD_SIZE * 4

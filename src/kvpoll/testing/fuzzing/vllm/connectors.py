@@ -10,6 +10,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import SIDES, Case, Topology
 from kvpoll.testing.fuzzing.libraries import modules
 from kvpoll.testing.fuzzing.playing.cluster import cannot_run
+from kvpoll.testing.fuzzing.virtual import packages
 from kvpoll.testing.fuzzing.vllm import catalogue, shapes
 from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, HOST, MODULE, NAME, Cache, Config, Connector, Proxy, Site
 from kvpoll.testing.fuzzing.vllm.transfer_connectors import Kvpoll, side_channels
@@ -77,6 +78,18 @@ class Connectors:
             _refuse(each.given[NAME], each.lacks)
         for each in {type(each): each for each in self.all}.values():
             each.prepare()
+
+    def adopt_packages(self) -> None:
+        """Give each process its own state in the packages of outside connectors, but not in their stand-ins."""
+        outside = [each for each in self.classes.values() if not catalogue.is_built_in(each)]
+        names = {each.__module__.partition(".")[0] for each in outside}
+        shared = {type(each).__module__ for each in self.all}
+        for each in self.all:
+            names.update(each.private_packages)
+            shared.update(each.shared_modules, each.libraries)
+            shared.update(getattr(library, "__name__", "") for library in each.libraries.values())
+        if names:
+            packages.adopt(names, shared)
 
     def _declare(self, config: Config) -> Connector:
         if config[NAME] in self._own:
@@ -156,6 +169,13 @@ class Connectors:
         """The environment variables of an engine."""
         parts = side_channels(site), *(each.environment(site) for each in self.declared[site.side])
         return {name: value for each in parts for name, value in each.items()}
+
+    def variables(self, site: Site) -> dict[str, str]:
+        """Those of ``environment`` that a real server needs. Caches have no side channels."""
+        found = self.environment(site)
+        unused = side_channels(site) if self.caches == self.all else {}
+        layout = {"VLLM_SSM_CONV_STATE_LAYOUT": "DS"} if "mamba" in site.options else {}
+        return layout | {name: value for name, value in found.items() if unused.get(name) != value}
 
     def complete(self, site: Site, is_alone: bool) -> Config:
         """The configuration of an engine."""

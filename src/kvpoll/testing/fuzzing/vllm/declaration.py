@@ -96,6 +96,8 @@ class Connector:
     * lags: the device may run behind the host. Set it if the connector reads and writes KV only through a stand-in,
       because torch's own operations happen at once.
     * paths: absolute folders that it writes to and that its configuration does not name. Each case gets its own.
+    * private_packages: those besides the connector's own of whose state each process needs a copy.
+    * shared_modules: modules in these packages that all processes share, such as a stand-in for a server.
     * lacks: why the fuzzer cannot run it. A search then ends with this reason.
 
     An instance is made for each side. given: its configuration as the user gave it. extra: the extra part of that.
@@ -108,6 +110,8 @@ class Connector:
     required: tuple[str, ...] = ()
     fields: Mapping[str, Config] = {}
     paths: ClassVar[tuple[str, ...]] = ()
+    private_packages: ClassVar[tuple[str, ...]] = ()
+    shared_modules: ClassVar[tuple[str, ...]] = ()
     pipelines = False
     lags = False
     lacks = ""

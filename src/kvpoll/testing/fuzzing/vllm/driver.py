@@ -16,6 +16,7 @@ from kvpoll.testing.fuzzing.given import Given, merged, paths_in
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.vllm import leaks
+from kvpoll.testing.fuzzing.vllm.command import serve_command
 from kvpoll.testing.fuzzing.vllm.connectors import Connectors
 from kvpoll.testing.fuzzing.vllm.declaration import HOST, Config, Connector, Site
 from kvpoll.testing.fuzzing.vllm.proxy import Legs
@@ -75,6 +76,7 @@ class VllmCluster(EngineCluster):
         connectors.load(configs.connector_class)
         for each in connectors.classes.values():
             platform.adopt(each)
+        connectors.adopt_packages()
         cls.title = f"vLLM {vllm.__version__}, {connectors.title}"
         cls.options = connectors.options(all(issubclass(each, SupportsHMA) for each in connectors.classes.values()))
         cls._declare(connectors)
@@ -113,6 +115,7 @@ class VllmCluster(EngineCluster):
         return cls.connectors.accepts(topology, setup.options)
 
     def start(self, node: Node) -> Callable[[], Any] | None:
+        from kvpoll.testing.fuzzing.vllm.configs import arguments
         from kvpoll.testing.fuzzing.vllm.engine import Engine
 
         case, key = self.case, (node.side, node.engine)
@@ -120,6 +123,9 @@ class VllmCluster(EngineCluster):
         if key not in self._engines:
             nodes = case.topology.ranks(node.side, engine=node.engine)
             transfer, lags = self.connectors.complete(site, case.topology.alone), self.connectors.may_lag
+            shown = {key: value for key, value in transfer.items() if key != "engine_id" or not case.topology.alone}
+            command = serve_command(arguments(case, site), shown, self.connectors.variables(site))
+            self.evidence.commands.setdefault(node.side, command)
             self._engines[key] = Engine(self, nodes, site, transfer, self._proxy, lags)
         return self._engines[key].start(node)
 

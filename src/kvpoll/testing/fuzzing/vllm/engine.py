@@ -6,7 +6,7 @@ import contextlib
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -22,7 +22,6 @@ from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, wait
 from kvpoll.testing.fuzzing.vllm import configs, fields
-from kvpoll.testing.fuzzing.vllm.command import serve_command
 from kvpoll.testing.fuzzing.vllm.contract import Contract
 from kvpoll.testing.fuzzing.vllm.declaration import Config, Site
 from kvpoll.testing.fuzzing.vllm.executor import VirtualExecutor, Workers
@@ -75,8 +74,6 @@ class Engine:
         if node != self.nodes[0]:
             wait(lambda: self.core, (self._started,))
             return None
-        command = serve_command(configs.arguments(self._cluster.case, self._site), self._transfer)
-        self._cluster.evidence.commands.setdefault(self._side, command)
         config = configs.engine_config(self._cluster.case, self._site, self._transfer, VirtualExecutor)
         self.core = _Core(config, True, "", type("Executor", (VirtualExecutor,), {"engine": self}), False)
         self.core.process_input_queue_block = False
@@ -189,6 +186,10 @@ class Engine:
         while self._inbox:
             self._cluster.is_active = True
             self._inbox.popleft()()
+
+    def note_preempted(self, rids: Iterable[str]) -> None:
+        """The scheduler has preempted these requests."""
+        self._cluster.evidence.preempted.update(self.jobs[rid].incarnation.room for rid in rids)
 
     def during_step(self, has_pass: bool) -> None:
         """The core begins to wait for its workers. A pass takes one turn."""

@@ -1,66 +1,21 @@
-"""Connects an engine core to its workers, and these to each other. What they exchange is pickled, as in vLLM."""
+"""Connects an engine core to its workers. What they exchange is pickled, as in vLLM."""
 
 from __future__ import annotations
 
-import itertools
 import pickle
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-import torch
 from vllm.distributed import parallel_state
 from vllm.v1.executor.abstract import Executor
 
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, rest, running
+from kvpoll.testing.fuzzing.vllm import groups
+from kvpoll.testing.fuzzing.vllm.groups import Answers, Group
 from kvpoll.testing.fuzzing.vllm.platform import GROUPS
 from kvpoll.testing.fuzzing.vllm.worker import Worker
-
-
-class Answers:
-    """One value from each of ``count`` ranks."""
-
-    def __init__(self, count: int) -> None:
-        self._count, self._values, self._complete = count, dict[int, bytes](), Signal()
-
-    def give(self, rank: int, value: Any) -> None:
-        """Add a rank's value."""
-        self._values[rank] = pickle.dumps(value)
-        if len(self._values) == self._count:
-            self._complete.notify()
-
-    def take(self) -> list[Any]:
-        """Wait for all values."""
-        rest(lambda: len(self._values) == self._count, self._complete)
-        return [pickle.loads(self._values[rank]) for rank in range(self._count)]
-
-
-class Group:
-    """One rank's ``GroupCoordinator``. rounds: shared by all ranks of the group."""
-
-    def __init__(self, ranks: list[int], rank: int, rounds: dict[int, Answers]) -> None:
-        self.ranks, self.world_size, self.rank_in_group = ranks, len(ranks), ranks.index(rank)
-        self.rank = self.local_rank = rank
-        self.is_first_rank, self.is_last_rank = rank == ranks[0], rank == ranks[-1]
-        self._rounds, self._numbers = rounds, itertools.count()
-        self.cpu_group = self
-
-    def all_gather_object(self, obj: Any) -> list[Any]:
-        answers = self._rounds.setdefault(next(self._numbers), Answers(self.world_size))
-        answers.give(self.rank_in_group, obj)
-        return answers.take()
-
-    def broadcast_object(self, obj: Any = None, src: int = 0) -> Any:
-        return self.all_gather_object(obj)[src]
-
-    barrier = broadcast_object
-
-
-def all_reduce(tensor: Any, op: Any = torch.distributed.ReduceOp.SUM, group: Group | None = None) -> None:
-    """``torch.distributed.all_reduce`` over a ``cpu_group``."""
-    values = torch.tensor((group or parallel_state.get_world_group()).all_gather_object(tensor.tolist()))
-    tensor.copy_(getattr(values, {"MIN": "amin", "MAX": "amax", "SUM": "sum", "PRODUCT": "prod"}[op.name])(0))
 
 
 class Workers:
@@ -128,7 +83,7 @@ class VirtualExecutor(Executor):
         return True
 
     def _init_executor(self) -> None:
-        vars(torch.distributed)["all_reduce"] = all_reduce
+        groups.install()
         self.collective_rpc("load_model", args=(self.vllm_config,))
 
     def collective_rpc(self, method: Any, timeout: Any = None, args: Any = (), *_: Any, **more: Any) -> Any:
@@ -137,6 +92,7 @@ class VirtualExecutor(Executor):
 
     def execute_model(self, scheduler_output: Any, non_block: bool = False) -> Any:
         engine, has_pass = self.engine, scheduler_output.total_num_scheduled_tokens > 0
+        engine.note_preempted(scheduler_output.preempted_req_ids or ())
         answers = engine.workers.call("execute_model", scheduler_output)
 
         def finish() -> Any:

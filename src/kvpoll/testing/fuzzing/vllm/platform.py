@@ -21,6 +21,7 @@ from vllm.v1.engine import core
 from kvpoll.testing.fuzzing.case import PAGE_TOKENS
 from kvpoll.testing.fuzzing.libraries import device
 from kvpoll.testing.fuzzing.virtual import private
+from kvpoll.testing.fuzzing.vllm import groups
 
 GROUPS: Final = ("_TP", "_PP", "_WORLD", "_PCP", "_DCP", "_DP")
 SPLITTING: Final = frozenset({"kernel_blocks", "larger_prefill_blocks"})
@@ -34,10 +35,6 @@ def _nothing(*_: Any, **more: Any) -> None:
 def _device_index() -> int:
     """As on one machine, a worker's device has the number of its rank."""
     return int(getattr(parallel_state._WORLD, "local_rank", 0))
-
-
-def _all_gather_object(object_list: list[Any], obj: Any, group: Any = None) -> None:
-    object_list[:] = (group or parallel_state._WORLD).all_gather_object(obj)
 
 
 def _copy_blocks(source: Any, target: Any, source_blocks: Any, target_blocks: Any) -> None:
@@ -84,7 +81,9 @@ def install() -> None:
     torch.set_num_threads(1)
     vars(torch.accelerator).update(current_device_index=_device_index, set_device_index=_nothing)
     device.install()
-    vars(torch.distributed)["all_gather_object"] = _all_gather_object
+    for name in ("__enter__", "__exit__"):  # torch keeps this mode by native thread, which all ranks share
+        setattr(torch.inference_mode, name, _nothing)
+    vars(torch.distributed)["all_gather_object"] = groups.all_gather_object
     vars(parallel_state)["in_the_same_node_as"] = lambda group, source_rank=0: [True] * group.world_size
     vars(core).update(freeze_gc_heap=_nothing, enable_envs_cache=_nothing)
     vars(vllm_config)["HAS_TRITON"] = True  # or it refuses the model runner that GPUs use

@@ -15,12 +15,13 @@ from vllm.config import set_current_vllm_config
 from vllm.distributed.kv_transfer import ensure_kv_transfer_initialized, get_kv_transfer_group
 from vllm.forward_context import set_forward_context
 from vllm.utils.torch_utils import set_default_torch_dtype
+from vllm.v1.attention.backend import CommonAttentionMetadata
 from vllm.v1.outputs import DraftTokenIds, ModelRunnerOutput
 from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector
 from vllm.v1.worker.utils import allocate_kv_cache, copy_kv_cache_blocks_inplace
 
 from kvpoll.testing.fuzzing.case import PAGE_TOKENS, Node
-from kvpoll.testing.fuzzing.checks import tags
+from kvpoll.testing.fuzzing.checks import gaps, tags
 from kvpoll.testing.fuzzing.checks.memory import Holders, Memory
 from kvpoll.testing.fuzzing.libraries.device import Event, current_stream
 from kvpoll.testing.fuzzing.playing.cluster import Job
@@ -37,6 +38,13 @@ def _parameters(function: Any) -> Collection[str]:
 def _call(function: Any, *arguments: Any, **offered: Any) -> Any:
     """Call a function with those of the offered arguments that it has in this release."""
     return function(*arguments, **{name: value for name, value in offered.items() if name in _parameters(function)})
+
+
+class _AttentionMetadata(gaps.StandIn):
+    real = CommonAttentionMetadata
+
+    def __init__(self, count: int) -> None:
+        self.num_actual_tokens = count
 
 
 class Worker:
@@ -135,7 +143,7 @@ class Worker:
             return hooks.no_forward(step)
         ids, count = list(self._sampled), step.total_num_scheduled_tokens
         batch = SimpleNamespace(idx_mapping=torch.arange(len(ids)), req_ids=ids, num_tokens=count)
-        attention = dict.fromkeys(self._layers, SimpleNamespace(num_actual_tokens=count))
+        attention = dict.fromkeys(self._layers, _AttentionMetadata(count))
         with set_forward_context(attention, self._config, num_tokens=count):
             _call(hooks.pre_forward, step, input_batch=batch)
             for name, layer in self._layers.items():

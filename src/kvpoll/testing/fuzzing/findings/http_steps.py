@@ -1,0 +1,106 @@
+"""The steps of a case as the HTTP calls and commands with which a maintainer repeats them on real servers."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Mapping
+from itertools import groupby
+from typing import Any, Final, NamedTuple
+
+from kvpoll.testing.fuzzing.case import ROOM_BASE, Abort, Case, Fault, Request, Reset, Retry, Step, describe, node_of
+from kvpoll.testing.fuzzing.checks.evidence import Evidence, Sent
+
+
+class Api(NamedTuple):
+    """The routes of an engine. flush, preempt, resume, reset: the calls for an operator's commands."""
+
+    generate: str
+    prompt: str
+    flush: str
+    preempt: str
+    resume: str
+    reset: str = ""
+
+
+VLLM: Final = Api(
+    "/v1/completions",
+    "prompt",
+    "`POST /reset_prefix_cache`",
+    "`POST /reset_prefix_cache?reset_running_requests=true` and `POST /pause?mode=keep&clear_cache=false`",
+    "`POST /resume`",
+    "/reset_prefix_cache?reset_external=true",
+)
+SGLANG: Final = Api(
+    "/generate",
+    "input_ids",
+    "`POST /flush_cache`",
+    '`POST /pause_generation {"mode": "retract"}`',
+    "`POST /continue_generation {}`",
+)
+SAMPLING: Final = ("stop_token_ids",)
+"""The generated fields that SGLang takes inside ``sampling_params``."""
+
+
+def api_of(evidence: Evidence) -> Api | None:
+    """The API of the engine that has run, if that was vLLM or SGLang."""
+    words = next(iter(evidence.commands.values()), None)
+    return None if words is None else VLLM if "vllm" in words else SGLANG
+
+
+def steps(case: Case, evidence: Evidence, probes: frozenset[int]) -> Iterator[str]:
+    """One line for each step, and for the probe requests with these rooms."""
+    api, words = api_of(evidence), describe(case)[1:]
+    if api is None:
+        yield from (*words, "plain requests, as a health check")
+        return
+    sent, rooms = list(evidence.requests), list[int]()
+    for step, text in zip(case.steps, words, strict=True):
+        if isinstance(step, Request):
+            rooms.append(ROOM_BASE + step.room)
+            found = next((each for each in sent if each.room == rooms[-1]), None)
+            yield text if found is None else f"{text}: {_request(api, case, sent.pop(sent.index(found)))}"
+        else:
+            yield _command(api, case, step, rooms) or text
+            rooms += [rooms[-1 - step.back]] if isinstance(step, Retry) and step.back < len(rooms) else []
+    if probes:
+        yield "wait until all requests and faults have ended"
+        yield from [f"{api.flush} to {_server(case, 'decode')}"] * evidence.flushes_before_probes
+    yield from (f"request in room {each.room}: {_request(api, case, each)}" for each in sent if each.room in probes)
+
+
+def _server(case: Case, side: str) -> str:
+    return "the server" if case.topology.alone else side
+
+
+def _request(api: Api, case: Case, sent: Sent) -> str:
+    body: Mapping[str, Any] = {"max_tokens": sent.answer, "temperature": 0, "ignore_eos": True, **sent.fields}
+    if api is SGLANG:
+        inner = {name: value for name, value in sent.fields.items() if name in SAMPLING}
+        sampling = {
+            "max_new_tokens": sent.answer,
+            "temperature": 0,
+            "ignore_eos": True,
+            **sent.fields.get("sampling_params", {}),
+            **inner,
+        }
+        body = {name: sent.fields[name] for name in sent.fields if name not in inner} | {"sampling_params": sampling}
+    prompt = " + ".join(f"[{token}] * {len(list(run))}" for token, run in groupby(sent.prompt))
+    target = _server(case, "decode" if sent.is_local else "the proxy")
+    return f'`POST {api.generate} {{"{api.prompt}": {prompt}, {json.dumps(body, default=str)[1:]}` to {target}'
+
+
+def _command(api: Api, case: Case, step: Step, rooms: list[int]) -> str | None:
+    if isinstance(step, Abort | Retry) and step.back < len(rooms):
+        call = f"the call to {_server(case, step.side)} for room {rooms[-1 - step.back]}"
+        return f"close the HTTP connection of {call}" if isinstance(step, Abort) else f"repeat {call}, with its body"
+    if isinstance(step, Reset):
+        return f"`POST {api.reset}{'&reset_running_requests=true' * step.preempts}` to {_server(case, step.side)}"
+    if not isinstance(step, Fault) or step.target == "bootstrap":
+        return None
+    server, rank, later = _server(case, step.target), node_of(step, case.topology).name, f"{step.for_s:g} s later"
+    return {
+        "flush": f"{api.flush} to {server}",
+        "retract": f"{api.preempt} to {server}, and {later} {api.resume}",
+        "crash": f"`kill -KILL` all processes of {server}, and start it again {later}",
+        "pause": f"`kill -STOP` the process of {rank}, and `kill -CONT` it {later}",
+    }.get(step.kind)
