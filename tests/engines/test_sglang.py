@@ -171,7 +171,7 @@ def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair
         DecodeEndpoint(Settings(layout, name="D")) as decode,
     ):
         prefill.wait_registered(30)
-        receiver = Receiver(SimpleNamespace(endpoint=decode, prefill_dp=None), server.address, 4711)
+        receiver = Receiver(mock.Mock(endpoint=decode, prefill_dp=None), server.address, 4711)
         recompute(receiver, {"rid": "retracted"}, decode.host.profile)
         assert receiver.poll() == 0 and receiver.cause.startswith("recompute_failed") and says in receiver.cause
         assert receiver.transfer.wait_pages_free(30)
@@ -277,6 +277,7 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
         manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, causes=mock.Mock())
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         manager.weights = SimpleNamespace(stamp=lambda mark, adapter: "stamp")
+        manager.openings = mock.Mock()
         kept, aborted = Sender(manager, "", 1), Sender(manager, "", 2)
         pages = torch.zeros(2, dtype=torch.int32)
         for sender in (kept, aborted):

@@ -184,6 +184,7 @@ def test_an_exception_in_the_page_number_thread_fails_its_request_and_the_thread
         manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, weights=mock.Mock())
         manager.causes, manager.streams = mock.Mock(), SimpleNamespace(before_send="the last launch")
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
+        manager.openings = mock.Mock()
         first, second = Sender(manager, "", 1), Sender(manager, "", 2)
         for sender in (first, second):
             sender.init(1, 0)

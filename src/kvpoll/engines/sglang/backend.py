@@ -5,8 +5,8 @@ decode (``transfers``). The protocol's decisions are made in ``statemachine``.
 
 Rules that no signature of SGLang shows:
 
-* its scheduler calls all of this between two steps, so nothing may wait; and whatever is raised ends the server, but
-  for ``failure_exception``, which has to raise;
+* its scheduler calls all of this between two steps, so nothing may wait for a peer; and whatever is raised ends the
+  server, but for ``failure_exception``, which has to raise;
 * when any rank polls Failed, it answers the client and frees the request's pages on all ranks; ``quarantine``
   postpones the second part until every rank has finished with them;
 * after Success it decodes from the pages and frees them itself; ``clear`` comes long before;
@@ -53,6 +53,7 @@ from kvpoll.engines.sglang.admission import Admission
 from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.endings import Endings
 from kvpoll.engines.sglang.groups import STATES
+from kvpoll.engines.sglang.openings import Openings
 from kvpoll.engines.sglang.quarantine import Quarantine
 from kvpoll.engines.sglang.streams import Streams
 from kvpoll.engines.sglang.transfers import Receiver, Sender, Transfer
@@ -142,6 +143,7 @@ class Manager(BaseKVManager):
             self.endpoint = PrefillEndpoint(replace(settings, http_port=port))
         else:
             self.endpoint = DecodeEndpoint(options.settings(given, pool, name=name, place=place))
+        self.openings = Openings(self.endpoint)
         self.endings.endpoint = self.endpoint
         self.weights.on_uncompared = self.endpoint.metrics.uncompared.update
         self._admission = Admission(self.quarantine.watched, self.endpoint.profile.number("admission_timeout_s"))

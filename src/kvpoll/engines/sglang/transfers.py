@@ -59,6 +59,7 @@ class Transfer:
         with self.failing_on_error():
             polled = manager.causes.polled
             self.transfer = manager.endpoint.admit(room, *where, on_poll=polled, prefill_dp=manager.prefill_dp)
+            manager.openings.is_due = True
 
     def report_changes(self, on_change: Callable[..., None]) -> None:
         """Set ``on_change``. A pipeline needs no shared causes: a verdict of Failed gives every rank one."""
@@ -155,7 +156,11 @@ class Transfer:
 
     def _own_poll(self) -> int:
         try:  # no context manager, because this runs for every request in every step
-            return int(KVPoll.Failed if self.cause is not None else self.transfer.poll())
+            if self.cause is not None:
+                return int(KVPoll.Failed)
+            if self.kv_mgr.openings.is_due and self.transfer.poll() == KVPoll.Bootstrapping:
+                self.kv_mgr.openings.wait()
+            return int(self.transfer.poll())
         except Exception as error:
             self.give_up(self.report(error))
             return int(KVPoll.Failed)
