@@ -27,6 +27,7 @@ TITLES = {"sglang": "SGLang", "vllm": "vLLM", "nixl": "NIXL", "mooncake": "Moonc
 FIGURES = {
     "gil_ms": ("GIL time", " ms"),
     "hooks_ms": ("scheduler hooks", " ms"),
+    "input_ms": ("digest in the input thread", " ms"),
     "pickling_ms": ("pickling", " ms"),
     "takes": ("GIL acquisitions", ""),
     "hand_over_ms": ("hand-over", " ms"),
@@ -35,7 +36,8 @@ FIGURES = {
     "polls": ("polls of a device event that takes 50 ms", ""),
 }
 OF_DECODE = ("hand_over_ms", "steps")
-ABSOLUTE = ("bytes", "polls")
+COUNTS = ("bytes", "polls")
+ABSOLUTE = (*COUNTS, "input_ms")
 """Figures that are not ratios, since a built-in connector may have none."""
 
 
@@ -84,7 +86,7 @@ CASES = {
         ("nixl", COUNTED, {"steps": 1, "bytes": 1000}),
         ("nixl", CALM, {"gil_ms": 3}),
         ("nixl", BUSY, {"gil_ms": None}),
-        ("nixl", Load(8192, 20, step_s=0.025), {"hooks_ms": 2, "pickling_ms": 2, "gil_ms": None}),
+        ("nixl", Load(8192, 20, step_s=0.025), {"hooks_ms": 2, "pickling_ms": 2, "input_ms": None, "gil_ms": None}),
     ],
 }
 """(library, load, the target of each figure)."""
@@ -139,7 +141,7 @@ def measure(engine, rounds):
             for play in pairs:
                 play(CALM._replace(length_s=0.5))
             for _, load, targets in (case for case in CASES[engine] if case[0] == library):
-                is_timed = targets.keys().isdisjoint(ABSOLUTE)
+                is_timed = targets.keys().isdisjoint(COUNTS)
                 yield [[play(load) for play in pairs] for _ in range(rounds if is_timed else 1)]
 
 

@@ -15,8 +15,7 @@ class SpoiledConnector(KvpollConnector):
         room = self.offers.offers[rid].room if rid in self.offers.offers else 0
         answer = super().request_finished_all_groups(request, block_ids)
         if rid in self.orders.send:
-            blocks, prompt = self.orders.send[rid]
-            numbers = [block.number for block in blocks]
+            (numbers,), prompt = self.orders.send[rid]
             note(self.extra["trace"], room, "order", numbers)
-            self.orders.send[rid] = [blocks[numbers.index(each)] for each in spoiled(room, numbers)], prompt
+            self.orders.send[rid] = [[*spoiled(room, numbers)]], prompt
         return answer

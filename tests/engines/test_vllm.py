@@ -206,7 +206,6 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
 
     from kvpoll.engines.identity import Identity
     from kvpoll.engines.vllm.caches import Caches
-    from kvpoll.engines.vllm.kinds import Block
     from kvpoll.runtime.pools.layout import mismatch
 
     transfer = KVTransferConfig("KvpollConnector", kv_connector_module_path="kvpoll.engines.vllm", kv_role="kv_both")
@@ -236,7 +235,7 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
 
     assert differs(caches(), caches("fp8_e4m3")) == ""
     assert "fp8_e5m2 KV" in differs(caches(), caches("fp8_e5m2"))
-    assert caches(block=32).pages([Block(32, 0, 3)]) == [6, 7] and "--block-size" in differs(caches(block=32), caches())
+    assert caches(block=32).pages([[3]]) == [6, 7] and "--block-size" in differs(caches(block=32), caches())
     assert "packed KV cannot be resharded" in differs(caches(num_head_slots=2), caches(tp=2, num_head_slots=2))
     assert caches().pool().layout.layers == (0,)
     assert len(caches(names=("layers.0.attn", "layers.0.indexer")).pool().layout.layers) == 2

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import threading
 import time
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -19,6 +20,7 @@ from vllm.v1.engine import FinishReason
 from vllm.v1.request import RequestStatus
 from vllm_without_model import LIMIT_S, Engine
 
+from kvpoll.engines import identity
 from kvpoll.staging.servers.server import Tokens, prompt
 from kvpoll.testing.fuzzing.vllm.connectors import PARTNER
 
@@ -388,3 +390,65 @@ def test_a_rejection_on_another_decode_engine_spares_a_queued_request(start: Sta
         steps(200)
     run(lambda: "r" in owner.ended)
     assert is_served(owner, "r") and transfers(owner) == {"ok": 1}
+
+
+@contextmanager
+def blocked(endpoint: Any) -> Iterator[None]:
+    """The endpoint's thread carries out no call, as when the engine keeps the GIL."""
+    may_go_on = threading.Event()
+    endpoint.do(may_go_on.wait, LIMIT_S)
+    try:
+        yield
+    finally:
+        may_go_on.set()
+
+
+def test_a_busy_decode_has_the_first_token_in_its_third_step_and_may_reuse_the_blocks_at_once(start: Start) -> None:
+    """One step starts the load, one reports it, and one computes, as with NixlConnector."""
+    prefill, decode = start("prefill"), start("decode", num_gpu_blocks_override=9, max_model_len=256)
+    receiver, asked = own(decode.ranks[0]).receiver, {rid: prompt(5 * BLOCK - 1, rid) for rid in "ab"}
+    told = {rid: computed(prefill, rid, asked[rid]) for rid in asked}
+    decode.add("busy", [1, 2], {}, max_tokens=BLOCK - 2)
+    decode.add("a", asked["a"], told["a"])
+    with blocked(receiver.endpoint):
+        decode.step()
+    first, (blocks,) = receiver.live["a"], receiver.awaited["a"][0]
+    first.wait(timeout_s=LIMIT_S)
+    receiver.endpoint.status()
+    with blocked(receiver.endpoint):
+        decode.step()
+        decode.step()
+        assert "a" in decode.ended and is_served(decode, "a")
+        decode.add("b", asked["b"], told["b"])
+        decode.step()
+        assert set(blocks) & set(receiver.awaited["b"][0][0]) and not first.pages_free
+    run(lambda: "b" in decode.ended)
+    assert is_served(decode, "b") and transfers(decode) == {"ok": 2}
+
+
+def test_the_requests_of_a_step_share_one_device_event_and_the_next_step_has_its_own(start: Start) -> None:
+    prefill = start("prefill")
+    sender = own(prefill.ranks[0]).sender
+    sender.event = mock.Mock
+    for batch in ("ab", "c"):
+        for rid in batch:
+            prefill.add(rid, prompt(40, rid), THERE)
+        prefill.step()
+    assert sender.written["a"][0] is sender.written["b"][0] is not sender.written["c"][0]
+
+
+@pytest.mark.parametrize("caches", ["full", "windows"])
+def test_a_long_prompt_is_hashed_once_before_the_scheduler_gets_it_and_is_compared(start: Start, caches: str) -> None:
+    prefill, decode, callers = start("prefill", caches), start("decode", caches), []
+    digest, asked, other = identity.digest, prompt(1100, 1), prompt(1100, 2)
+
+    def record(*given: Any) -> bytes:
+        callers.append("digest_early" in {each.name for each in traceback.extract_stack()})
+        return digest(*given)
+
+    with mock.patch.object(identity, "digest", record):
+        decode.add("same", [*asked, 9], computed(prefill, "same", asked))
+        decode.add("other", [*other[:-2], 0, other[-1]], computed(prefill, "other", other))
+        run(lambda: len(decode.ended) == 2)
+    assert callers == [True] * 4
+    assert is_served(decode, "same") and decode.ended["other"].finish_reason == FinishReason.ERROR

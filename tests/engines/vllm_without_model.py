@@ -233,7 +233,11 @@ class Engine:
         extra, logprobs = {"kv_transfer_params": dict(params)}, more.pop("prompt_logprobs", None)
         sampling = SamplingParams(max_tokens=more.pop("max_tokens", 1), extra_args=extra, prompt_logprobs=logprobs)
         hasher = self.core.request_block_hasher
-        self.scheduler.add_request(Request(rid, [*prompt], sampling, None, block_hasher=hasher, **more))
+        request = Request(rid, [*prompt], sampling, None, block_hasher=hasher, **more)
+        message = SimpleNamespace(mm_features=None, block_hashes=None, sampling_params=sampling, current_wave=0)
+        with mock.patch.object(Request, "from_engine_core_request", lambda *given, **named: request):
+            self.core.preprocess_add_request(message)
+        self.scheduler.add_request(request)
 
     def step(self) -> None:
         """One step of the scheduler and the workers, if there is work."""

@@ -5,8 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any, Final, TypeVar, cast
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -23,13 +22,22 @@ def cause_of(error: Exception) -> str:
     return f"internal_error: {type(error).__name__}: {error}"
 
 
-@contextmanager
-def logged(activity: str) -> Iterator[None]:
-    """Log an exception of the block, and continue after the block."""
-    try:
-        yield
-    except Exception as error:
-        _log(activity, error)
+class logged:  # noqa: N801  (named like the context managers of contextlib)
+    """Log an exception of the block, and continue after the block. A generator would be slow for every step."""
+
+    __slots__ = ("_activity",)
+
+    def __init__(self, activity: str) -> None:
+        self._activity = activity
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        if isinstance(error, Exception):
+            _log(self._activity, error)
+            return True
+        return False
 
 
 def contained(fallback: Callable[..., Any] = lambda *arguments, **more: None) -> Callable[[F], F]:

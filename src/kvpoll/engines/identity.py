@@ -101,7 +101,18 @@ def adapter(name: str, path: str, instance: Any) -> str:
 
 def digest(prompt: Iterable[int] | None, more: Iterable[str | bytes] = ()) -> bytes:
     """``DIGEST_BYTES`` that tell prompts apart. more: what else the KV depends on, such as an adapter or images."""
-    found = hashlib.sha256(array("q", prompt or ()).tobytes())
+    found = hashlib.sha256(_packed(prompt or ()))
     for each in more:
         found.update(hashlib.sha256(each.encode() if isinstance(each, str) else each).digest())
     return found.digest()
+
+
+def _packed(tokens: Iterable[int]) -> array[int]:
+    """Tokens as 64-bit integers. Python converts a list to unsigned ones several times faster, with the same bytes."""
+    if type(tokens) is list:
+        try:
+            (found := array("Q")).fromlist(tokens)
+            return found
+        except OverflowError:  # some models mark images with negative tokens
+            pass
+    return array("q", tokens)

@@ -25,10 +25,11 @@ class Patches:
 
     def __init__(self, *rows: Patch) -> None:
         self.rows = rows
+        self._targets = {each for row in rows for each in row.targets}
 
     def require(self, target: str) -> None:
         """Raise LookupError unless a row has this target."""
-        if not any(fnmatchcase(target, each) for row in self.rows for each in row.targets):
+        if target not in self._targets and not any(fnmatchcase(target, each) for each in self._targets):
             raise LookupError(f"{target} is patched, but is not in the adapter's table PATCHES; add it with its reason")
 
     def replace(self, owner: Any, target: str, value: Any) -> None:

@@ -53,6 +53,11 @@ class Side:
         self._time_hooks(worker, "worker_ms")
         self._pickle_results(self._engine.scheduler.connector, "build_connector_meta")
         self._pickle_results(self._engine.ranks[0].hooks, "post_forward")
+        if is_kvpoll:  # a server does this in its input thread, where only a part of it holds the GIL
+            from kvpoll.engines.vllm import prompts
+
+            digest = prompts.digest_early
+            prompts.digest_early = lambda *given: self._stream.meter.call("input_ms", digest, *given)
         if is_kvpoll and side == "prefill":
             worker.sender.event = lambda: steady.Event(self._stream)
         gc.freeze()

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
+import struct
 from dataclasses import replace
 from pathlib import Path
 
@@ -127,6 +129,12 @@ def test_settings_that_change_the_kv_are_named(
     sides = [identity.identify({}, *each, str(tmp_path)) for each in ((prefill, 4096), (decode, context))]
     assert differs(*sides).partition(":")[0] == says
     assert differs(sides[0], identity.Identity("", ())) == "", "a peer of an earlier release names no traits"
+
+
+@pytest.mark.parametrize("tokens", [[], [0, 7, 2**40], [5, -1, 6]])
+def test_a_prompt_has_the_digest_that_older_peers_compute(tokens: list[int]) -> None:
+    released = hashlib.sha256(struct.pack(f"{len(tokens)}q", *tokens)).digest()
+    assert identity.digest(tokens) == identity.digest(iter(tokens)) == released
 
 
 def test_a_prompt_is_its_tokens_its_adapter_and_its_images(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ import logging
 import math
 import re
 import zlib
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
@@ -20,7 +20,7 @@ import torch
 from kvpoll.engines import identity
 from kvpoll.engines.vllm import kinds, releases
 from kvpoll.engines.vllm.heads import Heads
-from kvpoll.engines.vllm.kinds import Block, Kind
+from kvpoll.engines.vllm.kinds import Blocks, Kind
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import DISTINCT_HEADS, LAYERS_MAX
@@ -65,9 +65,11 @@ class _Part(NamedTuple):
     first: int
     ratio: int
 
-    def pages(self, blocks: Iterable[Block]) -> list[int]:
+    def pages(self, blocks: Blocks) -> list[int]:
         """The pages of those of the blocks that it has, counted from 0."""
-        numbers = [block.number for block in blocks if block.group == self.group]
+        numbers = blocks[self.group]
+        if self.ratio == 1:
+            return numbers
         return [number * self.ratio + piece for number in numbers for piece in range(self.ratio)]
 
 
@@ -127,7 +129,7 @@ class Caches:
         """vLLM's own tensors as a pool, with new aux rows."""
         return KVPool.adopt(self._layout, self._planes)
 
-    def pages(self, blocks: Sequence[Block], wanted: Mapping[str, int] | None = None) -> list[int]:
+    def pages(self, blocks: Blocks, wanted: Mapping[str, int] | None = None) -> list[int]:
         """The pages of these blocks. wanted: how many of each group's last pages to keep; decode has the
         others cached.
         """
@@ -135,10 +137,10 @@ class Caches:
         for part in self._parts:
             own = part.pages(blocks)
             skipped = 0 if wanted is None else max(0, len(own) - wanted[part.layout.name])
-            found += [part.first + page for page in own[skipped:]]
+            found += [part.first + page for page in own[skipped:]] if part.first else own[skipped:]
         return found
 
-    def clear(self, blocks: Sequence[Block], layers: Collection[int]) -> None:
+    def clear(self, blocks: Blocks, layers: Collection[int]) -> None:
         """Zero these layers of the blocks. vLLM does not zero the blocks of a load, and old bytes can be NaNs.
 
         The zeros are in place on return: if they were queued behind the model, they could land on a later load.

@@ -47,7 +47,18 @@ from vllm.distributed.parallel_state import get_pp_group, get_tp_group
 
 from kvpoll.engines import identity, library_settings, options, recipes
 from kvpoll.engines.containment import contained, logged
-from kvpoll.engines.vllm import balancing, dynamo, health, internals, plugin, refusals, timeouts, weights
+from kvpoll.engines.vllm import (
+    balancing,
+    dynamo,
+    health,
+    internals,
+    kinds,
+    plugin,
+    prompts,
+    refusals,
+    timeouts,
+    weights,
+)
 from kvpoll.engines.vllm import caches as vllm_caches
 from kvpoll.engines.vllm import params as vllm_params
 from kvpoll.engines.vllm.loads import Loads
@@ -114,6 +125,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"])
         if core is not None:
             weights.follow_engine_core(core)
+            prompts.digest_in_input_thread(core, self.kv_role, kinds.held_back(vllm_config, self.groups))
             health.answer_in_engine_core(core, self.extra)
         self.pause = Pause(self.scheduler.own, core, self.extra["numbers"], self.offers.resumed)
         self.readiness: health.Readiness | None = None
@@ -234,8 +246,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def build_connector_meta(self, scheduler_output: Any) -> Orders:
         self.scheduler.end_step()
         for half in (self.loads, self.offers):
-            with logged("planning a step"):
-                half.scheduled(scheduler_output.num_scheduled_tokens)
+            if half.follows_steps:
+                with logged("planning a step"):
+                    half.scheduled(scheduler_output.num_scheduled_tokens)
         with logged("describing a step"):
             self.orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
             self.orders.is_paused = self.scheduler.is_paused
@@ -419,7 +432,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained(lambda *arguments, **more: (None, None))
     def get_finished(self, finished_req_ids: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        self.news.clear()
+        if self.news.is_set():
+            self.news.clear()
         done = self._finished(finished_req_ids)
         is_idle_step = self.has_connector_metadata() and not self._get_connector_metadata().has_forward
         if is_idle_step and not any(done) and any(each.is_waiting for each in self.workers):
@@ -435,7 +449,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return done
 
     def _finished(self, ended: set[str]) -> tuple[set[str] | None, set[str] | None]:
-        sent, received = (None if each is None else each.finished(ended) for each in (self.sender, self.receiver))
+        sent = None if self.sender is None else self.sender.finished(ended)
+        received = None if self.receiver is None else self.receiver.finished(ended)
         if self.receiver is not None and self.receiver.discarding:
             sent = (sent or set()) | self.receiver.discarded()
         return sent, received

@@ -9,10 +9,12 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 from kvpoll.engines.vllm.releases import Group
 from kvpoll.runtime.pools.layout import SEGMENTS_MAX
+
+T = TypeVar("T")
 
 
 class Kind(NamedTuple):
@@ -59,12 +61,8 @@ has heads of. The other two are equally wide: B and C in Mamba2, queries and key
 """
 
 
-class Block(NamedTuple):
-    """One block of a request. end: the position behind its last token; for a state, infinity."""
-
-    end: float
-    group: int
-    number: int
+Blocks = list[list[int]]
+"""The numbers of a request's blocks in each group, in prompt order. Plain lists, since vLLM pickles them."""
 
 
 def kind_of(group: Group, spec: Any) -> Kind | None:
@@ -109,19 +107,20 @@ def held_back(vllm_config: Any, groups: Sequence[Group]) -> int:
     return max(int(is_partial), lookahead - 1)
 
 
-def prompt_blocks(groups: Sequence[Group], lists: Sequence[Sequence[int | None]], tokens: int) -> list[Block]:
-    """The blocks that hold the first ``tokens`` tokens, in order of their ends. lists: a request's blocks by group,
-    with None for those to leave out.
-    """
-    found = []
-    for at, (group, numbers) in enumerate(zip(groups, lists, strict=True)):
-        if keeps(group) == "state":
-            state = numbers[: max(1, len(numbers) - group.scratch_blocks)][-1:]
-            found += [Block(math.inf, at, number) for number in state if number is not None]
-        else:
-            used = enumerate(numbers[: -(-tokens // group.block_size)], 1)
-            found += [Block(count * group.block_size, at, number) for count, number in used if number is not None]
-    return sorted(found)
+class PromptBlocks:
+    """Selects the blocks that hold a prompt's KV."""
+
+    def __init__(self, groups: Sequence[Group]) -> None:
+        self._groups = [(group, keeps(group) == "state") for group in groups]
+
+    def __call__(self, lists: Sequence[list[T]], tokens: int) -> list[list[T]]:
+        """Those of a request's blocks, by group, that hold its first ``tokens`` tokens."""
+        return [
+            blocks[: max(1, len(blocks) - group.scratch_blocks)][-1:]
+            if is_state
+            else blocks[: -(-tokens // group.block_size)]
+            for (group, is_state), blocks in zip(self._groups, lists, strict=True)
+        ]
 
 
 def described_segments(spec: Any, pages: Any) -> tuple[int, ...]:

@@ -67,6 +67,7 @@ class Loads:
         self._config, self._orders, self._scheduler, self._choice = configs[0], orders, scheduler, choice
         self._groups = releases.groups(configs[1], configs[0])
         self._held_back = kinds.held_back(configs[0], self._groups)
+        self._of_prompt = kinds.PromptBlocks(self._groups)
         self.pool: Any = None
         self.loads: dict[str, Load] = {}
         self.lacking: dict[str, tuple[Any, prompts.Inputs]] = {}
@@ -84,12 +85,9 @@ class Loads:
             prompts.separate_cache(request, inputs.items)
 
     def arrive(self, request: Any, asked: params.Params) -> None:
-        """Claim a room at once; the other hooks are not called while the request waits for a slot.
-
-        A prompt may be longer than prefill's, as when a proxy appends the first token.
-        """
+        """Claim a room at once; the other hooks are not called while the request waits for a slot."""
         rid, prompt = request.request_id, request.prompt_token_ids or []
-        tokens = min(len(prompt) - self._held_back, asked.tokens or len(prompt))
+        tokens = asked.covered(len(prompt), self._held_back)
         load = self.loads[rid] = Load(asked.room, tokens, adapter=asked.adapter)
         family = request.client_index, request.arrival_time, hash(tuple(prompt)) if asked.more_rooms else 0
         first, rooms = self.families.get(asked.room), [asked.room]
@@ -141,18 +139,23 @@ class Loads:
         request.kv_transfer_params["do_remote_prefill"] = False
         if external > 0 and self.awaits_blocks(load):
             new = [
-                [None if each.is_null or each.block_hash else each.block_id for each in group]
-                for group in blocks.blocks
+                [each.block_id for each in group if not (each.is_null or each.block_hash)]
+                for group in self._of_prompt(blocks.blocks, load.tokens)
             ]
             media = self.lacking[rid][1].items if rid in self.lacking else prompts.items(request)
             digest = prompts.digest(request, load.tokens, media, load.adapter)
-            self._orders.receive[rid] = kinds.prompt_blocks(self._groups, new, load.tokens), digest
+            self._orders.receive[rid] = new, digest
             self._orders.name_adapter(request)
             load.stage = Stage.LOADING
         elif load.complaint:
             self._orders.give_up[rid], load.complaint = (load.room, load.complaint), ""
         else:
             self._decline(rid, load)
+
+    @property
+    def follows_steps(self) -> bool:
+        """Has ``scheduled`` anything to look for?"""
+        return bool(self.lacking or self.overtaking.aside) or self.overtaking.asking is not None
 
     def scheduled(self, counts: dict[str, int]) -> None:
         """vLLM has planned a step. counts: its tokens, by request."""
@@ -224,7 +227,10 @@ class Loads:
             self.pins.add(reported.pin, reported.unpin)
             self._scheduler.duplicates |= reported.duplicates & self.loads.keys()
             self._orders.duplicates |= reported.duplicates
-        self._change_pins()
+        if self.pins.has_work:
+            self._change_pins()
+        elif not (output.finished_recving or self.discarded or self.pins.withheld):
+            return
         received = (output.finished_recving or set()) - self.discarded
         sent = self.discarded.intersection(output.finished_sending or ()) if self.discarded else set()
         failed = output.failed_recving | self.pins.withheld | sent

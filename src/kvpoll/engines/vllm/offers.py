@@ -11,7 +11,6 @@ vLLM gives all prompts and samples of one call the same arrival time, which make
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
@@ -52,7 +51,7 @@ class Offer:
     tokens: int
     room: int = 0
     is_secret: bool = False
-    blocks: list[kinds.Block] | None = None
+    blocks: kinds.Blocks | None = None
     may_have_expired: bool = False
 
 
@@ -63,8 +62,8 @@ class Offers:
 
     def __init__(self, configs: tuple[Any, Any], orders: Orders, scheduler: Scheduler, choice: RoomChoice) -> None:
         self._configs, self._orders, self._scheduler, self._choice = configs, orders, scheduler, choice
-        self._groups = releases.groups(configs[1], configs[0])
-        self._held_back = kinds.held_back(configs[0], self._groups)
+        groups = releases.groups(configs[1], configs[0])
+        self._held_back, self._of_prompt = kinds.held_back(configs[0], groups), kinds.PromptBlocks(groups)
         self.null_block = 0
         self.offers: dict[str, Offer] = {}
         self.unoffered: dict[str, Offer] = {}
@@ -98,6 +97,11 @@ class Offers:
             if offer.is_secret:
                 self.unoffered[rid] = offer
 
+    @property
+    def follows_steps(self) -> bool:
+        """Has ``scheduled`` anything to look for?"""
+        return bool(self.unoffered)
+
     def scheduled(self, counts: dict[str, int]) -> None:
         """Offer the blocks of the prompts that this step completes. counts: its tokens, by request."""
         for rid in self.unoffered.keys() & counts.keys():
@@ -117,7 +121,7 @@ class Offers:
         rooms = family.rooms
         if offer.room:
             blocks = self._blocks(offer, lists)
-            if offer.may_have_expired or (offer.blocks is not None and not self._ends_with(offer.blocks, blocks)):
+            if offer.may_have_expired or (offer.blocks is not None and not _ends_with(offer.blocks, blocks)):
                 offer.room = self._orders.admit[rid] = self._choice.offer(0, params.draw_room)
                 self._orders.name_adapter(request)
             self._orders.send[rid] = blocks, family.digest
@@ -143,17 +147,14 @@ class Offers:
         offer = self.offers.pop(rid, None)
         return 0 if offer is None else offer.room
 
-    def _blocks(self, offer: Offer, lists: Any) -> list[kinds.Block]:
-        kept = [[None if number == self.null_block else number for number in group] for group in lists]
-        return kinds.prompt_blocks(self._groups, kept, offer.tokens)
+    def _blocks(self, offer: Offer, lists: Any) -> kinds.Blocks:
+        null, found = self.null_block, self._of_prompt(lists, offer.tokens)
+        return [[number for number in group if number != null] if null in group else group for group in found]
 
-    def _ends_with(self, offered: Sequence[kinds.Block], kept: Sequence[kinds.Block]) -> bool:
-        """Has vLLM kept the offered blocks, except for those that have left a window?"""
-        for group in range(len(self._groups)):
-            before, after = ([each for each in blocks if each.group == group] for blocks in (offered, kept))
-            if before[len(before) - len(after) :] != after:
-                return False
-        return True
+
+def _ends_with(offered: kinds.Blocks, kept: kinds.Blocks) -> bool:
+    """Has vLLM kept the offered blocks, except for those that have left a window?"""
+    return all(before[len(before) - len(after) :] == after for before, after in zip(offered, kept, strict=True))
 
 
 def without_room(request: Any) -> dict[str, Any] | None:

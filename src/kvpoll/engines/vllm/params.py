@@ -42,6 +42,10 @@ class Params(NamedTuple):
     early_token: int | None = None
     adapter: str = ""
 
+    def covered(self, prompt_tokens: int, held_back: int) -> int:
+        """How many tokens the KV covers. A prompt may be longer than prefill's, as when a proxy appends a token."""
+        return min(prompt_tokens - held_back, self.tokens or prompt_tokens)
+
 
 class Item(NamedTuple):
     """An input other than tokens, such as an image, and the positions that it fills in the prompt."""

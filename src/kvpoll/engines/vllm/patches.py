@@ -52,6 +52,12 @@ PATCHES: Final = Patches(
         upstream="These objects as arguments of the connector, or the other hooks of this table",
     ),
     Patch(
+        ("EngineCore.preprocess_add_request", "Request.kvpoll_digest"),
+        when="kvpoll",
+        why="A long prompt's digest would delay a step. This computes it in the input thread, beside the block hashes.",
+        upstream="A call of the connector for each new request, in the input thread",
+    ),
+    Patch(
         ("Scheduler.update_from_output",),
         when="kvpoll",
         why="A request whose inputs decode lacks must fail, whatever the failure policy.",

@@ -8,15 +8,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import torch
 
 from kvpoll.engines import identity
-from kvpoll.engines.vllm import releases
+from kvpoll.engines.containment import logged
+from kvpoll.engines.vllm import params, releases
 from kvpoll.engines.vllm.params import Item
+from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.spec import RELEASE
+from kvpoll.spec.source import BadInput
 
 EMBEDDINGS: Final = "prompt_embeds"
 """The hash of the item that stands for a request's ``prompt_embeds``. The digest covers their bytes."""
@@ -26,6 +30,9 @@ PLACEHOLDER_KEYS: Final = [f"{kind}_token_{key}" for kind in ("image", "video", 
 
 EXPANDED_MIN: Final = 4
 """So many placeholder tokens in a row are an expanded item. Fewer can be text that quotes the token."""
+
+LONG_TOKENS: Final = 1024
+"""From this length on, a prompt's digest costs more than the rest of the scheduler's hook."""
 
 REMEDY: Final = "send the request to prefill again, or give decode the same inputs"
 
@@ -65,12 +72,50 @@ def digest(request: Any, tokens: int, media: Sequence[Item], told: str = "") -> 
         more.append(told or adapter(request))
     if releases.embeddings(request) is not None:
         more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
-    return identity.digest((request.prompt_token_ids or ())[:tokens], more)
+    prompt, early = request.prompt_token_ids or (), getattr(request, "kvpoll_digest", None)
+    if early is not None and not more and early.prompt is prompt and early.tokens == tokens <= len(prompt):
+        return bytes(early.digest)
+    return identity.digest(prompt if len(prompt) == tokens else prompt[:tokens], more)
+
+
+class _Early(NamedTuple):
+    """The digest of the first tokens of a list. vLLM and other connectors may shorten, extend or replace that list."""
+
+    prompt: list[int]
+    tokens: int
+    digest: bytes
+
+
+def digest_in_input_thread(core: Any, role: str, held_back: int) -> None:
+    """Have an ``EngineCore`` call ``digest_early`` for each new request. That thread runs during the forward pass."""
+
+    def preprocess_and_digest(preprocess: Any, *arguments: Any, **more: Any) -> Any:
+        found = preprocess(*arguments, **more)
+        with logged("hashing a prompt"):
+            digest_early(found[0], role, held_back)
+        return found
+
+    if releases.has(releases.INPUT_THREAD):
+        PATCHES.around(core, "EngineCore.preprocess_add_request", preprocess_and_digest)
+
+
+def digest_early(request: Any, role: str, held_back: int) -> None:
+    """Keep the ``digest`` of a long text prompt with its request, if that asks for a transfer."""
+    prompt = request.prompt_token_ids or []
+    if len(prompt) < LONG_TOKENS or items(request) or releases.lora(request) is not None:
+        return
+    with suppress(BadInput):  # the scheduler's hook reports it
+        asked = params.read(request.kv_transfer_params, role)
+        if asked.sends or asked.loads:
+            tokens = asked.covered(len(prompt), held_back)
+            PATCHES.replace(request, "Request.kvpoll_digest", _Early(prompt, tokens, digest(request, tokens, ())))
 
 
 def inputs(request: Any, computed: Sequence[Item] | None, vllm_config: Any) -> Inputs:
     """Compare a request on decode with the items that prefill has computed. computed: None if they are not known."""
     own, model_config = items(request), vllm_config.model_config
+    if computed is not None and not computed and not own:
+        return Inputs(own)
     fakes = {_item(each) for each in releases.media(request) if _is_stand_in(each)}
     real = [each for each in own if each not in fakes]
     if computed is None:

@@ -121,6 +121,11 @@ DUPLICATES: Final = Feature(
     "",
     _members("v1.core.sched.scheduler:Scheduler", "_handle_failed_recving recompute_kv_load_failures"),
 )
+INPUT_THREAD: Final = Feature(
+    "hashing long prompts outside the scheduler's thread",
+    "",
+    _members("v1.engine.core:EngineCore", "preprocess_add_request"),
+)
 HEALTH: Final = Feature(
     "reporting its health through /health",
     "",
@@ -179,7 +184,7 @@ INTERNALS: Final = Internals(
     },
     features=(
         MEDIA, EMBEDDINGS, LORA, SHORTENING, STATES, SPECULATION, TENSOR_PARALLEL, CONTEXT_PARALLEL, REGISTERING,
-        PAUSES, BALANCING, DUPLICATES, HEALTH, METRICS,
+        PAUSES, BALANCING, DUPLICATES, INPUT_THREAD, HEALTH, METRICS,
     ),
 )  # fmt: skip
 

@@ -14,7 +14,7 @@ from vllm.logger import init_logger
 from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import releases
 from kvpoll.engines.vllm.caches import Caches
-from kvpoll.engines.vllm.kinds import Block
+from kvpoll.engines.vllm.kinds import Blocks
 from kvpoll.engines.vllm.weights import Adapter, Mark, Updates
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.aux_row import Stamp
@@ -44,10 +44,10 @@ class Orders(KVConnectorMetadata):
     """
 
     admit: dict[str, int] = field(default_factory=dict)
-    offer: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
-    send: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
+    offer: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
+    send: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
-    receive: dict[str, tuple[list[Block], bytes]] = field(default_factory=dict)
+    receive: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     discard: set[str] = field(default_factory=set)
     duplicates: set[str] = field(default_factory=set)
     give_up: dict[str, tuple[int, str]] = field(default_factory=dict)
@@ -62,9 +62,19 @@ class Orders(KVConnectorMetadata):
 
     def take(self) -> Orders:
         """Return the orders so far, and start again with none."""
+        if vars(self) == vars(NO_ORDERS):
+            return NO_ORDERS
         taken = Orders()
         taken.__dict__, self.__dict__ = self.__dict__, taken.__dict__
         return taken
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """Most steps have no orders. Those are pickled as a name."""
+        return "NO_ORDERS" if self is NO_ORDERS else super().__reduce_ex__(protocol)
+
+
+NO_ORDERS: Final = Orders()
+"""Those of a step with a forward pass and nothing else. Never changed."""
 
 
 @dataclass
@@ -97,8 +107,8 @@ class Worker(ABC):
 
     def __init__(self, caches: Caches, updates: Updates, news: threading.Event) -> None:
         self.live: dict[str, Any] = {}
-        self.awaited: dict[str, tuple[list[Block], bytes]] = {}
-        self.unsent: dict[str, tuple[list[Block], bytes]] = {}
+        self.awaited: dict[str, tuple[Blocks, bytes]] = {}
+        self.unsent: dict[str, tuple[Blocks, bytes]] = {}
         self.adapters: dict[str, Adapter | None] = {}
         self.unchecked: set[str] = set()
         self.has_given_up = False
@@ -111,7 +121,8 @@ class Worker(ABC):
 
     def notify(self, *of: Any) -> None:
         """Signal that a transfer has changed. Runs in the endpoint's thread."""
-        self.news.set()
+        if not self.news.is_set():
+            self.news.set()
 
     @contained()
     def progressed(self) -> None:
@@ -150,10 +161,12 @@ class Worker(ABC):
         self.has_given_up |= self.live[rid].is_released  # it was refused
 
     def _polled(self, transfer: Any, poll: KVPoll) -> None:
-        if transfer.rid in self.awaited:
-            self.unchecked.add(transfer.rid)
-        self._hand_over(transfer.rid)
-        self.notify()
+        if poll is KVPoll.WaitingForInput:
+            self._hand_over(transfer.rid)
+        elif poll is not KVPoll.Transferring:
+            if transfer.rid in self.awaited:
+                self.unchecked.add(transfer.rid)
+            self.notify()
 
     @contained(_abort)
     def _hand_over(self, rid: str) -> None:
@@ -163,11 +176,13 @@ class Worker(ABC):
             self._give(transfer, *ready)
 
     @abstractmethod
-    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+    def _give(self, transfer: Any, blocks: Blocks, prompt: bytes) -> None:
         """Send or publish the pages of these blocks."""
 
     def _settled(self) -> set[str]:
         """Remove and return the awaited requests with which vLLM may continue."""
+        if not self.unchecked:
+            return set()
         taken = [self.unchecked.pop() for _ in range(len(self.unchecked))]  # before the polls, so that none is missed
         ended = {rid for rid in taken if rid in self.awaited and not self._is_running(rid)}
         done = {rid for rid in ended if self._is_over(rid)}
@@ -207,12 +222,13 @@ class PrefillWorker(Worker):
         super().__init__(caches, updates, news)
         self.endpoint = PrefillEndpoint(settings)
         self.event = event
-        self.step = Orders()
+        self.step = NO_ORDERS
+        self._recorded: Any = None  # one event for all requests of a hook, so that the endpoint polls only one
         self.begun: dict[str, Mark] = {}
         self.written: dict[str, tuple[Any, Stamp]] = {}
 
     def carry_out(self, orders: Orders) -> None:
-        self.step = orders
+        self.step, self._recorded = orders, None
         for rid, room in orders.admit.items():
             self.adapters[rid] = orders.adapters.get(rid)
             if rid in self.live and self.live[rid].room != room:
@@ -230,7 +246,7 @@ class PrefillWorker(Worker):
 
     def forward_enqueued(self) -> None:
         """The device has all the work of this step, so its offers can be sent once that is done."""
-        step, self.step = self.step, Orders()
+        step, self.step, self._recorded = self.step, NO_ORDERS, None
         for rid in step.admit.keys() & self.live.keys():
             self._begin(rid)
         for rid in step.offer.keys() & self.live.keys():
@@ -241,8 +257,10 @@ class PrefillWorker(Worker):
         self.begun[rid] = self.updates.mark(self.adapters.get(rid))
 
     @contained(lambda self, cause, rid, blocks: self._abort(cause, rid))
-    def _provide(self, rid: str, blocks: tuple[list[Block], bytes]) -> None:
-        self.written[rid] = self.event(), self.updates.stamp(self.begun[rid], self.adapters.get(rid))
+    def _provide(self, rid: str, blocks: tuple[Blocks, bytes]) -> None:
+        if self._recorded is None:
+            self._recorded = self.event()
+        self.written[rid] = self._recorded, self.updates.stamp(self.begun[rid], self.adapters.get(rid))
         self.unsent[rid] = blocks
         self._hand_over(rid)
 
@@ -251,7 +269,7 @@ class PrefillWorker(Worker):
         if rid in self.live:
             self.live[rid].computed()
 
-    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+    def _give(self, transfer: Any, blocks: Blocks, prompt: bytes) -> None:
         """Send the pages that decode lacks. An MLA rank of which it needs nothing sends none."""
         pages = self.caches.pages(blocks, transfer.wanted_by_group)
         event, stamp = self.written[transfer.rid]
@@ -298,6 +316,8 @@ class DecodeWorker(Worker):
         return bool(self.live or self.loads.pinned)
 
     def carry_out(self, orders: Orders) -> None:
+        if not (orders.expect or orders.receive or orders.discard or orders.duplicates):
+            return
         self.discarding |= orders.discard
         self.duplicates |= dict.fromkeys(orders.duplicates & self.duplicates.keys(), True)
         self.awaited |= orders.receive
@@ -309,19 +329,20 @@ class DecodeWorker(Worker):
             self.adapters[rid] = orders.adapters.get(rid)
             self._hand_over(rid)
 
-    def _give(self, transfer: Any, blocks: list[Block], prompt: bytes) -> None:
+    def _give(self, transfer: Any, blocks: Blocks, prompt: bytes) -> None:
         transfer.publish(self.caches.pages(blocks), expect=prompt)
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.awaited.keys():
             self._abort(CLIENT_LEFT, rid)
-        self.loads.unpin_free(lambda transfer: transfer.pages_free)
+        if self.loads.pinned:
+            self.loads.unpin_free(lambda transfer: transfer.pages_free)
         return self._settled()
 
     def report(self) -> Quarantine | None:
         """Take the news for the scheduler, if there is any."""
-        found = Quarantine(*self.loads.report(), set(self.duplicates))
-        return found if found.pin or found.unpin or found.duplicates else None
+        has_news = self.loads.pin or self.loads.unpin or self.duplicates
+        return Quarantine(*self.loads.report(), set(self.duplicates)) if has_news else None
 
     def discarded(self) -> set[str]:
         """Take the requests of ``Orders.discard`` whose load is over."""
@@ -330,10 +351,12 @@ class DecodeWorker(Worker):
         return done
 
     def _settle(self, rid: str, transfer: Any) -> bool:
-        """Commit a load that has succeeded, or report one that has failed."""
+        """Commit a load that has succeeded, or report one that has failed.
+
+        A success is reported without waiting for ``pages_free``, which would cost a step. No write is left by then, and
+        the endpoint carries out this release before any later request's ``publish`` of the same blocks.
+        """
         has_arrived = transfer is not None and transfer.poll() == KVPoll.Success and transfer.given_up_as is None
-        if has_arrived and transfer.is_released:  # committed in an earlier step
-            return bool(transfer.pages_free)
         if has_arrived and (problem := self.updates.problem(transfer.stamp(), self.adapters.get(rid))):
             transfer.abort(problem)
         elif has_arrived:
@@ -341,12 +364,12 @@ class DecodeWorker(Worker):
                 self.caches.clear(self.awaited[rid][0], transfer.absent_layers)
             transfer.commit()
             transfer.release()
-            return bool(transfer.pages_free)
+            return True
         is_duplicate = transfer is not None and (transfer.failure or "").partition(":")[0] == ROOM_IN_USE
         if is_duplicate and not self.duplicates.pop(rid, False):
             self.duplicates[rid] = False
             return False
-        numbers = [block.number for block in self.awaited[rid][0]]
+        numbers = [number for group in self.awaited[rid][0] for number in group]
         if transfer is not None:
             transfer.release()
             self.loads.add(transfer, numbers, transfer.pages_free)
