@@ -166,6 +166,7 @@ def schedulers_half(extra: dict[str, str]) -> Any:
         model_config=SimpleNamespace(enable_sleep_mode=False, is_multimodal_model=False, enable_prompt_embeds=False),
         num_prefill_lookahead_tokens=0,
     )
+    config.cache_config = SimpleNamespace()
     return KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[]))
 
 
