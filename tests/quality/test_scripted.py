@@ -10,8 +10,8 @@ from support.scripted.cases import Case, D, P, problems
 
 from kvpoll.runtime.api import rank_group
 
-STRIDE = 1 if os.environ.get("ALL_SCRIPTS") else 9
-"""``make scripted`` runs all cases, and ``make test`` every ninth of each family."""
+STRIDE = 1 if os.environ.get("ALL_SCRIPTS") else 7
+"""``make scripted`` runs all cases, and ``make test`` every seventh of each family."""
 
 CASES = {case.name: case for family in FAMILIES for case in family()}
 
