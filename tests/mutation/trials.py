@@ -5,11 +5,15 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import os
+import re
 import signal
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import heappop, heappush
+from itertools import accumulate
+from random import Random
 from typing import Any, NamedTuple
 
 from mutation.switches import Switches
@@ -20,7 +24,8 @@ Check = Callable[[], str]
 WALL_S = 180
 """A check that takes longer is blocked."""
 
-BATCH = 20
+BATCH, DIVERSE, CHEAP_S = 20, 40, 0.05
+"""How many checks share a process, how many are chosen by the code they reach, and below which costs count as equal."""
 
 
 class Baseline(NamedTuple):
@@ -82,22 +87,27 @@ def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]
 def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> list[str]:
     """The passing checks that reach a mutant, up to a CPU budget.
 
-    Cheap checks resemble each other, so the next one is always that which reaches most new code for its time.
+    First come those that reach most new code for their time. The others follow by their cost, with the variants of one
+    case (equal names before the first comma) ever later, because they have the same expectations.
     """
     left = {name: each for name, each in baselines.items() if each.reached >> mutant & 1 and not each.problem}
-    names: list[str] = []
-    while left and budget_s > 0:
-        covered, queue = 0, sorted((-each.reached.bit_count() / each.cpu_s, name) for name, each in left.items())
-        while queue and budget_s > 0:  # a gain only falls, so it is updated when it comes first
-            before, name = heappop(queue)
-            gain = -(left[name].reached & ~covered).bit_count() / left[name].cpu_s
-            if gain == before:
-                names.append(name)
-                covered |= left[name].reached
-                budget_s -= left.pop(name).cpu_s
-            elif gain:
-                heappush(queue, (gain, name))
-    return names
+    names, covered = [], 0
+    queue = sorted((-each.reached.bit_count() / each.cpu_s, name) for name, each in left.items())
+    while queue and len(names) < DIVERSE:  # a gain only falls, so it is updated when it comes first
+        before, name = heappop(queue)
+        gain = -(left[name].reached & ~covered).bit_count() / left[name].cpu_s
+        if gain == before:
+            names.append(name)
+            covered |= left.pop(name).reached
+        elif gain:
+            heappush(queue, (gain, name))
+    variants, costs = Counter[str](), {}
+    for name in Random(mutant).sample(sorted(left), len(left)):
+        variants[case := re.split(",| as ", name)[0]] += 1
+        costs[name] = variants[case] * max(left[name].cpu_s, CHEAP_S)
+    names += sorted(costs, key=costs.get)
+    spent = accumulate((baselines[name].cpu_s for name in names), initial=0.0)
+    return [name for name, before_s in zip(names, spent, strict=False) if before_s < budget_s]
 
 
 def first_catch(switches: Switches, mutant: int, checks: Mapping[str, tuple[Check, Baseline]]) -> str:

@@ -7,6 +7,8 @@ import pytest
 from support.part_models import MODELS
 from support.scripted import FAMILIES
 from support.scripted.cases import Case, D, P, problems
+from support.scripted.corners import on
+from support.scripted.engines import FIRST_ROOM
 
 from kvpoll.runtime.api import rank_group
 
@@ -32,6 +34,19 @@ def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():
     assert problems(case) == []
     for change in ({"legs": [P("aborted"), D()]}, {"legs": [P(), D(by=0.001)]}, {"most": {"Status": 0}}):
         assert len(problems(replace(case, **change))) == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "problem"),
+    [
+        ({"sends": [("D0", "Metadata", 0, 1, 2)]}, "expected 2 from"),
+        ({"calls": [on("D0", 1, lambda rank: rank.notify_prefill(*rank.rooms[FIRST_ROOM][:1], False))]}, "needless"),
+        ({"calls": [on("P0", 1, lambda rank: rank.inbox.working.add(7))]}, "rooms that the engine works on"),
+        ({"calls": [on("D0", 1, lambda rank: rank.finder._queried.update(P0=1))]}, "is not empty"),
+    ],
+)
+def test_a_missing_or_needless_message_and_a_wrong_table_are_reported(change, problem):
+    assert problem in problems(Case("a request", [P(), D()], **change))[0]
 
 
 def test_a_rank_group_that_frees_pages_with_its_first_rank_is_caught(monkeypatch):

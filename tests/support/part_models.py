@@ -6,11 +6,44 @@ Each function tries every order of a few events on the part's own code, and yiel
 from collections import Counter
 from contextlib import suppress
 from itertools import permutations, product
+from types import SimpleNamespace
 
+from kvpoll.spec.protocol import load
+from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.agreement import FAILED, SUCCESS, WAITING
 from kvpoll.statemachine.decode.reads import FENCED, REVOKED, Reads
+from kvpoll.statemachine.dp_table import DpTable
+from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.pins import FailedLoads, Pins
+from kvpoll.statemachine.probes import QuickRetries
+from kvpoll.statemachine.ranks.host import Listing, PeerInstance
+from kvpoll.statemachine.ranks.timers import SLICE, Timers
+from kvpoll.statemachine.roles import Peer, Registry
 from kvpoll.statemachine.room_choice import Arrival, RoomChoice, RoomOwners
 from kvpoll.statemachine.serials import FORMER_S, Serials
+from kvpoll.statemachine.verdicts import Verdicts, own_verdict
+
+PROFILE = load().changed(load().profile("reference"), (), {"heartbeat_retry_s": 1})
+
+
+class Clock:
+    """A host with nothing but time."""
+
+    profile = PROFILE
+
+    def __init__(self):
+        self.now, self.calls = 0.0, []
+
+    def after(self, delay_s, *call):
+        self.calls.append((self.now + delay_s, call))
+
+    def advance(self, by_s):
+        until = self.now + by_s
+        while self.calls and (first := min(self.calls, key=lambda each: each[0]))[0] <= until:
+            self.calls.remove(first)
+            self.now, (function, *arguments) = first
+            function(*arguments)
+        self.now = until
 
 
 def front_end():
@@ -129,4 +162,143 @@ def _reads_in(order):
     yield from ["the pages are not freed once, after the last read"] * (freed != [0] or bool(reads.rooms))
 
 
-MODELS = (front_end, room_claims, channel, pinned_blocks, stopped_reads)
+def deadlines():
+    """The timers of two rooms are armed, renewed, cancelled and rung early, a second apart."""
+    rooms = Incarnation(7, 0, 0), Incarnation(8, 0, 0)
+    for sequence in product(product(("arm", "renew", "cancel", "ring"), rooms), repeat=3):
+        yield from _deadlines_in(sequence)
+
+
+def _deadlines_in(sequence):
+    clock, fired, due, rung = Clock(), [], {}, []
+    timers = Timers(clock, {"waiting": 5.0}, lambda own, name: fired.append((clock.now, own)))
+    for call, own in sequence:
+        if call == "ring" and due.pop(own, None):
+            timers.ring(own.pair, "waiting")
+            rung.append((clock.now, own))
+        elif call != "ring":
+            if bool(getattr(timers, call)(own, "waiting")) != (call == "renew" and own in due):
+                yield "a renewal is misreported"
+            if (due.pop(own, None) and call == "renew") or call == "arm":
+                due[own] = clock.now + 5
+        clock.advance(1)
+    clock.now += 9  # as on a host that is blocked
+    yield from ["overdue timers are not reported"] * (timers.overdue() != len(due))
+    clock.advance(0)
+    yield from ["a timer does not fire once, on time"] * (fired != rung + [(at, own) for own, at in due.items()])
+
+
+def slices():
+    """Mass events follow each other at once, or after a pause in which the host has or has not run."""
+    for sequence in product(product((SLICE // 2 + 1, SLICE), ("at once", "blocked", "idle")), repeat=3):
+        clock, done, total, burst = Clock(), [], 0, 0
+        timers = Timers(clock, {}, None)
+        for count, pause in sequence:
+            if pause == "idle":
+                clock.advance(1)
+            clock.now += pause == "blocked"
+            burst, before = burst * (pause == "at once" or bool(clock.calls)), len(done)
+            timers.spread(done.append, range(total, total := total + count))
+            yield from ["a slice is too long, or ends early"] * (len(done) - before != min(count, SLICE - burst))
+            burst += len(done) - before
+        clock.advance(1)
+        yield from ["work is lost or reordered"] * (done != list(range(total)))
+
+
+def closed_connection():
+    """Between the quick retries of a peer, it refuses or accepts connections, or the question is settled."""
+    for sequence in product(("refuses", "accepts", "lost", "replaced", "stopped"), repeat=3):
+        clock, peer, misses, refusing = Clock(), PeerInstance("P0", Listing(0)), [], {}
+        rank = SimpleNamespace(host=clock, stopped=False)
+        retries = QuickRetries(rank, refusing.get, misses.append)
+        yield from ["the retries do not start once"] * ([retries.closed(peer), retries.closed(peer)] != [True, False])
+        for number, event in enumerate(sequence):
+            refusing[peer], peer.is_replaced, rank.stopped = event != "accepts", event == "replaced", event == "stopped"
+            peer.state = Peer("Lost" if event == "lost" else "Alive")
+            clock.advance(1)
+            goes_on = event == "refuses" or (event == "accepts" and not number)
+            if (len(misses), len(clock.calls)) != (sequence[: number + 1].count("refuses"), goes_on):
+                yield "a refusal is miscounted, or the retries end at the wrong time"
+            if not goes_on:
+                yield from ["only an open question is retried"] * (retries.closed(peer) != (event == "accepts"))
+                break
+
+
+def registry():
+    """Two instances of each of two ranks register and unregister."""
+    machine = Machine("registry", PROFILE)
+    for sequence in product(product((True, False), "ab", (0, 1)), repeat=4):
+        state, listed, is_served = Registry(), {}, False
+        for registers, name, epoch in sequence:
+            state, _ = machine.step(
+                state, *(("RankRegistered", (name, epoch, 2)) if registers else ("RankUnregistered", (name, epoch)))
+            )
+            if epoch >= listed.get(name, 0):
+                listed.pop(name, None)
+                listed |= {name: epoch} if registers else {}
+                is_served = len(listed) == 2 if registers else is_served and bool(listed)
+        answered = {
+            each for each in (None, *"abc") if machine.step(state, "RouteRequested", each)[1][0][0] == "AnswerRoute"
+        }
+        if dict(state.ranks) != listed or state.state != ("Empty", "Partial", "Ready")[len(listed)]:
+            yield "not exactly the newest instances are listed"
+        yield from ["an incomplete engine is served, or a draining one is not"] * (
+            answered != ({None, *listed} if is_served else set())
+        )
+
+
+def dp_entries():
+    """Two DP ranks register one room, repeatedly, while both TP ranks of each of two decodes ask for it."""
+    machine = Machine("dp_entry", PROFILE)
+    for order in set(permutations((0, 1, "a", "a", "b", "b"))):
+        table, unclaimed, given = DpTable(machine, PROFILE), [], {}
+        for event in order:
+            if event in (0, 1):
+                for _ in range(2):
+                    table.register((7, None), event, 0.0)
+                unclaimed.append(event)
+                table.rank((7, 0), None, 0.0)  # without an asker nothing is claimed
+                continue
+            if event not in given and unclaimed:
+                given[event] = unclaimed.pop()
+            yield from ["siblings disagree, or two decodes share an entry"] * (
+                table.rank((7, 0), event, 0.0) != given.get(event)
+            )
+
+
+def stage_verdicts():
+    """Two stages report in any order. Only changes go down the pipeline, and a failure has its cause."""
+    lives = (
+        [(WAITING, False, False), (SUCCESS, False, False)],
+        [(FAILED, False, False, "why"), (FAILED, True, True, "why")],
+    )
+    for stages, order in product(product(lives, repeat=2), set(permutations((0, 0, 1, 1)))):
+        verdicts, reports, causes, left = Verdicts(), [None, None], [], [*map(iter, stages)]
+        verdicts.watch(7, part := SimpleNamespace(failed_in_pipeline=causes.append))
+        for stage in order:
+            reports[stage], before = own_verdict(*next(left[stage])), part.verdict
+            for key, verdict in verdicts.changes({7: verdicts.merge(PROFILE, reports)}):
+                verdicts.apply(key, verdict)
+                yield from ["a verdict is repeated, or kept with its cause"] * (
+                    part.verdict[:2] == before[:2] or bool(part.verdict.cause)
+                )
+        has_failed = lives[1] in stages
+        if part.verdict[:2] != (FAILED if has_failed else SUCCESS, lives[0] not in stages) or set(causes) != set(
+            ["why"] * has_failed
+        ):
+            yield "the last verdict or its cause is wrong"
+
+
+MODELS = (
+    front_end,
+    room_claims,
+    channel,
+    pinned_blocks,
+    stopped_reads,
+    deadlines,
+    slices,
+    closed_connection,
+    registry,
+    dp_entries,
+    stage_verdicts,
+)

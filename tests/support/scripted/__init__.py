@@ -8,6 +8,6 @@ runtime's own ``RankGroup``.
 for each message, timer and call of a rank, and ``recounts`` compares its tables. The other modules list the cases.
 """
 
-from support.scripted import corners, variations
+from support.scripted import corners, schedules, variations
 
-FAMILIES = (*variations.ALL, *corners.FAMILIES, *variations.FAMILIES)
+FAMILIES = (*variations.ALL, *corners.FAMILIES, *schedules.FAMILIES, *variations.FAMILIES)

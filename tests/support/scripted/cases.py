@@ -49,6 +49,7 @@ class Case:
     facts: Sequence[tuple[float, Callable]] = ()  # likewise, and must return a true value
     host: Mapping = field(default_factory=dict)  # replaces methods of the simulated host
     most: Mapping[str, int] = field(default_factory=dict)  # start of a message's name or route -> its limit per link
+    sends: Sequence[tuple] = ()  # a rank, such a start, two times, and exactly how many it sends between them
     silent_from: float = NEVER  # no message or HTTP request is sent later
     limits: Mapping[str, int] = field(default_factory=dict)  # smaller constants of statemachine/
     stops: tuple = ()  # an engine, the function before whose call it stops, and whether its process exits too
@@ -116,14 +117,17 @@ def _of_traffic(case: Case, sent: list[tuple]) -> Iterator[str]:
     for start, limit in case.most.items():
         counts = Counter(each[1:] for each in sent if each[1].startswith(start) and each[0] >= START_S)
         yield from (f"{count} of {link}, expected at most {limit}" for link, count in counts.items() if count > limit)
+    for node, start, first, last, count in case.sends:
+        times = [round(t - START_S, 3) for t, name, sender, _ in sent if sender == node and name.startswith(start)]
+        if sum(first <= t < last for t in times) != count:
+            yield f"{node} sends {start} at {times[-12:]}, expected {count} from {first} to {last} s"
     if sent[-1][0] > START_S + case.silent_from:
         yield f"{sent[-1][1]} at {sent[-1][0] - START_S:.2f} s, expected nothing after {case.silent_from:g} s"
 
 
 def _of_trace(cluster: ScriptedCluster, events: list) -> Iterator[str]:
     """Each engine ends healthy, and the trace has each page, route and fence that a request has used."""
-    health = {each.node: each.healthy for each in events if isinstance(each, trace.HealthReported)}
-    yield from (f"{name} has recovered, and does not report healthy" for name in health if not health[name])
+    yield from (f"{name} does not report healthy again" for name, is_well in cluster.health.items() if not is_well)
     seen = Counter(getattr(each, "fact", type(each).__name__) for each in events)
     for event, step in (("Addressed", "MetadataSent"), ("Fenced", "WritesRefused"), ("Reserved", "PagesReserved")):
         if seen[event] < seen[step]:

@@ -125,6 +125,7 @@ class CheckedHost:
 
     def send(self, node, to, message):
         self._needs(self._is_due(to, message), f"or wrong {message}")
+        self.worker.require(any(each.name == to for each in self.met), f"{to} gets a message, and never a heartbeat")
         self.counts[type(message).__name__] += 1
         self.cluster.sent(to, message)
         self.world.send(node, to, message)

@@ -12,6 +12,7 @@ from kvpoll.runtime import DecodeTransfer, KVPoll, RankGroup
 from kvpoll.sim.schedulers.worker import Job, Worker, rank_config
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.engines import DecodeEngine, PrefillEngine
+from kvpoll.spec.trace import HealthReported
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
@@ -148,6 +149,7 @@ class Part(Job):
         self.worker.later(self.leg.device_s, lambda: done.append(work()))
 
         def is_done():
+            self.worker.require(not self.rank.stopped, "a stopped rank queries the device")
             if done and self.leg.device_fails:
                 raise RuntimeError("the device has failed")
             return bool(done)
@@ -219,12 +221,16 @@ class ScriptedWorker(Worker):
         """The rank has traced a step. The client must get the same news."""
         if event.poll_after != event.poll_before:
             self.untold_polls.append((event.incarnation.room, event.poll_after, event.cause))
+            if (event.role, event.poll_after) == ("sender", "Failed"):
+                self.rank.host.counts["failed"] += 1
         if event.fact == "DeadlineReached":
             self.require(self.rank.host.counts[f"deadline_{event.detail}"], "a timeout is not counted")
         self._audit_soon()
 
     def receive(self, message):
+        before = dict(self.rank.rooms)
         super().receive(message)
+        self.require(not self.rank.stopped or before == self.rank.rooms, "a stopped rank handles a message")
         self._audit_soon()
 
     def _audit_soon(self):
@@ -240,6 +246,7 @@ class ScriptedWorker(Worker):
         is_well = self.condition == (False, False, False, "Registered", False)
         self.require(self.health == self.reported_health == is_well, "the health is wrong, or was not announced")
         self.require(not self.untold_polls, "the client has missed a change of a poll")
+        self.require(rank.host.counts["failed"] == rank.host.counts["abandoned"], "failed writes are not cancelled")
         is_busy = any(each.lent or not each.is_released for each in self.jobs.values())
         self.require(not rank.is_drained or (rank.is_draining and not is_busy), "the rank is drained too early")
         for room in () if self.engine.counts_attempts else {*self.upcoming, *rank.rooms}:
@@ -259,7 +266,7 @@ class ScriptedWorker(Worker):
         """Make a call after a delay, if the rank still runs."""
 
         def call():
-            if not self.rank.timers.stopped:
+            if not self.rank.stopped:
                 function(*arguments)
                 self.host.cluster.wake(self)
 
@@ -321,6 +328,8 @@ class ScriptedWorker(Worker):
         self.require(self._condition != self.condition or self.rank.is_draining, "needless health event")
         self.reported_health, self._condition = self.health, self.condition
         super().health_changed()
+        is_well = all(each.health for each in self.engine.workers.values())
+        self.require(self.host.cluster.health[self.engine.name] == is_well, "the engine misreports its health")
 
 
 class _Scripted:
@@ -341,7 +350,8 @@ class ScriptedCluster(Cluster):
 
     def __init__(self, world, stops):
         super().__init__(world)
-        self.stops, self.messages = stops, []
+        self.stops, self.messages, self.health = stops, [], {}
+        world.stream.subscribe(HealthReported, lambda event: self.health.update({event.node: event.healthy}))
         self.ended, self.freed, self._awake, self.found = {}, {}, set(), []
 
     def make_prefill(self, number):

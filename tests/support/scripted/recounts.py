@@ -92,7 +92,8 @@ def _of_sender(rank) -> Comparisons:
     yield "decode ranks without a room", {*decodes.destinations, *decodes.askers, *decodes.waiters} - rooms.keys(), NONE
     attempts = rank.attempts
     yield "attempts without a room", {*attempts.uses, *attempts.noted_s, *attempts.rejected} - set(rank.rooms), NONE
-    yield "uses of rooms that are not remembered", [each for each, uses in attempts.deleted.items() if not uses], []
+    if attempt_numbers.FORGOTTEN_MAX > 1:
+        yield "uses of rooms that are not remembered", attempts.deleted.keys() - rank.numbers._forgotten, NONE
     computing = {pair for pair, entry in rank.entries.items() if entry.is_computing}
     working = {pair[0] for pair in computing & rooms.keys() if rooms[pair].poll == "Bootstrapping"}
     working |= {pair[0] for pair, local in rooms.items() if local.poll in TIMED_POLLS["transfer"]}
@@ -126,6 +127,11 @@ def _of_backlog(rank) -> Comparisons:
 def _of_rows(rank) -> Comparisons:
     rows, writes = rank.rows, rank.rows.in_use.values()
     yield "aux rows that do not exist", rows.in_use.keys() - range(rows.size), NONE
+    yield (
+        "aux rows that are lost",
+        sorted([*rows.in_use, *rows._returned]),
+        list(range(len(rows.in_use) + len(rows._returned))),
+    )
     yield "aux rows by decode", rows._held_by, dict(Counter(each.user for each in writes))
     waiting = [each for queue in rows.waiting.values() for writes in queue.values() for each in writes]
     yield "writes that wait for a row", rows.waiting_count, len(waiting)
@@ -136,6 +142,9 @@ def _of_rows(rank) -> Comparisons:
 def _of_receiver(rank) -> Comparisons:
     endings, rooms = rank.endings, {room.incarnation: room.local for room in rank.rooms.values()}
     yield "routes without a room", rank.routes.keys() - {own.pair for own in rooms}, NONE
+    for endpoints in rank.finder._endpoints.values():
+        peers = filter(None, map(rank.peers.find, endpoints, endpoints.values()))
+        yield "cached routes to lost peers", [e.name for e in peers if e.is_replaced or e.state.state == "Lost"], []
     yield "pages in use", rank._taken, {page for pages in rank.held.values() for page in pages}
     unknown = {own for own, each in endings.states.items() if each.state == "Unknown"}
     yield "scheduled keep-alives", set(endings.backoff.due), unknown
