@@ -33,21 +33,22 @@ unexport PYTHONDONTWRITEBYTECODE
 .PHONY: help demo example test test-slow test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants scripted generated reductions tlc clean site
 
 help::
+	@echo 'Develop:'
+	@echo '  make test             lint, type checks and the quick tests (ARGS="-k lease" selects, WORKERS=2)'
+	@echo '  make test-slow        the slow tests that make test leaves out (same ARGS and WORKERS)'
+	@echo '  make lint             ruff check, ruff format --check, import-linter, mypy --strict'
+	@echo '  make format           apply the fixes and formatting of ruff'
+	@echo '  make docs matrix      regenerate the manual and the matrix after a change to the protocol'
+	@echo '  make clean            remove caches and build output (.venv stays; make test reinstalls into it)'
+	@echo
 	@echo 'Try it:'
 	@echo '  make demo             install what the demo needs and run it'
 	@echo '  make example          prefill and decode on transformers, on the CPU (MODEL= names another model or a folder)'
 	@echo '  make serve-vllm       serve with two vLLM servers on the CPU through kvpoll, and kill one'
 	@echo '  make serve-sglang     the same with two SGLang servers'
 	@echo
-	@echo 'Develop:'
-	@echo '  make test             lint, type checks and the quick tests (ARGS="-k lease" selects, WORKERS=2)'
-	@echo '  make test-slow        the slow tests that make test leaves out (same ARGS and WORKERS)'
-	@echo '  make lint             ruff check, ruff format --check, import-linter, mypy --strict'
-	@echo '  make format           apply the fixes and formatting of ruff'
-	@echo '  make test-pythons     the wheel in Python 3.11 to 3.14 from conda-forge (needs micromamba; PYTHONS=3.14 selects)'
-	@echo '  make clean            remove caches and build output (.venv stays; make test reinstalls into it)'
-	@echo
 	@echo 'Test with real engines and transports:'
+	@echo '  make test-pythons     the wheel in Python 3.11 to 3.14 from conda-forge (needs micromamba; PYTHONS=3.14 selects)'
 	@echo '  make engines          the tests that need the real SGLang, Mooncake or NIXL, in .venv-sglang'
 	@echo '  make test-vllm        test the vLLM adapter with real servers'
 	@echo '  make test-sglang      test the SGLang adapter with real servers'
@@ -83,7 +84,7 @@ help::
 	@echo '  make site             build the manual as a website with search, into out/site; fails on a broken link'
 	@echo '  make docs             generate docs/protocol.md, docs/diagrams, docs/commands.md and the tables of races, defects and hooks'
 	@echo '  make figures          draw every race before and after its fix, into reports/figures (needs chromium)'
-	@echo '  make matrix           check every invariant under every profile, into reports/matrix.md (30 minutes)'
+	@echo '  make matrix           check every invariant under every profile, into reports/matrix.md (an hour of CPU time)'
 	@echo '  make bench            benchmark kvpoll against other tools (ARGS="steps" selects parts)'
 	@echo '  make incidents        every incident on both engines, with kvpoll and built-in connectors (over an hour)'
 	@echo '  make day              an ordinary day on both engines, beside the built-in connectors, into reports/day.md'
