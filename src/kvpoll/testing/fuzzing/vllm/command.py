@@ -16,6 +16,8 @@ def serve_command(
     """arguments: fields of ``EngineArgs``. transfer: the ``--kv-transfer-config``."""
     words = [f"{name}={value}" for name, value in {**VARIABLES, **(variables or {})}.items()]
     words += ["vllm", "serve", "MODEL"]
+    if isinstance(draft := arguments.get("speculative_config"), dict):
+        arguments = {**arguments, "speculative_config": draft | {"model": "DRAFT_MODEL"}}
     for name, value in {**arguments, "kv_transfer_config": transfer}.items():
         flag = name.replace("_", "-")
         if isinstance(value, bool):
