@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from campaigns import campaigns
+from end_to_end import serving
 from engines import busy_prefill, engines
 from exploring import exploring
 from fleet import fleet
@@ -38,6 +39,7 @@ from kvpoll.commands.screen import HOLDS, Screen, plural
 from kvpoll.spec.source import BadInput, nearest
 
 PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
+    "serving": serving,
     "steps": steps,
     "simulation": simulation,
     "exploring": exploring,
@@ -75,6 +77,8 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--rounds", metavar="N", type=counted, default=3, help="report the median of N rounds (default: 3)"
     )
+    text = f"send N requests in each run of the part serving (default: {Rounds().requests})"
+    parser.add_argument("--requests", metavar="N", type=counted, default=Rounds().requests, help=text)
     parser.add_argument("--trace", metavar="FILE", help="simulate this recorded workload, in the Mooncake format")
     parser.add_argument("--save", action="store_true", help="save the results in reports/ and docs/benchmarks.md")
     parser.add_argument("--out", metavar="FILE", help="also write the results to this file, as JSON")
@@ -89,7 +93,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     for name in dict.fromkeys(arguments.parts) or PARTS:
         rounds = 1 if name in MEASURED_ONCE else arguments.rounds
         with screen.status(f"measuring {name}") as tell:
-            rows = list(PARTS[name](Rounds(rounds, arguments.trace, tell)))
+            rows = list(PARTS[name](Rounds(rounds, arguments.trace, tell, arguments.requests)))
         found[name] = {"on": machine(), "rounds": rounds, "rows": rows}
         if not arguments.json:
             screen.say(title(name, found[name]), "bold")
@@ -98,7 +102,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.json:
         screen.json(found)
     else:
-        screen.say(" ".join(["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds)]))
+        more = ["--requests", str(arguments.requests)] * ("serving" in found)
+        screen.say(" ".join(["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds), *more]))
     if arguments.out:
         with open_to_write(Path(arguments.out)) as file:
             json.dump(found, file)

@@ -40,11 +40,14 @@ def number(value: float) -> str:
 
 
 class Rounds(NamedTuple):
-    """How often everything is measured, the recorded workload to use, and what hears of the progress."""
+    """How often everything is measured, the recorded workload to use, the progress callback, and the length of a
+    run of ``serving``.
+    """
 
     count: int = 1
     trace: str | None = None
     tell: Callable[[str], None] = lambda text: None
+    requests: int = 20
 
     def medians(self, subjects: Mapping[str, Callable[[], float]]) -> dict[str, float]:
         """Measure all subjects in turn, in every round; four significant digits, for the rest is noise."""

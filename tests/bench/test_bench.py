@@ -8,10 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import bench
+import end_to_end
 import handshakes
 import long_prompts
 import peers
 import pytest
+import scheduler_cost
 import simulation
 import steps
 import transfers
@@ -137,13 +139,29 @@ def test_a_part_that_runs_once_reports_one_round(
     assert json.loads(capsys.readouterr().out)["long-prompts"]["rounds"] == 1
 
 
-@pytest.mark.parametrize("part", ["engines", "busy-prefill"])
+@pytest.mark.parametrize("part", ["engines", "busy-prefill", "serving"])
 def test_vllm_without_nixl_is_not_started(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / ".venv-vllm/bin").mkdir(parents=True)
     (tmp_path / ".venv-vllm/bin/python").touch()
     monkeypatch.setattr("engines.HOUSE", tmp_path)
     row = next(bench.PARTS[part](Rounds()))
     assert row.value is None and row.note.endswith("make .venv-vllm/nixl/.unpacked")
+
+
+def test_serving_compares_the_runs_of_each_round_and_wants_less_time_and_more_throughput() -> None:
+    keys = [*end_to_end.FIGURES, "completed"]
+    ours, theirs = ([dict.fromkeys(keys, value) for value in runs] for runs in ((11, 20, 60), (10, 40, 50)))
+    first, *_, throughput, _ = (row.cells[1:] for row in end_to_end.rows("", ours, theirs))
+    note = "0.50x to 1.20x; kvpoll 20 ms (11 to 60), built-in 40 ms (10 to 50)"
+    assert first == ["1.1x", "at most 1x: NOT reached", note] and throughput[1] == "at least 1x: reached"
+
+
+def test_a_scheduler_figure_adds_both_sides_and_names_each() -> None:
+    figures = ("gil_ms", "steps", "bytes")
+    taken = [[[dict.fromkeys(figures, value) for value in sides] for sides in ((1, 2), (6, 3))]]
+    rows = [scheduler_cost.row("", figure, None, taken) for figure in figures]
+    assert [row.cells[1] for row in rows] == ["3x", "1.5x", "9 bytes"]
+    assert rows[0].note == "prefill 6, decode 3 ms; built-in 1 and 2 ms"
 
 
 def test_the_page_shows_the_committed_figures() -> None:

@@ -1,0 +1,54 @@
+"""What a client sees: each engine's own serving benchmark through its router (``tests/engines/serving.py``)."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from statistics import median
+from typing import Final
+
+import engines
+from measured import Rounds, Row, number
+
+TITLES: Final = {"vllm": "vLLM over NIXL", "sglang": "SGLang over Mooncake"}
+ROUTERS: Final = ".venv-sglang/.deployments"
+FIGURES: Final = {
+    "median_ttft_ms": "median time to first token",
+    "p99_ttft_ms": "p99 time to first token",
+    "median_itl_ms": "median time between tokens",
+    "p99_itl_ms": "p99 time between tokens",
+    "output_throughput": "throughput",
+}
+"""By their keys in the results of both engines."""
+
+Runs = list[dict[str, float]]
+
+
+def serving(rounds: Rounds) -> Iterator[Row]:
+    """Each figure beside that of the built-in connector."""
+    for engine, title in TITLES.items():
+        has_routers = (engines.HOUSE / ROUTERS).exists()
+        if note := engines.not_installed(engine) or ("" if has_routers else f"not installed: make {ROUTERS}"):
+            yield Row(title, None, "x", note=note)
+            continue
+        rounds.tell(f"{title}: four servers and two routers, some minutes")
+        download = [engines.HOUSE / f".venv-{engine}/bin/python", "-c", "import guides; guides.download()"]
+        subprocess.run(download, cwd=engines.HOUSE / "tests/engines", check=True)
+        yield from rows(
+            title, *engines.run_script(engine, "serving.py", engine, str(rounds.count), str(rounds.requests))
+        )
+
+
+def rows(title: str, ours: Runs, theirs: Runs) -> Iterator[Row]:
+    """The two runs of a round have the same requests, so a figure is the median of the rounds' ratios."""
+    for key, what in FIGURES.items():
+        one, two = ([run[key] for run in runs] for runs in (ours, theirs))
+        ratios = [each / other for each, other in zip(one, two, strict=True)]
+        unit, target = ("ms", {"most": 1}) if key.endswith("_ms") else ("tokens/s", {"least": 1})
+        note = f"{min(ratios):.2f}x to {max(ratios):.2f}x; kvpoll {spread(one, unit)}, built-in {spread(two, unit)}"
+        yield Row(f"{title}: {what}", round(median(ratios), 2), "x", note=note, **target)
+    yield Row(f"{title}: requests in each run", ours[0]["completed"], "")
+
+
+def spread(values: list[float], unit: str) -> str:
+    return f"{number(median(values))} {unit} ({number(min(values))} to {number(max(values))})"
