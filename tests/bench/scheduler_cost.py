@@ -37,8 +37,8 @@ FIGURES = {
 }
 OF_DECODE = ("hand_over_ms", "steps")
 COUNTS = ("bytes", "polls")
-ABSOLUTE = (*COUNTS, "input_ms")
-"""Figures that are not ratios, since a built-in connector may have none."""
+ABSOLUTE = (*COUNTS, "input_ms", "steps")
+"""Figures that are not given as ratios."""
 
 
 class Load(NamedTuple):
@@ -60,17 +60,18 @@ class Load(NamedTuple):
     def __str__(self):
         words = [f"{self.tokens:,} {'scattered ' * self.is_scattered}tokens"]
         words += [f"{self.at_once} at once" if self.at_once > 1 else f"{self.per_s} a second"] * bool(self.per_s)
+        words += [f"steps of {self.step_s * 1e3:g} ms"] * (self.step_s != self._field_defaults["step_s"])
         return ", ".join(words + [f"{self.switch_s * 1e3:g} ms switch interval"] * bool(self.switch_s))
 
 
 CALM, BUSY = Load(512, 20), Load(512, 200, length_s=1)
-COUNTED = Load(512, 10, length_s=1, step_s=0.05, counts_bytes=True)
+COUNTED = Load(512, 5, step_s=0.2, counts_bytes=True)
 WAITING = Load(512, 4, length_s=0.5, event_s=0.05)
 SHORT, LONG = Load(512, switch_s=0.005), Load(8192, is_scattered=True, switch_s=0.005)
 CASES = {
     "sglang": [
-        ("nixl", COUNTED, {"steps": 1, "bytes": 1000}),
-        ("nixl", CALM, {"gil_ms": 2.7}),
+        ("nixl", COUNTED, {"steps": 2, "bytes": 1000}),
+        ("nixl", CALM, {"gil_ms": 2.7, "steps": None}),
         ("nixl", BUSY, {"gil_ms": None}),
         ("nixl", WAITING, {"polls": None}),
         ("nixl", WAITING._replace(per_s=128, at_once=32), {"polls": None}),
@@ -83,8 +84,8 @@ CASES = {
         ("mooncake", LONG, {"hand_over_ms": 0.6}),
     ],
     "vllm": [
-        ("nixl", COUNTED, {"steps": 1, "bytes": 1000}),
-        ("nixl", CALM, {"gil_ms": 3}),
+        ("nixl", COUNTED, {"steps": 3, "bytes": 1000}),
+        ("nixl", CALM, {"gil_ms": 3, "steps": None}),
         ("nixl", BUSY, {"gil_ms": None}),
         ("nixl", Load(8192, 20, step_s=0.025), {"hooks_ms": 2, "pickling_ms": 2, "input_ms": None, "gil_ms": None}),
     ],

@@ -160,7 +160,7 @@ def test_a_scheduler_figure_adds_both_sides_and_names_each() -> None:
     figures = ("gil_ms", "steps", "bytes")
     taken = [[[dict.fromkeys(figures, value) for value in sides] for sides in ((1, 2), (6, 3))]]
     rows = [scheduler_cost.row("", figure, None, taken) for figure in figures]
-    assert [row.cells[1] for row in rows] == ["3x", "1.5x", "9 bytes"]
+    assert [row.cells[1] for row in rows] == ["3x", "3", "9 bytes"]
     assert rows[0].note == "prefill 6, decode 3 ms; built-in 1 and 2 ms"
 
 

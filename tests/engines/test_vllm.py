@@ -163,10 +163,10 @@ def schedulers_half(extra: dict[str, str]) -> Any:
         parallel_config=SimpleNamespace(data_parallel_index=1, **sizes),
         speculative_config=None,
         lora_config=None,
+        cache_config=SimpleNamespace(),
         model_config=SimpleNamespace(enable_sleep_mode=False, is_multimodal_model=False, enable_prompt_embeds=False),
         num_prefill_lookahead_tokens=0,
     )
-    config.cache_config = SimpleNamespace()
     return KvpollConnector(config, None, SimpleNamespace(kv_cache_groups=[]))
 
 

@@ -250,8 +250,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
                 with logged("planning a step"):
                     half.scheduled(scheduler_output.num_scheduled_tokens)
         with logged("describing a step"):
-            self.orders.has_forward = scheduler_output.total_num_scheduled_tokens > 0
-            self.orders.is_paused = self.scheduler.is_paused
+            if not scheduler_output.total_num_scheduled_tokens:
+                self.orders.has_forward, self.orders.is_paused = False, self.scheduler.is_paused
             if self.pause.is_long:
                 self.loads.decline_queued()
         return self.orders.take()
@@ -398,7 +398,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only after it."""
         super().bind_connector_metadata(connector_metadata)
-        if self.receiver is not None and (connector_metadata.has_forward or not connector_metadata.is_paused):
+        if self.receiver is not None and not connector_metadata.is_paused:
             self.receiver.progressed()
         if self.sender is not None:
             self.sender.progressed()  # also in a pause, which ends only when decode has fetched all blocks
@@ -474,9 +474,11 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained()
     def get_kv_connector_stats(self) -> Stats | None:
+        if not self.workers or self._is_asleep:
+            return None
         unpins = self.receiver is not None and self.receiver.loads.unpin
         with_gauges = bool(unpins) or time.monotonic() >= self._stats_due_s
-        if not self.workers or self._is_asleep or not (with_gauges or self._are_counters_due):
+        if not (with_gauges or self._are_counters_due):
             return None
         self._are_counters_due = False
         if with_gauges:

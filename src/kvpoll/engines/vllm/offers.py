@@ -149,12 +149,16 @@ class Offers:
 
     def _blocks(self, offer: Offer, lists: Any) -> kinds.Blocks:
         null, found = self.null_block, self._of_prompt(lists, offer.tokens)
+        if found == offer.blocks:
+            return found
         return [[number for number in group if number != null] if null in group else group for group in found]
 
 
 def _ends_with(offered: kinds.Blocks, kept: kinds.Blocks) -> bool:
     """Has vLLM kept the offered blocks, except for those that have left a window?"""
-    return all(before[len(before) - len(after) :] == after for before, after in zip(offered, kept, strict=True))
+    return offered == kept or all(
+        before[len(before) - len(after) :] == after for before, after in zip(offered, kept, strict=True)
+    )
 
 
 def without_room(request: Any) -> dict[str, Any] | None:

@@ -139,6 +139,6 @@ def _list(given: dict[str, Any], key: str) -> list[Any]:
 
 
 def _is_whole(given: Any) -> bool:
-    is_digits = type(given) is str and re.fullmatch(r"[0-9]{1,20}", given) is not None
+    is_digits = type(given) is str and len(given) <= 20 and given.isascii() and given.isdigit()
     is_exact = type(given) is float and given.is_integer() and given < FLOAT_EXACT_MAX
     return type(given) is int or is_digits or is_exact

@@ -39,7 +39,7 @@ class Pause:
     @property
     def is_long(self) -> bool:
         """Is the scheduler paused, and has been for long?"""
-        return time.monotonic() >= self._long_from_s
+        return self._timer is not None and time.monotonic() >= self._long_from_s
 
     def _set_and_follow(self, set_state: Any, *arguments: Any, **more: Any) -> None:
         set_state(*arguments, **more)

@@ -67,14 +67,14 @@ def digest(request: Any, tokens: int, media: Sequence[Item], told: str = "") -> 
 
     told: prefill's ``adapter``, if it is known. Decode's own files need not be like prefill's.
     """
+    prompt, early = request.prompt_token_ids or (), getattr(request, "kvpoll_digest", None)
+    if early is not None and not media and early.prompt is prompt and early.tokens == tokens <= len(prompt):
+        return bytes(early.digest)
     more: list[str | bytes] = [each.hash for each in media if each.offset < tokens and each.hash != EMBEDDINGS]
     if releases.lora(request) is not None:
         more.append(told or adapter(request))
     if releases.embeddings(request) is not None:
         more.append(request.prompt_embeds[:tokens].contiguous().view(torch.uint8).numpy().tobytes())
-    prompt, early = request.prompt_token_ids or (), getattr(request, "kvpoll_digest", None)
-    if early is not None and not more and early.prompt is prompt and early.tokens == tokens <= len(prompt):
-        return bytes(early.digest)
     return identity.digest(prompt if len(prompt) == tokens else prompt[:tokens], more)
 
 

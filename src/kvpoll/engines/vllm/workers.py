@@ -40,7 +40,7 @@ class Orders(KVConnectorMetadata):
     duplicates: acknowledges ``Quarantine.duplicates``.
 
     give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
-    adapters: of the requests in ``admit`` and ``receive`` that have one.
+    adapters: of the requests in ``admit`` and ``receive`` that have one. is_paused: only without a forward pass.
     """
 
     admit: dict[str, int] = field(default_factory=dict)
