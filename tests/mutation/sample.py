@@ -108,7 +108,7 @@ def main() -> int:
     parser.add_argument(
         "--only", action="append", metavar="TEXT", help="draw from the mutants whose name has this text"
     )
-    parser.add_argument("--budget", type=float, default=30, help="CPU seconds for each mutant and kind of check")
+    parser.add_argument("--budget", type=float, default=20, help="CPU seconds for each mutant and kind of check")
     parser.add_argument("--no-unit-tests", action="store_true", help="only simulate and explore")
     parser.add_argument("--out", type=Path, default=Path("out/mutants"), help="the folder for the results")
     given, switches = parser.parse_args(), instrumented()

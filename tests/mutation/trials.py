@@ -113,14 +113,15 @@ def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> l
 def first_catch(switches: Switches, mutant: int, checks: Mapping[str, tuple[Check, Baseline]]) -> str:
     """The first of these checks that fails with a mutant, as "check: problem"; or "" if the mutant survives.
 
-    A failure counts only if the check also fails alone, and passes again without the mutant.
+    A failure counts only if the check also fails alone, and passes again without the mutant. Alone it gets more
+    time, since it may have to import what others had imported for its baseline.
     """
 
     def problems(names: list[str], active: int | None) -> Iterator[str]:
         def run() -> Iterator[str]:
             switches.active = active
             for check, unchanged in map(checks.get, names):
-                if problem := _problem_of(check, 3 + 10 * unchanged.cpu_s):
+                if problem := _problem_of(check, (20 if len(names) == 1 else 3) + 10 * unchanged.cpu_s):
                     yield problem
                     return
                 yield ""

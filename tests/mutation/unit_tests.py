@@ -12,7 +12,7 @@ from mutation.trials import Check
 
 FILES = (
     "cover/statemachine/test_*.py",
-    "cover/spec/test_spec.py",
+    "cover/spec/test_*.py",
     "cover/sim/schedulers/test_*.py",
     "cover/sim/simulator/test_sim_[bcdfnt]*.py",  # test_sim_run.py compares traces
     "cover/runtime/endpoint/test_*.py",

@@ -237,6 +237,7 @@ def registry():
                 listed.pop(name, None)
                 listed |= {name: epoch} if registers else {}
                 is_served = len(listed) == 2 if registers else is_served and bool(listed)
+        yield from ["an empty server still counts registrations"] * bool(state.puts and not listed)
         answered = {
             each for each in (None, *"abc") if machine.step(state, "RouteRequested", each)[1][0][0] == "AnswerRoute"
         }

@@ -9,6 +9,7 @@ from kvpoll.sim.simulator.run import Run
 from kvpoll.spec import trace
 from kvpoll.spec.protocol import load
 from kvpoll.spec.vocabulary import Incarnation
+from kvpoll.statemachine.decisions import awaits_prefill
 from kvpoll.statemachine.machine import Local, Machine, Room, RoomMachine
 from kvpoll.statemachine.roles import Attempt, Peer
 
@@ -44,6 +45,10 @@ def test_a_step_that_was_taken_before_reads_no_row():
     first = list(steps())
     with mock.patch.object(Machine, "_apply", side_effect=AssertionError):
         assert list(steps()) == first
+
+
+def test_prefills_answer_is_sent_only_to_a_router_that_uses_it():
+    assert awaits_prefill(load().profile("reference+router-waits-for-both-legs")) and not awaits_prefill(REFERENCE)
 
 
 def test_no_event_of_a_request_is_built_without_a_subscriber():

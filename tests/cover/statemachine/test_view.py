@@ -254,3 +254,13 @@ def test_the_librarys_own_diagrams_work() -> None:
     drawn = view.machine.get_graph().draw(None)
     assert "Bootstrapping --> WaitingForInput: DestinationRegistered [arrival_completes]" in drawn
     assert "Announced --> Failed: RequestOpened [abort_was_asked]" in drawn
+
+
+def test_callbacks_are_registered_by_name_and_a_wrong_name_is_refused() -> None:
+    profile, seen = load().profile("reference"), []
+    names = ("before_state_change", "on_enter_Bootstrapping", "after_state_change")
+    view = as_transitions("sender", profile, **{name: lambda event, name=name: seen.append(name) for name in names})
+    view.offer("RequestOpened", 1)
+    assert tuple(seen) == names
+    with pytest.raises(BadInput, match="unknown callback"):
+        as_transitions("sender", profile, on_enter_Nothing=print)

@@ -2,8 +2,9 @@
 
 from itertools import product
 
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Listing
-from kvpoll.statemachine.ranks.messages import Abort
+from kvpoll.statemachine.ranks.messages import Abort, WriteRequest
 from support.scripted.cases import COUNTING, NEVER, SHAPES, Case, D, P, fault
 from support.scripted.corners import LOOKUP, TWO, UNCOUNTED, counted, late, on
 from support.scripted.engines import FIRST_ROOM, Leg
@@ -438,7 +439,60 @@ def wrong_partners():
     yield Case("a use just after a later orphan waits for its own request", legs, UNCOUNTED)
 
 
+def odd_moments():
+    hangs, legs = (
+        [on("P0", 0, lambda rank: rank.progressed())],
+        [P("aborted", abort_at=0.1), D("aborted", 126, at=125, wait_s=50)],
+    )
+    yield Case("a hung prefill still reports a failure", legs, calls=hangs)
+    ended, crash = [on("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))], [fault("rank_crash", "P0", 1, 3)]
+    yield Case(
+        "a successor is told once and again for the gap in its serials",
+        [P("", gap_s=9), D("prefill_.*", 1.3)],
+        TCP,
+        crash,
+        calls=ended,
+        host=MOVES,
+        sends=[("D0", "Abort", 2, 99, 2)],
+    )
+    drain, empty = [on("P0", 0, lambda rank: rank.drain())], [on("P0", 2, lambda rank: not any(rank.kept().values()))]
+    yield Case(
+        "a drain keeps nothing of a rejected request",
+        [P("endpoint_draining", 1.1, at=1)],
+        UNCOUNTED,
+        calls=drain,
+        facts=empty,
+        breaks=["R1"],
+    )
+    own = Incarnation(*ROOM, 0)
+    asks = [on("D0", 1, lambda rank: rank.receive(WriteRequest(own, "P0", own)))]
+    yield Case(
+        "no grant before the pages are published", [P(by=2.2), D(by=2.2, wait_s=2)], calls=asks, most={"WriteGrant": 0}
+    )
+    evicts = [on("P0", 1, lambda rank: (rank.drain(), rank.deliver("RoomEvicted", own._replace(room=FIRST_ROOM + 2))))]
+    legs = [D("never_opened", 1.1), D("aborted", room=2, at=0.05, abort_at=0.1)]
+    yield Case(
+        "a room is evicted between two slices of a drain",
+        legs,
+        calls=evicts,
+        limits={"ranks.timers.SLICE": 1},
+        breaks=["R1"],
+    )
+    legs = [P("aborted", 1.1, gap_s=9), D("aborted", 1.1, abort_at=1), D("room_in_use", 1.02, at=1.001, attempt=1)]
+    yield Case("no retry waits for a request that the engine still holds", legs)
+    legs = [*served(0), D(at=1, by=4.3), Leg("D1", "room_in_use", 2.2, at=2), P(at=4, by=4.3)]
+    faults = [fault("rank_crash", "D1", -2, 0.1), fault("message_delay", "D0/tp1", 0.9, 1, delay_s=2.0)]
+    yield Case(
+        "another group's rank comes before a slow sibling",
+        legs,
+        {"decode": {"count": 2, "tp": 2}},
+        faults,
+        breaks=["L2"],
+    )
+
+
 FAMILIES = (
+    odd_moments,
     tombstones,
     deleted_rooms,
     keep_alives,
