@@ -184,8 +184,7 @@ test-gpu:
 	@'$(PYTHON)' -c 'import site; print(*(f"import site; site.addsitedir({each!r})" for each in site.getsitepackages()), sep="\n")' \
 	    > "$$($(GPU)/bin/python -c 'import site; print(site.getsitepackages()[0])')/engine.pth"
 	@$(GPU)/bin/python -m pip install -qq --disable-pip-version-check -e '.[test,torch]'
-	@$(GPU)/bin/python tests/gpu/every_transport.py $(ARGS)
-	@$(GPU)/bin/python -P -m pytest tests/gpu
+	@$(GPU)/bin/python tests/gpu/every_transport.py --pytest $(ARGS)
 
 backends: $(SGLANG)/.installed $(SGLANG)/releases/1.0.1/.unpacked
 	@$(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)

@@ -7,7 +7,7 @@ from every_transport import main
 
 
 @pytest.mark.slow
-def test_it_checks_what_is_available_and_names_what_is_not(capsys):
-    assert main(["tcp", "cuda_ipc", "--devices", "cpu", "cpu", "--mib", "8", "--tp", "2:1"]) == 0
-    _, tcp, cuda_ipc = capsys.readouterr().out.splitlines()
-    assert tcp.startswith("tcp, TP 2:1: every byte right") and cuda_ipc.startswith("cuda_ipc, TP 2:1: not available")
+def test_it_checks_a_transport_and_fails_for_a_named_one_that_cannot_run(capsys):
+    assert main(["tcp", "cuda_ipc", "--devices", "cpu", "cpu", "--mib", "8", "--tp", "2:1", "--only-bytes"]) == 1
+    *_, tcp, cuda_ipc, verdict, _ = capsys.readouterr().out.splitlines()
+    assert "every byte right" in tcp and "needs GPUs" in cuda_ipc and verdict == "FAILED: 1 ok, 1 failed"

@@ -130,7 +130,7 @@ def test_vllms_gb200_recipe_reads_fabric_memory_over_nvlink(hosts):
 @pytest.mark.long
 def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
     hosts.at_startup(EMULATOR, **GB200, UCX_CUDA_IPC_CACHE="y")
-    [pair] = hosts.as_vllm("--limit-s", "20", "--options", '{"fence": null}', keep_mappings=True)
+    [pair] = hosts.as_vllm("--limit-s", "20", "--options", '{"fence": null}')
     assert results(pair) == dict.fromkeys(STEPS, "ok") | {"memory": "failed"}
     assert "keep_mappings" in pair["steps"][-2]["note"]
 

@@ -1,7 +1,7 @@
 """Importing this puts the test processes of ``kvpoll doctor --hosts`` on the mock CUDA driver, as nodes of one rack.
 
 It adds what the mock lacks: a stand-in for vLLM's allocator of fabric memory, copies that take time, and a GPU's free
-memory, which is less by what the other node has mapped.
+memory, which is less by what decode has mapped.
 """
 
 import os
@@ -36,19 +36,19 @@ class ExtensibleTensor:
         return self.tensor
 
 
-def pace():
+def pace(role):
     """Allow a few copies at a time, and publish how much of the other node's memory is mapped."""
-    with Path(f"mapped{NODE}").open("wb", buffering=0) as file:
+    with Path(f"mapped-by-{role}").open("wb", buffering=0) as file:
         while True:
             STATE.copies_left = 8
             os.pwrite(file.fileno(), b"%20d" % STATE.imported_bytes, 0)
             time.sleep(0.005)
 
 
-def start(*arguments, construct=Rank.__init__):
+def start(rank, report, setup, *arguments, construct=Rank.__init__):
     os.environ.update(VARIABLES)  # a test process starts with those of the command, without the driver's
-    threading.Thread(target=pace, daemon=True).start()
-    construct(*arguments)
+    threading.Thread(target=pace, args=(setup.role,), daemon=True).start()
+    construct(rank, report, setup, *arguments)
 
 
 for name in ("vllm", "vllm.utils.vmm_driver", "vllm.utils.extensible_tensor"):
@@ -61,4 +61,4 @@ for name in ("vllm", "vllm.utils.vmm_driver", "vllm.utils.extensible_tensor"):
     )
 Rank.__init__ = start
 torch.cuda.memory_reserved = int
-torch.cuda.mem_get_info = lambda: ((1 << 36) - int(Path(f"mapped{1 - NODE}").read_bytes()), 1 << 36)
+torch.cuda.mem_get_info = lambda: ((1 << 36) - int(Path("mapped-by-decode").read_bytes()), 1 << 36)

@@ -60,7 +60,7 @@ def test_zeroing_is_over_before_a_transport_can_write():
 
 @pytest.mark.parametrize(("transport", "tp"), [("tcp", "2:1"), ("shm", "1:1"), ("cuda_ipc", "1:2")])
 def test_the_check_for_real_gpus_passes(capsys, transport, tp):
-    words = f"{transport} --devices cuda:1 cuda:2 --mib 4 --tp {tp} --start-method forkserver"
+    words = f"{transport} --devices cuda:1 cuda:2 --mib 4 --tp {tp} --start-method forkserver --only-bytes"
     with torch.cuda.device(1):
         assert every_transport.main(words.split()) == 0
     assert capsys.readouterr().out.count("every byte right") == 1

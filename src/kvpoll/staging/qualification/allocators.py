@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 import os
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final
 
+from kvpoll.engines import library_settings
 from kvpoll.spec.source import BadInput
 
 KINDS: Final = ("torch", "mooncake-nvlink", "mooncake-barex", "vllm-cumem", "vllm-extensible")
@@ -28,14 +30,19 @@ def default_kind(engine: str, transport: str) -> str:
     return "torch" if is_off else "vllm-extensible"
 
 
-def allocate(torch: Any, kind: str, transport: str, device: str, nbytes: int) -> tuple[Any, object]:
-    """A tensor of bytes, and what must live as long as it does. Raises BadInput if the allocator is not installed."""
+def allocate(torch: Any, kind: str, transport: str, device: str, shape: tuple[int, ...]) -> tuple[list[Any], object]:
+    """A tensor of bytes for each plane, and what must live as long as they do. shape: begins with the planes.
+
+    Each is an allocation of its own, except in vLLM's extensible cache. Raises BadInput if the allocator is missing.
+    """
+    nbytes = math.prod(shape)
     try:
         if kind == "vllm-extensible":
+            library_settings.for_extensible_cache(transport)
             make = import_module("vllm.utils.extensible_tensor").ExtensibleTensor
             owner = make(nbytes, device=device, export_handle_types=_handle_types(transport))
             owner.resize_per_segment_(nbytes)
-            return owner.full_view(), owner
+            return list(owner.full_view().view(shape)), owner
         if kind == "vllm-cumem":
             owner = import_module("vllm.device_allocator.cumem").CuMemAllocator.get_instance()
             scope = owner.use_memory_pool(tag="kv_cache")
@@ -49,7 +56,7 @@ def allocate(torch: Any, kind: str, transport: str, device: str, nbytes: int) ->
     except ImportError as error:
         raise BadInput(f"{kind} memory: {error}; run this in the server's environment, or change --memory") from None
     with scope:
-        return torch.empty(nbytes, dtype=torch.uint8, device=device), owner
+        return [torch.empty(shape[1:], dtype=torch.uint8, device=device) for _ in range(shape[0])], owner
 
 
 def _handle_types(transport: str) -> int:

@@ -17,16 +17,16 @@ from kvpoll.staging.qualification.pages import PLANES
 
 
 class BareLibrary:
-    """One call of NIXL or Mooncake for contiguous memory, through the agent that an idle endpoint has made."""
+    """One call of NIXL or Mooncake for a range in each plane, through the agent that an idle endpoint has made."""
 
-    def __init__(self, transport: TwoPathTransport, nbytes: int) -> None:
-        self._transport, self._nbytes = transport, nbytes
+    def __init__(self, transport: TwoPathTransport, planes: list[int], nbytes: int) -> None:
+        self._transport, self._planes, self._nbytes = transport, planes, nbytes
 
     def target(self) -> list[Any]:
         """What the other side passes to ``seconds``."""
         transport = self._transport
         descriptor = transport.descriptor_of[transport.agent]
-        return [descriptor, transport.node, transport.epoch, transport.regions[0].kind]
+        return [descriptor, transport.node, transport.epoch, transport.regions[0].kind, self._planes]
 
     def progress(self) -> bool:
         """Drive a target that has no thread of its own. Returns whether it is one."""
@@ -34,14 +34,14 @@ class BareLibrary:
             self._transport.agent.progress()
         return self._transport.needs_progress
 
-    def seconds(self, target: list[Any], is_read: bool) -> float:
+    def seconds(self, target: list[Any], way: str) -> float:
         """The duration of one transfer."""
-        transport, (descriptor, node, epoch, kind) = self._transport, target
+        transport, (descriptor, node, epoch, kind, planes) = self._transport, target
         body: Any = decode(transport.name, descriptor, transport.form, node, epoch)
-        own, size = transport.regions[0], self._nbytes // PLANES
-        here = Side(np.array([own.address]), np.arange(PLANES) * size, own.kind == "cuda")
-        there = Side(np.array([body.regions[0][0]]), here.columns, kind == "cuda")
-        agent = transport.reading_agent(max(transport.agents)) if is_read else transport.agent
+        size, is_read = self._nbytes // PLANES, way != "writes"
+        here = Side(np.array([0]), np.array(self._planes), transport.regions[0].kind == "cuda")
+        there = Side(np.array([0]), np.array(planes), kind == "cuda")
+        agent = transport.reading_agent(max(transport.agents), way == "reads") if is_read else transport.agent
         began_s = time.perf_counter()
         ticket = agent.start(body, Part(here, there, np.full(PLANES, size)), is_read)
         while not agent.landed(ticket):
@@ -66,7 +66,7 @@ class BareSocket:
         """False: the target has a thread."""
         return False
 
-    def seconds(self, target: list[Any], is_read: bool) -> float:
+    def seconds(self, target: list[Any], way: str) -> float:
         """The duration of one transfer."""
         with socket.create_connection((target[0], target[1])) as connection:
             began_s = time.perf_counter()

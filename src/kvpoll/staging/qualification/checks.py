@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvpoll.runtime.transports.capabilities import FALLBACKS
 from kvpoll.staging.peer_check import Failed, Skipped
 from kvpoll.staging.qualification.side import Call
 
@@ -83,20 +84,23 @@ class Checks:
         sides = self._prefill, self._decode
         before = [side("traffic") for side in sides]
         self._transfer()
-        least, used = TRAFFIC_SHARE_MIN * (self._mib << 20), []
+        nbytes, used, is_tcp = self._mib << 20, [], True
         for side, old in zip(sides, before, strict=True):
-            names = [name for name, count in side("traffic").items() if count - old.get(name, count) >= least]
-            used.append(", ".join(names) or "no NIC")
+            shares = {name: (count - old.get(name, count)) / nbytes for name, count in side("traffic").items()}
+            used.append(", ".join(name for name, share in shares.items() if share >= TRAFFIC_SHARE_MIN) or "no NIC")
+            is_tcp &= sum(share for name, share in shares.items() if not name.endswith("(RDMA)")) >= 1
         protection, way, reason = self._decode("path")
-        self.figures |= {"protection": protection, "way": way}
-        if protection and way == "tcp":
-            raise Skipped(f"{used[0]} to {used[1]} over kvpoll's tcp, since the library cannot read: {reason}")
+        self.figures |= {"protection": protection, "way": way, "is_tcp": is_tcp}
+        if protection and way in FALLBACKS:
+            taken = "kvpoll's tcp" if way == "tcp" else "RDMA"
+            raise Skipped(f"{used[0]} to {used[1]} over {taken}, since the library's own link is unusable: {reason}")
         how = f"{PROTECTIONS[protection]} ({reason})" if protection else "decode receives, and can refuse late bytes"
         return f"{used[0]} to {used[1]}; {how}"
 
     def _speed(self) -> str:
         way = self.figures["way"]
-        caller, target = (self._decode, self._prefill) if way == "reads" else (self._prefill, self._decode)
+        is_read = way in ("reads", "rdma_reads")
+        caller, target = (self._decode, self._prefill) if is_read else (self._prefill, self._decode)
         rounds = [(caller("bare_seconds", target("bare_target", way), way), self._transfer()) for _ in range(ROUNDS)]
         bare, own = ((self._mib << 20) / statistics.median(each) / 1e9 for each in zip(*rounds, strict=True))
         self.figures |= {"gb_per_s": own, "bare_gb_per_s": bare}
@@ -153,7 +157,8 @@ class Checks:
             if time.monotonic() > until_s:
                 raise Failed(
                     f"{lost_mib:,} MiB of the killed prefill's GPU memory are still allocated, so a server could not "
-                    "restart; leave out the transport option keep_mappings, and keep other processes off this GPU"
+                    "restart before its decodes; use NIXL 1.5 or later without UCX's cache, or give up NVLink with the "
+                    "transport option keep_mappings=false; and keep other processes off this GPU"
                 )
             time.sleep(0.2)
         return "the killed prefill's GPU memory is free again"

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import math
 from collections.abc import Callable
 from typing import Any, Final
 
@@ -28,11 +27,11 @@ SHIFTS: Final = 4093
 class Pages:
     """A pool, and the scattered pages in it that every request uses. No byte of a request is zero.
 
-    device: "cpu" or "cuda:N". count: pages of a request. seed: for their order. allocate: returns that many bytes on
-    the GPU, which is selected. Raises BadInput.
+    device: "cpu" or "cuda:N". count: pages of a request. seed: for their order. allocate: returns the planes of a shape
+    on the GPU, which is selected. addresses: of the planes. Raises BadInput.
     """
 
-    def __init__(self, device: str, count: int, seed: int, allocate: Callable[[Any, int], Any]) -> None:
+    def __init__(self, device: str, count: int, seed: int, allocate: Callable[[Any, Any], list[Any]]) -> None:
         shape = PLANES, count + count // 4 + 1, PAGE_BYTES
         layout = Layout(tuple(range(PLANES // 2)), shape[1], 64, heads=8, head_dim=128, dtype="uint8", rows=4)
         order = np.random.default_rng(seed).permutation(layout.pages)
@@ -42,14 +41,16 @@ class Pages:
         self._torch = None if device == "cpu" else torch_with_cuda(device)
         if self._torch is None:
             self.pool = KVPool.on_host(layout)
-            self._planes = bytes_of(self.pool.regions()[0])[: np.prod(shape)].reshape(shape)
+            self._planes = list(bytes_of(self.pool.regions()[0])[: np.prod(shape)].reshape(shape))
+            self.addresses: list[int] = [plane.ctypes.data for plane in self._planes]
         else:
             self._select(self._torch, device)
-            self._planes = allocate(self._torch, math.prod(shape)).view(shape)
+            self._planes = allocate(self._torch, shape)
+            self.addresses = [plane.data_ptr() for plane in self._planes]
             self.pool = KVPool.adopt(layout, dict(zip(layout.planes, self._planes, strict=True)))
             arrays = [self._torch.from_numpy(each).to(device) for each in arrays]
         self._used, self._others, self._random = arrays
-        self._marks = self._planes[:, :, MARK_STRIDE - 1 :: MARK_STRIDE]
+        self._marks = [plane[:, MARK_STRIDE - 1 :: MARK_STRIDE] for plane in self._planes]
         self.clear()
 
     def _select(self, torch: Any, device: str) -> None:
@@ -78,17 +79,20 @@ class Pages:
 
     def clear(self) -> None:
         """Zero the pool."""
-        self._planes[:] = 0
-        self._finish()
+        self._zero(self._planes)
 
     def clear_marks(self) -> None:
         """Zero the marks, as the next user of the pages would overwrite them."""
-        self._marks[:] = 0
+        self._zero(self._marks)
+
+    def _zero(self, arrays: list[Any]) -> None:
+        for each in arrays:
+            each[:] = 0
         self._finish()
 
     def written_bytes(self) -> int:
         """About how many bytes were written since the marks were zero."""
-        return self._nonzero(self._marks) * MARK_STRIDE
+        return self._nonzero((self._torch or np).stack(self._marks)) * MARK_STRIDE
 
     def _expected(self, room: int, plane: int) -> Any:
         shift = (room * PLANES + plane) % SHIFTS

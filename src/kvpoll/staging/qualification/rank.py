@@ -12,6 +12,7 @@ from typing import Any, Final
 from kvpoll.engines import options
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.system.addresses import Address
+from kvpoll.runtime.transports.capabilities import FALLBACKS
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.staging.qualification import allocators
 from kvpoll.staging.qualification.bare import BareLibrary, BareSocket
@@ -68,11 +69,11 @@ class Rank:
         self._is_bare_target = self._is_reclaimed = False
         report(bootstrap)
 
-    def _allocate(self, torch: Any, nbytes: int) -> Any:
+    def _allocate(self, torch: Any, shape: tuple[int, ...]) -> list[Any]:
         setup = self._setup
         self._memory = setup.memory or allocators.default_kind(setup.server.engine, setup.transport)
-        tensor, self._allocator = allocators.allocate(torch, self._memory, setup.transport, self._device, nbytes)
-        return tensor
+        planes, self._allocator = allocators.allocate(torch, self._memory, setup.transport, self._device, shape)
+        return planes
 
     def _settings(self, setup: Setup) -> tuple[Settings, str]:
         """The server's settings with short timeouts, and the address of the bootstrap server that prefill starts."""
@@ -176,12 +177,12 @@ class Rank:
         host = self._endpoint.host
         protection, reason, _ = host.data_path(*next(iter(host.lookups.features)))
         taken = next(iter(self._endpoint.health().get("paths", {}).values()), {"way": "tcp", "reason": reason})
-        return [protection, taken["way"], taken["reason"] if taken["way"] == "tcp" else reason]
+        return [protection, taken["way"], taken["reason"] if taken["way"] in FALLBACKS else reason]
 
     def _bare_of(self, way: str) -> BareLibrary | BareSocket:
         """A library that kvpoll has stopped using is not called: its read may be emulated, or stale."""
         if way != "tcp":
-            return BareLibrary(self._endpoint.host.transport, self._nbytes)
+            return BareLibrary(self._endpoint.host.transport, self._pages.addresses, self._nbytes)
         settings = self._endpoint.settings
         self._socket = self._socket or BareSocket(
             settings.host, settings.advertise or settings.host, self._setup.port("socket"), self._nbytes
@@ -195,7 +196,7 @@ class Rank:
 
     def bare_seconds(self, target: list[Any], way: str) -> float:
         """The duration of a transfer without kvpoll."""
-        return self._bare_of(way).seconds(target, way == "reads")
+        return self._bare_of(way).seconds(target, way)
 
     def step(self) -> None:
         """Called between two calls."""
