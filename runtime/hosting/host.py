@@ -192,8 +192,6 @@ class Host:
 
     def emit(self, event: Any) -> None:
         """Pass a trace event to the recorder, the monitors and the gauges."""
-        if self._watch is not None and event.t > self._watch.due:
-            self.loop.contain(self._watch.advance, event.t)
         for listener in tuple(self.stream.observers[type(event)]):
             try:
                 listener(event)
@@ -344,8 +342,8 @@ class Host:
             self.on_tick()
             if self._watch is None:
                 due = wanted
-            else:
-                self._watch.advance(self.now)
+            elif self.loop.has_reached(now := self.now):  # after a pause, the overdue timers must run first
+                self._watch.advance(now)
         finally:
             self.after(max(0.0, due - self.now), self._tick)
 

@@ -13,7 +13,7 @@ Mooncake's limits, and how this transport handles them:
   registered memory from any client. So on a networked host it starts only with ``allow_all_interfaces``.
 - Destroying the engine stops a write in flight, which is its fence. Its destructor frees the RDMA queues before it
   stops the thread that answers handshakes, and a writer that reconnects then crashes the process. So that port is taken
-  away first.
+  away first. After a cut the destructor waits over 10 s for its queue pairs, so it is run without the GIL.
 - The first write to an owner fetches its segment under a lock that every write takes, for up to a minute if the owner
   drops packets. So the segment is fetched before, by a call without that lock.
 - It never closes a connection to an owner, and never notices that a writer's host has vanished. So a writer replaces
@@ -116,6 +116,9 @@ class Descriptor(Body, omit_defaults=True):
 OPEN_SEGMENT: Final = "_ZN8mooncake14TransferEngine11openSegmentERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
 """``TransferEngine::openSegment(const std::string&)``. The name also fixes the layout of the string."""
 
+FREE_ENGINE: Final = "_ZN8mooncake14TransferEngine10freeEngineEv"
+"""``TransferEngine::freeEngine()``, which does the destructor's work and may be repeated."""
+
 DIAL_LIMIT_S: Final = 2.0
 
 
@@ -125,15 +128,13 @@ class _String(ctypes.Structure):
     _fields_ = (("data", ctypes.c_char_p), ("size", ctypes.c_size_t), ("capacity", ctypes.c_size_t * 2))
 
 
-def _segment_opener(module: Any) -> Any:
-    """The C++ call that fetches and caches a segment, or None if this build hides it. Mooncake's Python calls for that
-    hold either the shared lock or the GIL.
-    """
+def _native_method(module: Any, symbol: str, result: Any, *arguments: Any) -> Any:
+    """A C++ method of the engine, or None if this build hides it. It holds neither the GIL nor the bindings' lock."""
     try:
-        function = ctypes.CDLL(module.__file__)[OPEN_SEGMENT]
+        function = ctypes.CDLL(module.__file__)[symbol]
     except (OSError, AttributeError):
         return None
-    function.argtypes, function.restype = (ctypes.c_void_p, ctypes.POINTER(_String)), ctypes.c_int64
+    function.argtypes, function.restype = (ctypes.c_void_p, *arguments), result
     return function if hasattr(module.TransferEngine, "get_engine_ptr") else None
 
 
@@ -142,7 +143,9 @@ class MooncakeAgent:
 
     def __init__(self, host: str, protocol: str, device: str) -> None:
         module, before = load_engine("mooncake.engine", "mooncake"), listeners()
-        self._engine, self._open_segment = module.TransferEngine(), _segment_opener(module)
+        self._engine = module.TransferEngine()
+        self._open_segment = _native_method(module, OPEN_SEGMENT, ctypes.c_int64, ctypes.POINTER(_String))
+        self._free = _native_method(module, FREE_ENGINE, ctypes.c_int)
         name = f"[{host}]" if ":" in host else host
         status = self._engine.initialize(name, "P2PHANDSHAKE", protocol, device)
         if status != 0:
@@ -239,9 +242,14 @@ class MooncakeAgent:
             self._end_handshakes(self._port)
         while self._registered:
             self._engine.unregister_memory(self._registered.pop())
+        can_free = self._free is not None and hasattr(self._engine, "get_engine")
+        # The core outlives the bindings' object, whose destructor still calls it.
+        core, address = (self._engine.get_engine(), self._engine.get_engine_ptr()) if can_free else (None, 0)
         self._engine = None
         if self._native() is not None:
             raise TransportError("mooncake: the engine is still referenced, so it was not destroyed")
+        if core is not None:
+            self._free(address)
 
     def _end_handshakes(self, port: int) -> None:
         """One thread answers them in turn. Once it has answered at the new port, no peer's handshake is under way."""

@@ -318,3 +318,24 @@ def test_a_trace_is_recorded(tmp_path: Path) -> None:
         kinds = [type(event).__name__ for event in events]
     assert header["node"] == "D" and kinds[0] == "NodeStarted"
     assert {"Stepped", "Reserved", "Released", "Committed", "Addressed"} <= set(kinds)
+
+
+@pytest.mark.parametrize("loses_timers", [False, True])
+def test_a_room_that_expires_late_because_the_process_was_blocked_is_no_leak(loses_timers: bool) -> None:
+    with Stage(monitored=True) as stage:
+        host, target = stage.prefill.host, stage.decode.admit(1, stage.address)
+        target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+        target.publish([0])
+        until(lambda: host._watch.due < 1000, "a room that prefill has not opened")
+        due = host._watch.due
+        target.abort()
+        over(target)
+
+        def block() -> None:
+            host.loop.origin -= due
+            if loses_timers:
+                host.loop._due[:] = [each for each in host.loop._due if each[2] == host._tick]
+
+        stage.prefill.do(block)
+        until(lambda: host._watch.due > due, "the monitor's deadline")
+        assert [each.invariant for each in stage.prefill.violations] == ["R2"] * loses_timers
