@@ -174,8 +174,9 @@ $(RDMA)/.installed: $(BUILT_FROM)
 	@$(RDMA)/bin/python -m pip install -qq --disable-pip-version-check --no-deps $(TRANSFER_ENGINES)
 	@touch $@
 
+# PART=writes-nixl runs one of the parts that tests/rdma/conftest.py defines.
 test-rdma: $(RDMA)/.installed
-	@$(if $(RDMA_DEVICES),$(RDMA)/bin/python -P -m pytest,$(RDMA)/bin/python tests/rdma/guest.py) tests/rdma $(ARGS)
+	@$(if $(RDMA_DEVICES),$(RDMA)/bin/python -P -m pytest,$(RDMA)/bin/python tests/rdma/guest.py) tests/rdma $(PART:%=--part=%) $(ARGS)
 
 # In an environment that sees the packages of PYTHON, so that the engine's own torch, NIXL and Mooncake are tested.
 GPU := .venv-gpu

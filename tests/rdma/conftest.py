@@ -13,8 +13,29 @@ IMPORTED_ONCE = (
     "mooncake.engine",
 )  # fmt: skip
 
+KINDS = ("conformance", "fences", "writes", "reads", "soak")
+PARTS = [f"{kind}-{library}" for kind in KINDS for library in ("nixl", "mooncake")]
+
 if not os.environ.get("RDMA_DEVICES"):
     collect_ignore_glob = ["*.py"]
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", action="append", choices=PARTS, help="run only this part of the RDMA tests")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if wanted := config.getoption("--part", None):
+        items[:] = [each for each in items if part_of(each) in wanted]
+
+
+def part_of(item: pytest.Item) -> str:
+    """Every test is in one of ``PARTS``."""
+    if item.path.stem == "test_rdma_conformance":
+        kind = "fences" if item.name.startswith(("test_fences", "test_control")) else "conformance"
+    else:
+        kind = "soak" if item.path.stem == "test_rdma_soak" else "reads" if "-reads" in item.name else "writes"
+    return f"{kind}-{'mooncake' if 'mooncake' in item.nodeid.lower() else 'nixl'}"
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -36,6 +36,22 @@ class Engine(host_engine.HostEngine):
     def __init__(self, *arguments: Any) -> None:
         tune_nixl()
         super().__init__(*arguments)
+        self.stepped_s, self.stall_s = time.monotonic(), 0.0
+
+    def step(self) -> None:
+        self.stall_s, self.stepped_s = max(self.stall_s, time.monotonic() - self.stepped_s), time.monotonic()
+        super().step()
+
+    def longest_stall_s(self) -> float:
+        """The longest time between two steps of the engine, since the last call."""
+        found, self.stall_s = self.stall_s, 0.0
+        return found
+
+    def forbid_mappings(self) -> None:
+        """Treat prefill's memory as a GPU's that could never be unmapped."""
+        transport = self.endpoint.transport
+        transport.mapping_key = lambda *given: "a key"
+        transport.leak, transport.has_detour, transport._ipc = "it would stay mapped", True, "cma"
 
     def ethernet_bytes(self) -> int:
         """How many this host has received."""

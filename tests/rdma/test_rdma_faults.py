@@ -87,12 +87,21 @@ def pair(shared_pair: Pair) -> Iterator[Pair]:
         shared_pair.decode.limit(0)
 
 
-@pytest.mark.ci
 def test_the_guide_moves_the_bytes_over_rdma(pair: Pair) -> None:
     pair.start()
     pair.serve(LONG)
     assert pair.decode.call("protections") == {"reads" if pair.options else "generations"}
     assert pair.decode.call("ways") == {"reads" if pair.options else "writes"}
+
+
+def test_nixl_reads_over_rdma_from_a_prefill_that_it_must_not_map(pair: Pair) -> None:
+    if pair.transport != "nixl" or not pair.options:
+        pytest.skip("a fallback of nixl's reads")
+    pair.start("prefill", "decode")
+    pair.decode.call("forbid_mappings")
+    pair.serve(50)
+    pair.is_healthy = False
+    assert pair.decode.call("ways") == {"rdma_reads"}
 
 
 def test_nixl_without_a_progress_thread_on_prefill_as_on_a_gpu(pair: Pair) -> None:
@@ -128,7 +137,7 @@ def test_a_paused_writer_is_fenced(pair: Pair) -> None:
 
 @NEEDS_SWITCH
 @pytest.mark.ci
-@pytest.mark.parametrize("shared_pair", in_ci(PATHS, "mooncake", "mooncake-reads"), indirect=True)
+@pytest.mark.parametrize("shared_pair", in_ci(PATHS, "mooncake", "nixl-reads"), indirect=True)
 def test_decode_aborts_a_write_that_goes_on(pair: Pair) -> None:
     room = pair.in_the_middle_of_a_write(mbit=2)  # or it can end before a busy guest has aborted it
     pair.decode.limit(0.3)
@@ -162,11 +171,14 @@ def test_rdma_packets_are_dropped(pair: Pair) -> None:
 @NEEDS_SWITCH
 def test_both_networks_are_cut(pair: Pair) -> None:
     room = pair.in_the_middle_of_a_write(mbit=2)  # cutting starts several programs
+    pair.prefill.call("longest_stall_s")
     pair.decode.cut()
     assert pair.end_of(room) != "ok"
     settled(pair.prefill, pair.decode)
     pair.decode.reconnect()
     pair.recovers()
+    if pair.transport == "mooncake":
+        assert pair.prefill.call("longest_stall_s") < 10, "its destructor held the GIL while it waited 10 s for the NIC"
 
 
 def generations_opened(pair: Pair) -> int:
