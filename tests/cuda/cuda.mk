@@ -24,7 +24,7 @@ engines: $(MOCK_CUDA)/libcuda.so.1
 
 # In a PID namespace of their own, the tests can give a process the id of a dead one.
 test-cuda: $(FULL_STAMP) $(MOCK_CUDA)/libcuda.so.1 $(MOCK_CUDA)/oldest/.unpacked
-	@$(ALONE) unshare -pf --kill-child --mount-proc $(RUN) pytest -m engines tests/cuda $(ARGS)
+	@$(ALONE) unshare -pf --kill-child --mount-proc $(RUN) pytest -m 'engines and not long' tests/cuda $(ARGS)
 
 help::
-	@echo '  make test-cuda        the CUDA code of NIXL and Mooncake between processes, on a mock driver'
+	@echo '  make test-cuda        the CUDA code of NIXL and Mooncake between processes, on a mock driver (ARGS="-m long": the rest)'

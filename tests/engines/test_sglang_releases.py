@@ -136,8 +136,11 @@ def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(monkeypa
     monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
     monkeypatch.setattr(hooks, "install_on_top", later.update)
     monkeypatch.setattr(plugin, "_activate", plugin._activate.__wrapped__)
+    monkeypatch.setattr("kvpoll.runtime.transports.nixl.ipc_cache.choose", choose := mock.Mock())
+    monkeypatch.setenv("KVPOLL_OPTIONS", '{"transport": "nixl"}')
     plugin.register()
     plugin.configure(lambda: None)
+    assert choose.call_args_list == [mock.call({}, True, True)] * (backend == "kvpoll"), "before UCX can start"
     declared = {
         f"sglang.srt.{each}" for row in hooks.PATCHES.rows if row.when == "every server" for each in row.targets
     }
