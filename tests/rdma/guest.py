@@ -29,8 +29,8 @@ MODULES = (
 )  # fmt: skip
 CPU = "max,erms=off,fsrm=off,smap=off,la57=off,pku=off"
 """Without what QEMU emulates slowly. With the first two, memory would be copied byte by byte."""
-CLOCK = "shift=2"
-"""While the guest computes, its clock advances by 4 ns for each instruction. So a busy host causes no timeout in it."""
+COUNTED_CLOCK = ("-icount", "shift=2")
+"""The guest's clock advances by 4 ns for each instruction, so a busy host causes no timeout. It costs more CPU time."""
 BOOT_OPTIONS = "console=ttyS0 quiet panic=-1 tsc=reliable mitigations=off init_on_alloc=0 norandmaps"
 """The last three are for speed. With random addresses QEMU would translate each library again for every process."""
 PATH = "/usr/sbin:/usr/bin"
@@ -118,8 +118,7 @@ def boot(command: list[str]) -> None:
         "qemu-system-x86_64",
         "-accel",
         "tcg",
-        "-icount",
-        CLOCK,
+        *(COUNTED_CLOCK if os.environ.get("BUSY_HOST") else ()),
         "-cpu",
         CPU,
         "-smp",

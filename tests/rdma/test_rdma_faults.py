@@ -137,7 +137,7 @@ def test_a_paused_writer_is_fenced(pair: Pair) -> None:
 
 @NEEDS_SWITCH
 @pytest.mark.ci
-@pytest.mark.parametrize("shared_pair", in_ci(PATHS, "mooncake", "nixl-reads"), indirect=True)
+@pytest.mark.parametrize("shared_pair", in_ci(PATHS, "nixl", "mooncake-reads"), indirect=True)
 def test_decode_aborts_a_write_that_goes_on(pair: Pair) -> None:
     room = pair.in_the_middle_of_a_write(mbit=2)  # or it can end before a busy guest has aborted it
     pair.decode.limit(0.3)
