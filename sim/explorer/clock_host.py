@@ -11,7 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-from kvpoll.sim.explorer.host import Host, Lives, Process, Timers
+from kvpoll.sim.explorer.host import POLL_MAX_S, Host, Lives, Process, Timers
 from kvpoll.sim.simulator.ordered import name_of
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -77,11 +77,13 @@ class ClockedHost(Host):
 class ClockedTimers(Timers):
     """The timers of one rank. due: when each running one fires. repeated: the names of its periodic calls."""
 
+    host: ClockedHost
+
     def __init__(
         self, host: ClockedHost, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
     ) -> None:
-        super().__init__(fire)
-        self.host, self.durations_s = host, durations_s
+        super().__init__(host, fire)
+        self.durations_s = durations_s
         self.due: dict[tuple[Incarnation, str], float] = {}
         self.repeated: set[str] = set()
 
@@ -104,14 +106,15 @@ class ClockedTimers(Timers):
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         name, call = name_of(function), partial(self._repeat, interval_s, function)
-        if name not in self.repeated:
+        if interval_s <= POLL_MAX_S:
+            super().repeat(interval_s, function)
+        elif name not in self.repeated:
             self.repeated.add(name)
             self.host.process.due.append((self.host.due_s(interval_s), name, call))
 
     def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
-        self.repeated.remove(name_of(function))
-        if not self.stopped and function():
-            self.repeat(interval_s, function)
+        self.repeated.discard(name_of(function))
+        super()._repeat(interval_s, function)
 
 
 # -- what can happen to such a process, as in ``acts.py``

@@ -41,6 +41,9 @@ SURVIVOR: Final = "former "
 REFUSED: Final = "refused"
 """The cell of rooms to which nothing can be written any more: (node, incarnation)."""
 
+POLL_MAX_S: Final = 0.01
+"""A call that is repeated at most this far apart is a poll, such as that of a device."""
+
 WRITES_MAX: Final = 100
 """The size of each rank's range of write numbers, which bounds its writes in flight."""
 
@@ -112,8 +115,8 @@ class Even:
 class Timers:
     """The deadlines of one rank, without times."""
 
-    def __init__(self, fire: Callable[[Incarnation, str], None]) -> None:
-        self.fire = fire
+    def __init__(self, host: Host, fire: Callable[[Incarnation, str], None]) -> None:
+        self.host, self.fire = host, fire
         self.running: set[tuple[Incarnation, str]] = set()
         self.stopped = False
 
@@ -134,7 +137,13 @@ class Timers:
         return 0.0
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
-        """No-op: no time passes here. Scenarios with ``tick_s`` explore the periodic calls."""
+        """A poll may happen at any moment. Other periodic calls need time to pass, and so ``tick_s``."""
+        if interval_s <= POLL_MAX_S and name_of(function) not in map(name_of, self.host.process.soon):
+            self.host.after(interval_s, self._repeat, interval_s, function)
+
+    def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
+        if not self.stopped and function():
+            self.repeat(interval_s, function)
 
     def spread(self, function: Callable[[Shared], object], items: Sequence[Shared]) -> None:
         """Call a function with each item now: an explored cluster has fewer rooms than one slice."""
@@ -455,7 +464,7 @@ class Host(Simulated):
 
     def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
         """The deadlines of a rank."""
-        timers = Timers(fire)
+        timers = Timers(self, fire)
         self.process.timers.append(timers)
         return timers
 

@@ -31,6 +31,7 @@ from kvpoll.spec.invariants.monitor import DRAIN, HELD_BACK, STALE_RESUME
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import FaultBegan, FaultEnded, Healed, covers, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.ranks.timers import Timers
 
 FIRST_ROOM: Final = 1001
 """The first room that is given to requests which name none. Rooms that other requests name are skipped."""
@@ -52,6 +53,9 @@ FAULTS: Final = (
 
 RENAMED: Final = {"_fail_unconfirmed_retry": "_use_overdue", "_end_announcement": "_request_overdue"}
 """The calls that the orders of earlier releases name differently."""
+
+FORMER_DEVICE_CHECK: Final = r"_send_computed( #\d+)?"
+"""Before 0.5.0 each request polled the device itself. One check now serves all, so a later line may find none."""
 
 
 def partition_began(t: float) -> FaultBegan:
@@ -92,9 +96,12 @@ def asks_of(requests: Sequence[Arrival], probes: int, hostile_s: float = float("
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """The name of a scheduled call in an order: its node and its function, such as "P0/tp1 begin_turn"."""
+    """The name of a scheduled call in an order: its node and its function, such as "P0/tp1 begin_turn".
+
+    A periodic call has the name of the function that it repeats.
+    """
     while isinstance(function, partial):
-        function = function.func
+        function = function.args[1] if getattr(function.func, "__name__", "") == "_repeat" else function.func
     owner = getattr(function, "__self__", None)
     node = getattr(owner, "node", "") or getattr(getattr(owner, "rank", None), "node", "")
     return f"{node} {function.__name__}".strip()
@@ -104,7 +111,8 @@ def _is_over(function: Callable[..., Any]) -> bool:
     """Whether a scheduled call belongs to a process that has died."""
     owner = getattr(getattr(function, "func", function), "__self__", None)
     rank = getattr(owner, "rank", owner)
-    return isinstance(rank, Rank) and rank.timers.stopped
+    timers = rank.timers if isinstance(rank, Rank) else owner
+    return isinstance(timers, Timers) and timers.stopped
 
 
 def call_name(node: str, route: str, detail: Any) -> str:
@@ -148,9 +156,8 @@ class Waiting(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Its name in an order. A periodic call has that of the function which it repeats."""
-        name = name_of(self.function)
-        return name_of(self.arguments[1]) if name == "_repeat" else name
+        """Its name in an order."""
+        return name_of(partial(self.function, *self.arguments))
 
 
 class OrderedWorld(World):
@@ -265,7 +272,9 @@ class Order:
 
     def _take_named(self, name: str) -> None:
         """Run the pending call of that name."""
-        self._take(self._find_numbered(name, lambda pending, plain: name_of(pending.function) == plain))
+        name, is_former = re.subn(FORMER_DEVICE_CHECK, "_check_device", name)
+        if not is_former or any(pending.name == name for pending in self.world.waiting):
+            self._take(self._find_numbered(name, lambda pending, plain: pending.name == plain))
 
     def _find_numbered(self, name: str, has_name: Callable[[Waiting, str], bool]) -> Waiting:
         """The pending call of that name. A suffix " #2" selects the second of several."""

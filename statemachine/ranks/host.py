@@ -156,7 +156,7 @@ class Timers(Protocol):
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         """Call ``function`` at this interval until it returns False, unless that is being done already.
 
-        The explorer calls it only in scenarios with a clock, so no request may need it to succeed without delay.
+        Without a clock the explorer calls only polls of up to 10 ms, so no request may need a slower one to succeed.
         """
 
     def spread(self, function: Callable[[Item], object], items: Sequence[Item]) -> None:

@@ -70,8 +70,8 @@ def test_a_store_of_other_runs_is_kept_but_not_counted(
 
 
 @pytest.mark.parametrize("path", sorted((RELEASED / "counterexamples").glob("*.toml")), ids=lambda path: path.stem)
-def test_a_counterexample_with_a_reused_room_still_violates_its_invariant(path):
-    """Release 0.4.0 wrote these with `kvpoll explore --adapter sglang`, so the ranks count attempts themselves."""
+def test_a_released_counterexample_still_violates_its_invariant(path):
+    """Release 0.4.0 wrote those with a reused room by `kvpoll explore --adapter sglang`, so the ranks count attempts."""
     protocol = load()
     scenario = load_scenario(path, protocol)
     assert path.stem.rpartition("-")[2] in Run(protocol, scenario, protocol.profile(scenario.profile))().violations
