@@ -174,7 +174,6 @@ def test_a_restarted_prefill_matches_only_with_the_new_checkpoint(
     assert is_served(pair)
 
 
-@pytest.mark.ci
 def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging(tmp_path: Path) -> None:
     """The published checkpoint has an MTP tensor and a tied head, and the trainer saves neither. Prefill is a pipeline."""
     for name, seed in (("first", 1), ("next", 2)):
