@@ -116,7 +116,9 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
     assert {name.partition("{")[0] for name in first_column(read("docs/monitoring.md"))} == metrics | keys | alerts
 
 
+SERVING = [f"{each} time {what}" for what in ("to first token", "between tokens") for each in ("median", "p99")]
 HEADLINES = (
+    *(f"{pair}: {each}" for pair in ("vLLM over NIXL", "SGLang over Mooncake") for each in (*SERVING, "throughput")),
     "1P1D, 3,600 s, every invariant judged",
     "every order of a pair of ranks, 4 profiles, 4 invariants",
     "kvpoll beside SGLang, 32 at once",
