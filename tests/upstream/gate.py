@@ -73,7 +73,7 @@ def other_seeds(driver, seeds, cases, path):
 
 def verdict(worker, known, case, run):
     """How a search treats one run. It shrinks only where that could change the outcome."""
-    search = Search(worker._driver, 0, 0, math.inf, 0, known=known)
+    search = Search(worker._driver, 0, 0, math.inf, 0, known=known, guided=False)
     search._examine(case, run)
     for (suspect,) in search._suspects.values():
         if any(each.is_same(suspect.cause) for each in known.known):

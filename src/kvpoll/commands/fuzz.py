@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import itertools
 import shlex
 import signal
 import sys
@@ -24,6 +25,9 @@ if TYPE_CHECKING:
 BUDGET_S: Final = 60.0
 PROGRESS_S: Final = 30.0
 """The interval of progress lines where standard error is no terminal."""
+
+FILES_SHOWN, NAMES_SHOWN = 25, 40
+"""The most files, and names in each, in the list of functions that never ran."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:
@@ -168,7 +172,25 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
     return INTERRUPTED if report.interrupted else VIOLATED if report.findings and not arguments.update_known else HOLDS
 
 
+def _show_coverage(report: Report, screen: Screen) -> None:
+    if report.untraced:
+        screen.say(f"no coverage was measured, because {report.untraced}")
+    if not report.branches:
+        return
+    left, (own, around) = sum(map(len, report.never_ran.values())), report.branches.values()
+    screen.say(f"branches reached: {own:,} in the connector" + f", {around:,} in the scheduler" * bool(around))
+    screen.say(f"{left:,} of the connector's {plural(report.functions, 'function')} never ran{':' * bool(left)}")
+    for file, names in list(report.never_ran.items())[:FILES_SHOWN]:
+        screen.say(f"  {file}")
+        for owner, group in itertools.groupby(names[:NAMES_SHOWN], lambda name: name.rpartition(".")[0]):
+            screen.say(f"    {owner}{': ' * bool(owner)}{', '.join(name.rpartition('.')[2] for name in group)}")
+        left -= len(names[:NAMES_SHOWN])
+    if left:
+        screen.say(f"  and {left:,} more, which --json lists")
+
+
 def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) -> None:
+    _show_coverage(report, screen)
     for reason, count in report.refused.items():
         verb = "finish" if reason.startswith(import_module("kvpoll.testing.fuzzing.checks.gaps").LACKS) else "start"
         screen.say(f"not tested, because {plural(count, 'deployment')} did not {verb}: {reason}", "yellow")

@@ -20,6 +20,7 @@ from kvpoll.testing.fuzzing.checks.evidence import Sent
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.checks.unread import Unread
 from kvpoll.testing.fuzzing.given import merged
+from kvpoll.testing.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.testing.fuzzing.libraries.fabric import Fabric
 from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, Task, current, rest, running
@@ -46,6 +47,7 @@ class EngineCluster(Cluster):
     warm_up: cases that run before any fork, so that lazy imports and caches are shared. batch: how many generated cases
     use one start of two ranks. has_rooms: the router chooses rooms, and may reuse one.
     has_limits: it sets ``token_limit``, so a pool may be smaller than a request.
+    traced: the modules and packages whose branches guide a search, besides the driver's own.
     """
 
     invariants: ClassVar[tuple[str, ...]] = ("S1", "S5", "S10", "L1", "L4", "L8", "L10", "R1")
@@ -54,6 +56,7 @@ class EngineCluster(Cluster):
     batch: ClassVar[int] = 12
     has_rooms: ClassVar[bool] = True
     has_limits: ClassVar[bool] = False
+    traced: ClassVar[tuple[str, ...]] = ()
     has_loaded = False
 
     def __init__(self, case: Case, processes: Any) -> None:
@@ -73,6 +76,11 @@ class EngineCluster(Cluster):
     @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
         return True
+
+    @classmethod
+    def traced_files(cls) -> Scope:
+        """The files whose branches guide a search, after ``prepare``."""
+        return scope_of([cls], cls.traced)
 
     def make(self, node: Node) -> Any:
         os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp(dir=self.folder)  # for kvpoll's epochs; cases share the disk

@@ -36,6 +36,7 @@ from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.checks.message_events import with_messages
 from kvpoll.testing.fuzzing.checks.places import placed
 from kvpoll.testing.fuzzing.generation.interleavings import overlaps
+from kvpoll.testing.fuzzing.guidance.tracer import Moment, take
 from kvpoll.testing.fuzzing.playing import router
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import BUSY_STEP_S, EngineCluster
@@ -67,7 +68,7 @@ PROBE_ROOMS: Final = 1000
 
 
 class Run(NamedTuple):
-    """What happened in a case. violations: in order of time. The others are as in ``Cluster``."""
+    """What happened in a case. violations: in order of time. trail: its turns. The others are as in ``Cluster``."""
 
     events: list[Any]
     violations: list[trace.Violated]
@@ -76,6 +77,7 @@ class Run(NamedTuple):
     fired: frozenset[str] = frozenset()
     evidence: Evidence = Evidence()
     overlaps: int = 0
+    trail: tuple[Moment, ...] = ()
 
 
 def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
@@ -107,6 +109,8 @@ class Player:
         self._agenda: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = itertools.count()
         self._tick_s, self._quiet_turns, self._busy_turns, self._end_t = TURN_S, 0, 0, math.inf
+        self._trail: list[Moment] = []
+        self._enter(None)
 
     @property
     def _now(self) -> float:
@@ -136,10 +140,14 @@ class Player:
         cluster.case, bounds = case, bounds_of(case, type(cluster))
         if engines and case.interleaving:
             engines.kernel.order = random.Random(case.interleaving)
-        for step in case.steps:
+        self._trail = [Moment(None, points=take())]
+        for index, step in enumerate(case.steps):
             if step not in late_starts(case) and not cluster.is_broken:
+                self._enter(index)
                 self._perform(step)
+        self._enter(len(case.steps))
         self._finish(bounds.end_s)
+        self._enter(None)
         is_open = engines and any(routed.legs for routed in self._router.requests)
         now = [trace.Marked(self._now, router.NAME, "end")]
         hangs = is_open and invariants.judge(cluster.events + now, bounds, ["L1"]).violations
@@ -155,16 +163,21 @@ class Player:
         if engines:
             engines.unread.report()
             engines.calls.merge()
-        events = cluster.events
+        events, trail = cluster.events, (*self._trail, Moment(None, points=take()))
         if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:
-            return Run([], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events))
+            return Run([], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events), trail=trail)
         events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
         violations = placed(invariants.judge(events, bounds, cluster.invariants).violations, events)
         if engines and violations:
             gaps.refuse([*(each.traceback for each in cluster.evidence.raised), *cluster.logged.values()])
             jobs = [each.job for each in self._router.requests if not each.job.retries]
             cluster.evidence.requests = list(map(engines.as_sent, jobs))
-        return Run(events, violations, cluster.logged, cluster.has_loaded, frozenset(cluster.fired), cluster.evidence)
+        fired = frozenset(cluster.fired)
+        return Run(events, violations, cluster.logged, cluster.has_loaded, fired, cluster.evidence, trail=trail)
+
+    def _enter(self, step: int | None) -> None:
+        """Count the turns of the trail from here."""
+        self._step, self._step_t, self._turns = step, self._now, itertools.count(1)
 
     def _is_up(self) -> bool:
         return all(process.is_ready for process in self._processes.values())
@@ -218,6 +231,7 @@ class Player:
         if engines:
             engines.is_active, engines.kernel.is_busy = False, by_s <= TURN_S
         self._processes.advance(by_s)
+        after_s = self._now - self._step_t
         while self._agenda and self._agenda[0][0] <= self._now:
             heapq.heappop(self._agenda)[2]()
             self._processes.settle()
@@ -228,6 +242,8 @@ class Player:
         self._busy_turns = 0 if cluster.ended else self._busy_turns + (self._quiet_turns <= QUICK_TURNS)
         self._router.collect()
         is_quiet = len(cluster.events) == seen and not (engines and engines.is_active)
+        if self._step is not None:
+            self._trail.append(Moment(self._step, next(self._turns), after_s, not is_quiet, take()))
         self._quiet_turns = self._quiet_turns + 1 if is_quiet else 0
         longest_s = TICK_MAX_S if self._quiet_turns > (QUICK_TURNS if engines else 0) else TURN_S
         if longest_s > TURN_S and cluster.is_only_polling and self._processes.clock.is_virtual:

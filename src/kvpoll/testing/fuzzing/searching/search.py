@@ -21,6 +21,8 @@ from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of
 from kvpoll.testing.fuzzing.findings.finding import Finding, finding_of
 from kvpoll.testing.fuzzing.findings.known import Known, describe_entry, digest
 from kvpoll.testing.fuzzing.generation.generator import batches
+from kvpoll.testing.fuzzing.guidance.coverage import Coverage
+from kvpoll.testing.fuzzing.guidance.tracer import Tracer
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.player import Run
@@ -51,6 +53,8 @@ class Report:
     there was no time to shrink, and that have the symptom of a finding. loaded: cases in which decode used transferred
     KV. refused: why generated deployments did not start, and how many. matched: in how many cases each known entry
     has matched. outcomes: at the end of a search with known findings, what their file records about its cases.
+    branches: how many were reached, in the "connector" and in the "scheduler". functions: how many the connector has.
+    never_ran: those that no case has run, by file. untraced: why these three are empty, if they are.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -67,10 +71,26 @@ class Report:
     refused: dict[str, int] = field(default_factory=dict)
     matched: dict[str, int] = field(default_factory=dict)
     outcomes: dict[str, list[str]] = field(default_factory=dict, repr=False)
+    branches: dict[str, int] = field(default_factory=dict)
+    functions: int = 0
+    never_ran: dict[str, list[str]] = field(default_factory=dict, repr=False)
+    untraced: str = ""
 
 
 def _size(suspect: Suspect) -> int:
     return len(suspect.cause.needs) + len(suspect.case.steps)
+
+
+def _trace(driver: type[Cluster], guided: bool) -> tuple[Tracer | None, str]:
+    """The tracer of the tested code, or else the reason why there is none."""
+    if not guided:
+        return None, "guidance is turned off"
+    if not issubclass(driver, EngineCluster):
+        return None, "it ran without schedulers"
+    try:
+        return Tracer(driver.traced_files()), ""
+    except ImportError:
+        return None, "SlipCover is missing: pip install '/path/to/kvpoll[testing]'"
 
 
 class Search:
@@ -88,8 +108,11 @@ class Search:
         cases: float = math.inf,
         jobs: int = 1,
         known: Known | None = None,
+        guided: bool = True,
     ) -> None:
         self.report = Report(tested=driver.title)
+        tracer, self.report.untraced = _trace(driver, guided)
+        self._coverage = Coverage(tracer) if tracer else None
         self._driver, self._began, self._end_t, self._known = driver, began, began + budget_s, known
         self._batches, self._cases_left, self._is_counted, self._jobs = (
             batches(seed, driver),
@@ -201,6 +224,9 @@ class Search:
                 self._add(Suspect(cause, case, run), is_shrunk=False).held_before = True
 
     def _examine(self, case: Case, run: Run) -> None:
+        if (coverage := self._coverage) and coverage.add(run.trail):
+            self.report.branches, self.report.functions = coverage.branches, coverage.functions
+            self.report.never_ran = coverage.never_ran()
         seen, recorded = [finding.seen for finding in self.report.findings], None
         if self._known and issubclass(self._driver, EngineCluster):  # real processes do not repeat exactly
             name = digest(self._driver.title, case)

@@ -12,6 +12,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.given import Given
+from kvpoll.testing.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import TRANSPORTS, EngineCluster, kvpoll_paths
 from kvpoll.testing.fuzzing.sglang import options
@@ -25,6 +26,12 @@ QUIET_S: Final = 12.0
 
 JUST_AFTER_S: Final = 1e-4
 UNSUPPORTED: Final = re.compile(r"PD Disaggregation does NOT support [^.]*")
+
+SCHEDULER: Final = (
+    "disaggregation.prefill", "disaggregation.decode", "disaggregation.utils", "managers.scheduler",
+    "managers.scheduler_pp_mixin", "managers.schedule_policy",
+)  # fmt: skip
+"""The modules of ``sglang.srt`` that guide a search."""
 
 
 def sglang_over(suite: BackendConformance) -> type[EngineCluster]:
@@ -70,6 +77,11 @@ class SchedulerCluster(EngineCluster):
             _part("host").adapt_kvpoll()
             cls.options += ((TRANSPORTS[0], *kvpoll_paths({})),)
         cls.title = title_of(cls.suite)
+
+    @classmethod
+    def traced_files(cls) -> Scope:
+        classes = [each for each in cls.suite.classes() if isinstance(each, type)]
+        return scope_of(classes, scheduler=(f"sglang.srt.{each}" for each in SCHEDULER))
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:

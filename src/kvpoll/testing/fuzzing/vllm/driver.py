@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.generation.deployments import plain
 from kvpoll.testing.fuzzing.given import Given, merged, paths_in
+from kvpoll.testing.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.vllm import leaks
@@ -32,6 +33,8 @@ ENVIRONMENT: Final = {
 
 FIELDS: Final[dict[str, Config]] = {"cache_salt": {}, "stop_token": {}, "prompt_logprobs": {"prompt_logprobs": 1}}
 IMPLIED: Final = {"--enable-prefix-caching": "prefix_cache", "--async-scheduling": "async_scheduling"}
+SCHEDULER: Final = ("sched", "kv_cache_manager", "kv_cache_coordinator", "single_type_kv_cache_manager", "block_pool")
+"""The modules of ``vllm.v1.core`` that guide a search."""
 
 
 def vllm_over(
@@ -96,6 +99,11 @@ class VllmCluster(EngineCluster):
         cls.cache_faults = ("transfer_slow", *failures) * bool(caches)
         if cls.is_cache:  # the engines do not know each other, so no failure has to reach the other
             cls.invariants = tuple(each for each in cls.invariants if each != "L2")
+
+    @classmethod
+    def traced_files(cls) -> Scope:
+        packages = [name for each in cls.connectors.all for name in each.private_packages]
+        return scope_of(cls.connectors.classes.values(), packages, (f"vllm.v1.core.{each}" for each in SCHEDULER))
 
     @classmethod
     def check(cls, given: Given) -> None:
