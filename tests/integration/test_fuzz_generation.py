@@ -1,22 +1,20 @@
 """What the fuzzer generates from a driver's declarations and a user's configuration. No engine runs."""
 
-import itertools
 import json
 
 import msgspec
 import pytest
 
 from kvpoll.commands.verbs import perform
-from kvpoll.spec import trace
-from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing.fuzzing.api import EngineCluster, configured
-from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Reset
-from kvpoll.testing.fuzzing.generation.generator import batches, generate
-from kvpoll.testing.fuzzing.generation.interleavings import REPEATS, Batch, overlaps
+from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Reset, Wait
+from kvpoll.testing.fuzzing.generation.mutation import inserted
 from kvpoll.testing.fuzzing.generation.shrinker import shrink
 from kvpoll.testing.fuzzing.given import Given
+from kvpoll.testing.fuzzing.guidance.tracer import Moment
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_paths
 from kvpoll.testing.fuzzing.playing.runner import obstacle
+from kvpoll.testing.fuzzing.searching.plan import Plan
 
 DECLARED = {"options": (kvpoll_paths({}),), "fields": {"cache_salt": {}}, "has_limits": True, "batch": 20}
 Transfers = type("Transfers", (EngineCluster,), DECLARED | {"check": lambda given: None})
@@ -24,7 +22,7 @@ Caches = type("Caches", (Transfers,), {"is_cache": True, "cache_faults": ("trans
 
 
 def drawn(driver):
-    cases = list(itertools.islice(generate(0, driver), 600))
+    cases = [case for batch in map(Plan(driver, 0).take, range(120)) for case in batch]
     assert all(obstacle(driver, each) is None for each in cases)
     assert msgspec.json.decode(msgspec.json.encode(cases), type=list[Case]) == cases
     return cases, [step for each in cases for step in each.steps]
@@ -48,14 +46,10 @@ def test_a_cache_runs_alone_with_resets_conversations_and_faults_of_its_own():
     assert {each.part for each in steps if isinstance(each, Fault) and "transfer" in each.kind} == {"cache"}
 
 
-def test_the_case_whose_abort_has_met_a_write_gets_the_further_interleavings():
-    posted = trace.WritePosted(0, "P0", 0, Incarnation(1, 0, 0), "D0", 0, False, (), (), None)
-    settled, aborted = trace.WriteSettled(0, "P0", 0, True), trace.GivenUp(0, "R", (1, 0), "aborted")
-    cases = next(each for each in batches(0, Transfers) if len(each) > 20)
-    promising = max(cases, key=lambda each: len(each.steps))
-    for case in (batch := Batch(cases)):
-        batch.overlaps[case] = overlaps([posted, aborted, settled] if case == promising else [posted, settled, aborted])
-    assert len({each.interleaving for each in batch.overlaps if each.steps == promising.steps}) == 1 + REPEATS
+def test_steps_that_are_added_during_a_wait_split_it_and_an_abort_keeps_its_request():
+    steps, new = (Request(1), Wait(10), Abort("decode")), Request(2)
+    assert inserted(steps, Moment(1, 3, 0.03), [new]) == [Request(1), Wait(3), new, Wait(7), Abort("decode", 1)]
+    assert inserted(steps, Moment(3, 40, 30.1), [new]) == [*steps, Wait(for_s=30.1), new]
 
 
 @pytest.mark.parametrize(

@@ -52,6 +52,11 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--jobs", metavar="N", type=whole, help="how many cores to use (default: 1)")
     parser.add_argument("--known", metavar="FILE", type=Path, help="the findings in this file do not fail the search")
     parser.add_argument("--update-known", action="store_true", help="add the new findings to that file, or create it")
+    guidance = parser.add_mutually_exclusive_group()
+    says = "keep the cases that reach new branches in this file, and continue from them"
+    guidance.add_argument("--corpus", metavar="FILE", type=Path, help=says)
+    says = "measure no coverage, so that the cases depend on the seed alone"
+    guidance.add_argument("--unguided", action="store_true", default=None, help=says)
     parser.add_argument("--seed", metavar="N", type=whole, help="selects the generated cases (default: 0)")
     parser.add_argument(
         "--out", metavar="FOLDER", help="where findings are saved (default: findings; none with --replay)"
@@ -65,8 +70,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Search or replay."""
     if arguments.replay is None and arguments.real_time:
         raise BadInput("--real-time needs --replay FILE; a search always controls the clock")
-    for name in ("budget", "cases", "seed", "jobs", "known") if arguments.replay is not None else ():
-        if getattr(arguments, name) is not None:
+    for name in ("budget", "cases", "seed", "jobs", "known", "corpus", "unguided"):
+        if arguments.replay is not None and getattr(arguments, name) is not None:
             raise BadInput(f"--{name} applies to a search; leave it out with --replay")
     if arguments.update_known and not arguments.known:
         raise BadInput("--update-known needs --known FILE")
@@ -154,9 +159,9 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
                 printed_s = report.elapsed_s
                 print(line, file=sys.stderr, flush=True)
 
-        given = {name: getattr(arguments, name) for name in ("seed", "cases", "jobs", "known", "log")}
+        given = {name: getattr(arguments, name) for name in ("seed", "cases", "jobs", "known", "log", "corpus")}
         options = {name: value for name, value in given.items() if value is not None}
-        report = api.fuzz(backend, budget_s=budget_s, progress=progress, **options)
+        report = api.fuzz(backend, budget_s=budget_s, progress=progress, guided=not arguments.unguided, **options)
     if arguments.update_known:
         add_known(arguments.known, [cause for finding in report.findings for cause in finding.causes], report.outcomes)
     if arguments.json:
@@ -164,7 +169,7 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
             _as_json(finding, path) | {"variants": list(map(_as_json, finding.variants, variants[path]))}
             for finding, path in zip(report.findings, paths, strict=False)
         ]
-        screen.json(vars(report) | {"findings": findings})
+        screen.json(vars(report) | {"findings": findings, "corpus": len(report.corpus)})
     else:
         _summarize(report, arguments, screen)
         if paths:
@@ -199,6 +204,8 @@ def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) ->
     if report.unexamined:
         left = plural(report.unexamined, "more violation")
         screen.say(f"there was no time to shrink {left} with these symptoms; they may have other causes", "yellow")
+    if report.corpus:
+        screen.say(f"{arguments.corpus} has {plural(len(report.corpus), 'case')}")
     if arguments.known:
         added = f"; {plural(len(report.findings), 'finding')} added" * arguments.update_known
         screen.say(f"{arguments.known} explains {plural(report.known, 'violation')}{added}")

@@ -23,6 +23,7 @@ from kvpoll.testing.fuzzing.findings.finding import checked_in as checked_in
 from kvpoll.testing.fuzzing.findings.finding import finding_of, read_case
 from kvpoll.testing.fuzzing.findings.known import load_known
 from kvpoll.testing.fuzzing.given import Given
+from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 from kvpoll.testing.fuzzing.libraries.fabric import Port as Port
 from kvpoll.testing.fuzzing.libraries.fabric import Transfer as Transfer
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
@@ -60,6 +61,8 @@ def fuzz(
     cases: int | None = None,
     jobs: int = 1,
     known: Path | str | None = None,
+    corpus: Path | str | None = None,
+    guided: bool = True,
 ) -> Report:
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
@@ -74,6 +77,8 @@ def fuzz(
     * cases: instead of the budget, generate so many cases, and shrink all that they find.
     * jobs: the number of processes that run cases.
     * known: a file of known findings, which are counted but not reported.
+    * corpus: a file that keeps the cases which reach new branches, for the next search. It is created if it is missing.
+    * guided: false leaves the tested code without probes, so the cases depend on the seed alone.
 
     Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be imported, if it transfers
     no KV, or if no case has run.
@@ -85,11 +90,13 @@ def fuzz(
     began, driver, report = time.monotonic(), driver_of(backend), Report()
     limits: tuple[float, float] = (budget_s, math.inf) if cases is None else (math.inf, cases)
     causes = None if known is None else load_known(Path(known))
+    stored = load_corpus(Path(corpus)) if corpus else None
 
     def search() -> Iterator[tuple[Report, list[Finding], list[Any]]]:
         prepare(driver)
         sent: list[int] = []  # the number of each finding's variants
-        for each in Search(driver, seed, began, *limits, jobs, causes):
+        kept = stored.cases_for(driver.title, Path(corpus)) if stored and corpus else None
+        for each in Search(driver, seed, began, *limits, jobs, causes, guided, kept):
             earlier = zip(each.findings, sent, strict=False)
             changes = [(one.seen, one.causes, one.variants[count:]) for one, count in earlier]
             yield replace(each, findings=[]), each.findings[len(sent) :], changes
@@ -113,6 +120,8 @@ def fuzz(
                     break
     except KeyboardInterrupt:
         report.interrupted = True
+    if corpus and report.corpus:
+        save_corpus(Path(corpus), report.tested, report.corpus)
     return report
 
 

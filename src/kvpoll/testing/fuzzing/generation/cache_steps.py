@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PAGE_TOKENS, PROMPT_MAX, Case, Fault, Request, Reset, Step, Wait
 from kvpoll.testing.fuzzing.generation.steps import Draw, Kind
 
-WEIGHTS: Final = {"abort": 4, "load": 5, "retract": 3, "reset": 3, "burst": 2, "flush": 1, "crash": 1, "pause": 1}
+WEIGHTS: Final = {"abort": 4, "load": 5, "retract": 3, "reset": 3, "flush": 1, "crash": 1, "pause": 1}
 
 DELAYS_S: Final = (0.03, 0.03, 0.1, 0.1, 0.3, 0.5)
 """Up to fifty steps. A worker may wait for its cache by design, so a longer delay would count as a blocked step."""
@@ -25,6 +25,10 @@ class CacheDraw(Draw):
     def _begin(self, base: Case) -> None:
         super()._begin(base)
         self._stored: list[Request] = []
+
+    def resume(self, case: Case) -> None:
+        super().resume(case)
+        self._stored = [each for each in case.steps if isinstance(each, Request) and each.shared == each.tokens]
 
     def traffic(self, base: Case) -> Case:
         """No fault: one request after another, over more texts than the cache may hold."""

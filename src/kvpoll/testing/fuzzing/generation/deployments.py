@@ -88,6 +88,10 @@ class Deployments:
         self._tried.update(self._pairs(best))
         return best
 
+    def follows_flags(self, case: Case) -> bool:
+        """Whether a case from elsewhere has the sizes and options that the user's flags fix."""
+        return self._sized(case.topology) == case.topology and self._implied.issubset(case.setup.options)
+
     def _sized(self, topology: Topology) -> Topology:
         """With the sizes that the user's flags fix."""
         sides, given = SIDES[topology.alone :], self._driver.given

@@ -7,7 +7,6 @@ import random
 from collections.abc import Iterator
 
 from kvpoll.testing.fuzzing.case import Case
-from kvpoll.testing.fuzzing.generation import interleavings
 from kvpoll.testing.fuzzing.generation.cache_steps import CacheDraw
 from kvpoll.testing.fuzzing.generation.deployments import Deployments
 from kvpoll.testing.fuzzing.generation.steps import Draw
@@ -20,12 +19,17 @@ def generate(seed: int, driver: type[Cluster] = Cluster) -> Iterator[Case]:
     return itertools.chain.from_iterable(batches(seed, driver))
 
 
+def draws_for(driver: type[Cluster], order: random.Random) -> list[Draw]:
+    """What draws the steps for a driver's transfers, and for its caches."""
+    kinds = [Draw] * (not driver.is_cache) + [CacheDraw] * bool(driver.cache_faults)
+    return [kind(driver, order) for kind in kinds]
+
+
 def batches(seed: int, driver: type[Cluster]) -> Iterator[list[Case]]:
     """The same stream, in runs of cases that have one topology and set-up."""
     order = random.Random(seed)
     deployments = Deployments(driver, order)
-    kinds = [Draw] * (not driver.is_cache) + [CacheDraw] * bool(driver.cache_faults)
-    draws = [kind(driver, order) for kind in kinds]
+    draws = draws_for(driver, order)
     turns = itertools.cycle(draws)
     while True:
         if not issubclass(driver, EngineCluster):
@@ -33,7 +37,7 @@ def batches(seed: int, driver: type[Cluster]) -> Iterator[list[Case]]:
             continue
         base = deployments.small()
         count = 2 * driver.batch // max(2, len(base.topology.nodes()) - 1)
-        yield interleavings.with_repeats([next(turns).case(base) for _ in range(count)], order)
+        yield [next(turns).case(base) for _ in range(count)]
         for base in (deployments.varied(), deployments.varied()):
             count = 4 if base.topology.second or driver.cache_faults else 1
             yield [draws[-1].traffic(base), *(next(turns).case(base) for _ in range(count))]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from multiprocessing.connection import wait
 from typing import Any, Final
@@ -20,13 +20,13 @@ from kvpoll.testing.fuzzing.checks import gaps
 from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of
 from kvpoll.testing.fuzzing.findings.finding import Finding, finding_of
 from kvpoll.testing.fuzzing.findings.known import Known, describe_entry, digest
-from kvpoll.testing.fuzzing.generation.generator import batches
 from kvpoll.testing.fuzzing.guidance.coverage import Coverage
 from kvpoll.testing.fuzzing.guidance.tracer import Tracer
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.player import Run
 from kvpoll.testing.fuzzing.playing.runner import cpu_s, stopped
+from kvpoll.testing.fuzzing.searching.plan import Plan
 from kvpoll.testing.fuzzing.searching.worker import Answer, Suspect, Worker
 from kvpoll.testing.fuzzing.system.forks import Child
 
@@ -38,6 +38,9 @@ SUSPECTS_MAX: Final = 50
 
 SEVERITY: Final = {"S5": 4, "S1": 4, "S10": 4, "S7": 4, "L1": 3, "R1": 2, "L2": 2, "L4": 3, "L8": 2}
 """A symptom's share of the turns, if it is more than 1."""
+
+CASES_PER_LAG: Final = 40
+"""In a search with a number of cases, one more batch can run at the same time for each so many."""
 
 NEW, FAMILIAR = 1.25, 0.5
 """The most CPU time for shrinking, as a multiple of that for generated cases; less for what resembles a finding."""
@@ -55,6 +58,7 @@ class Report:
     has matched. outcomes: at the end of a search with known findings, what their file records about its cases.
     branches: how many were reached, in the "connector" and in the "scheduler". functions: how many the connector has.
     never_ran: those that no case has run, by file. untraced: why these three are empty, if they are.
+    corpus: the cases to keep, in a search that was given a corpus.
     """
 
     findings: list[Finding] = field(default_factory=list)
@@ -75,6 +79,7 @@ class Report:
     functions: int = 0
     never_ran: dict[str, list[str]] = field(default_factory=dict, repr=False)
     untraced: str = ""
+    corpus: list[Case] = field(default_factory=list, repr=False)
 
 
 def _size(suspect: Suspect) -> int:
@@ -97,6 +102,7 @@ class Search:
     """One search. began: its start on the monotonic clock. cases: how many to generate.
 
     known: with this, only the first broken rule of each request counts, and one case of each new entry is enough.
+    Coverage then chooses no case unless there is a ``corpus``, so that an edit of the tested code changes none.
     """
 
     def __init__(
@@ -109,17 +115,18 @@ class Search:
         jobs: int = 1,
         known: Known | None = None,
         guided: bool = True,
+        corpus: Sequence[Case] | None = None,
     ) -> None:
         self.report = Report(tested=driver.title)
         tracer, self.report.untraced = _trace(driver, guided)
         self._coverage = Coverage(tracer) if tracer else None
         self._driver, self._began, self._end_t, self._known = driver, began, began + budget_s, known
-        self._batches, self._cases_left, self._is_counted, self._jobs = (
-            batches(seed, driver),
-            cases,
-            cases < math.inf,
-            jobs,
-        )
+        if corpus is not None and not tracer:
+            raise BadInput(f"a corpus needs coverage, but {self.report.untraced}; change that, or leave out the corpus")
+        self._cases_left, self._is_counted, self._jobs, self._keeps = cases, cases < math.inf, jobs, corpus is not None
+        scope = tracer.scope if tracer and (self._keeps or not known) else None
+        lag = int(cases) // CASES_PER_LAG if self._is_counted else 2 * jobs
+        self._plan = Plan(driver, seed, scope, lag, corpus or ())
         self._suspects: dict[Symptom, list[Suspect]] = {}
         self.report.matched = dict.fromkeys(map(describe_entry, known.known if known else ()), 0)
         self._outcomes: dict[str, list[str]] = {}
@@ -131,7 +138,7 @@ class Search:
 
     def __iter__(self) -> Iterator[Report]:
         """Search until the budget is used. Yields the report after each case, and after each shrinking."""
-        report, used = self.report, dict[Child, Answer]()
+        report, used, idle = self.report, dict[Child, Answer](), list[Child]()
         workers = [Child(Worker(self._driver, self._end_t).serve) for _ in range(self._jobs)]
         while workers:
             ready = wait([each.answers for each in workers])
@@ -142,18 +149,24 @@ class Search:
             self._exploring_s += spent_s * (worker not in self._shrinking)
             report.runs, report.elapsed_s = sum(each.runs for each in used.values()), time.monotonic() - self._began
             report.cpu_s = cpu_s() + sum(each.cpu_s for each in used.values())
+            if answer.what == "ran":
+                self._plan.note(worker, *answer.value)
             if answer.what != "idle":
                 self._take(answer.what, answer.value)
                 yield report
-            elif task := self._next_task(worker):
-                worker.send(task)
-            else:
-                workers.remove(worker)
+                continue
+            self._plan.release(worker)
+            self._shrinking.pop(worker, None)
+            workers.remove(worker)
+            idle.append(worker)
+            while idle and (task := self._next_task(idle[-1])):
+                workers.append(idle.pop())
+                workers[-1].send(task)
+            report.corpus = self._plan.kept(is_final=not workers) if self._keeps else []
         self._finish()
         yield report
 
     def _next_task(self, worker: Child) -> Any:
-        self._shrinking.pop(worker, None)
         if time.monotonic() >= self._end_t:
             return None
         found = [cause for finding in self.report.findings for cause in finding.causes]
@@ -169,7 +182,9 @@ class Search:
         if self._worsened and not (self._is_counted and self._cases_left):
             self._worsened.sort(key=_size)
             return self._worsened.pop(0)
-        batch = next(self._batches)
+        if not (self._cases_left and self._plan.is_ready):
+            return None
+        batch = self._plan.take(worker)
         del batch[int(min(len(batch), self._cases_left)) :]
         self._cases_left -= len(batch)
         return batch

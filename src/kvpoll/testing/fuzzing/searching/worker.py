@@ -15,7 +15,6 @@ from kvpoll.testing.fuzzing.case import Case, Request, late_starts
 from kvpoll.testing.fuzzing.findings.causes import Cause, causes_of, symptoms
 from kvpoll.testing.fuzzing.findings.known import Known
 from kvpoll.testing.fuzzing.generation.deployments import plain
-from kvpoll.testing.fuzzing.generation.interleavings import Batch
 from kvpoll.testing.fuzzing.generation.shrinker import shrink
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
@@ -101,12 +100,10 @@ class Worker:
 
     def _explore(self, cases: list[Case]) -> Iterator[Answer]:
         """A deployment that the tested code refuses is left out. In a late start, that would look like a crash."""
-        batch = Batch(sorted(cases, key=lambda case: bool(late_starts(case))))
-        for done, case in enumerate(batch):
+        for done, case in enumerate(sorted(cases, key=lambda case: bool(late_starts(case)))):
             try:
                 if time.monotonic() < self._end_t:
-                    batch.overlaps[case] = (run := self._play(case)).overlaps
-                    yield self._answer("ran", (case, run))
+                    yield self._answer("ran", (case, self._play(case)))
             except BadInput as error:
                 yield self._answer("refused", (str(error), len(cases) - done, case))
                 return

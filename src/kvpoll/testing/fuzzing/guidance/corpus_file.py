@@ -1,0 +1,68 @@
+"""The file in which a corpus is kept between searches. It holds only cases, so it survives edits of the tested code."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing.case import Case, Data
+from kvpoll.testing.fuzzing.given import Given
+
+FORMAT: Final = 1
+FILE_BYTES_MAX: Final = 32 << 20
+
+
+class Stored(Data, frozen=True):
+    """The contents of a file. tested: the connector's name, without the engine's release."""
+
+    kvpoll_corpus: int
+    tested: str = ""
+    cases: tuple[Case, ...] = ()
+
+    def cases_for(self, title: str, path: Path) -> tuple[Case, ...]:
+        """Raises BadInput for another connector's corpus, from which this search would drop cases."""
+        if self.cases and self.tested != _name(title):
+            raise BadInput(f"{path}: is the corpus of {self.tested!r}, not of {_name(title)!r}; give each its own file")
+        return self.cases
+
+
+def _name(title: str) -> str:
+    return title.partition(", ")[2] or title
+
+
+def load_corpus(path: Path) -> Stored:
+    """Read a corpus. A missing file is an empty one. Raises BadInput, also if it could not be written afterwards."""
+    try:
+        path.resolve().parent.mkdir(parents=True, exist_ok=True)
+        with path.open("a+b") as file:
+            file.seek(0)
+            data = file.read(FILE_BYTES_MAX + 1)
+        if len(data) > FILE_BYTES_MAX:
+            raise ValueError(f"it has more than {FILE_BYTES_MAX >> 20} MiB")
+        found = json.loads(data) if data.strip() else {"kvpoll_corpus": FORMAT}
+        if not isinstance(found, dict) or found.get("kvpoll_corpus", FORMAT) == FORMAT:
+            return msgspec.convert(found, Stored)
+    except OSError as error:
+        raise BadInput(f"{path}: cannot hold a corpus: {error.strerror}; name a writable file") from None
+    except (ValueError, RecursionError, msgspec.ValidationError) as error:
+        raise BadInput(f"{path}: not a corpus ({error}); fix that, or name a new file") from None
+    raise BadInput(f"{path}: has format {found['kvpoll_corpus']!r}, but only {FORMAT} can be read; upgrade kvpoll")
+
+
+def save_corpus(path: Path, title: str, cases: Sequence[Case]) -> None:
+    """Replace the file. The user's flags are left out, because each search brings its own. Raises BadInput."""
+    plain = dict.fromkeys(msgspec.structs.replace(each, given=Given()) for each in cases)
+    lines = ",".join(f"\n{msgspec.json.encode(each).decode()}" for each in plain)
+    text = f'{{"kvpoll_corpus": {FORMAT}, "tested": {json.dumps(_name(title))}, "cases": [{lines}\n]}}\n'
+    try:
+        new = path.resolve().with_name(f"{path.name}.{os.getpid()}")
+        new.write_text(text, "utf-8")
+        new.replace(path.resolve())
+    except OSError as error:
+        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None

@@ -1,0 +1,82 @@
+"""The search by coverage: what it finds, that it repeats, its summary, and its corpus file."""
+
+import json
+import sys
+
+import pytest
+from toy_engines import Correct
+from toy_recovery import LeaksInOneStep
+
+from kvpoll.commands.verbs import perform
+from kvpoll.spec.source import BadInput
+from kvpoll.testing import fuzz
+from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Setup, Wait, ingredients
+from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
+
+NAME = f"{sys.modules[LeaksInOneStep.__module__].__file__}:LeaksInOneStep"
+FAILS = Fault("transfer_fail", "decode", 0.0), Request()
+
+
+@pytest.mark.slow
+def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch():
+    (finding,) = fuzz(LeaksInOneStep, cases=400, until=bool).findings
+    assert finding.broken == ["R1"] and {"transfer_fail", "decode abort"} <= ingredients(finding.case)
+
+
+@pytest.mark.slow
+def test_a_seed_repeats_with_any_jobs_and_the_cases_of_a_gate_do_not_depend_on_coverage(tmp_path):
+    (known := tmp_path / "known.json").touch()
+
+    def ran(**more):
+        return fuzz(Correct, cases=70, known=known, **more).outcomes
+
+    guided = ran(corpus=tmp_path / "one")
+    assert guided == ran(corpus=tmp_path / "three", jobs=3) != ran() == ran(guided=False)
+    assert (tmp_path / "one").read_text() == (tmp_path / "three").read_text() and not any(guided.values())
+
+
+def test_the_summary_lists_what_never_ran_and_a_stored_case_runs_first(tmp_path, capsys):
+    def never_ran(case):
+        save_corpus(path := tmp_path / "corpus.json", LeaksInOneStep.title, [case])
+        assert perform(["fuzz", NAME, "--cases", "1", "--corpus", str(path), "--out", str(tmp_path)]) == 0
+        return capsys.readouterr().out.partition("toy_recovery.py\n")[2].partition("toy 1.0")[0].split()
+
+    assert "recompute" in never_ran(Case(steps=(Request(),)))
+    assert never_ran(Case(steps=FAILS)) == ["LeaksInOneStep.held:", "unused", "LeaksInOneStep:", "shut_down"]
+
+
+def test_a_corpus_loses_only_cases_that_have_run_and_add_nothing(tmp_path):
+    redundant, useful = Case(steps=(Abort("decode"), Wait(1), *FAILS)), Case(steps=FAILS)
+    unsupported, late = Case(setup=Setup(options=("of_a_later_release",))), Case(setup=Setup(slots=3))
+    save_corpus(path := tmp_path / "corpus.json", Correct.title, [redundant, useful, unsupported, late])
+    path.write_text(path.read_text(), encoding="utf-16", newline="\r\n")
+    fuzz(Correct, cases=2, corpus=path)
+    with pytest.raises(BadInput, match="give each its own file"):
+        fuzz(LeaksInOneStep, cases=1, corpus=path)
+    assert load_corpus(path).cases == (unsupported, late, useful)
+
+
+def test_an_interrupted_search_saves_its_corpus(tmp_path):
+    def interrupt(report):
+        if report.corpus:
+            raise KeyboardInterrupt
+
+    report = fuzz(Correct, cases=100, corpus=(path := tmp_path / "new" / "corpus.json"), progress=interrupt)
+    assert report.interrupted and list(load_corpus(path).cases) == report.corpus
+
+
+def test_without_the_tracer_a_search_runs_and_says_so(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "slipcover", None)
+    assert "pip install" in fuzz(Correct, cases=1).untraced
+    with pytest.raises(BadInput, match="a corpus needs coverage, but SlipCover is missing"):
+        fuzz(Correct, cases=1, corpus=tmp_path / "corpus.json")
+
+
+@pytest.mark.parametrize(
+    ("found", "problem"),
+    [({"kvpoll_known": 2}, "not a corpus"), ({"kvpoll_corpus": 9}, "format 9"), ([1], "not a corpus")],
+)
+def test_another_file_is_refused_and_left_alone(tmp_path, capsys, found, problem):
+    (path := tmp_path / "corpus.json").write_text(json.dumps(found))
+    assert perform(["fuzz", NAME, "--corpus", str(path), "--out", str(tmp_path)]) == 2
+    assert problem in capsys.readouterr().err and json.loads(path.read_text()) == found
