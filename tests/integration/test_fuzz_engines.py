@@ -88,7 +88,7 @@ def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_
 
 
 def test_a_violation_that_does_not_repeat_is_saved_and_fails_the_run(tmp_path, capsys):
-    assert command("FailsOnce", tmp_path, "--cases", 3) == 1
+    assert command("FailsOnce", tmp_path, "--cases", 10) == 1
     (saved,) = (tmp_path / "out").glob("*.jsonl")
     assert "(did not repeat)" in capsys.readouterr().out and '"Misread"' in saved.read_text()
 

@@ -2,10 +2,11 @@
 
 Read in this order:
 
-* ``case``: a topology, a set-up and a list of steps. ``generation`` draws and shrinks cases.
+* ``case``: a topology, a set-up and a list of steps. ``generation`` draws, mutates and shrinks cases.
 * ``playing``: performs a case on a cluster. ``checks`` observes the tested code meanwhile.
 * ``vllm`` and ``sglang``: the drivers of the engines. They run on ``virtual`` processes over stand-in ``libraries``.
 * ``backend``: the driver of an SGLang backend without schedulers, in the real processes of ``system``.
-* ``searching``: runs many cases. ``findings``: its results, their causes and their files.
+* ``searching``: runs many cases. ``guidance``: their branch coverage, and the corpus.
+* ``findings``: the results, their causes and their files.
 * ``api``: ``fuzz``, ``replay`` and the declarations. ``targets`` chooses a driver, and ``given`` has the user's flags.
 """

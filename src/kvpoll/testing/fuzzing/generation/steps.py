@@ -188,7 +188,7 @@ class Draw:
             prefix = {"shared": pick(min(PAGE_TOKENS, step.tokens), step.tokens), "answered": 0}
             return replace(step, **pick(length, prefix, {"answer": pick(1, 6, 18, ANSWER_MAX), "fields": new.fields}))
         if isinstance(step, Wait):
-            return pick(replace(step, turns=abs(step.turns + pick(-2, -1, 1, 2))), self._wait())
+            return replace(step, turns=abs(step.turns + pick(-2, -1, 1, 2))) if pick(True, False) else self._wait()
         if not isinstance(step, Fault):
             return replace(step, side=pick(*self._sides))
         other = self._fault(step.kind, step.target if step.target == "bootstrap" else None)

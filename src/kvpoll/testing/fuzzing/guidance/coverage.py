@@ -42,7 +42,7 @@ class Coverage:
 
     def never_ran(self) -> dict[str, list[str]]:
         """The names of those functions, by the path of their file from the connector's folder."""
-        folder = os.path.commonpath([Path(each).resolve().parent for each in self._left] or ["/"])
+        folder = os.path.commonpath([Path(each).resolve().parent for each in self._left] or [Path()])
         left = {os.path.relpath(Path(file).resolve(), folder): each for file, each in self._left.items() if each}
         return {file: [each.name for each in left[file]] for file in sorted(left)}
 
