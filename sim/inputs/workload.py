@@ -46,6 +46,19 @@ class Arrival(NamedTuple):
     leaves_at_s: float | None = None
 
 
+class Turn(Arrival):
+    """A request that is sent ``pause_s`` after the answer to an earlier one, whose index in the workload is ``after``.
+
+    Its ``t`` is when it would arrive if answers took no time.
+    """
+
+    after: int
+    pause_s: float
+
+    def __repr__(self) -> str:
+        return f"{super().__repr__()} after {self.after}"
+
+
 # ---------------------------------------------------------------------------------------------- lengths
 
 Draw = Callable[[random.Random], int]
@@ -199,7 +212,8 @@ class Played(NamedTuple):
     rows: the number of rows in the file. from_first_row: time counts from the earliest row, not from 0. without_output:
     rows with 0 output tokens, which are played with one. without_prompt: rows with 0 prompt tokens, which are skipped.
     unit_note: the rate that an assumed unit of time gives, and how to change the unit. is_unit_doubtful: that rate
-    is implausible. untimed: the turns of the file that should wait for an answer, and are played without that wait.
+    is implausible. untimed: the turns that wait for an answer. with_history: rows whose prompt was extended by the
+    earlier turns of their session.
     """
 
     arrivals: list[Arrival]
@@ -214,6 +228,7 @@ class Played(NamedTuple):
     unit_note: str = ""
     is_unit_doubtful: bool = False
     untimed: int = 0
+    with_history: int = 0
 
     def as_json(self) -> dict[str, object]:
         """The fields, with the number of played rows in place of the arrivals."""
@@ -226,7 +241,8 @@ class Played(NamedTuple):
         for count, what in (
             (self.without_output, "with 0 output tokens played with 1"),
             (self.without_prompt, "with 0 prompt tokens skipped"),
-            (self.untimed, "later turns do not wait for the previous answer, so they come early"),
+            (self.untimed, "later turns wait for the previous answer, and are left out if the run ends first"),
+            (self.with_history, "prompts extended by their earlier turns, as in AIPerf (not with --trace-fields)"),
             (self.rows - len(self.arrivals) - self.without_prompt, "after the end of the run (see --minutes)"),
         ):
             parts += [f"{count:,} {what}"] if count else []
@@ -265,6 +281,7 @@ class WorkloadFile:
             Arrival(round((rows.times[place] - origin) / per_s, 6), rows.inputs[place], max(rows.outputs[place], 1))
             for place in places
         ]
+        _link_turns(arrivals, places, rows.follows)
         return Played(
             arrivals,
             str(self.path),
@@ -277,8 +294,21 @@ class WorkloadFile:
             len(inside) - len(places),
             rows.unit_note,
             rows.is_unit_doubtful,
-            rows.untimed,
+            sum(isinstance(each, Turn) for each in arrivals),
+            rows.with_history,
         )
+
+
+def _link_turns(arrivals: list[Arrival], places: list[int], follows: dict[int, int]) -> None:
+    """Replace each arrival that waits for an answer by a ``Turn``. places: their indexes among the file's rows."""
+    numbers = {place: number for number, place in enumerate(places)} if follows else {}
+    for place, number in numbers.items():
+        previous = follows.get(place)
+        while previous is not None and previous not in numbers:  # it has no prompt, and is skipped
+            previous = follows.get(previous)
+        if previous is not None and numbers[previous] < number:
+            arrivals[number] = turn = Turn(*arrivals[number])
+            turn.after, turn.pause_s = numbers[previous], turn.t - arrivals[numbers[previous]].t
 
 
 def read_mooncake(path: Path | str, until_s: float = math.inf) -> list[Arrival]:

@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvpoll.sim.inputs.workload_meaning import CLOSED_LOOP, Meaning, with_round_time
+from kvpoll.sim.inputs.workload_meaning import GIVE_TIMES, History, Meaning, ThousandsPoints, with_round_time
 from kvpoll.sim.inputs.workload_nesting import Fields, flattened, lists_in, name_sets
 from kvpoll.sim.inputs.workload_rows import NAME_THEM, normalized, read_rows
 from kvpoll.spec.source import BadInput
@@ -54,14 +54,15 @@ class Format(NamedTuple):
 
 
 TRACELAB: Final = Format("TraceLab", ("timingevents", "inputtokenstotal", "outputtokens"), None)
+ROUNDS: Final = Format(
+    "TraceLab CSV", ("arrivaltime", "inputlen", "outputlen", "prefixlen", "toolwaitafterms"), "ms", ("prefixlen",)
+)
 UNTIMED_ROUNDS: Final = Format("TraceLab CSV", ("roundidx", "inputlen", "outputlen", "toolwaitafterms"), None)
 """It is recognized only to be refused with the reason."""
 
 FORMATS: Final = (
     TRACELAB,
-    Format(
-        "TraceLab CSV", ("arrivaltime", "inputlen", "outputlen", "prefixlen", "toolwaitafterms"), "ms", ("prefixlen",)
-    ),
+    ROUNDS,
     Format("Qwen-Bailian", ("timestamp", "inputlength", "outputlength", "chatid", "parentchatid"), "s"),
     Format("Mooncake", ("timestamp", "inputlength", "outputlength"), "ms"),
     Format("Azure LLM inference", ("timestamp", "contexttokens", "generatedtokens"), None),
@@ -114,7 +115,8 @@ class Requests:
     """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they were dates.
 
     unit_note: the rate that the unit gives, if it was taken from the column names. is_unit_doubtful: that rate is
-    implausible. untimed: the turns whose time follows from that of an earlier one.
+    implausible. follows: a row's index -> that of the row whose answer it waits for; their times differ by the pause
+    after that answer. with_history: how many prompts were extended by earlier turns.
     """
 
     format: str = ""
@@ -126,12 +128,14 @@ class Requests:
     outputs: array[int] = field(default_factory=lambda: array("i"))
     unit_note: str = ""
     is_unit_doubtful: bool = False
-    untimed: int = 0
+    follows: dict[int, int] = field(default_factory=dict)
+    with_history: int = 0
 
 
 def read_requests(path: Path, time_unit: str | None = None, fields: str | None = None) -> Requests:
     """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load. Raises BadInput."""
-    found, known, clock, is_ragpulse = Requests(), None, _Clock(), True
+    found, known, history, is_ragpulse = Requests(), None, History(), True
+    clock = _Clock(found)
     meaning: Meaning | None = None
     named = None if fields is None else named_format(fields)
 
@@ -150,7 +154,7 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
                 wanted = fields or "time, prompt length and output length"
                 raise ValueError(f"no {wanted} among the keys {', '.join(next(name_sets(row)))[:200]}; {NAME_THEM}")
             if known is UNTIMED_ROUNDS:
-                raise ValueError(f"the rows have no times: {CLOSED_LOOP}")
+                raise ValueError(f"the rows have no times; {GIVE_TIMES}")
             row = with_round_time(row) if known is TRACELAB else row
             for time, request in clock.requests_in(row, known.columns, time_unit or known.unit):
                 found.times.append(time)
@@ -159,22 +163,28 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
                 prompt = _tokens(request.get(known.columns[1]), "prompt length")
                 for name in known.added:
                     prompt = _tokens(prompt + _tokens(request.get(name), "prefix length"), "prompt length")
-                found.inputs.append(prompt)
                 found.outputs.append(_tokens(request.get(known.columns[2]), "output length"))
+                if known.name == "Mooncake" and (earlier := history.before(request, prompt + found.outputs[-1])):
+                    prompt = _tokens(earlier + prompt, "prompt length with its earlier turns")
+                    found.with_history += 1
+                found.inputs.append(prompt)
             if len(found.times) > ROWS_MAX:
                 raise ValueError(f"at most {ROWS_MAX:,} rows are read; cut the file")
         except ValueError as error:
             raise BadInput(f"{path}:{number}: {error}") from None
     if known is None or meaning is None:
         raise BadInput(f"{path}:1: the file has no rows; give a workload with one request a row")
-    if problem := meaning.problem(found.inputs, found.outputs):
+    if problem := meaning.problem(found.inputs, found.outputs, bool(found.follows)):
         raise BadInput(f"{path}: {problem}")
     if clock.doubtful and not clock.has_decimal_comma:
         problem = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
         raise BadInput(f"{path}: {problem}; write times with a decimal point and no separator")
+    if doubtful := clock.points.doubtful(time_unit or known.unit, clock.has_decimal_comma):
+        problem = f"the time {doubtful!r} may have a decimal point or a thousands separator"
+        raise BadInput(f"{path}: {problem}; write times without a separator, or with a fourth decimal")
     if is_ragpulse and known.name == "Mooncake" and time_unit is None and _fit_seconds(found.times):
         known = RAGPULSE
-    found.format, found.untimed = known.name, clock.untimed
+    found.format = known.name
     found.unit, found.is_absolute = (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
     if time_unit is None and not found.is_absolute:
         _question_unit(path, found)
@@ -221,7 +231,7 @@ def _question_unit(path: Path, found: Requests) -> None:
     is_dense = count / span_s > PLAUSIBLE_PER_S
     if is_dense and found.unit == "ms" and not all(time.is_integer() for time in found.times):
         raise BadInput(f"{path}: as milliseconds, its fractional times give {rate}; {SETTLE_IT}")
-    is_short = found.unit == "ms" and span_s < 60
+    is_short = found.unit == "ms" and span_s < 60 and not found.follows  # the span leaves out the answers
     found.is_unit_doubtful = count >= ROWS_MIN and (is_dense or is_short or span_s / count > PLAUSIBLE_GAP_S)
     if found.is_unit_doubtful:
         found.unit_note = f"Are the times really in {found.unit}? That gives {rate}; to settle it, {SETTLE_IT}"
@@ -262,14 +272,19 @@ def _tokens(value: Any, what: str) -> int:
 
 
 class _Clock:
-    """Reads the time of each row, and remembers what the file has shown about its notation."""
+    """Reads the time of each row, and remembers what the file has shown about its notation.
 
-    def __init__(self) -> None:
+    found: the requests so far. The caller appends each one before it takes the next, and this class fills ``follows``.
+    """
+
+    def __init__(self, found: Requests) -> None:
         self.has_dates: bool | None = None
         self.has_decimal_comma = False
         self.doubtful = ""
-        self.untimed = 0
-        self._sessions: dict[str, float] = {}
+        self.points = ThousandsPoints()
+        self._times, self._follows = found.times, found.follows
+        self._sessions: dict[str, int] = {}  # the index of each one's latest row
+        self._rounds: dict[str, tuple[int, float, Fields]] = {}  # the same, with that row's own time and its fields
 
     def requests_in(
         self, row: Fields, columns: tuple[str, ...], unit: str | None, time: float | None = None
@@ -280,6 +295,8 @@ class _Clock:
         if is_listed or columns[1] not in row:
             lists = [each for each in lists_in(row) if any(columns[1] in n for one in each for n in name_sets(one))]
         if not lists:
+            if columns is ROUNDS.columns and time is None:
+                time = self._time_of_round(row, column, unit)
             if columns[1] in row or all(row.get(name) != [] for name in SESSION_LISTS):
                 yield self.time_of(row, column) if time is None else time, row
             return
@@ -287,23 +304,42 @@ class _Clock:
         for turns in lists:
             own = [None if each.get(column) is None else self._read(each[column]) for each in turns]
             origin = start if start and any(each is not None and each < start for each in own) else 0.0
-            time = start
+            time, first = start, len(self._times)
             for turn, given in zip(turns, own, strict=True):
+                place = len(self._times)
                 if given is not None:
                     time = origin + given
                 elif time is not None:
                     time += self._pause(turn, "delay", unit)
-                    self.untimed += turn is not turns[0]
                 yield from self.requests_in(turn, columns, unit, time)
+                if given is None and time is not None and first < place < len(self._times):
+                    self._follows[place] = place - 1
                 time = None if time is None else time + self._pause(turn, "toolduration", unit)
 
-    def _pause(self, turn: Fields, name: str, unit: str | None) -> float:
+    def _time_of_round(self, row: Fields, column: str, unit: str | None) -> float:
+        """A round of TraceLab's CSV that repeats its session's time waits for the previous answer and its tool."""
+        time = given = self._read(row.get(column))
+        session, place = row.get("sessionid", row.get("id")), len(self._times)
+        previous, start, before = self._rounds.get(str(session), (0, math.nan, row))
+        if session not in (None, "") and given == start:
+            if _number(row.get("roundidx")) <= _number(before.get("roundidx")):
+                raise ValueError("the rounds of this session are out of order; sort the rows by round_idx")
+            try:
+                time = self._times[previous] + self._pause(before, "toolwaitafter", unit)
+            except ValueError as error:
+                raise ValueError(f"in this session's previous round, {error}") from None
+            self._follows[place] = previous
+        self._rounds[str(session)] = place, given, row
+        return time
+
+    def _pause(self, turn: Mapping[str, Any], name: str, unit: str | None) -> float:
         """A pause of a turn in the unit of the file's times. Its name may end with a unit of its own."""
         suffix = next((each for each in ("", *TIME_UNITS) if turn.get(name + each) is not None), None)
         if suffix is None:
             return 0.0
         if not 0 <= (pause := _number(turn[name + suffix])) < math.inf:
             raise ValueError(f"{name + suffix} must be a number from 0 on, got {str(turn[name + suffix])[:40]!r}")
+        self.points.add(turn[name + suffix])
         unit = "s" if self.has_dates else unit
         if suffix and unit is None:
             raise ValueError(f"{name + suffix} cannot be added to a time of unknown unit; pass --time-unit")
@@ -314,12 +350,12 @@ class _Clock:
         if value is not None and value != "":
             time = self._read(value)
         elif str(session) in self._sessions and _number(row.get("delay")) >= 0:
-            time = self._sessions[str(session)] + _number(row["delay"])  # a later turn of a conversation
-            self.untimed += 1
+            previous = self._follows[len(self._times)] = self._sessions[str(session)]
+            time = self._times[previous] + self._pause(row, "delay", None)
         else:
             raise ValueError("the row has no time; fill it in, or delete the row")
         if session is not None and not self.has_dates:
-            self._sessions[str(session)] = time
+            self._sessions[str(session)] = len(self._times)
         return time
 
     def _read(self, value: Any) -> float:
@@ -338,6 +374,7 @@ class _Clock:
         if self.has_dates not in (None, is_date):
             raise ValueError(f"the time {str(value)[:40]!r} mixes dates and numbers; use one notation in all rows")
         self.has_dates = is_date
+        self.points.add(value)
         return time
 
 

@@ -1,4 +1,4 @@
-"""Refuses workload files whose rows are not what they seem: parts of prompts, rounds without times, or totals."""
+"""Finds workload rows that are not what they seem: parts of prompts, untimed rounds, totals, grouped digits."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ ROUND: Final = re.compile(r"(round|turn|step)(idx|index|id|number|no)?")
 SESSIONS: Final = ("sessionid", "session", "conversationid", "convid", "chatid", "userid", "id")
 TOTAL: Final = re.compile(r"(?i)\s*((grand |sub)?totals?|sum|mean|average|avg|合计|总计):?\s*")
 
-CLOSED_LOOP: Final = (
-    "each round of a session starts when the previous one is answered, and kvpoll plays only fixed times; "
-    "give each round its own time, or use TraceLab's round_trace.jsonl, which has the recorded ones"
+GIVE_TIMES: Final = (
+    "give each round its own time. For rounds that start when the previous one is answered, use TraceLab's columns: "
+    "session_id, arrival_time (the session's, in ms), round_idx, prefix_len, input_len, output_len, tool_wait_after_ms"
 )
 
 
@@ -46,10 +46,10 @@ class Meaning:
         if isinstance(label := next(iter(request.values())), str) and TOTAL.fullmatch(label):
             self._labelled.append(line)
 
-    def problem(self, inputs: Sequence[int], outputs: Sequence[int]) -> str | None:
-        """Why the whole file cannot be played as it is, or None."""
-        if self._has_own_times == {False}:
-            return f"all rounds of a session have one time: {CLOSED_LOOP}"
+    def problem(self, inputs: Sequence[int], outputs: Sequence[int], has_waits: bool) -> str | None:
+        """Why the whole file cannot be played as it is, or None. has_waits: it has turns that wait for an answer."""
+        if self._has_own_times == {False} and not has_waits:
+            return f"all rounds of a session have one time; {GIVE_TIMES}"
         if self._prefix:
             return (
                 f"{self._prompt} may or may not include {self._prefix}; if it does, pass --trace-fields "
@@ -61,6 +61,60 @@ class Meaning:
             if all(0 < 2 * each[place] == sum(each) for each in (inputs, outputs)):
                 return f"the {name} row has the total lengths of all others, and is no request; delete it"
         return None
+
+
+class History:
+    """The tokens so far of each AIPerf session. By default, AIPerf sends them again before each turn's own."""
+
+    def __init__(self) -> None:
+        self._tokens: dict[str, int] = {}
+
+    def before(self, request: Fields, tokens: int) -> int:
+        """How many tokens precede a request's prompt. tokens: its own prompt and output.
+
+        Recorded traces have sessions too, with whole prompts. So a row with a time needs an explicit ``context_mode``.
+        """
+        if (session := request.get("sessionid")) in (None, ""):
+            return 0
+        mode = request.get("contextmode")
+        is_partial = str(mode).startswith("deltas") if mode else request.get("timestamp") in (None, "")
+        earlier = self._tokens.get(str(session), 0) if is_partial else 0
+        self._tokens[str(session)] = earlier + tokens
+        return earlier
+
+
+class ThousandsPoints:
+    """Watches the times of one file for text such as 1.500, which many locales write for 1500."""
+
+    _GROUPED: Final = re.compile(r"(?:\d{1,3}|[1-9]\d{0,2}(\.\d{3}))(,\d+)?")
+
+    def __init__(self) -> None:
+        self._example = ""
+        self._is_possible, self._has_padding = True, False
+        self._largest_whole, self._smallest_pointed = -1.0, 1000.0
+
+    def add(self, value: object) -> None:
+        """Take the next time or pause."""
+        if not self._is_possible or not isinstance(value, str):
+            return
+        if not (match := self._GROUPED.fullmatch(text := value.strip())):
+            self._is_possible = "," in text  # 0.500, 1.5 and 1500 rule it out
+        elif match[1] and not match[2]:
+            self._example = self._example or text
+            self._has_padding |= text.endswith("0")
+            self._smallest_pointed = min(self._smallest_pointed, float(text))
+        elif not match[2]:
+            self._largest_whole = max(self._largest_whole, float(text))
+
+    def doubtful(self, unit: str | None, has_decimal_comma: bool) -> str:
+        """A time whose point may group thousands, or "".
+
+        Seconds often have three decimals. They are in doubt only if others lack them, as in 0, 1.500 or in 900, 1.234.
+        """
+        is_uneven = self._largest_whole >= (0 if self._has_padding else 10 * self._smallest_pointed)
+        return (
+            self._example if self._is_possible and (unit not in ("s", None) or is_uneven or has_decimal_comma) else ""
+        )
 
 
 def with_round_time(row: Fields) -> Fields:

@@ -9,9 +9,10 @@ from typing import Any
 from kvpoll.sim.inputs.migration import FORMAT
 from kvpoll.sim.inputs.scenario_text import Document, fault_entry
 from kvpoll.sim.inputs.topology import Topology
-from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.sim.simulator.run import Outcome, Run
+from kvpoll.spec.trace import Admitted, Stream
 from kvpoll.statemachine.mapping import Sizes
 
 
@@ -21,6 +22,8 @@ def document_of(run: Run) -> Document:
     arrivals = run.arrivals
     if arrivals is None:
         arrivals = scenario.workload(random.Random(f"{seed}/workload"), scenario.timing.hostile_s)
+    if any(isinstance(each, Turn) for each in arrivals) and not scenario.order:
+        arrivals = _as_sent(run, arrivals)
     document = {
         "format": FORMAT,
         "title": scenario.title,
@@ -37,6 +40,19 @@ def document_of(run: Run) -> Document:
         "defect": {defect.name: dict(defect.entry) for defect in run.profile.defects if not defect.is_shipped},
     }
     return {key: value for key, value in document.items() if value}
+
+
+def _as_sent(run: Run, arrivals: list[Arrival]) -> list[Arrival]:
+    """The requests with the times at which the run sends them, which for later turns only a simulation tells."""
+    sent: list[Admitted] = []
+
+    def listen(stream: Stream) -> None:
+        stream.subscribe(Admitted, sent.append)
+
+    if dataclasses.replace(run, trace=None, collect=None, listen=listen)().interrupted:
+        raise KeyboardInterrupt
+    named = {f"r{number}": each for number, each in enumerate(arrivals)}
+    return [Arrival(each.t, *named[each.rid][1:]) for each in sent if each.rid in named]
 
 
 def _topology(topology: Topology) -> dict[str, Any]:

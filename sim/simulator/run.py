@@ -16,13 +16,14 @@ from typing import IO, Any
 from kvpoll.sim.hooks.chain import Chains
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Scenario, Timing
-from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.mechanisms.cluster import DetailedCluster
 from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
 from kvpoll.sim.simulator.ordered import ClockedWorld, Missing, Order, OrderedWorld, asks_of
+from kvpoll.sim.simulator.sessions import send_later_turns
 from kvpoll.sim.simulator.world import Enough as Enough
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.invariants import Coverage
@@ -261,6 +262,7 @@ class Run:
         if world.bounds.pulls:  # only its leases have a reaper; the timers of ranks fire when they are due
             cluster.look_for_overdue()
         world.env.process(_arrive(world, cluster, arrivals))
+        send_later_turns(world.stream, cluster.router, arrivals, timing.hostile_s, functools.partial(_submit, cluster))
         for number, arrival in enumerate(arrivals):
             if arrival.leaves_at_s is not None:
                 world.after(arrival.leaves_at_s, cluster.router.client_leaves, f"r{number}")
@@ -348,6 +350,12 @@ def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], N
 
 def _arrive(world: World, cluster: Cluster, arrivals: list[Arrival]) -> Any:
     for number, arrival in enumerate(arrivals):
+        if isinstance(arrival, Turn):
+            continue
         if arrival.t > world.now:
             yield world.env.timeout(arrival.t - world.now)
-        cluster.router.submit(f"r{number}", arrival.input_tokens, arrival.output_tokens, arrival.room)
+        _submit(cluster, f"r{number}", arrival)
+
+
+def _submit(cluster: Cluster, rid: str, arrival: Arrival) -> None:
+    cluster.router.submit(rid, arrival.input_tokens, arrival.output_tokens, arrival.room)

@@ -30,7 +30,7 @@ from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Scenario
-from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, encode
 from kvpoll.spec.vocabulary import NOBODY
@@ -326,8 +326,7 @@ class Incident:
         self.injector.schedule()
         self.after(self.scenario.timing.hostile_s, self.injector.heal)
         moment = asyncio.create_task(self._see_reserved()) if self._waits else None
-        asked = [self._ask(f"r{number}", number, *self._size(each), each) for number, each in enumerate(arrivals)]
-        result.answers += await asyncio.gather(*asked)
+        result.answers += await self._ask_all(arrivals)
         if moment is not None and moment.cancel():  # it never came, and prefill may be paused for it
             self.pair.before_decode = lambda: None
             self._go_on()
@@ -342,6 +341,19 @@ class Incident:
             if result.probes[-1].told not in SERVED:
                 break  # the others would wait as long
         result.unfired, result.fired = self.injector.unfired, sorted(self.injector.acted)
+
+    async def _ask_all(self, arrivals: Sequence[Arrival]) -> list[Answer]:
+        """Run all clients. A later turn waits for the previous answer, and is left out if the load ends first."""
+
+        async def ask(number: int, arrival: Arrival) -> Answer | None:
+            if isinstance(arrival, Turn):
+                if await asked[arrival.after] is None or self.now + arrival.pause_s >= self.scenario.timing.hostile_s:
+                    return None
+                await asyncio.sleep(arrival.pause_s)
+            return await self._ask(f"r{number}", number, *self._size(arrival), arrival)
+
+        asked: list[asyncio.Task[Answer | None]] = [asyncio.create_task(ask(*each)) for each in enumerate(arrivals)]
+        return [each for each in await asyncio.gather(*asked) if each is not None]
 
     async def _ask(self, rid: str, number: int, length: int, count: int, arrival: Arrival | None = None) -> Answer:
         """Run one client, from its request to its answer or error."""

@@ -21,9 +21,10 @@ from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.faults import Fault, table
 from kvpoll.sim.inputs.scenario import Timing
-from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.run import PROBE, PROBE_GAP_S, Outcome, Recorder, Run, expiry_s, quiet_time_s
+from kvpoll.sim.simulator.sessions import send_later_turns
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import Bounds, Watch
 from kvpoll.spec.source import BadInput
@@ -89,8 +90,10 @@ class Stage:
     def _play(self, arrivals: Sequence[Arrival]) -> None:
         launcher, injector, timing = self.launcher, self.injector, self.timing
         launcher.start(injector.down_from_the_start())
+        send_later_turns(launcher.stream, launcher.router, arrivals, timing.hostile_s, self._submit)
         for number, arrival in enumerate(arrivals):
-            self._at(arrival.t, self._submit, f"r{number}", arrival)
+            if not isinstance(arrival, Turn):
+                self._at(arrival.t, self._submit, f"r{number}", arrival)
             if arrival.leaves_at_s is not None:
                 self._at(arrival.leaves_at_s, launcher.router.client_leaves, f"r{number}")
         for fault in injector.faults:

@@ -62,7 +62,13 @@ FILES = {
     "unix ms": (lines(rows([1790000000000 + t for t in (0, 1500, 3000)])), "Mooncake", "ms"),
     "unix ns": (lines(rows([1790000000 * 10**9 + t * 10**6 for t in (0, 1500, 3000)])), "Mooncake", "ns"),
     "a later slice": (lines(rows([7_200_000 + t for t in (0, 1500, 3000)])), "Mooncake", "ms"),
-    "turns with delays": (lines(rows(session_id="a")).replace('"timestamp": 3000', '"delay": 1500'), "Mooncake", "ms"),
+    "turns with delays": (
+        lines(rows(session_id="a", context_mode="message_array_with_responses")).replace(
+            '"timestamp": 3000', '"delay": 1500'
+        ),
+        "Mooncake",
+        "ms",
+    ),
     "bailian": (lines(rows((0, 1.5, 3), chat_id=1, parent_chat_id=-1)), "Qwen-Bailian", "s"),
     "array": (json.dumps(rows(), indent=2), "Mooncake", "ms"),
     "array on one line": (json.dumps(rows()), "Mooncake", "ms"),
@@ -258,7 +264,9 @@ def test_a_command_warns_of_an_implausible_unit_until_it_is_given(tmp_path, monk
 @pytest.mark.parametrize(
     ("text", "reason"),
     [
-        (ROUNDS.replace("1500", "0"), "previous one is answered"),
+        (ROUNDS.replace("1500", "0").replace("tool_wait", "other"), "previous one is answered"),
+        (ROUNDS.replace("1500,1", "0,0"), "rows:3: the rounds of this session are out of order"),
+        (ROUNDS.replace("9\n0,1500", "x\n0,0"), "rows:3: in this session's previous round, toolwaitafterms must"),
         (ROUNDS.replace("arrival_time", "other"), "previous one is answered"),
         (ROUNDS.replace("tool_wait", "other"), "may or may not include prefixlen"),
         (PLAIN + "Average,1.5,630,4", "line 5 sums up"),
@@ -271,8 +279,29 @@ def test_rows_that_are_not_whole_requests_with_times_are_refused(tmp_path, text,
         WorkloadFile(path).played()
 
 
-def test_a_prompt_may_be_a_sum_and_turns_that_come_early_are_counted(tmp_path):
+def test_a_prompt_may_be_a_sum(tmp_path):
     (path := tmp_path / "rows").write_text(ROUNDS.replace("tool_wait", "other"))
     assert WorkloadFile(path, "ms", "arrival_time,prefix_len+input_len,output_len").played().arrivals == WANTED
-    path.write_text(FILES["a session"][0])
-    assert "2 later turns do not wait" in str(WorkloadFile(path).played())
+
+
+@pytest.mark.parametrize(
+    ("unit", "times", "last_s"),
+    [
+        ("s", "0 1.500 3.000", None),
+        ("s", "900 1.234", None),
+        ("s", "0,5 1.234", None),
+        ("ms", "1.500 30.000", None),
+        ("s", "1.500 3.000", 3),
+        ("s", "0 1.234 2", 2),
+        ("s", "0 0.250 1.500", 1.5),
+        ("ms", "1.500 3000.000", 3),
+        ("ms", "0,5 1.500,0", 1.5),
+    ],
+)
+def test_a_point_that_may_group_thousands_is_refused_and_a_decimal_point_is_not(unit, times, last_s):
+    text = f"time_{unit};isl;osl\n" + "".join(f"{each};9;9\n" for each in times.split())
+    if last_s is None:
+        with pytest.raises(BadInput, match="a decimal point or a thousands separator"):
+            played(text)
+    else:
+        assert played(text).arrivals[-1].t == last_s
