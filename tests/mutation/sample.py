@@ -16,12 +16,14 @@ import sys
 import tomllib
 from collections import Counter
 from collections.abc import Mapping
+from functools import partial
 from pathlib import Path
 
 from mutation import trials, unit_tests
 from mutation.switches import PACKAGE, Switches
 
 SIMULATED, TESTED = "Caught by simulation or exploration", "Caught only by a unit test"
+TIMED = "Failed only a real-time test, which load can cause too"
 EQUIVALENT, MISSED = "Survived, equivalent", "Survived, not equivalent"
 UNEXPLAINED = "Survived, not examined"
 REASONS = Path(__file__).with_name("survivors.toml")
@@ -91,7 +93,7 @@ class Campaign:
     def report(self, command: str) -> str:
         """The results as Markdown."""
         counts, mutants = Counter(kind for kind, _ in self.results.values()), self.switches.mutants
-        kinds = [each for each in (SIMULATED, TESTED, EQUIVALENT, MISSED, UNEXPLAINED) if counts[each]]
+        kinds = [each for each in (SIMULATED, TESTED, TIMED, EQUIVALENT, MISSED, UNEXPLAINED) if counts[each]]
         lines = ["# Mechanical mutants", "", f"`{command}` tried {len(self.drawn)} of the {len(mutants):,} mutants of"]
         lines += [f"`statemachine/`. {' '.join(self.reach)}", "The survivors are model-labelled.", ""]
         lines += ["| Result | Mutants |", "|---|---|", *(f"| {each} | {counts[each]} |" for each in kinds)]
@@ -122,8 +124,12 @@ def main() -> int:
     drawn = random.Random(given.seed).sample(pool, min(given.count, len(pool)))
     campaign = Campaign(switches, drawn, given.budget, given.out)
     campaign.try_checks(dict(simulated.checks()), "simulations and explorations", SIMULATED)
-    if not given.no_unit_tests and len(campaign.results) < len(drawn):
-        unit_tests.with_checks(lambda checks: campaign.try_checks(checks, "unit tests", TESTED))
+    for patterns, kind, if_caught in (
+        (unit_tests.IN_VIRTUAL_TIME, "unit tests", TESTED),
+        (unit_tests.IN_REAL_TIME, "real-time tests", TIMED),
+    ):
+        if not given.no_unit_tests and len(campaign.results) < len(drawn):
+            unit_tests.with_checks(patterns, partial(campaign.try_checks, kind=kind, if_caught=if_caught))
     campaign.explain_survivors()
     options = sys.argv[1:] + ["--seed", str(given.seed)] * ("--seed" not in sys.argv)
     report = campaign.report(f'make mutants ARGS="{" ".join(options)}"')

@@ -22,7 +22,8 @@ Check = Callable[[], str]
 """A simulation, an exploration or a test. It returns what is wrong, or ""."""
 
 WALL_S = 180
-"""A check that takes longer is blocked."""
+BLOCKED = "blocked"
+"""A check that takes longer is blocked. A busy machine can cause that, so only a limit of CPU time proves a hang."""
 
 BATCH, DIVERSE, CHEAP_S = 20, 40, 0.05
 """How many checks share a process, how many are chosen by the code they reach, and below which costs count as equal."""
@@ -36,7 +37,7 @@ class Baseline(NamedTuple):
     reached: int
 
 
-def _forked(results: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+def _forked(results: Callable[[], Iterator[Any]], if_blocked: Any) -> Iterator[Any]:
     """Yield what a generator yields in a child process, until that ends, dies or blocks."""
     reader, writer = multiprocessing.Pipe(duplex=False)
     if not (child := os.fork()):
@@ -53,6 +54,7 @@ def _forked(results: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         with reader, contextlib.suppress(EOFError):
             while reader.poll(WALL_S):
                 yield reader.recv()
+            yield if_blocked
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(child, signal.SIGKILL)
@@ -77,9 +79,9 @@ def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]
             reached = sum(1 << each for each in list(switches.reached))
             yield Baseline(problem, time.process_time() - began_s + 1e-3, reached)
 
-    done = 0
+    done, hang = 0, Baseline("hang", WALL_S, 0)
     while done < len(checks):
-        results = list(_forked(partial(measured, checks[done : done + BATCH]))) or [Baseline("hang", WALL_S, 0)]
+        results = list(_forked(partial(measured, checks[done : done + BATCH]), hang)) or [hang]
         done += len(results)
         yield from results
 
@@ -126,7 +128,7 @@ def first_catch(switches: Switches, mutant: int, checks: Mapping[str, tuple[Chec
                     return
                 yield ""
 
-        yield from _forked(run)
+        yield from _forked(run, BLOCKED)
         yield "hang"
 
     left = list(checks)
@@ -134,7 +136,7 @@ def first_catch(switches: Switches, mutant: int, checks: Mapping[str, tuple[Chec
         name = next((name for name, problem in zip(left, problems(left, mutant), strict=False) if problem), None)
         if name is None:
             break
-        if (problem := next(problems([name], mutant))) and not next(problems([name], None)):
+        if (problem := next(problems([name], mutant))) not in ("", BLOCKED) and not next(problems([name], None)):
             return f"{name}: {problem}"
         left = left[left.index(name) + 1 :]
     return ""

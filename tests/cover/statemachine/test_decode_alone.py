@@ -1,0 +1,317 @@
+"""When a decode rank publishes pages, believes a message, and lets pages go, driven by hand."""
+
+from unittest import mock
+
+import pytest
+from support.lone_rank import OWN, PAGES, Decode, profile_with
+
+from kvpoll.spec.trace import Fenced
+from kvpoll.statemachine.decode.backoff import Backoff
+from kvpoll.statemachine.decode.receiver import OTHER_PROMPT, Receiver
+from kvpoll.statemachine.groups import Group
+from kvpoll.statemachine.mapping import Sizes
+from kvpoll.statemachine.ranks import timers
+from kvpoll.statemachine.ranks.host import Listing, Path
+from kvpoll.statemachine.ranks.messages import WriteRequest
+
+TWO = {"prefill": Sizes(tp=2)}
+MLA = TWO | {"mla": True}
+READS = {"guard": "generations", "path": Path(may_be_mapped=True)}
+
+
+def exposed(profile=None, **setup):
+    decode = Decode(profile, **setup)
+    decode.expose()
+    return decode
+
+
+def quarantined(**setup):
+    decode = exposed(**setup)
+    decode.give_up()
+    decode.wait(5.5)
+    decode.take_sent()
+    return decode
+
+
+# -- publishing
+
+
+def test_pages_that_the_device_is_done_with_are_published_at_once():
+    decode = Decode()
+    decode.set_up()
+    decode.rank.publish(OWN.pair, PAGES, lambda: True)
+    assert decode.take_sent() == ["P0 Metadata"]
+
+
+def test_pages_wait_for_an_aux_row():
+    decode = exposed(rows=1)
+    decode.set_up(room=8)
+    decode.rank.publish((8, 0), (3,))
+    assert decode.take_sent() == []
+    decode.gets_status()
+    decode.rank.release(OWN.pair)
+    assert (decode.take_sent(), decode.freed) == (["P0 Metadata"], [1, 2])
+
+
+def test_held_pages_are_kept_in_the_hosts_own_set():
+    decode, taken = Decode(), set()
+    decode.rank = Receiver(decode, decode, decode.rank.config, taken)
+    decode.expose()
+    assert taken == {1, 2}
+
+
+@pytest.mark.parametrize("decision", ["fails_request", "stops_scheduler"])
+def test_an_illegal_admission_starts_no_lookup(decision):
+    decode = exposed(profile_with(illegal_fact=decision))
+    decode.admit(attempt=0, engine="P1")
+    assert decode.http == []
+
+
+def test_the_release_of_a_success_commits_it():
+    decode = Decode()
+    entry = decode.expose()
+    decode.gets_status()
+    decode.rank.release(OWN.pair)
+    assert (entry.is_committed, decode.freed) == (True, [1, 2])
+
+
+def test_a_commit_after_an_abort_has_no_effect():
+    decode = exposed()
+    decode.committed = mock.Mock()
+    decode.gets_status()
+    decode.rank.abort(OWN.pair, "aborted")
+    decode.rank.commit(OWN.pair)
+    assert (decode.freed, decode.committed.called) == ([1, 2], False)
+
+
+def test_a_rank_that_writes_nothing_is_reminded_of_a_success_until_the_tombstone_ends():
+    decode = exposed(**MLA)
+    decode.gets_status()
+    decode.rank.restored("P0")
+    assert decode.take_sent() == ["P0/tp1 Metadata"]
+    decode.rank.release(OWN.pair)
+    decode.wait(21)
+    assert decode.state() == "Absent"
+
+
+def test_a_failed_retry_sends_no_keep_alive():
+    decode = exposed()
+    decode.gets_status()
+    decode.rank.release(OWN.pair)
+    decode.admit()
+    decode.rank.abort((7, 1), "aborted")
+    decode.wait(2)
+    assert decode.take_sent() == ["P0 Abort aborted"]
+
+
+def test_a_schedule_that_starts_again_forgets_its_former_time():
+    decode, due = Decode(), []
+    backoff = Backoff(decode.rank, lambda own: due.append((own.room, decode.now)))
+    backoff.schedule(OWN._replace(room=8))
+    backoff.schedule(OWN)
+    decode.wait(0.4)
+    backoff.cancel(OWN)
+    backoff.schedule(OWN)
+    decode.wait(1)
+    assert due == [(8, 0.5), (7, 1.0)]
+
+
+# -- messages
+
+
+def test_a_stopped_rank_takes_no_status():
+    decode = exposed()
+    decode.rank.stop_loop("a bug")
+    decode.gets_status()
+    assert decode.state() == "WaitingForInput"
+
+
+@pytest.mark.parametrize(("cause", "is_misrouted"), [("aborted", False), ("never_opened", True)])
+def test_a_status_that_may_be_the_wrong_instances_drops_the_route_and_is_no_answer(cause, is_misrouted):
+    decode = Decode()
+    decode.set_up()
+    decode.gets_status(cause)
+    decode.rank.release(OWN.pair)
+    decode.wait(21)
+    decode.admit(room=8)
+    assert bool(decode.http) == (decode.state() != "Absent") == is_misrouted
+
+
+def test_a_wait_for_memory_that_times_out_keeps_the_route():
+    decode = Decode()
+    decode.set_up()
+    decode.wait(61)
+    decode.admit(room=8)
+    assert (decode.state(), decode.http) == ("Failed admission_timeout", [])
+
+
+@pytest.mark.parametrize(
+    ("status", "state"),
+    [
+        ({}, f"Failed {OTHER_PROMPT}"),
+        ({"cause": "aborted"}, "Failed aborted"),
+        ({"bit": 1}, "WaitingForInput"),
+        ({"own": OWN._replace(epoch=1)}, "WaitingForInput"),
+    ],
+)
+def test_the_prompt_is_checked_only_on_the_success_of_the_rank_that_fills_the_aux_row(status, state):
+    decode = exposed(**TWO)
+    decode.is_own_prompt = False
+    decode.gets_status(**status)
+    assert (decode.state(), "other_prompt_refused" in decode.marks) == (state, not status)
+
+
+def test_the_prompt_is_not_checked_before_the_pages_are_published_or_after_the_success():
+    decode = exposed()
+    decode.set_up(room=8)
+    decode.gets_status()
+    decode.is_own_prompt = False
+    decode.gets_status()
+    decode.gets_status(own=OWN._replace(room=8))
+    assert (decode.freed, decode.state(8)) == ([], "WaitingForInput")
+
+
+def test_each_prefill_rank_acknowledges_with_its_own_epoch():
+    decode = Decode(**TWO)
+    decode.admit()
+    for body in (None, {"P0/tp0": 0}, {"P0/tp1": 1}):
+        decode.answer(200, body)
+    decode.rank.publish(OWN.pair, PAGES)
+    decode.give_up()
+    decode.gets_ack(bit=0, epoch=0)
+    decode.gets_ack(bit=1, epoch=1)
+    assert decode.freed == [1, 2]
+
+
+@pytest.mark.parametrize("guard", ["grants", ""])
+def test_granted_pages_wait_for_their_writer(guard):
+    decode = exposed(guard=guard)
+    decode.rank.receive(WriteRequest(OWN, "P0", OWN))
+    decode.give_up()
+    decode.wait(1)
+    assert (decode.take_sent(), decode.freed) == (["P0 WriteGrant", "P0 Abort aborted"], [])
+
+
+def test_the_abort_after_a_timeout_also_reaches_a_successor():
+    decode = exposed()
+    decode.rank.peers.closing("P0", 0)
+    decode.rank.peers.meet("P0", Listing(1, "there"))
+    decode.rank.expire(OWN, "waiting")
+    assert [message.addressed.epoch for _, message in decode.sent] == [0, 1]
+    assert decode.rank.timers.due_s(OWN.pair, "waiting") is None
+
+
+# -- the proof that lets pages go
+
+
+@pytest.mark.parametrize("exits", ["before", "after", "never"])
+def test_a_rank_that_writes_nothing_must_acknowledge_or_exit(exits):
+    decode = exposed(**MLA)
+    if exits == "before":
+        decode.rank.peers.ended("P0/tp1", 0)
+    decode.give_up()
+    decode.gets_ack()
+    decode.wait(1)
+    if exits == "after":
+        decode.rank.peers.ended("P0/tp1", 0)
+    assert decode.freed == ([] if exits == "never" else [1, 2])
+
+
+@pytest.mark.parametrize("has_confirmed", [False, True])
+def test_prefills_exit_does_not_end_a_read_of_a_failed_request(has_confirmed):
+    decode = exposed(**READS, **TWO)
+    if has_confirmed:
+        decode.gets_status(bit=0)
+    decode.give_up()
+    decode.rank.peers.ended("P0", 0)
+    decode.wait(1)
+    assert (decode.freed, decode.rank.rooms[7].local.drained) == ([], 0)
+
+
+def test_a_rank_whose_pages_were_read_may_exit():
+    decode = exposed(**READS, **TWO)
+    decode.gets_status(bit=0)
+    decode.rank.peers.ended("P0/tp0", 0)
+    decode.gets_status(bit=1)
+    assert decode.state() == "Success"
+
+
+def test_reads_that_end_after_their_fence_do_not_fence_the_next_attempt():
+    decode = exposed(**READS)
+    decode.stop_reads = mock.Mock()
+    decode.give_up()
+    decode.wait(5.5)
+    for _ in ("opened", "closed"):
+        decode.changes.pop()(True)
+    decode.expose(pages=(3,))
+    decode.give_up(attempt=1)
+    decode.stop_reads.call_args.args[-1]()
+    assert (decode.freed, len(decode.emitted(Fenced))) == ([1, 2], 1)
+
+
+@pytest.mark.parametrize("stops", [False, True])
+def test_a_closed_generation_frees_only_its_own_rooms_on_a_running_rank(stops):
+    decode = quarantined(guard="generations")
+    decode.changes.pop()(True)
+    decode.expose(room=8, pages=(3,))
+    decode.give_up(room=8)
+    decode.rank.stopped = stops
+    decode.changes.pop()(True)
+    assert (decode.freed, "generation_closed" in decode.marks) == (([], False) if stops else ([1, 2], True))
+
+
+def test_a_fence_that_cannot_stop_a_writer_is_not_repeated_and_the_rank_is_starved():
+    decode = quarantined(guard="generations", path=Path(may_be_mapped=True, can_offer=False, can_ask=False), rows=1)
+    assert decode.rank.can_serve()
+    for _ in ("opened", "closed"):
+        decode.changes.pop()(True)
+    decode.wait(5)
+    assert (decode.changes, decode.freed, decode.rank.can_serve()) == ([], [], False)
+
+
+def test_a_generation_that_could_not_be_opened_is_tried_again_only_at_a_drain_timeout():
+    decode = quarantined(guard="generations")
+    decode.changes.pop()(False)
+    decode.expose(room=8, pages=(3,))
+    decode.gets_status(own=OWN._replace(room=8))
+    decode.rank.expire(decode.set_up(room=9).incarnation, "admission")
+    assert decode.changes == []
+    decode.wait(5)
+    assert len(decode.changes) == 1
+
+
+def test_a_rank_with_one_cache_group_in_quarantine_keeps_only_published_requests_alive():
+    decode = Decode(groups=(Group("full", 0, 10), Group("state", 10, 1)))
+    decode.expose(pages=(1, 10))
+    decode.expose(room=8, pages=(2,))
+    decode.give_up()
+    decode.wait(6)
+    assert not decode.rank.can_serve()
+    decode.set_up(room=9)
+    decode.wait(15)
+    assert {message.addressed.room for _, message in decode.sent} == {7, 8}
+
+
+def test_the_quarantine_lists_only_peers_that_still_hold_pages():
+    decode = quarantined()
+    decode.expose(room=8, pages=(3,), engine="P1")
+    decode.give_up(room=8)
+    decode.gets_ack()
+    assert decode.rank.quarantine.by_peer == {("P1", 0): 1}
+
+
+@pytest.mark.parametrize("is_reused", [False, True])
+def test_a_later_slice_spares_a_room_that_has_left_the_lost_peer(is_reused):
+    decode = Decode()
+    decode.set_up(room=9, engine="P1")
+    decode.set_up()
+    decode.rank.timers.spread(id, range(timers.SLICE))
+    decode.rank.suspect("P0")
+    decode.give_up()
+    decode.gets_ack()
+    if is_reused:
+        decode.admit(engine="P1")
+    else:
+        decode.rank.expire(OWN, "tombstone")
+    decode.wait(0)
+    assert decode.state() == ("WaitingForInput" if is_reused else "Absent")
