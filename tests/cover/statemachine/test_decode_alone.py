@@ -260,6 +260,15 @@ def test_a_closed_generation_frees_only_its_own_rooms_on_a_running_rank(stops):
     assert (decode.freed, "generation_closed" in decode.marks) == (([], False) if stops else ([1, 2], True))
 
 
+def test_a_live_request_keeps_its_generation_open():
+    decode = quarantined(guard="generations")
+    decode.expose(room=8, pages=(3,))
+    decode.changes.pop()(True)
+    assert decode.changes == []
+    decode.gets_status(own=OWN._replace(room=8))
+    assert len(decode.changes) == 1
+
+
 def test_a_fence_that_cannot_stop_a_writer_is_not_repeated_and_the_rank_is_starved():
     decode = quarantined(guard="generations", path=Path(may_be_mapped=True, can_offer=False, can_ask=False), rows=1)
     assert decode.rank.can_serve()

@@ -194,6 +194,7 @@ def test_an_abort_that_waited_for_a_dp_rank_is_kept_for_prefills_later_timeout()
 def test_other_requests_do_not_hide_a_repeated_query():
     decode = Decode(**LOOKUP)
     decode.set_up()
+    assert not decode.rank.finder.is_querying("P0")
     answer_in_vain(decode, 1)
     decode.http.clear()
     decode.admit(room=8)
@@ -206,8 +207,8 @@ def test_a_drain_waits_only_for_the_first_call_of_a_lookup():
     decode.give_up()
     decode.rank.drain()
     assert not decode.rank.is_drained
-    decode.answer(503)
-    assert decode.rank.is_drained
+    answer_in_vain(decode, 1)
+    assert decode.http and decode.rank.is_drained
 
 
 # -- requests that find their room in use

@@ -33,6 +33,14 @@ def test_a_silent_library_loses_what_was_proved():
     offer(proof)
     path.open.side_effect = Silent
     assert (offer(proof), proof.may_continue()) == (UNPROVED, False)
+    assert offer(proof) == SEND, "the second timeout in a row ends the wait"
+
+
+@pytest.mark.parametrize(("samples", "reason"), [("samples", "were read back"), (None, "too old to send samples")])
+def test_the_report_of_a_proof_says_whether_it_had_samples(samples, reason):
+    proof, path = proof_of(repeats=samples is not None)
+    assert offer(proof, samples) is None
+    assert reason in path.on_proved.call_args.args[0]
 
 
 def test_a_cancelled_offer_proves_nothing():
