@@ -5,6 +5,8 @@
 WORD selects the bugs with this engine, half, backend or release. Bugs with the same release and backend share a search.
 The fuzzer is told nothing about them. A finding or its variant counts if it fits a bug's `shows` and `needs`, and its case has no such
 violation in the release with the fix.
+
+With BASELINE=FOLDER, the fuzzer of that checkout runs instead, and its results are stored beside ours.
 """
 
 import fcntl
@@ -27,6 +29,7 @@ ROOT = Path(__file__).resolve().parents[2]
 STORE, PAGE = ROOT / "reports" / "recall.json", ROOT / "reports" / "recall.md"
 BUGS = {each["title"]: each for each in tomllib.loads(Path(__file__).with_name("bugs.toml").read_text())["bug"]}
 CPU_S = 300
+BASELINE = os.environ.get("BASELINE")
 BEGIN, END = "<!-- written by make recall -->", "<!-- end of the tables -->"
 NAMES = {"sglang": "SGLang", "vllm": "vLLM"}
 
@@ -36,7 +39,7 @@ def in_release(engine, release, *words):
     folder = Path(f".venv-{engine}", "releases", release)
     if not (ROOT / folder / ".unpacked").exists():
         subprocess.run(["make", "-C", ROOT, folder / ".unpacked"], check=True)
-    path = os.pathsep.join([str(ROOT / folder), str(ROOT / "src")])
+    path = os.pathsep.join([str(ROOT / folder), str(Path(BASELINE or ROOT, "src").resolve())])
     variables = {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "TRITON_INTERPRET": "1", "PYTHONWARNINGS": "ignore"}
     command = [ROOT / f".venv-{engine}" / "bin" / "python", __file__, *words]
     return subprocess.run(command, env=os.environ | variables).returncode
@@ -66,27 +69,27 @@ def search(seed, *titles):
     """The limit is CPU time, so that a busy machine changes nothing. It includes the engine's import."""
     found = {}
 
-    def has_all(finding):
+    def note(finding):
         print(f"at {finding.found_cpu_s:.0f} s: {finding!r}", file=sys.stderr, flush=True)
         is_in_time = finding.found_cpu_s <= CPU_S
         found.update(
             {each: finding for each in titles if is_in_time and each not in found and is_found(BUGS[each], finding)}
         )
-        return len(found) == len(titles)
+        return len(found) == len(titles) and BUGS[titles[0]]["half"] == "tuning"  # branches need equal time
 
     def stop_when_spent(report):
         if report.cpu_s > CPU_S:
             raise KeyboardInterrupt  # ends the search, and keeps its report
 
-    report = fuzz(BUGS[titles[0]]["backend"], budget_s=1e6, seed=int(seed), until=has_all, progress=stop_when_spent)
+    report = fuzz(BUGS[titles[0]]["backend"], budget_s=1e6, seed=int(seed), until=note, progress=stop_when_spent)
     if report.interrupted and report.cpu_s <= CPU_S:
         raise KeyboardInterrupt
     for title in titles:
-        result = {"cpu_s": round(report.cpu_s), "cases": report.cases}
+        result = {"cpu_s": round(report.cpu_s), "cases": report.cases, "branches": report.branches}
         if finding := found.get(title):
             broken = shows(BUGS[title], finding)[0].invariant
             result |= {"cpu_s": round(finding.found_cpu_s), "broken": broken, "case": msgspec.to_builtins(finding.case)}
-        store(title, seed, result)
+        store(title, f"{seed}, baseline" if BASELINE else seed, result)
         print(f"{title}: {'found' if finding else 'not found'} after {result['cpu_s']} CPU s", flush=True)
 
 
@@ -112,7 +115,17 @@ def with_tables(page, results):
             "|---|---|---|---|---|",
         ]
         lines += [*(row(bug, results.get(bug["title"], {})) for bug in bugs), ""]
+        lines += [*branch_table(bugs, results), ""] if half == "held out" else []
     return "\n".join([page.partition(BEGIN)[0] + BEGIN, "", *lines, END + page.partition(END)[2]])
+
+
+def branch_table(bugs, results):
+    yield "| Search | Seed | Cases | Branches of the connector | Of the scheduler |"
+    yield "|---|---|---:|---:|---:|"
+    searches = {f"{NAMES[bug['engine']]} {bug['present']}; {bug.get('connector', bug['backend'])}": bug for bug in bugs}
+    for name, bug in searches.items():
+        for seed, each in sorted(results.get(bug["title"], {}).items()):
+            yield f"| {name} | {seed} | {each['cases']} | {' | '.join(map(str, each['branches'].values()))} |"
 
 
 def row(bug, results):
@@ -127,7 +140,7 @@ def row(bug, results):
     smallest = named(min(cases, key=len, default="")).replace("prefill with one rank, decode with one rank", "1P1D")
     title = bug["title"] + (f" (#{bug['pr']})" if "pr" in bug else "")
     releases = f"{NAMES[bug['engine']]} {bug['present']}, {bug['absent']}; {bug.get('connector', bug['backend'])}"
-    return f"| {title} | {bug['kind']} | {releases} | {', '.join(times) or 'not run'} | {smallest} |"
+    return f"| {title} | {bug['kind']} | {releases} | {'; '.join(times) or 'not run'} | {smallest} |"
 
 
 def main(seed, *words):
