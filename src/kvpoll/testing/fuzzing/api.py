@@ -49,6 +49,9 @@ from kvpoll.testing.fuzzing.vllm.declaration import Site as Site
 
 JOBS_MAX: Final = 256
 
+_Update = tuple[Report, list[Finding], list[Any]]
+"""A report without its findings, the new findings, and what has changed in the earlier ones."""
+
 
 def fuzz(
     backend: Any,
@@ -92,15 +95,10 @@ def fuzz(
     causes = None if known is None else load_known(Path(known))
     stored = load_corpus(Path(corpus)) if corpus else None
 
-    def search() -> Iterator[tuple[Report, list[Finding], list[Any]]]:
+    def search() -> Iterator[_Update]:
         prepare(driver)
-        sent: list[int] = []  # the number of each finding's variants
         kept = stored.cases_for(driver.title, Path(corpus)) if stored and corpus else None
-        for each in Search(driver, seed, began, *limits, jobs, causes, guided, kept):
-            earlier = zip(each.findings, sent, strict=False)
-            changes = [(one.seen, one.causes, one.variants[count:]) for one, count in earlier]
-            yield replace(each, findings=[]), each.findings[len(sent) :], changes
-            sent = [len(one.variants) for one in each.findings]
+        return _updates(Search(driver, seed, began, *limits, jobs, causes, guided, kept))
 
     def tick() -> None:
         if progress:
@@ -123,6 +121,15 @@ def fuzz(
     if corpus and report.corpus:
         save_corpus(Path(corpus), report.tested, report.corpus)
     return report
+
+
+def _updates(search: Search) -> Iterator[_Update]:
+    sent: list[int] = []  # the number of each finding's variants
+    for each in search:
+        earlier = zip(each.findings, sent, strict=False)
+        changes = [(one.seen, one.causes, one.variants[count:]) for one, count in earlier]
+        yield replace(each, findings=[]), each.findings[len(sent) :], changes
+        sent = [len(one.variants) for one in each.findings]
 
 
 def replay(backend: Any, case: Case | Path | str, *, real_time: bool = False, log: Path | None = None) -> Finding:
