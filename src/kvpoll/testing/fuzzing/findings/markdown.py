@@ -58,6 +58,9 @@ TRIGGERS: Final = {
 OPERATOR: Final = {"flush": "the operator resets the cache", "preemption": "the operator preempts all requests"}
 OPTIONS: Final = {
     "window": f"some of the model's layers have a sliding window of {WINDOW_TOKENS} tokens",
+    "local_chunks": "those layers have chunked local attention instead, with the hybrid KV cache manager on",
+    "more_windows": "two of three layers have the window",
+    "only_windows": "all layers have the window",
     "mamba": "some of the model's layers have a Mamba state",
     "mla": "the model uses MLA",
     "hybrid_mla": "the model has MLA layers beside others",

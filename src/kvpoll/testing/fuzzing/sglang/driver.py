@@ -10,6 +10,7 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendConformance
+from kvpoll.testing.fuzzing import architecture
 from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.given import Given
 from kvpoll.testing.fuzzing.guidance.scope import Scope, scope_of
@@ -71,7 +72,7 @@ class SchedulerCluster(EngineCluster):
         _part("rank").install(cls.suite)
         lacking = {name for name, feature in options.FEATURES.items() if not _part("launch").has(feature)}
         lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp", "late_allocation"}
-        groups = (tuple(each for each in group if each not in lacking) for group in options.GROUPS)
+        groups = (tuple(each for each in group if lacking.isdisjoint((each, *each.split("+")))) for group in options.GROUPS)
         cls.options = tuple(filter(None, groups))
         if cls.backend == "kvpoll":
             _part("host").adapt_kvpoll()
@@ -89,10 +90,12 @@ class SchedulerCluster(EngineCluster):
 
     @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
-        return options.fit(topology, setup) and cls.suite.accepts(topology, frozenset(setup.options))
+        is_described = architecture.agrees(cls.given, setup.options, cls.options)
+        return is_described and options.fit(topology, setup) and cls.suite.accepts(topology, frozenset(setup.options))
 
     @classmethod
     def check(cls, given: Given) -> None:
+        options.check(given)
         _part("fields").check(given.body())
         for side in SIDES:
             _part("launch").check(given.words(side))

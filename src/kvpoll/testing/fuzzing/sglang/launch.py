@@ -13,10 +13,11 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NoReturn
 
+from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendClasses, BackendConformance
 from kvpoll.testing.fuzzing.case import Case, Node
 from kvpoll.testing.fuzzing.given import parse_flags
-from kvpoll.testing.fuzzing.sglang import events, host, options
+from kvpoll.testing.fuzzing.sglang import events, hicache, host, options
 from kvpoll.testing.fuzzing.virtual import private
 
 # isort: split
@@ -35,6 +36,7 @@ def install(suite: BackendConformance, classes: BackendClasses) -> None:
     """Make SGLang use the suite's classes, whatever backend its flags name."""
     server_args.ServerArgs.add_cli_args(PARSER)
     events.install()
+    hicache.install()
     own = SimpleNamespace(is_mla=False)
     private.variable(own, "is_mla")
 
@@ -68,6 +70,8 @@ def has(feature: options.Feature) -> bool:
 def check(words: tuple[str, ...]) -> None:
     """Raises BadInput for flags of the user that SGLang or the fuzzer would not accept."""
     parse_flags(PARSER, words, options.REFUSED, ["--model-path=tags"])
+    if options.HICACHE in words and not has(options.FEATURES["hicache"]):
+        raise BadInput(f"the fuzzer cannot run this release's HiCache; leave out {options.HICACHE}, or use SGLang 0.5.23")
 
 
 def address(node: Node, channel: str) -> str:
@@ -115,9 +119,9 @@ def command(case: Case, node: Node, backend: str) -> list[str]:
 def _arguments(case: Case, node: Node, backend: str) -> Any:
     flags = options.flags(case, node, _has_flag("--attn-dp-size"))
     flags += [f"--model-path={_model_folder(options.model(case))}", f"--disaggregation-transfer-backend={backend}"]
-    return server_args.ServerArgs.from_cli_args(
-        copy.copy(_parse(*filter(_has_flag, flags), *case.given.words(node.side)))
-    )
+    parsed = copy.copy(_parse(*filter(_has_flag, flags), *case.given.words(node.side)))
+    parsed.json_model_override_args = "{}"  # the model's folder has them, for all pipeline stages
+    return server_args.ServerArgs.from_cli_args(parsed)
 
 
 @functools.cache

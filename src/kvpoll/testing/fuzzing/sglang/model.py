@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from kvpoll.testing.fuzzing.case import WINDOW_TOKENS
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.libraries.device import current_stream
@@ -41,7 +40,7 @@ class Shell(torch.nn.Module):
 
     def get_attention_sliding_window_size(self) -> int | None:
         """How many tokens before the present one a window has."""
-        return WINDOW_TOKENS - 1 if WINDOWED in self.config.architectures else None
+        return self.config.sliding_window - 1 if WINDOWED in self.config.architectures else None
 
     def forward(self, pp_proxy_tensors: Any = None) -> None:
         """Never called. The name of the parameter tells SGLang that the model supports pipelines."""
@@ -121,7 +120,7 @@ class Model:
             right = self._memory.tags(job)[:end, None, None]
             self._launch(self._attend, job, "kv", new[own], table[row, :end].copy(), right)
             if self.planes["window"]:
-                oldest, slots = max(0, begin - WINDOW_TOKENS + 1), self.window_slots()
+                oldest, slots = max(0, begin - self._config.sliding_window + 1), self.window_slots()
                 self._launch(
                     self._attend, job, "window", slots[new[own]], slots[table[row, oldest:end]], right[oldest:]
                 )

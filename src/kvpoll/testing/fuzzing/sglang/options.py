@@ -5,9 +5,11 @@ from __future__ import annotations
 import json
 from typing import Any, Final, NamedTuple
 
-from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, WINDOW_TOKENS, Case, Engine, Node, Setup, Topology
+from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing import architecture
+from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, SIDES, Case, Engine, Node, Setup, Topology
 from kvpoll.testing.fuzzing.checks import tags
-from kvpoll.testing.fuzzing.given import merged
+from kvpoll.testing.fuzzing.given import Given, merged
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options
 
 BOOTSTRAP_PORT, API_PORT = 18998, 30000
@@ -24,7 +26,7 @@ LLAMA: Final[dict[str, Any]] = {
 }  # fmt: skip
 MODELS: Final[dict[str, dict[str, Any]]] = {
     "window": {
-        "architectures": [WINDOWED], "model_type": "gpt_oss", "sliding_window": WINDOW_TOKENS,
+        "architectures": [WINDOWED], "model_type": "gpt_oss",
         "layer_types": ["sliding_attention", "full_attention"] * 2,
     },
     "mamba": {
@@ -54,7 +56,11 @@ class Feature(NamedTuple):
 
 
 LATE: Final = "--disaggregation-decode-allocation-policy=prefill_complete"
+HICACHE, HOST_POOLS = "--enable-hierarchical-cache", "mem_cache.pool_host.mha"
 FEATURES: Final = {
+    "hicache": Feature(prefill=HICACHE, module=HOST_POOLS),
+    "decode_hicache": Feature(decode=HICACHE, module=HOST_POOLS),
+    "write_back": Feature(prefill="--hicache-write-policy=write_back"),
     "mamba+window": Feature(module="configs.inkling"),  # the first model with three pools
     "chunks": Feature(prefill=f"--chunked-prefill-size={CHUNK_TOKENS}"),
     "decode_cache": Feature(decode="--disaggregation-decode-enable-radix-cache"),
@@ -66,8 +72,10 @@ FEATURES: Final = {
     "query_dp_rank": Feature(variable="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
 }
 GROUPS: Final = (
-    (*MODELS, "mamba", "mla", "window+small_window_pool", "window+half_window_pool"), ("prefix_cache",),
-    ("decode_cache",), ("chunks",), ("async_scheduling", "async_scheduling+device_lag"), ("page_size_1",),
+    (*MODELS, "mamba", "mla", "window+small_window_pool", "window+half_window_pool", "window+more_windows"),
+    ("prefix_cache", "prefix_cache", "prefix_cache+hicache", "prefix_cache+hicache+write_back"),
+    ("decode_cache", "decode_cache+decode_hicache"),
+    ("chunks",), ("async_scheduling", "async_scheduling+device_lag"), ("page_size_1",),
     ("one_kv_head", "logprobs"),
     ("optimistic_prefill", "late_allocation", "polling_interval", "aux_over_tcp", "query_dp_rank"),
 )  # fmt: skip
@@ -78,14 +86,17 @@ FLAGS: Final = (
     "--num-reserved-decode-tokens=4", "--watchdog-timeout=1e9", "--log-level=warning", "--mem-fraction-static=0.9",
     f"--context-length={CONTEXT_TOKENS}", "--disable-custom-all-reduce",
 )  # fmt: skip
-IMPLIED: Final = {FEATURES["decode_cache"].decode: "decode_cache", "--chunked-prefill-size": "chunks"}
+IMPLIED: Final = {FEATURES["decode_cache"].decode: "decode_cache", "--chunked-prefill-size": "chunks", HICACHE: "prefix_cache"}
 REFUSED: Final = (
-    "model_path", "json_model", "load_format", "device", "dtype", "kv_cache_dtype", "quantization", "host", "port",
+    "model_path", "load_format", "device", "dtype", "kv_cache_dtype", "quantization", "host", "port",
     ".*attention_backend", "disaggregation_(mode|transfer_backend|bootstrap_port)", "max_total_tokens", "nnodes",
     "(attn_)?(d|c|dc)p_size", "data_parallel", "enable_dp_attention", "load_balance", "speculative", ".*lora",
-    "enable_(hierarchical|hisparse|lmcache|unified_memory)", ".*offload",
+    "enable_(hisparse|lmcache|unified_memory)", ".*offload", "hicache_size",
 )  # fmt: skip
 """Patterns of the arguments that the fuzzer sets, or that its model would not follow."""
+
+SUPPORTED: Final = {"--hicache-io-backend": "direct", "--hicache-storage-backend": "file"}
+"""The only values of these flags that need neither a GPU nor a service."""
 
 FIELDS: Final[dict[str, dict[str, Any]]] = {
     "cache_salt": {},
@@ -94,6 +105,9 @@ FIELDS: Final[dict[str, dict[str, Any]]] = {
     "top_logprobs": {"return_logprob": True, "top_logprobs_num": 2},
     "token_logprobs": {"return_logprob": True, "token_ids_logprob": [1, 2]},
 }
+CACHES: Final = {"prefill": ("prefix_cache", "hicache"), "decode": ("decode_cache", "decode_hicache")}
+"""The options for each side's prefix cache, and for its host tier."""
+
 WINDOW_PAGES_MIN: Final = {"prefill": 9, "decode": 6}
 """The smallest window pools. Without chunks, prefill's has to hold a whole prompt."""
 
@@ -101,11 +115,25 @@ BALANCES: Final = {"follow_bootstrap_room": "follow_bootstrap_room", "round_robi
 """Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get a request."""
 
 
+def check(given: Given) -> None:
+    """Raise BadInput for values of the user's flags that cannot run here."""
+    for kind in {architecture.CHUNKED, architecture.LINEAR}.intersection(architecture.overridden(given).layer_types):
+        raise BadInput(f"the fuzzer's model for SGLang takes no {kind} in layer_types; leave those layers out")
+    for side in SIDES:
+        for name, value in SUPPORTED.items():
+            if given.flags(side).get(name, [value]) != [value]:
+                raise BadInput(f"the fuzzer has a stand-in only for {name} {value}; give that, or leave the flag out")
+
+
 def fit(topology: Topology, setup: Setup) -> bool:
     """Whether SGLang runs these options together. A prefix cache of Mamba states would otherwise need a GPU."""
     options = set(setup.options)
     is_plain = topology.prefill == topology.decode == Engine() and not options & {"window", "mamba", "decode_cache"}
     if "late_allocation" in options and not is_plain:
+        return False
+    if any(host in options and own not in options for own, host in CACHES.values()):
+        return False
+    if "decode_hicache" in options and topology.decode.pp > 1:  # that loop never completes HiCache's copies
         return False
     if "mamba" in options and options & {"prefix_cache", "decode_cache"}:
         return "page_size_1" in options and "async_scheduling" not in options
@@ -119,6 +147,11 @@ def model(case: Case) -> str:
     kinds = [each for name, each in MODELS.items() if {*name.split("+")} <= {*options}]
     found = merged(LLAMA, heads, *kinds)
     found["num_hidden_layers"] *= case.topology.prefill.pp if "kinds" in found else 1  # each stage has all pools
+    stage = architecture.chosen(case)
+    if "window" in options:
+        found["sliding_window"] = stage.sliding_window
+    if layers := stage.layer_types * case.topology.prefill.pp:
+        found |= {"layer_types": layers, "num_hidden_layers": len(layers)}
     return json.dumps(found)
 
 
@@ -147,7 +180,11 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
         values["load-balance-method"] = BALANCES[case.topology.balance]
     else:
         values["disaggregation-decode-retraction-backup"] = "cpu_tensor"
-    has_cache = ("prefix_cache" if side == "prefill" else "decode_cache") in options
+    own, host = CACHES[side]
+    if host in options or HICACHE in case.given.flags(side):
+        values["hicache-io-backend"] = SUPPORTED["--hicache-io-backend"]
+        options += (own,) * (own not in options)
+    has_cache = own in options
     if "mamba" in options:
         values["max-mamba-cache-size"] = setup.slots * engine.dp * (5 if has_cache else 1)
     found = [*FLAGS, *(f"--{name}={value}" for name, value in values.items())]

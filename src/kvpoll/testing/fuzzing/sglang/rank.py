@@ -12,7 +12,7 @@ from kvpoll.testing.backend_cluster import NAMES
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.checks import polls, tables
 from kvpoll.testing.fuzzing.playing.cluster import Job
-from kvpoll.testing.fuzzing.sglang import collectives, contract, events, front, host, launch, model
+from kvpoll.testing.fuzzing.sglang import collectives, contract, events, front, hicache, host, launch, model
 from kvpoll.testing.fuzzing.sglang.pools import Pools
 from kvpoll.testing.fuzzing.virtual import private
 
@@ -63,6 +63,7 @@ class Rank:
         self._model = model.Model(self._scheduler.tp_worker.model_runner, cluster.memory, node.tp, engine.tp)
         self._pools = Pools(self._scheduler, self._model, cluster.memory, self._jobs.items)
         self._model.lags = "device_lag" in cluster.case.setup.options and "--disable-overlap-schedule" not in command
+        hicache.Kernels.lag = self._model.lags
         if self._model.lags and node.side == "decode":
             self._model.is_discarded = self._is_discarded
             events.lag_decode(self._scheduler)

@@ -15,14 +15,14 @@ from vllm import ModelRegistry
 from vllm.config import KVTransferConfig
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.engine.arg_utils import EngineArgs
-from vllm.model_executor.models.llama import LlamaForCausalLM
 
 from kvpoll.spec.source import BadInput, nearest
+from kvpoll.testing.fuzzing.architecture import LINEAR
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, Case
 from kvpoll.testing.fuzzing.checks import tags
-from kvpoll.testing.fuzzing.vllm import flags
+from kvpoll.testing.fuzzing.vllm import flags, layers
 from kvpoll.testing.fuzzing.vllm.declaration import MODULE, NAME, Config, Site
-from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS, kv_heads, layer_count, layer_kinds
+from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS, architecture, groups_max, kv_heads, layer_count
 
 DRAFTS: Final = 2
 
@@ -51,14 +51,14 @@ def _model_folder() -> str:
     described = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": 2, **sizes}
     Path(folder, "config.json").write_text(json.dumps(described))
     for name in ("LlamaForCausalLM", "EagleLlamaForCausalLM"):  # or vLLM inspects them in a subprocess
-        ModelRegistry.register_model(name, LlamaForCausalLM)
+        ModelRegistry.register_model(name, layers.Model)
     return folder
 
 
 @functools.cache
 def _model(words: tuple[str, ...]) -> Any:
     own = {"dtype": "bfloat16", "max_model_len": tags.TOKENS_MAX, "enforce_eager": True, "skip_tokenizer_init": True}
-    return EngineArgs(_model_folder(), **flags.parse(words) | own).create_model_config()
+    return EngineArgs(_model_folder(), **flags.parse(words) | own | {"hf_overrides": {}}).create_model_config()
 
 
 def _model_of(case: Case, side: str) -> Any:
@@ -68,6 +68,8 @@ def _model_of(case: Case, side: str) -> Any:
     text.num_hidden_layers = shape.total_num_hidden_layers = layer_count(case)
     shape.is_deepseek_mla = "mla" in options or "hybrid_mla" in options
     shape.head_size *= 1 + shape.is_deepseek_mla  # a latent vector takes the place of a key and a value
+    text.stage = architecture(case)
+    model._model_info = dataclasses.replace(model._model_info, is_hybrid=LINEAR in text.stage.layer_types)
     return model
 
 
@@ -84,7 +86,7 @@ def arguments(case: Case, site: Site) -> Config:
         "tensor_parallel_size": site.tp,
         "pipeline_parallel_size": site.pp,
         "block_size": block_size,
-        "num_gpu_blocks_override": len({*layer_kinds(options)}) * blocks + 1,
+        "num_gpu_blocks_override": groups_max(case) * blocks + 1,
         "max_num_seqs": min(case.setup.slots, CHUNK_TOKENS, batch),
         "max_num_batched_tokens": max(batch, given.get("max_num_seqs", 0)),
         "enable_chunked_prefill": True,
@@ -99,7 +101,7 @@ def arguments(case: Case, site: Site) -> Config:
 
 def engine_config(case: Case, site: Site, transfer: Config, executor: type) -> Any:
     """The ``VllmConfig`` of one engine."""
-    options, model = site.options, _model_of(case, site.side)
+    model = _model_of(case, site.side)
     own = {"distributed_executor_backend": executor, "kv_transfer_config": KVTransferConfig(**transfer)}
     engine = EngineArgs(model.model, **arguments(case, site), **own)
     model.max_model_len, engine.create_model_config = engine.max_model_len, lambda: model
@@ -107,9 +109,4 @@ def engine_config(case: Case, site: Site, transfer: Config, executor: type) -> A
     if config.speculative_config is not None:  # the stub drafts without layers, so it has no cache
         draft = config.speculative_config.draft_model_config
         draft.hf_text_config.num_hidden_layers = draft.model_arch_config.total_num_hidden_layers = 0
-    if "mamba" in options:  # as vLLM does for a hybrid model
-        cache = config.cache_config
-        cache.mamba_page_size_padded = cache.block_size * model.get_num_kv_heads(config.parallel_config) * HEAD_SIZE * 4
-        cache.mamba_block_size = cache.block_size if cache.enable_prefix_caching else model.max_model_len
-        cache.mamba_cache_mode = "align" if cache.enable_prefix_caching else "none"
     return config

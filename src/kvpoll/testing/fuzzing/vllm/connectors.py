@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Final
 
 from kvpoll.spec.source import BadInput
+from kvpoll.testing.fuzzing.architecture import WINDOWED
 from kvpoll.testing.fuzzing.case import SIDES, Case, Topology
 from kvpoll.testing.fuzzing.libraries import modules
 from kvpoll.testing.fuzzing.playing.cluster import cannot_run
@@ -133,8 +134,9 @@ class Connectors:
 
     def options(self, has_groups: bool) -> tuple[tuple[str, ...], ...]:
         """``Cluster.options``. has_groups: the connectors support several groups of caches."""
+        hybrids = ["window", "window", *(f"window+{each}" for each in WINDOWED), *["mamba"] * 3, "mamba+window"]
         groups = {
-            "model": ["window", "window", "mamba", "mamba", "mamba+window"] * has_groups + ["mla"],
+            "model": hybrids * has_groups + ["mla"] * (1 + has_groups),
             **{name: [name] for name in ("prefix_cache", "chunks", "async_scheduling")},
             "policy": ["recompute"] * all(POLICY not in each for each in self.configs),
             "output": ["no_streaming", "speculation"],

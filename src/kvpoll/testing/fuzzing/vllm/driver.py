@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec.structs import replace
 
+from kvpoll.testing.fuzzing import architecture
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.generation.deployments import plain
 from kvpoll.testing.fuzzing.given import Given, merged, paths_in
@@ -109,6 +110,7 @@ class VllmCluster(EngineCluster):
     def check(cls, given: Given) -> None:
         from kvpoll.testing.fuzzing.vllm import fields, flags
 
+        architecture.overridden(given)
         fields.check(given.body())
         for side in SIDES:
             flags.parse(given.words(side))
@@ -120,7 +122,8 @@ class VllmCluster(EngineCluster):
 
     @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
-        return cls.connectors.accepts(topology, setup.options)
+        is_described = architecture.agrees(cls.given, setup.options, cls.options)
+        return is_described and cls.connectors.accepts(topology, setup.options)
 
     def start(self, node: Node) -> Callable[[], Any] | None:
         from kvpoll.testing.fuzzing.vllm.configs import arguments

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 import numpy as np
 import torch
 from vllm.model_executor.layers.attention.attention import Attention
+from vllm.model_executor.layers.attention.chunked_local_attention import ChunkedLocalAttention
 from vllm.model_executor.layers.attention.mla_attention import MLAAttention
 from vllm.model_executor.layers.mamba import mamba_utils
 from vllm.model_executor.layers.mamba.abstract import MambaBase
+from vllm.model_executor.models.llama import LlamaForCausalLM
 from vllm.v1.attention.backends.registry import MambaAttentionBackendEnum
 
-from kvpoll.testing.fuzzing.case import WINDOW_TOKENS, Node
+from kvpoll.testing.fuzzing.architecture import CHUNKED, LINEAR, SLIDING
+from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.vllm.platform import Backend
-from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS, layer_kinds
+from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS
 
 PROJECTIONS: Final = {"x": 32, "B": 16, "C": 16}
 """The channels of a Mamba2 layer's convolution, on all ranks together."""
@@ -77,6 +79,18 @@ class _Mixer(MambaBase):
         return describe(spec, {name: size // self._tp for name, size in PROJECTIONS.items()}) if describe else spec
 
 
+class Model(LlamaForCausalLM):
+    """The class that vLLM asks about the model when it sizes the caches. It is never instantiated."""
+
+    @classmethod
+    def get_mamba_state_shape_from_config(cls, vllm_config: Any) -> Any:
+        return _Mixer(vllm_config.parallel_config.tensor_parallel_size).get_state_shape()
+
+    @classmethod
+    def get_mamba_state_dtype_from_config(cls, vllm_config: Any) -> Any:
+        return _Mixer(1).get_state_dtype()
+
+
 class Layer:
     """One rank's share of a layer. module: vLLM's object. lanes: see ``tags.lane``."""
 
@@ -95,8 +109,9 @@ class Layer:
     def forward(self, spans: list[Span], memory: Memory) -> None:
         """A batch writes before it reads, because its requests may share a new prefix."""
         reads, window = [], self.module.sliding_window or tags.TOKENS_MAX
+        chunk = getattr(self.module, "attention_chunk_size", tags.TOKENS_MAX)
         for span in spans:
-            first = max(0, span.begin - window + 1)
+            first = max(span.begin // chunk * chunk, span.begin - window + 1)
             column, offset = np.divmod(np.arange(first, span.end), self.block_size)
             block, (part, token) = np.array(span.tables[self.group])[column], np.divmod(offset, self.words.shape[3])
             expected = (memory.tags(span.job)[first : span.end, None] + self.lanes)[:, :, None]
@@ -104,7 +119,7 @@ class Layer:
             self.words[block[new], part[new], :, token[new]] = expected[new]
             reads.append((span, (block, part, slice(None), token), expected))
         for span, index, expected in reads:
-            span.read("KV in a window" if self.module.sliding_window else "KV", self.words[index], expected)
+            span.read("KV in a window" if min(window, chunk) < tags.TOKENS_MAX else "KV", self.words[index], expected)
 
 
 class StateLayer(Layer):
@@ -124,26 +139,29 @@ class StateLayer(Layer):
             states[block] = memory.tags(span.job)[span.end - 1] + self.lanes
 
 
-def build(config: Any, node: Node, options: Collection[str]) -> dict[str, Layer]:
+def build(config: Any, node: Node) -> dict[str, Layer]:
     """Add a rank's layers to its configuration."""
     tp, model, layers = config.parallel_config.tensor_parallel_size, config.model_config, dict[str, Layer]()
     count = model.hf_text_config.num_hidden_layers // config.parallel_config.pipeline_parallel_size
-
-    kinds = layer_kinds(options)
+    stage = model.hf_text_config.stage
 
     def share(heads: int) -> Any:
         return node.tp * heads // tp + np.arange(max(1, heads // tp))
 
     for number in range(node.pp * count, (node.pp + 1) * count):
         name, heads = f"model.layers.{number}.attn", share(model.get_total_num_kv_heads())
-        if (kind := kinds[number % len(kinds)]) == "mamba":
+        if (kind := stage.layer_types[number % len(stage.layer_types)]) == LINEAR:
             parts = [np.repeat(share(HEADS) + HEADS * part, words) for part, words in enumerate(STATE_WORDS)]
             layers[name] = StateLayer(_Mixer(tp), tags.lane(number, np.concatenate(parts)))
         elif model.use_mla:
             layers[name] = Layer(_Latent(), tags.lane(number, share(1)))
         else:
-            window = WINDOW_TOKENS if kind == "window" else None
-            more = {"cache_config": config.cache_config, "per_layer_sliding_window": window, "prefix": name}
-            layers[name] = Layer(Attention(HEADS // tp, HEAD_SIZE, 1.0, len(heads), **more), tags.lane(number, heads))
+            more = {"num_kv_heads": len(heads), "cache_config": config.cache_config, "prefix": name}
+            if kind == CHUNKED:
+                module = ChunkedLocalAttention(HEADS // tp, HEAD_SIZE, 1.0, stage.attention_chunk_size, **more)
+            else:
+                window = stage.sliding_window if kind == SLIDING else None
+                module = Attention(HEADS // tp, HEAD_SIZE, 1.0, per_layer_sliding_window=window, **more)
+            layers[name] = Layer(module, tags.lane(number, heads))
         config.compilation_config.static_forward_context[name] = layers[name].module
     return layers

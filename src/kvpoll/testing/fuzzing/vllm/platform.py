@@ -55,6 +55,15 @@ class Platform(CpuPlatform):
         """Keeps asynchronous scheduling, and the prefix cache with MLA."""
 
     @classmethod
+    def update_block_size_for_backend(cls, vllm_config: Any) -> None:
+        """vLLM fits the pages of attention and Mamba together. With MLA its blocks would be longer than any prompt."""
+        model, cache = vllm_config.model_config, vllm_config.cache_config
+        if model.is_hybrid and model.use_mla:
+            cache.mamba_page_size_padded = cache.block_size * model.get_head_size() * model.dtype.itemsize
+        else:
+            super().update_block_size_for_backend(vllm_config)
+
+    @classmethod
     def get_attn_backend_cls(cls, *_: Any, **more: Any) -> str:
         return f"{__name__}.Backend"
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 
+from msgspec.structs import replace
+
+from kvpoll.testing.fuzzing.architecture import FULL, LINEAR, OPTIONS, SLIDING, Architecture, Kind, chosen
 from kvpoll.testing.fuzzing.case import PAGE_TOKENS, Case, Topology
 
 HEADS, HEAD_SIZE = 4, 32
@@ -14,14 +18,22 @@ def kv_heads(options: Collection[str]) -> int:
     return 1 if "one_head" in options else 4 if "mla" in options or "hybrid_mla" in options else 2
 
 
-def layer_kinds(options: Collection[str]) -> list[str]:
+def architecture(case: Case) -> Architecture:
     """The layers of one pipeline stage."""
-    return ["full", *([each for each in ("window", "mamba") if each in options] or ["full"])]
+    found, special = chosen(case), list[Kind]((SLIDING, LINEAR))
+    others = [kind for kind in special if OPTIONS[kind] in case.setup.options] or [FULL]
+    return replace(found, layer_types=found.layer_types or (FULL, *others))
+
+
+def groups_max(case: Case) -> int:
+    """The most cache groups that vLLM makes of the layers. They share one pool, which is sized by this."""
+    counts = Counter(architecture(case).layer_types).values()
+    return sum(-(-count // min(counts)) for count in counts)
 
 
 def layer_count(case: Case) -> int:
     """Those of the whole model."""
-    return len(layer_kinds(case.setup.options)) * max(case.topology.prefill.pp, case.topology.decode.pp)
+    return len(architecture(case).layer_types) * max(case.topology.prefill.pp, case.topology.decode.pp)
 
 
 def page_bytes(case: Case, side: str) -> int:

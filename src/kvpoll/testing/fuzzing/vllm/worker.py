@@ -27,7 +27,7 @@ from kvpoll.testing.fuzzing.libraries.device import Event, current_stream
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.vllm import layers, leaks
 from kvpoll.testing.fuzzing.vllm.layers import Span
-from kvpoll.testing.fuzzing.vllm.platform import SPLITTING
+from kvpoll.testing.fuzzing.vllm.platform import SPLITTING, Platform
 
 
 @functools.cache
@@ -70,7 +70,8 @@ class Worker:
         self._config, parallel = config, config.parallel_config
         parallel.rank = self.node.pp * parallel.tensor_parallel_size + self.node.tp
         with set_current_vllm_config(config), set_default_torch_dtype(torch.bfloat16):
-            self._layers = layers.build(config, self.node, self._options)
+            self._layers = layers.build(config, self.node)
+            Platform.update_block_size_for_backend(config)
 
     def get_kv_cache_spec(self) -> dict[str, Any]:
         return {name: each.module.get_kv_cache_spec(self._config) for name, each in self._layers.items()}
