@@ -54,6 +54,10 @@ class LMCache(Cache):
         """With MLA and TP, LMCache broadcasts the chunks of one rank on a CUDA stream."""
         return not ("mla" in options and topology.decode.tp > 1)
 
+    def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
+        """A chunk is no larger than a block, so every whole block is stored."""
+        return tokens
+
     def environment(self, site: Site) -> Mapping[str, str]:
         """The size is in GiB for each rank."""
         return {

@@ -3,9 +3,9 @@
 import contextlib
 from importlib import import_module
 
-from kvpoll.testing.fuzzing.libraries import device
+from kvpoll.testing.fuzzing.libraries import device, mooncake_store
 from kvpoll.testing.fuzzing.system.rebinding import around
-from kvpoll.testing.fuzzing.vllm.cache_connectors import MooncakeStore, Offloading, SimpleOffload
+from kvpoll.testing.fuzzing.vllm.cache_connectors import MooncakeStore, Offloading, SharedStorage, SimpleOffload
 
 
 def connector(name):
@@ -62,3 +62,31 @@ def hide_load_errors(name):
 class HidesLoadErrors(MooncakeStore):
     def prepare(self):
         hide_load_errors("MooncakeStoreConnector")
+
+
+class StoresOneBlock(MooncakeStore):
+    """Reports success for the others too."""
+
+    def prepare(self):
+        def first_only(put, store, keys, addresses, sizes, *rest):
+            return put(store, keys[:1], addresses[:1], sizes[:1], *rest) * len(keys)
+
+        around(mooncake_store.MooncakeDistributedStore, "batch_put_from_multi_buffers", first_only)
+
+
+class FindsNothing(SharedStorage):
+    def prepare(self):
+        connector("ExampleConnector").get_num_new_matched_tokens = lambda *_: (0, False)
+
+
+class BlindAfterReset(Offloading):
+    def prepare(self):
+        super().prepare()
+        kind = connector("OffloadingConnector")
+        around(kind, "reset_cache", lambda reset, own: vars(own).update(is_blind=True) or reset(own))
+        around(kind, "get_num_new_matched_tokens", self.match)
+
+    @staticmethod
+    def match(match, own, *given):
+        found = match(own, *given)
+        return (0, False) if hasattr(own, "is_blind") else found

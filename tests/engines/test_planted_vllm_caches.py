@@ -17,3 +17,12 @@ def test_a_planted_mistake_gives_wrong_kv_in_a_case_that_the_connector_passes(na
     (found, *_) = (each for each in report.findings if "S5" in each.broken)
     print(f"{name}: found within {report.cases} cases")
     assert not replay(mistaken.config, found.case).broken
+
+
+@pytest.mark.parametrize("name", ["FindsNothing", "StoresOneBlock", "BlindAfterReset"])
+def test_a_cache_that_silently_misses_is_found(name):
+    mistaken = getattr(cache_mistakes, name)
+    report = fuzz(mistaken, seed=7, cases=300, until=lambda finding: finding.evidence.missed)
+    (found, *_) = (each for each in report.findings if each.evidence.missed)
+    print(f"{name}: found within {report.cases} cases")
+    assert found.broken == ["S10"] and not replay(mistaken.config, found.case).broken

@@ -1,5 +1,6 @@
 """The fuzzer on declared connectors: vLLM's caches, a user's proxy and library, and a user's flags."""
 
+import json
 from importlib import import_module
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.api import configured, fuzz, replay, replay_all
 from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Reset, Setup, Topology, Wait
+from kvpoll.testing.fuzzing.findings import markdown
 from kvpoll.testing.fuzzing.libraries import device
 from kvpoll.testing.fuzzing.system.rebinding import around
 from kvpoll.testing.fuzzing.virtual.kernel import running
@@ -41,6 +43,23 @@ def test_a_cache_reloads_a_prompt_unless_it_was_reset_or_evicted(name):
         Case(ALONE, (*EVICTED, AGAIN), setup=tiny),
     ]
     assert list(map(has_hit, replay_all(f"{name}Connector", cases))) == [True, False, False]
+
+
+def test_a_cache_that_stops_hitting_is_reported_with_the_calls_that_show_it():
+    healthy, blind = replay_all(cache_mistakes.BlindAfterReset, [Case(ALONE), Case(ALONE, (Reset("decode"),))])
+    assert (healthy.broken, blind.broken) == ([], ["S10"]) and "loaded 0 of its 68 tokens" in repr(blind)
+    assert "3 times: `POST /v1/completions" in markdown.report(blind, "")
+
+
+def test_vllm_makes_its_cache_groups_of_the_users_layers():
+    layers = {
+        "layer_types": ["sliding_attention", "chunked_attention", *["linear_attention"] * 2],
+        "sliding_window": 20,
+    }
+    driver = configured("KvpollConnector", ["--hf-overrides", json.dumps(layers)])
+    found = replay(driver, Case(steps=(Request(tokens=90),), setup=Setup(options=("mamba", "window"))))
+    call = next(each.call for each in found.events if "request_finished" in getattr(each, "call", ""))
+    assert not found.broken and call.count("[") == 4, call
 
 
 def test_the_file_tier_returns_what_was_evicted_and_an_ignored_read_error_shows():

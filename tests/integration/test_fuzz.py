@@ -190,7 +190,7 @@ def test_shrinking_keeps_only_what_the_failure_needs():
     [
         ("", "does not start with a JSON object"),
         ('{"kvpoll_trace": 1}', 'needs "kvpoll_fuzz" and "case"'),
-        ('{"kvpoll_fuzz": 4, "case": {}}', "has format 4, and this kvpoll reads only 1 to 3"),
+        ('{"kvpoll_fuzz": 5, "case": {}}', "has format 5, and this kvpoll reads only 1 to 4"),
         ('{"kvpoll_fuzz": 1, "case": {"steps": [{"step": "wait", "for_s": -1}]}}', "case.steps[0].for_s"),
         ('{"kvpoll_fuzz": 1, "case": {"stepz": []}}', "unknown field `stepz`"),
         ('{"kvpoll_fuzz": 1, "case": {"topology": {"prefill": {"pp": 2}}}}', "cannot be run with prefill pp=2"),

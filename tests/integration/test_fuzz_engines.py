@@ -10,10 +10,11 @@ import pytest
 import toy_engines
 
 from kvpoll.commands.verbs import perform
+from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
 from kvpoll.testing.fuzzing.api import replay_all
-from kvpoll.testing.fuzzing.case import Case, Fault, Request, ingredients
+from kvpoll.testing.fuzzing.case import START_FAULTS, Case, Fault, Request, ingredients
 from kvpoll.testing.fuzzing.generation.generator import generate
 
 
@@ -63,6 +64,18 @@ def test_other_ways_to_one_mistake_are_saved_as_variants_of_its_finding(tmp_path
 def test_an_exception_that_a_future_only_logs_is_reported():
     found = replay(toy_engines.RaisesInCallback, Case(steps=(Fault("transfer_fail", "decode", 0), Request())))
     assert found.broken == ["S10"] and "IndexError in <lambda> (integration/toy_engines.py" in repr(found)
+
+
+def test_an_engine_may_exit_on_a_fault_in_its_start_but_not_hang_or_come_up_broken():
+    cases = {kind: Case(steps=(Fault(kind, "decode", 3),)) for kind in START_FAULTS}
+    for kind, found in zip(cases, replay_all(toy_engines.Restarts, list(cases.values())), strict=True):
+        faults = [each.kind for each in found.events if isinstance(each, trace.FaultBegan)]
+        stops = sum(isinstance(each, trace.NodeStopped) for each in found.events)
+        assert (found.broken, faults[1], stops) == ([], kind, 1 if kind == "start_block" else 2)
+    for mistaken in (toy_engines.StartsUnregistered, toy_engines.HangsInStart):
+        assert "L4" in replay(mistaken, cases["register_fail"]).broken
+    drawn = itertools.islice(generate(0, toy_engines.Restarts), 200)
+    assert set().union(*map(ingredients, drawn)) >= {*START_FAULTS}
 
 
 def test_a_case_repeats_event_for_event_whatever_ran_before():

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from kvpoll.commands.verbs import perform
-from kvpoll.spec.trace import Queued, Resulted
+from kvpoll.spec.trace import Computed, Queued, Resulted
 from kvpoll.testing import fuzz
 from kvpoll.testing.fuzzing.api import configured, driver_of, replay_all
 from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
@@ -88,6 +88,25 @@ def test_kvpoll_reads_all_three_pools_and_follows_the_users_flags_and_fields(pla
         results = {each.rid: each.ok for each in found.events if isinstance(each, Resulted)}
         assert (found.broken, results) == ([], {"r0": True, "r1": False, "r2": True})
         assert ("reads from P0" in str(found.events)) == ("reads" in options)
+
+
+class LoadsOtherHostSlots(Mooncake):
+    def make_manager(self, *arguments):
+        pool = import_module("sglang.srt.mem_cache.pool_host.mha")
+        load = pool.transfer_kv_per_layer_direct_pf_lf
+        pool.transfer_kv_per_layer_direct_pf_lf = lambda src_indices, **more: load(src_indices=src_indices % 16, **more)
+        return super().make_manager(*arguments)
+
+
+def test_hicache_returns_an_evicted_prefix_and_its_tags_are_checked(played):
+    requests = Request(1, tokens=70, shared=70), Request(2, tokens=100), Request(3, tokens=100)
+    steps = *(step for each in requests for step in (each, Wait(5, until="answer"))), Request(9, tokens=74, shared=70)
+    cases = [Case(steps=steps, setup=Setup(10, options=("prefix_cache", *more))) for more in ((), ("hicache",))]
+    cases.append(Case(steps=steps, setup=Setup(10), given=configured("kvpoll", "--enable-hierarchical-cache").given))
+    for found, skipped in zip(played("kvpoll", cases), (0, 2, 2), strict=True):
+        passes = (each for each in found.events if isinstance(each, Computed) and each.incarnation.room == 7009)
+        assert (found.broken, next(passes).chunk) == ([], skipped)
+    assert played(LoadsOtherHostSlots, cases[1:2])[0].broken == ["S5"]
 
 
 class IgnoresEvents(Mooncake):

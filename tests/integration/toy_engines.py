@@ -1,15 +1,17 @@
 """A small engine for the fuzzer, whose decode reads KV over NIXL. Each subclass has one mistake."""
 
+import contextlib
 import itertools
 import logging
 import mmap
 import secrets
+import threading
 from concurrent.futures import Future
 from importlib import import_module
 
 import numpy as np
 
-from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PROMPT_MAX
+from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PROMPT_MAX, START_FAULTS
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 
@@ -29,7 +31,7 @@ class Correct(EngineCluster):
 
     def start(self, node):
         agent, pool = import_module("nixl._api").nixl_agent(secrets.token_hex(4)), np.zeros((64, PROMPT_MAX), np.int64)
-        agent.register_memory([(pool.ctypes.data, pool.nbytes, 0, "")], "DRAM")
+        self.register(agent, pool)
         if node.side == "decode":
             self.memory.watch("kv", self.holders.get, [(pool.ctypes.data, pool.strides[0], len(pool))])
 
@@ -41,6 +43,9 @@ class Correct(EngineCluster):
                 running[:] = [each for each in running if next(each, False)]
 
         return loop
+
+    def register(self, agent, pool):
+        agent.register_memory([(pool.ctypes.data, pool.nbytes, 0, "")], "DRAM")
 
     def prefill(self, agent, pool, job):
         yield True
@@ -90,6 +95,25 @@ class Correct(EngineCluster):
 
     def held(self):
         return {"D0": {"pages": len(self.holders)}}
+
+
+class Restarts(Correct):
+    """Has no mistake."""
+
+    faults = ("crash", *START_FAULTS)
+
+
+class StartsUnregistered(Restarts):
+    def register(self, agent, pool):
+        with contextlib.suppress(Exception):
+            super().register(agent, pool)
+
+
+class HangsInStart(Restarts):
+    def register(self, agent, pool):
+        done, register = threading.Event(), super().register
+        threading.Thread(target=lambda: (register(agent, pool), done.set())).start()
+        done.wait()
 
 
 class FreesEarly(Correct):

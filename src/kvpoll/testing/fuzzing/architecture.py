@@ -53,7 +53,9 @@ def overridden(given: Given) -> Architecture:
             found.add(msgspec.json.decode(" ".join(values), type=Architecture))
         except msgspec.DecodeError as error:
             keys = ", ".join(Architecture.__struct_fields__)
-            raise BadInput(f"the fuzzer's model cannot follow {name}: {error}; give a JSON object with {keys}") from None
+            raise BadInput(
+                f"the fuzzer's model cannot follow {name}: {error}; give a JSON object with {keys}"
+            ) from None
     if len(found) > 1:
         raise BadInput("prefill and decode would have different models; override the configuration in --flags")
     return found.pop()

@@ -46,6 +46,9 @@ COMMANDS: Final = ("retract", "flush")
 LIBRARY_FAULTS: Final = tuple(kind for kind in FAULTS if kind.startswith(("transfer", "notify", "connect")))
 """The faults that wait for a call of the transfer library, at either end of which their rank is."""
 
+START_FAULTS: Final = ("init_fail", "register_fail", "start_block", "start_crash")
+"""The faults that restart an engine, and then wait for a call with which their rank sets up its library."""
+
 ROUTES: Final = {
     "both": "",
     "prefill_lost": ", which never reaches prefill",
@@ -195,6 +198,7 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     pause: SIGSTOP. slow: the process runs only for a moment every two seconds.
     message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault ends, or lost.
     The bootstrap server's HTTP responses can be lost too. ``kvpoll list faults`` has all kinds, with both names.
+    ``START_FAULTS``: the engine restarts at this step. If the fault makes it exit, it is started once more.
     part: a fault of a transfer waits for one that writes to this pool. Only "cache" hits those of a cache.
     """
 
@@ -265,7 +269,9 @@ def ingredients(case: Case) -> frozenset[str]:
         found |= {f"{side} {axis}": size > 1 for axis, size in msgspec.structs.asdict(topology.engine(side)).items()}
     names = {name for name, is_there in found.items() if is_there} | set(case.setup.options)
     for step in case.steps:
-        if isinstance(step, Fault):
+        if isinstance(step, Fault) and step.kind in START_FAULTS:
+            names |= {step.kind, f"{step.target} crash"}
+        elif isinstance(step, Fault):
             names.add(step.kind if step.kind in LIBRARY_FAULTS else f"{step.target} {step.kind}")
         elif isinstance(step, Abort | Retry | Reset):
             names.add(f"{step.side} {type(step).__name__.lower()}")
@@ -346,6 +352,6 @@ def _describe_step(step: Step, topology: Topology) -> str:
         return "wait " + " and ".join(parts + [f"{step.for_s:g} s"] * bool(step.for_s or not parts))
     name = node_of(step, topology).name
     what = "the bootstrap server" if name == SERVER else step.target if step.kind in ("late_start", *COMMANDS) else name
-    spared = f", {'not counting' if step.kind in LIBRARY_FAULTS else 'except'} the first {step.spared}"
+    spared = f", {'not counting' if step.kind in LIBRARY_FAULTS + START_FAULTS else 'except'} the first {step.spared}"
     text = FAULTS[step.kind].replace("next transfer", f"next {step.part} transfer") if step.part else FAULTS[step.kind]
     return text.format(what=what, s=f"{step.for_s:g}") + spared * bool(step.spared)

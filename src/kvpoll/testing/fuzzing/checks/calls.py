@@ -39,10 +39,12 @@ class Calls:
         self._events: list[tuple[Moment, trace.Event]] = []
         self._latest: dict[tuple[str, trace.Pair | None, str], str] = {}
 
-    def now(self) -> Moment:
-        """The present moment, in the calling process."""
+    def now(self, node: str = "") -> Moment:
+        """The present moment, on a node or else in the calling process."""
         self._moments += 1
-        return Moment(len(self._cluster.events), self._moments, self._cluster.processes.clock.now, current().name)
+        return Moment(
+            len(self._cluster.events), self._moments, self._cluster.processes.clock.now, node or current().name
+        )
 
     def add(self, at: Moment, job: Job | None, call: str, result: str, code: str, is_poll: bool = False) -> None:
         """Record a call that began ``at``. is_poll: leave it out if it has the same result as last time."""

@@ -18,6 +18,14 @@ class Sent(NamedTuple):
     is_local: bool
 
 
+class Missed(NamedTuple):
+    """Requests for one prompt, of which the last has missed the cache of ``side``. wait_s: between them."""
+
+    rooms: tuple[int, ...]
+    side: str
+    wait_s: float
+
+
 @dataclass
 class Evidence:
     """The record of one run.
@@ -35,3 +43,4 @@ class Evidence:
     requests: list[Sent] = field(default_factory=list)
     preempted: set[int] = field(default_factory=set)
     flushes_before_probes: bool = False
+    missed: Missed | None = None

@@ -56,6 +56,7 @@ class Memory:
         self._tags: dict[int, Any] = {}
         self._pairs: dict[int, trace.Pair] = {}
         self._begun: set[tuple[str, int]] = set()
+        self._reused: dict[tuple[str, int], int] = {}
 
     def watch(self, pool: str, holders: Holders, buffers: Iterable[tuple[int, int, int]]) -> None:
         """Register a pool of the calling process, such as "kv" or "aux".
@@ -96,6 +97,7 @@ class Memory:
     def forward(self, job: Job, begin: int, token_ids: list[int] | None = None) -> None:
         """A forward pass computes a request from position ``begin``. token_ids: its inputs, if they are known."""
         node, request = current().name, job.request
+        self._reused[node[0], job.number] = min(begin, self._reused.get((node[0], job.number), begin))
         if begin < request.tokens:
             self._cluster.emit(trace.Computed, node, job.incarnation, begin // CHUNK_TOKENS, ())
         if node[0] == "D" and (node, job.number) not in self._begun:
@@ -104,6 +106,10 @@ class Memory:
             self._cluster.emit(trace.Committed, node, job.incarnation, (), None, job.pair)
         if token_ids is not None and token_ids != (self.tags(job)[begin : begin + len(token_ids)] >> 32).tolist():
             self._misread(job, "input token", f"position {begin} has the id {token_ids[0]}")
+
+    def reused(self, side: str, job: Job) -> int:
+        """How many tokens of a served request this side has not computed itself."""
+        return self._reused.get((side[0].upper(), job.number), job.request.tokens)
 
     def check(self, job: Job, what: str, found: Any, expected: Any) -> None:
         """Compare the tags that a pass reads with the right ones, which broadcast to them. what: such as "KV"."""

@@ -14,7 +14,7 @@ from typing import Final
 from kvpoll.moved import forward
 from kvpoll.spec import trace
 from kvpoll.spec.trace import Violated
-from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, Case, Data, Request, circumstances, ingredients
+from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, START_FAULTS, Case, Data, Request, circumstances, ingredients
 from kvpoll.testing.fuzzing.checks.calls import STORE
 from kvpoll.testing.fuzzing.checks.places import AFTER_HANDSHAKE, WAITS_IN
 from kvpoll.testing.fuzzing.checks.sources import without_line
@@ -205,7 +205,7 @@ def causes_of(case: Case, run: Run, is_shrunk: bool = False) -> dict[Symptom, Ca
     A fault that never fired is not needed. A leg that the router cancels counts as an abort, unless ``is_shrunk``.
     """
     has, violations = ingredients(case) | circumstances(case), run.violations
-    needs = has - ({*LIBRARY_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)
+    needs = has - ({*LIBRARY_FAULTS, *START_FAULTS} - run.fired) | (set() if is_shrunk else run.fired)
     needs |= {SEVERAL} if sum(isinstance(step, Request) for step in case.steps) > 1 else set()
     if any(isinstance(each, trace.Stepped) and each.cause == "rejected" for each in run.events):
         needs |= {"a scheduler rejects"}  # also a prompt that is too long for a small pool

@@ -19,9 +19,10 @@ from kvpoll.testing.fuzzing.findings.causes import Cause, Symptom, causes_of, sy
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.player import Run, bounds_of
 
-FORMATS: Final = (1, 2, 3)
+FORMATS: Final = (1, 2, 3, 4)
 """The second adds the set-up, the second engine, lengths, routes, retries and the faults of the transfer library. The
 third adds the connector's calls, tracebacks, the engines' flags, request fields, and the cases of cache connectors.
+The fourth adds faults at startup, HiCache and further models.
 """
 
 HEADER_BYTES_MAX: Final = 1 << 20

@@ -62,6 +62,13 @@ def steps(case: Case, evidence: Evidence, probes: frozenset[int]) -> Iterator[st
         else:
             yield _command(api, case, step, rooms) or text
             rooms += [rooms[-1 - step.back]] if isinstance(step, Retry) and step.back < len(rooms) else []
+    if (missed := evidence.missed) and probes.intersection(missed.rooms):
+        *storing, last = (each for each in sent if each.room in missed.rooms)
+        flush = f"{missed.wait_s:g} s after its answer {api.flush} to {_server(case, missed.side)}"
+        stores = _request(api, case, storing[0], "prefill" if last.is_local else "the proxy")
+        yield f"when all requests and faults have ended, {len(storing)} times: {stores}, and {flush}"
+        yield f"request in room {last.room}, which should load its prompt: {_request(api, case, last)}"
+        return
     if probes:
         yield "wait until all requests and faults have ended"
         yield from [f"{api.flush} to {_server(case, 'decode')}"] * evidence.flushes_before_probes
@@ -72,7 +79,7 @@ def _server(case: Case, side: str) -> str:
     return "the server" if case.topology.alone else side
 
 
-def _request(api: Api, case: Case, sent: Sent) -> str:
+def _request(api: Api, case: Case, sent: Sent, remote: str = "the proxy") -> str:
     body: Mapping[str, Any] = {"max_tokens": sent.answer, "temperature": 0, "ignore_eos": True, **sent.fields}
     if api is SGLANG:
         inner = {name: value for name, value in sent.fields.items() if name in SAMPLING}
@@ -85,7 +92,7 @@ def _request(api: Api, case: Case, sent: Sent) -> str:
         }
         body = {name: sent.fields[name] for name in sent.fields if name not in inner} | {"sampling_params": sampling}
     prompt = " + ".join(f"[{token}] * {len(list(run))}" for token, run in groupby(sent.prompt))
-    target = _server(case, "decode" if sent.is_local else "the proxy")
+    target = _server(case, "decode" if sent.is_local else remote)
     return f'`POST {api.generate} {{"{api.prompt}": {prompt}, {json.dumps(body, default=str)[1:]}` to {target}'
 
 

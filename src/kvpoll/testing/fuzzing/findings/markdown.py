@@ -45,8 +45,10 @@ TITLES: Final = {
 TRIGGERS: Final = {
     "abort;": "an abort",
     "rejects;": "a rejection",
+    "init_fail;": "a failed initialisation",
+    "register_fail;": "a failed memory registration",
     "crash;": "a restart",
-    "_(fail|partial|late);": "a transfer error",
+    "(transfer|notify|connect)_(fail|partial|late);": "a transfer error",
     "(lost|drop);": "a lost message",
     "retry;|room reuse": "a retry",
     "retract;": "a preemption",

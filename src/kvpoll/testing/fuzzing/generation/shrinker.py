@@ -15,6 +15,7 @@ from kvpoll.testing.fuzzing.case import (
     PAGE_TOKENS,
     ROOM_BASE,
     SIDES,
+    START_FAULTS,
     Abort,
     Case,
     Fault,
@@ -29,6 +30,7 @@ from kvpoll.testing.fuzzing.case import (
 from kvpoll.testing.fuzzing.generation.steps import DURATIONS_S, TURNS
 
 SIMPLER: Final = {
+    "crash": START_FAULTS,
     "pause": ("slow", "starve"),
     "transfer_slow": ("transfer_block", "transfer_fail", "transfer_partial", "transfer_late", "connect_fail"),
     "transfer_fail": ("transfer_partial", "transfer_late", "connect_fail"),

@@ -17,6 +17,7 @@ from kvpoll.testing.fuzzing.case import (
     PAGE_TOKENS,
     PROMPT_MAX,
     SIDES,
+    START_FAULTS,
     Abort,
     Case,
     Fault,
@@ -79,7 +80,7 @@ class Draw:
         driver = self._driver
         kinds: list[Kind] = [(kind, "bootstrap") for kind in SERVER_FAULTS if "bootstrap" in driver.targets]
         kinds += [("message_drop", "bootstrap" if "bootstrap" in driver.targets else None), ("message_drop", None)]
-        own: list[Kind] = [(kind, None) for kind in driver.faults if kind not in ("slow", "busy")]
+        own: list[Kind] = [(kind, None) for kind in driver.faults if kind not in ("slow", "busy", *START_FAULTS)]
         own += [("abort", side) for side in SIDES] + [("late", None)] + [("route", each) for each in driver.routes]
         own += [("room", None)] * getattr(driver, "has_rooms", True)
         own += [("retry", None), ("load", None)] * self._is_engine
@@ -198,6 +199,12 @@ class Draw:
     def _history(self, base: Case, lead: str) -> list[Step]:
         """What has happened before the first episode. lead: the main kind of the case."""
         self._shares = (any("cache" in each for each in base.setup.options) and self._chance(0.6)) or self._chance(0.2)
+        if self._shares and (pages := self._driver.evicting_pages(base)):
+            stored, *others = (
+                self._request(is_long=True) for _ in range(2 + min(pages, 24) * PAGE_TOKENS // PROMPT_MAX)
+            )
+            evicting = [replace(each, shared=0, tokens=each.tokens if self._limits else PROMPT_MAX) for each in others]
+            return [replace(stored, shared=stored.tokens), Wait(2, until="answer"), *evicting, Wait(until="answer")]
         has_history = self._chance(0.6 if self._shares or lead == "crash" else 0.25)
         return [self._request(), self._wait()] if has_history else []
 
@@ -247,8 +254,12 @@ class Draw:
 
     def _fault(self, kind: Any, whom: Any) -> Fault:
         pick, is_transfer = self._pick, "transfer" in kind
+        starts = [each for each in START_FAULTS if each in self._driver.faults]
+        if kind == "crash" and whom != "bootstrap" and starts and self._chance(0.5):  # they restart the engine too
+            kind = pick(*starts)
         part = pick(None, None, *self._parts) if is_transfer else None
         spared = pick(0, 1, 2) if "message" in kind else pick(0, 0, 0, 0, 1, 2) if is_transfer and not part else 0
+        spared = pick(0, 0, 1, 1, 2, 9) if kind in starts and kind != "init_fail" else spared
         for_s = 0.0 if kind == "flush" or (kind.endswith("_fail") and pick(True, False)) else self._duration()
         return Fault(kind, whom or pick(*self._sides), for_s, pick(0, 1, 2, 3), spared, part)
 

@@ -8,15 +8,16 @@ destroyed. If the writer is destroyed, what it has posted may still land.
 from __future__ import annotations
 
 import ctypes
+import math
 import sys
 import traceback
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Literal
 
 import numpy as np
 
-from kvpoll.testing.fuzzing.case import Fault
+from kvpoll.testing.fuzzing.case import START_FAULTS, Fault
 from kvpoll.testing.fuzzing.checks import sources
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, current, polled, running, sleep, switch_point, wait
@@ -62,6 +63,13 @@ class Port:
     def find(self, name: str) -> Port | None:
         """The port with this name in any process, even if it has been closed."""
         return self.fabric.ports.get(name)
+
+    def set_up(self, call: Literal["init", "register"]) -> bool:
+        """Call this where the library initialises, or registers memory. A fault makes it block, or return False."""
+        if (fault := self.fabric.fire((call, "start"), self)) is None:
+            return True
+        sleep(math.inf if fault.kind == "start_crash" else fault.for_s)
+        return fault.kind == "start_block"
 
     def connect(self, peer: Port) -> bool:
         """Set up a connection. A fault makes this block, and return False."""
@@ -153,14 +161,16 @@ class Fabric:
         self.flying: list[Transfer] = []
         self.armed: list[Armed] = []
 
-    def fire(self, call: str, *ports: Port, pools: Collection[str] = ()) -> Fault | None:
-        """The fault of a "transfer", "notify" or "connect" between these agents, if one is due.
+    def fire(self, call: str | tuple[str, ...], *ports: Port, pools: Collection[str] = ()) -> Fault | None:
+        """The fault of a "transfer", "notify", "connect" or set-up call of these agents, if one is due.
 
         pools: those that the transfer writes to.
         """
         parts = ("cache",) if ports[0].is_cache else (None, *pools)
         for armed in self.armed:
-            is_meant = armed.fault.kind.startswith(call) and armed.fault.part in parts
+            is_meant = armed.fault.kind.startswith(call) and (
+                armed.fault.part in parts or armed.fault.kind in START_FAULTS
+            )
             if is_meant and any(each.process.name == armed.node for each in ports):
                 armed.spared -= 1
                 if armed.spared < 0:

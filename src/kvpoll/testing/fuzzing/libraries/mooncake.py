@@ -32,6 +32,9 @@ class TransferEngine:
         self._batches: dict[int, Transfer] = {}
         self._numbers = itertools.count(1)
         weakref.finalize(self, self._port.close)
+        if not self._port.set_up("init"):
+            self._port.close()
+            return FAILED
         return 0
 
     def _listen(self, *arguments: Any) -> int:
@@ -41,10 +44,13 @@ class TransferEngine:
         return int(self._port.name)
 
     def register_memory(self, buffer_addr: int, capacity: int, location: str = "*") -> int:
+        return self._register(buffer_addr, capacity) if self._port.is_open and self._port.set_up("register") else FAILED
+
+    def _register(self, address: int, size: int) -> int:
         regions = self._port.regions
-        if any(start < buffer_addr + capacity and buffer_addr < start + size for start, size in regions.items()):
+        if any(start < address + size and address < start + length for start, length in regions.items()):
             return OVERLAPPED
-        regions[buffer_addr] = capacity
+        regions[address] = size
         return 0
 
     def unregister_memory(self, address: int) -> int:

@@ -85,6 +85,8 @@ class MooncakeDistributedStore:
     def setup(self, local_hostname: str, metadata_server: str, global_segment_size: int, *_: Any, **more: Any) -> int:
         self._port = Port(is_cache=True)
         self._master = _masters.setdefault(self._port.fabric, _Master())
+        if not self._port.set_up("init"):
+            return INVALID_PARAMS
         self._master.segments[self._port] = global_segment_size
         self._port.process.at_exit[self.close] = None
         return 0
@@ -96,6 +98,8 @@ class MooncakeDistributedStore:
         return 0
 
     def register_buffer(self, address: int, size: int) -> int:
+        if not self._port.set_up("register"):
+            return INVALID_PARAMS
         self._port.regions[address] = size
         return 0
 

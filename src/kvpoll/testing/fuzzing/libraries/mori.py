@@ -155,6 +155,8 @@ class IOEngine:
         if not hasattr(self, "_port"):
             self._desc = msgspec.structs.replace(self._desc, port=self._desc.port or next(running.kernel.ports))
             self._port = Port(repr(self._desc))
+            if not self._port.set_up("init"):
+                raise RuntimeError("the backend cannot be created")
 
     def get_engine_desc(self) -> EngineDesc:
         return self._desc

@@ -10,7 +10,7 @@ import pickle
 import weakref
 from dataclasses import dataclass
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -112,6 +112,7 @@ class nixl_agent:
         self.notifs: dict[str, list[bytes]] = {}
         self._remotes: dict[str, _Remote] = {}
         weakref.finalize(self.agent, self._port.close)
+        set_up(self._port, "init")
 
     def get_plugin_list(self) -> list[str]:
         return ["UCX"]
@@ -129,6 +130,7 @@ class nixl_agent:
     get_serialized_descs, deserialize_descs = staticmethod(pickle.dumps), staticmethod(pickle.loads)
 
     def register_memory(self, reg_list: Any, mem_type: str | None = None, backends: Any = ()) -> _Descriptors:
+        set_up(self._port, "register")
         descriptors, regions = self.get_xfer_descs(reg_list), self._port.regions
         for address, length in descriptors.rows.tolist():
             regions[address] = max(length, regions.get(address, 0))
@@ -298,3 +300,9 @@ def _notify(own: Port, peer: Port, text: Any) -> None:
 def text_of(name: Any) -> str:
     """NIXL takes an agent's name as bytes too."""
     return name.decode() if isinstance(name, bytes) else str(name)
+
+
+def set_up(port: Port, call: Literal["init", "register"], error: type[Exception] = nixlBackendError) -> None:
+    """``Port.set_up``, which fails as NIXL does."""
+    if not port.set_up(call):
+        raise error("NIXL_ERR_BACKEND")

@@ -11,7 +11,7 @@ import os
 import sys
 import weakref
 from collections.abc import Callable
-from functools import partial, partialmethod
+from functools import partial
 from importlib import import_module
 from typing import Any, Final
 
@@ -56,11 +56,16 @@ class _Nixl:
 
     def __init__(self, agent_name: str, *arguments: Any, **more: Any) -> None:
         self._port, self._prepared = Port(agent_name), dict[Any, tuple[Any, Any]]()
+        nixl.set_up(self._port, "init", self.error)
         self._real().__init__(agent_name, *arguments, **more)
         weakref.finalize(self, self._port.close)
 
     def _real(self) -> Any:
         return super()
+
+    def register_memory(self, *arguments: Any, **more: Any) -> Any:
+        nixl.set_up(self._port, "register", self.error)
+        return self._real().register_memory(*arguments, **more)
 
     def add_remote_agent(self, metadata: bytes) -> Any:
         name = self._real().add_remote_agent(metadata)
@@ -140,12 +145,11 @@ class _Mooncake(mooncake.TransferEngine):
             raise RuntimeError(f"Mooncake does not start: status {status}")
         return int(self._engine.get_rpc_port())
 
-    def _passed(self, name: str, *arguments: Any) -> Any:
-        return getattr(self._engine, name)(*arguments)
+    def _register(self, address: int, size: int) -> int:
+        return int(self._engine.register_memory(address, size))
 
-    register_memory: Any = partialmethod(_passed, "register_memory")
-    unregister_memory: Any = partialmethod(_passed, "unregister_memory")
-    batch_register_memory: Any = partialmethod(_passed, "batch_register_memory")
+    def unregister_memory(self, address: int) -> int:
+        return int(self._engine.unregister_memory(address))
 
     def _post(self, peer: Port, rows: Any, is_read: bool) -> Any:
         call = self._engine.batch_transfer_sync_read if is_read else self._engine.batch_transfer_sync_write

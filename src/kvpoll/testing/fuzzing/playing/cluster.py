@@ -133,6 +133,11 @@ class Cluster(ABC):
         """What a request transfers besides its KV, as ``Fault.part`` names it."""
         return ()
 
+    @classmethod
+    def evicting_pages(cls, case: Case) -> int:
+        """How many pages of other prompts push a prefix into the engine's own host cache. 0 if it has none."""
+        return 0
+
     @abstractmethod
     def make(self, node: Node) -> Any:
         """Create the object that ``processes.call`` calls. This runs in the node's new process, and may block."""

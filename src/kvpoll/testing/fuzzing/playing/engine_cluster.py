@@ -13,10 +13,11 @@ from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, Case, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, START_FAULTS, Case, Node, Request, Setup, Topology
 from kvpoll.testing.fuzzing.checks import sources, tags
 from kvpoll.testing.fuzzing.checks.calls import Calls
 from kvpoll.testing.fuzzing.checks.evidence import Sent
+from kvpoll.testing.fuzzing.checks.hits import Promise
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.checks.unread import Unread
 from kvpoll.testing.fuzzing.given import merged
@@ -51,7 +52,7 @@ class EngineCluster(Cluster):
     """
 
     invariants: ClassVar[tuple[str, ...]] = ("S1", "S5", "S10", "L1", "L4", "L8", "L10", "R1")
-    faults: ClassVar[tuple[str, ...]] = (*Cluster.faults, "starve", "busy", *COMMANDS, *LIBRARY_FAULTS)
+    faults: ClassVar[tuple[str, ...]] = (*Cluster.faults, "starve", "busy", *COMMANDS, *LIBRARY_FAULTS, *START_FAULTS)
     warm_up: ClassVar[tuple[Case, ...]] = (Case(steps=(Request(),)),)
     batch: ClassVar[int] = 12
     has_rooms: ClassVar[bool] = True
@@ -96,6 +97,10 @@ class EngineCluster(Cluster):
 
     def reset(self, side: str, preempts: bool) -> None:
         """Perform a ``Reset`` on the first engine of a side, which is up. Only a driver with a cache gets one."""
+
+    def promises(self) -> list[Promise]:
+        """What its caches must store and load when the engines are idle."""
+        return []
 
     def body(self, job: Job) -> dict[str, Any]:
         """The fields of a request besides its prompt and length: the user's, and the generated ones."""

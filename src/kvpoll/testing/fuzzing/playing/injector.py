@@ -10,12 +10,13 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, SIDES, Fault, Node, node_of
-from kvpoll.testing.fuzzing.libraries.fabric import Armed
+from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, SIDES, START_FAULTS, Fault, Node, node_of
+from kvpoll.testing.fuzzing.libraries.fabric import Armed, Fabric
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.router import Router
 from kvpoll.testing.fuzzing.system import messages
+from kvpoll.testing.fuzzing.virtual.patches import ProcessExit
 
 SLOW_S: Final = 2.0
 
@@ -30,6 +31,7 @@ class Injector:
         self._numbers = itertools.count()
         self._epochs: Counter[str] = Counter()
         self._faults: Counter[tuple[str, str]] = Counter()  # by effect and node; several may overlap
+        self._starting: list[Armed] = []  # the faults of the engines that have not come up yet
 
     def start(self) -> None:
         """Start the processes that should be up. A bootstrap server listens before its ranks start."""
@@ -50,6 +52,11 @@ class Injector:
         if isinstance(cluster, EngineCluster) and fault.kind in LIBRARY_FAULTS:
             cluster.fabric.armed.append(Armed(fault, node.name, fault.spared, partial(self._record, fault, node, [])))
             return
+        if isinstance(cluster, EngineCluster) and fault.kind in START_FAULTS:
+            self._restart(fault.target)
+            self._starting.append(Armed(fault, node.name, fault.spared, partial(self._hit_start, fault, node, engine)))
+            cluster.fabric.armed.append(self._starting[-1])
+            return
         nodes = engine if is_down or fault.kind == "busy" else engine[:1] if fault.kind in COMMANDS else [node]
         effect = "down" if is_down else "pause" if fault.kind == "slow" else fault.kind
 
@@ -67,9 +74,39 @@ class Injector:
             self._processes[node.name].signal(messages.SPARE * fault.spared)
         self._change(effect, nodes, 1)
 
+    def supervise(self) -> None:
+        """Report the exceptions that have ended a thread, as crashes.
+
+        An engine whose start a fault has hit may exit instead of coming up, and is then started again. Its other
+        exceptions count only if it does come up.
+        """
+        excused = set[str]()
+        for armed in list(self._starting):
+            side, has_fired = armed.fault.target, armed.spared < 0
+            names = [node.name for node in self._cluster.case.topology.ranks(side) if node.name in self._processes]
+            if has_fired and any(_ends_process(*each) for name in names for each in self._processes[name].errors):
+                self._starting.remove(armed)
+                self._restart(side)
+            elif self._router.is_up(side):
+                self._starting.remove(armed)
+                Fabric.present.armed[:] = [each for each in Fabric.present.armed if each is not armed]
+            elif has_fired:
+                excused.update(names)
+        for name, process in self._processes.items():
+            for thread, error in () if name in excused else process.errors[:1]:
+                self._cluster.crashed(name, thread, error)
+
+    def _restart(self, side: Any) -> None:
+        self.begin(Fault("crash", side, 0.0))
+
+    def _hit_start(self, fault: Fault, node: Node, engine: list[Node]) -> None:
+        self._record(fault, node, engine)
+        if fault.kind == "start_crash":
+            self._later(fault.for_s, partial(self._restart, fault.target))
+
     def _record(self, fault: Fault, node: Node, severed: list[Node]) -> None:
         name, kind = f"f{next(self._numbers)}", fault.name
-        self._cluster.fired |= {fault.kind}.intersection(LIBRARY_FAULTS)
+        self._cluster.fired |= {fault.kind}.intersection(LIBRARY_FAULTS + START_FAULTS)
         self._emit(trace.FaultBegan, node.name, name, kind, tuple(each.name for each in severed))
         self._later(fault.for_s, partial(self._emit, trace.FaultEnded, node.name, name, kind))
 
@@ -102,3 +139,7 @@ class Injector:
         for side in {node.side for node in nodes} & set(SIDES):
             self._cluster.forget(side)
             self._router.engine_crashed(side)
+
+
+def _ends_process(thread: str, error: str) -> bool:
+    return thread == "scheduler" or error.startswith(ProcessExit.__name__)

@@ -1,7 +1,8 @@
 """Performs the steps of one case on a cluster, moves its clock, and checks the events.
 
 After the last step the player waits until all faults and requests have ended. Then it sends a probe request through
-every DP rank. If one fails, it waits ``GRACE_S`` and sends new ones, which must succeed (L4).
+every DP rank. If one fails, it waits ``GRACE_S`` and sends new ones, which must succeed (L4). Last, each
+cache must store and load a new prompt.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from kvpoll.testing.fuzzing.guidance.tracer import Moment, take
 from kvpoll.testing.fuzzing.playing import router
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import BUSY_STEP_S, EngineCluster
+from kvpoll.testing.fuzzing.playing.hit_probe import HitProbe
 from kvpoll.testing.fuzzing.playing.injector import Injector
 
 TURN_S: Final = 0.01
@@ -157,6 +159,8 @@ class Player:
             self._drain()
             if not cluster.is_broken:
                 cluster.survey()
+            if engines and not cluster.is_broken:
+                HitProbe(engines, self._router, self._run).check()
         self._emit(trace.Marked, router.NAME, "end")
         if engines:
             engines.unread.report()
@@ -234,9 +238,7 @@ class Player:
             heapq.heappop(self._agenda)[2]()
             self._processes.settle()
         cluster.turn()
-        for name, process in self._processes.items():
-            for thread, error in process.errors[:1]:
-                cluster.crashed(name, thread, error)
+        self._injector.supervise()
         self._busy_turns = 0 if cluster.ended else self._busy_turns + (self._quiet_turns <= QUICK_TURNS)
         self._router.collect()
         is_quiet = len(cluster.events) == seen and not (engines and engines.is_active)
@@ -265,7 +267,7 @@ class Player:
     def _finish(self, end_s: float) -> None:
         """Wait until all faults have ended, and all requests have ended or are overdue."""
         self._run(lambda: not self._agenda, math.inf)
-        self._run(self._is_up, START_S)
+        self._run(lambda: self._is_up() and not self._agenda, START_S)
         if waiting := [routed for routed in self._router.requests if routed.legs]:
             end_t = waiting[-1].admitted_t + end_s + TURN_S
             self._run(lambda: not any(routed.legs for routed in waiting), end_t - self._now)

@@ -23,6 +23,7 @@ from kvpoll.staging.harness.worker import WorkerEnded
 from kvpoll.testing.fuzzing.case import (
     COMMANDS,
     LIBRARY_FAULTS,
+    START_FAULTS,
     Case,
     Fault,
     Request,
@@ -96,7 +97,7 @@ def obstacle(driver: type[Cluster], case: Case) -> str | None:
         is_known = not isinstance(step, Retry) or issubclass(driver, EngineCluster)
         if isinstance(step, Fault):
             is_known = step.kind in driver.faults and step.target in driver.targets
-            is_known &= step.target != "bootstrap" or step.kind not in (*COMMANDS, *LIBRARY_FAULTS)
+            is_known &= step.target != "bootstrap" or step.kind not in (*COMMANDS, *LIBRARY_FAULTS, *START_FAULTS)
         elif isinstance(step, Request):
             is_known = step.route in ("both", *driver.routes) and driver.fields.keys() >= {*step.fields}
         elif isinstance(step, Reset):

@@ -86,7 +86,8 @@ class Worker:
         """A backend that cannot transfer one request is not set up correctly, and its search would mean nothing."""
         steps = (Request(tokens=40),) * issubclass(self._driver, EngineCluster)
         run = self._play(case := replace(plain(self._driver), steps=steps))
-        if any(isinstance(event, WritePosted) for event in run.events):  # it transfers, so its violation is a finding
+        has_served = run.evidence.missed or any(isinstance(event, WritePosted) for event in run.events)
+        if has_served:  # so its violation is a finding
             return case, run
         for violated in run.violations:
             if violated.invariant in ("L8", "L4", "S10"):

@@ -72,7 +72,9 @@ class SchedulerCluster(EngineCluster):
         _part("rank").install(cls.suite)
         lacking = {name for name, feature in options.FEATURES.items() if not _part("launch").has(feature)}
         lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp", "late_allocation"}
-        groups = (tuple(each for each in group if lacking.isdisjoint((each, *each.split("+")))) for group in options.GROUPS)
+        groups = (
+            tuple(each for each in group if lacking.isdisjoint((each, *each.split("+")))) for group in options.GROUPS
+        )
         cls.options = tuple(filter(None, groups))
         if cls.backend == "kvpoll":
             _part("host").adapt_kvpoll()
@@ -103,6 +105,10 @@ class SchedulerCluster(EngineCluster):
     @classmethod
     def parts(cls, setup: Setup) -> tuple[str, ...]:
         return "aux", *[each for each in setup.options if each in ("window", "mamba")] * 2
+
+    @classmethod
+    def evicting_pages(cls, case: Case) -> int:
+        return max(case.setup.pages(side) * options.has_hicache(case, side) for side in SIDES)
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)

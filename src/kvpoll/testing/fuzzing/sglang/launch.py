@@ -71,7 +71,9 @@ def check(words: tuple[str, ...]) -> None:
     """Raises BadInput for flags of the user that SGLang or the fuzzer would not accept."""
     parse_flags(PARSER, words, options.REFUSED, ["--model-path=tags"])
     if options.HICACHE in words and not has(options.FEATURES["hicache"]):
-        raise BadInput(f"the fuzzer cannot run this release's HiCache; leave out {options.HICACHE}, or use SGLang 0.5.23")
+        raise BadInput(
+            f"the fuzzer cannot run this release's HiCache; leave out {options.HICACHE}, or use SGLang 0.5.23"
+        )
 
 
 def address(node: Node, channel: str) -> str:

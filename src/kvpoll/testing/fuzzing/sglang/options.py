@@ -86,7 +86,11 @@ FLAGS: Final = (
     "--num-reserved-decode-tokens=4", "--watchdog-timeout=1e9", "--log-level=warning", "--mem-fraction-static=0.9",
     f"--context-length={CONTEXT_TOKENS}", "--disable-custom-all-reduce",
 )  # fmt: skip
-IMPLIED: Final = {FEATURES["decode_cache"].decode: "decode_cache", "--chunked-prefill-size": "chunks", HICACHE: "prefix_cache"}
+IMPLIED: Final = {
+    FEATURES["decode_cache"].decode: "decode_cache",
+    "--chunked-prefill-size": "chunks",
+    HICACHE: "prefix_cache",
+}
 REFUSED: Final = (
     "model_path", "load_format", "device", "dtype", "kv_cache_dtype", "quantization", "host", "port",
     ".*attention_backend", "disaggregation_(mode|transfer_backend|bootstrap_port)", "max_total_tokens", "nnodes",
@@ -133,8 +137,8 @@ def fit(topology: Topology, setup: Setup) -> bool:
         return False
     if any(host in options and own not in options for own, host in CACHES.values()):
         return False
-    if "decode_hicache" in options and topology.decode.pp > 1:  # that loop never completes HiCache's copies
-        return False
+    if "decode_hicache" in options and (options & {"window", "mamba"} or topology.decode.pp > 1):
+        return False  # SGLang refuses those models, and its pipeline loop never completes HiCache's copies
     if "mamba" in options and options & {"prefix_cache", "decode_cache"}:
         return "page_size_1" in options and "async_scheduling" not in options
     return True
@@ -153,6 +157,11 @@ def model(case: Case) -> str:
     if layers := stage.layer_types * case.topology.prefill.pp:
         found |= {"layer_types": layers, "num_hidden_layers": len(layers)}
     return json.dumps(found)
+
+
+def has_hicache(case: Case, side: str) -> bool:
+    """Whether an option or the user's flag turns on a side's host cache."""
+    return CACHES[side][1] in case.setup.options or HICACHE in case.given.flags(side)
 
 
 def api_port(node: Node) -> int:
@@ -180,8 +189,8 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
         values["load-balance-method"] = BALANCES[case.topology.balance]
     else:
         values["disaggregation-decode-retraction-backup"] = "cpu_tensor"
-    own, host = CACHES[side]
-    if host in options or HICACHE in case.given.flags(side):
+    own = CACHES[side][0]
+    if has_hicache(case, side):
         values["hicache-io-backend"] = SUPPORTED["--hicache-io-backend"]
         options += (own,) * (own not in options)
     has_cache = own in options

@@ -73,6 +73,12 @@ class Offloading(_HostCache):
             return False
         return "mamba" not in options or "prefix_cache" in options
 
+    def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
+        """The probe serves its prompt three times."""
+        blocks = int(self.extra.get("blocks_per_chunk") or 1 + ("two_block_chunks" in site.options))
+        chunk = int(self.extra.get("block_size") or blocks * block_tokens)
+        return tokens // chunk * chunk if int(self.extra.get("store_threshold", 0)) <= 2 else 0
+
     def configure(self, config: Config, site: Site) -> None:
         extra = config[EXTRA]
         blocks = extra.get("blocks_per_chunk") or int(extra.get("block_size", 0)) // 16
@@ -93,6 +99,10 @@ class SimpleOffload(_HostCache):
         super().__init__(given)
         if self.extra.get("kv_offload_backend") == "disk":
             self.lacks = "a GPU number for each rank, by which its disk backend names its files"
+
+    def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
+        """A lazy cache stores only what the pool is about to evict."""
+        return 0 if "lazy_offload" in site.options or self.extra.get("lazy_offload") else tokens
 
     def configure(self, config: Config, site: Site) -> None:
         for key in ("cpu_bytes_to_use_per_rank", "num_cpu_blocks", "cpu_hugepage_block_size"):
@@ -136,6 +146,9 @@ class MooncakeStore(Cache):
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
         fits = _has_equal_sides(topology) or ("store_tp_size" in self.extra and topology.prefill.pp == 1)
         return fits and ("mamba" not in options or "prefix_cache" in options)
+
+    def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
+        return tokens
 
     def configure(self, config: Config, site: Site) -> None:
         config[EXTRA]["lookup_rpc_port"] = site.port

@@ -95,6 +95,7 @@ class Connector:
     * pipelines: prefill, or an engine that runs alone, may have several stages.
     * lags: the device may run behind the host. Set it if the connector reads and writes KV only through a stand-in,
       because torch's own operations happen at once.
+    * needs_cuda: ``torch.cuda.is_available`` is true for its packages. The KV cache stays on the CPU.
     * paths: absolute folders that it writes to and that its configuration does not name. Each case gets its own.
     * private_packages: those besides the connector's own of whose state each process needs a copy.
     * shared_modules: modules in these packages that all processes share, such as a stand-in for a server.
@@ -114,6 +115,7 @@ class Connector:
     shared_modules: ClassVar[tuple[str, ...]] = ()
     pipelines = False
     lags = False
+    needs_cuda = False
     lacks = ""
 
     def __init__(self, given: Config) -> None:
@@ -152,3 +154,11 @@ class Cache(Connector):
     proxy: type[Proxy] = PlainProxy
     is_shared = False
     can_fail = False
+
+    def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
+        """How many tokens an idle cache must load of a new prompt that has just been served. 0 turns that check off.
+
+        tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``. By default any hit will do,
+        and none is needed below 64 tokens, because the size of the cache's chunks is unknown.
+        """
+        return int(tokens >= 64)

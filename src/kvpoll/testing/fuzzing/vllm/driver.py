@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from kvpoll.testing.fuzzing import architecture
 from kvpoll.testing.fuzzing.case import SIDES, Case, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.checks.hits import Promise
 from kvpoll.testing.fuzzing.generation.deployments import plain
 from kvpoll.testing.fuzzing.given import Given, merged, paths_in
 from kvpoll.testing.fuzzing.guidance.scope import Scope, scope_of
@@ -20,7 +21,8 @@ from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.vllm import leaks
 from kvpoll.testing.fuzzing.vllm.command import serve_command
 from kvpoll.testing.fuzzing.vllm.connectors import Connectors
-from kvpoll.testing.fuzzing.vllm.declaration import HOST, Config, Connector, Site
+from kvpoll.testing.fuzzing.vllm.declaration import HOST, NAME, Config, Connector, Site
+from kvpoll.testing.fuzzing.vllm.promises import promises_of
 from kvpoll.testing.fuzzing.vllm.proxy import Legs
 from kvpoll.testing.fuzzing.vllm.queues import OVERDUE_S, Queues
 
@@ -81,6 +83,9 @@ class VllmCluster(EngineCluster):
         for each in connectors.classes.values():
             platform.adopt(each)
         connectors.adopt_packages()
+        for declared in (each for each in connectors.all if each.needs_cuda):
+            own = connectors.classes[declared.given[NAME]].__module__.partition(".")[0]
+            platform.show_cuda((own, *declared.private_packages))
         cls.title = f"vLLM {vllm.__version__}, {connectors.title}"
         cls.options = connectors.options(all(issubclass(each, SupportsHMA) for each in connectors.classes.values()))
         cls._declare(connectors)
@@ -161,6 +166,13 @@ class VllmCluster(EngineCluster):
     def reset(self, side: str, preempts: bool) -> None:
         """As ``/reset_prefix_cache?reset_external=true``."""
         self._engines[side, 0].call("reset_prefix_cache", preempts, True)
+
+    def promises(self) -> list[Promise]:
+        found: list[Promise] = []
+        for side in SIDES:
+            if (engine := self._engines.get((side, 0))) and engine.core:
+                found += promises_of(self, self.connectors, side, self._site(side, 0), engine.core.scheduler)
+        return found
 
     def forget(self, side: str) -> None:
         super().forget(side)

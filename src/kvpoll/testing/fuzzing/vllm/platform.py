@@ -27,6 +27,8 @@ GROUPS: Final = ("_TP", "_PP", "_WORLD", "_PCP", "_DCP", "_DP")
 SPLITTING: Final = frozenset({"kernel_blocks", "larger_prefill_blocks"})
 """The options with which the attention kernel splits a block into pages."""
 
+_with_cuda: Final[set[str]] = set()
+
 
 def _nothing(*_: Any, **more: Any) -> None:
     pass
@@ -103,6 +105,16 @@ def install() -> None:
     private.variable(kv_transfer_state, "_KV_CONNECTOR_AGENT")
     private.variable(forward_context, "_forward_context")
     private.variable(vllm_config, "_current_vllm_config")
+
+
+def show_cuda(packages: tuple[str, ...]) -> None:
+    """Make these packages find a GPU. vLLM and torch must not, or they would use it."""
+    _with_cuda.update(packages)
+
+    def is_available() -> bool:
+        return sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] in _with_cuda
+
+    vars(torch.cuda).update(is_available=is_available, current_device=_device_index, set_device=_nothing)
 
 
 def adopt(connector: type) -> None:

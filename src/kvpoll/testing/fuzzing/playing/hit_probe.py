@@ -1,0 +1,67 @@
+"""Checks at the end of a case that each cache still stores a prompt, and loads it again.
+
+A cache may have evicted, lost or skipped any prompt of the case itself. So the probe uses a new one, on idle engines.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvpoll.testing.fuzzing.case import Request, Route
+from kvpoll.testing.fuzzing.checks.evidence import Missed
+from kvpoll.testing.fuzzing.checks.hits import MISSING, Promise
+from kvpoll.testing.fuzzing.playing.cluster import Job
+from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
+from kvpoll.testing.fuzzing.playing.router import Router
+
+ROOMS: Final = 2000
+FIRST_TEXT: Final = 10
+"""No step can name this shared text, or a later one."""
+
+ROUNDS: Final = ((1, 0.1), (3, 15.0))
+"""How often a prompt is served before it must hit, and the wait after each time. Only a miss in the last round counts,
+which allows for leases on older entries, for caches that admit a prompt on its second use, and for deferred stores.
+"""
+
+
+class HitProbe:
+    """run: lets the engines run until a condition holds, for at most so many seconds."""
+
+    def __init__(
+        self, cluster: EngineCluster, router: Router, run: Callable[[Callable[[], bool], float], None]
+    ) -> None:
+        self._cluster, self._router, self._run, self._text = cluster, router, run, FIRST_TEXT
+
+    def check(self) -> None:
+        """Report the first promise that is not kept."""
+        cluster = self._cluster
+        for promise in cluster.promises():
+            for count, wait_s in ROUNDS:
+                jobs = self._round(promise, count, wait_s)
+                if not jobs or (loaded := cluster.memory.reused(promise.side, jobs[-1])) >= promise.least:
+                    break
+            else:
+                node = cluster.case.topology.ranks(promise.side)[0].name
+                state = (
+                    f"a repeat that loaded {loaded} of its {promise.tokens} tokens instead of {promise.least} or more"
+                )
+                cluster.calls.breach(cluster.calls.now(node), jobs[-1], MISSING, state, promise.code)
+                cluster.evidence.missed = Missed(tuple(job.room for job in jobs), promise.side, wait_s)
+                return
+
+    def _round(self, promise: Promise, count: int, wait_s: float) -> list[Job]:
+        """The requests for one new prompt. Empty if one has failed, which other checks report."""
+        cluster, requests, first = self._cluster, self._router.requests, len(self._router.requests)
+        loaded_by: Route = "local" if promise.side == "decode" else "both"
+        self._text += 1
+        for route in (*[promise.stored_by] * count, loaded_by):
+            if requests[first:]:
+                self._run(lambda: False, wait_s)
+                cluster.command(promise.side, "flush", True)
+            room, tokens = ROOMS + len(requests), promise.tokens
+            self._router.admit(Request(room, tokens=tokens, shared=tokens, route=route, text=self._text))
+            self._run(lambda: not requests[-1].legs, cluster.case.timeout_s)
+            if cluster.is_broken or requests[-1].legs or requests[-1].cause:
+                return []
+        return [each.job for each in requests[first:]]
