@@ -7,12 +7,15 @@ import ctypes
 import os
 import socket
 import struct
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Final
 
 _WITH_GIL: Final = ctypes.PyDLL(None)
 _LISTEN: Final = "0A"
+_ESTABLISHED: Final = "01"
+_SILENT_MS: Final = struct.Struct("52xI")
+"""``tcpi_last_data_recv`` in Linux's ``tcp_info``."""
 _ACCEPT_LIMIT: Final = struct.pack("ll", 0, 20_000)
 """20 ms, as a timeval. A thread that accepts looks this often whether it should end."""
 
@@ -36,13 +39,30 @@ def can_open_file() -> bool:
 
 def listeners() -> dict[int, int]:
     """The TCP ports on which this process listens, and the descriptor of each."""
-    own, ports = {name: number for number, name in open_files()}, {}
+    return {port: number for number, port, _ in _tcp_sockets(_LISTEN)}
+
+
+def hang_up(peers: Collection[tuple[str, int]], silent_s: float) -> None:
+    """Shut down this process's connections to these IP addresses and ports, if they have received nothing for so long.
+
+    A library thread that waits on one sees its end, and closes the descriptor as usual.
+    """
+    ports = {port for _, port in peers}
+    for number in [number for number, _, port in _tcp_sockets(_ESTABLISHED) if port in ports]:
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(number)) as connection:
+            (silent_ms,) = _SILENT_MS.unpack(connection.getsockopt(socket.SOL_TCP, socket.TCP_INFO, _SILENT_MS.size))
+            if connection.getpeername()[:2] in peers and silent_ms >= 1000 * silent_s:
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+def _tcp_sockets(state: str) -> Iterator[tuple[int, int, int]]:
+    """The descriptor, the local port and the peer's port of this process's TCP sockets in one state."""
+    own = {name: number for number, name in open_files()}
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(OSError):
             for row in map(str.split, Path("/proc/self/net", table).read_text(encoding="ascii").splitlines()[1:]):
-                if row[3] == _LISTEN and (number := own.get(f"socket:[{row[9]}]")) is not None:
-                    ports[int(row[1].rpartition(":")[2], 16)] = number
-    return ports
+                if row[3] == state and (number := own.get(f"socket:[{row[9]}]")) is not None:
+                    yield number, int(row[1].rpartition(":")[2], 16), int(row[2].rpartition(":")[2], 16)
 
 
 @contextlib.contextmanager

@@ -13,7 +13,8 @@ Mooncake's limits, and how this transport handles them:
   registered memory from any client. So on a networked host it starts only with ``allow_all_interfaces``.
 - Destroying the engine stops a write in flight, which is its fence. Its destructor frees the RDMA queues before it
   stops the thread that answers handshakes, and a writer that reconnects then crashes the process. So that port is taken
-  away first. After a cut the destructor waits over 10 s for its queue pairs, so it is run without the GIL.
+  away first. After a cut the destructor waits over 10 s for its queue pairs, so it is run without the GIL. It also
+  joins workers that reconnect after a failure, and wait a minute for a paused peer. So those connections are ended.
 - The first write to an owner fetches its segment under a lock that every write takes, for up to a minute if the owner
   drops packets. So the segment is fetched before, by a call without that lock.
 - It never closes a connection to an owner, and never notices that a writer's host has vanished. So a writer replaces
@@ -32,13 +33,15 @@ import os
 import socket
 import struct
 import sys
+import threading
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
+from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import advertised, resolve
 from kvpoll.runtime.system.linux import leave_network as leave_network
-from kvpoll.runtime.system.open_files import diverted, listeners
+from kvpoll.runtime.system.open_files import diverted, hang_up, listeners
 from kvpoll.runtime.transports.agents.engine import load_engine
 from kvpoll.runtime.transports.agents.libraries import release_of
 from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
@@ -120,6 +123,8 @@ FREE_ENGINE: Final = "_ZN8mooncake14TransferEngine10freeEngineEv"
 """``TransferEngine::freeEngine()``, which does the destructor's work and may be repeated."""
 
 DIAL_LIMIT_S: Final = 2.0
+HANDSHAKE_LIMIT_S: Final = 5.0
+"""How long an unanswered handshake may delay the end of an engine."""
 
 
 class _String(ctypes.Structure):
@@ -249,7 +254,8 @@ class MooncakeAgent:
         if self._native() is not None:
             raise TransportError("mooncake: the engine is still referenced, so it was not destroyed")
         if core is not None:
-            self._free(address)
+            with _limited_handshakes(list(self._has_answered)):
+                self._free(address)
 
     def _end_handshakes(self, port: int) -> None:
         """One thread answers them in turn. Once it has answered at the new port, no peer's handshake is under way."""
@@ -260,6 +266,28 @@ class MooncakeAgent:
                 self._engine.send_probe(f"[{host}]:{unknown}" if ":" in host else f"{host}:{unknown}")
         except (OSError, KeyError) as error:
             raise TransportError(f"mooncake: its handshake port {port} cannot be closed: {one_line(error)}") from None
+
+
+@contextlib.contextmanager
+def _limited_handshakes(sessions: Iterable[str]) -> Iterator[None]:
+    """If the block is slow, end the unanswered handshakes with these peers, whichever engine has begun them."""
+    split = [each.rpartition(":") for each in sessions]
+    peers, is_over = {(host.strip("[]"), int(port)) for host, _, port in split if port.isdecimal()}, threading.Event()
+
+    def watch() -> None:
+        while not is_over.wait(HANDSHAKE_LIMIT_S / 5):
+            with contextlib.suppress(OSError):
+                hang_up(peers, HANDSHAKE_LIMIT_S)
+
+    watcher = threads.Thread("kvpoll-mooncake-close", watch)
+    with contextlib.suppress(RuntimeError):  # without a thread, the block only takes longer
+        watcher.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        if watcher.is_alive():
+            watcher.join()
 
 
 def _columns(part: Part) -> list[list[int]]:
