@@ -43,9 +43,7 @@ class HitProbe:
                     break
             else:
                 node = cluster.case.topology.ranks(promise.side)[0].name
-                state = (
-                    f"a repeat that loaded {loaded} of its {promise.tokens} tokens instead of {promise.least} or more"
-                )
+                state = f"WAITING: it loaded {loaded} of its {promise.tokens} tokens instead of {promise.least} or more"
                 cluster.calls.breach(cluster.calls.now(node), jobs[-1], MISSING, state, promise.code)
                 cluster.evidence.missed = Missed(tuple(job.room for job in jobs), promise.side, wait_s)
                 return
