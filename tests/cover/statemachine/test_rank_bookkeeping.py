@@ -228,6 +228,14 @@ def test_an_observed_exit_is_proof_before_any_heartbeat_is_missed():
     assert table.is_quiet("P0", 0)
 
 
+@pytest.mark.parametrize("misses", [0, 1])
+def test_metadata_is_repeated_when_a_silent_peer_is_heard_again(misses):
+    decode, table, _ = with_peer()
+    decode.miss("P0", times=misses)
+    table.heard("P0", 0)
+    assert decode.take_sent() == ["P0 Metadata"] * misses
+
+
 def test_a_lost_instance_is_replaced_by_the_next_and_is_not_its_own_successor():
     decode, table, old = with_peer()
     decode.miss("P0")
