@@ -10,11 +10,13 @@ With BASELINE=FOLDER, the fuzzer of that checkout runs instead, and its results 
 """
 
 import fcntl
+import itertools
 import json
 import os
 import re
 import subprocess
 import sys
+import tempfile
 import tomllib
 from pathlib import Path
 
@@ -22,8 +24,11 @@ import msgspec
 
 from kvpoll.reports.pages.invariant_names import named
 from kvpoll.spec.source import BadInput
-from kvpoll.testing import fuzz, replay
+from kvpoll.testing import fuzz
 from kvpoll.testing.fuzzing.case import Case, describe, ingredients
+from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
+from kvpoll.testing.fuzzing.system.namespace import isolated
+from kvpoll.testing.fuzzing.targets import driver_of
 
 ROOT = Path(__file__).resolve().parents[2]
 STORE, PAGE = ROOT / "reports" / "recall.json", ROOT / "reports" / "recall.md"
@@ -51,31 +56,52 @@ def shows(bug, finding):
     ]
 
 
-def is_found(bug, finding):
+def fits(bug, finding):
     has = ", ".join(sorted(ingredients(finding.case)))
-    if not (shows(bug, finding) and all(re.search(each, has) for each in bug.get("needs", ()))):
-        return False
-    return not in_release(bug["engine"], bug["absent"], "replay", bug["title"], msgspec.json.encode(finding.case))
+    return shows(bug, finding) and all(re.search(each, has) for each in bug.get("needs", ()))
 
 
-def is_still_there(title, case):
-    try:
-        return bool(shows(BUGS[title], replay(BUGS[title]["backend"], msgspec.json.decode(case, type=Case))))
-    except BadInput:  # a case that cannot run there proves nothing
-        return True
+def confirmed(titles, findings):
+    """For each bug, the first finding that fits it, and that the release with the fix does not show."""
+    found = {}
+    for release, group in itertools.groupby(sorted(titles, key=fixed_in), fixed_in):
+        if pairs := [(title, each) for title in group for each in findings if fits(BUGS[title], each)]:
+            with tempfile.NamedTemporaryFile() as file:
+                Path(file.name).write_bytes(msgspec.json.encode([(title, each.case) for title, each in pairs]))
+                if in_release(*release, "recheck", file.name):
+                    sys.exit(f"the replay on {release} has failed")
+                found |= dict(reversed(list(itertools.compress(pairs, json.load(file)))))
+    return found
+
+
+def fixed_in(title):
+    return BUGS[title]["engine"], BUGS[title]["absent"]
+
+
+def recheck(name):
+    """Replace each pair of a bug and a case in this file by whether the bug is gone. The engine is imported once."""
+    pairs = msgspec.json.decode(Path(name).read_bytes(), type=list[tuple[str, Case]])
+    driver = driver_of(BUGS[pairs[0][0]]["backend"])
+
+    def replay():
+        prepare(driver)
+        runner = Runner(driver)
+        for title, case in pairs:
+            try:
+                yield not shows(BUGS[title], runner.play(case))
+            except BadInput:  # a case that cannot run there proves nothing
+                yield False
+
+    Path(name).write_text(json.dumps(list(isolated(replay))))
 
 
 def search(seed, *titles):
     """The limit is CPU time, so that a busy machine changes nothing. It includes the engine's import."""
-    found = {}
+    findings = []
 
     def note(finding):
         print(f"at {finding.found_cpu_s:.0f} s: {finding!r}", file=sys.stderr, flush=True)
-        is_in_time = finding.found_cpu_s <= CPU_S
-        found.update(
-            {each: finding for each in titles if is_in_time and each not in found and is_found(BUGS[each], finding)}
-        )
-        return len(found) == len(titles) and BUGS[titles[0]]["half"] == "tuning"  # branches need equal time
+        findings.extend([finding] * (finding.found_cpu_s <= CPU_S))
 
     def stop_when_spent(report):
         if report.cpu_s > CPU_S:
@@ -84,6 +110,7 @@ def search(seed, *titles):
     report = fuzz(BUGS[titles[0]]["backend"], budget_s=1e6, seed=int(seed), until=note, progress=stop_when_spent)
     if report.interrupted and report.cpu_s <= CPU_S:
         raise KeyboardInterrupt
+    found = confirmed(titles, findings)
     for title in titles:
         result = {"cpu_s": round(report.cpu_s), "cases": report.cases, "branches": report.branches}
         if finding := found.get(title):
@@ -152,5 +179,5 @@ def main(seed, *words):
 
 
 if __name__ == "__main__":
-    action = {"search": search, "replay": is_still_there}.get(sys.argv[1])
+    action = {"search": search, "recheck": recheck}.get(sys.argv[1])
     sys.exit(action(*sys.argv[2:]) if action else main(*sys.argv[1:]))
