@@ -1,20 +1,26 @@
 """What the fuzzer generates from a driver's declarations and a user's configuration. No engine runs."""
 
+import itertools
 import json
+import random
 
 import msgspec
 import pytest
 
 from kvpoll.commands.verbs import perform
+from kvpoll.spec import trace
+from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing.fuzzing.api import EngineCluster, configured
 from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Reset, Wait
-from kvpoll.testing.fuzzing.generation.mutation import inserted
+from kvpoll.testing.fuzzing.generation.generator import batches, draws_for, generate
+from kvpoll.testing.fuzzing.generation.interleavings import REPEATS, Batch, overlaps
+from kvpoll.testing.fuzzing.generation.mutation import Mutator, inserted
 from kvpoll.testing.fuzzing.generation.shrinker import shrink
 from kvpoll.testing.fuzzing.given import Given
+from kvpoll.testing.fuzzing.guidance.corpus import Entry, Parent
 from kvpoll.testing.fuzzing.guidance.tracer import Moment
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_paths
 from kvpoll.testing.fuzzing.playing.runner import obstacle
-from kvpoll.testing.fuzzing.searching.plan import Plan
 
 DECLARED = {"options": (kvpoll_paths({}),), "fields": {"cache_salt": {}}, "has_limits": True, "batch": 20}
 Transfers = type("Transfers", (EngineCluster,), DECLARED | {"check": lambda given: None})
@@ -22,7 +28,9 @@ Caches = type("Caches", (Transfers,), {"is_cache": True, "cache_faults": ("trans
 
 
 def drawn(driver):
-    cases = [case for batch in map(Plan(driver, 0).take, range(120)) for case in batch]
+    cases = list(itertools.islice(generate(0, driver), 600))
+    mutator = Mutator(draws_for(driver, order := random.Random(0)), order)
+    cases += [mutator.mutate(Parent(Entry(each, (Moment(len(each.steps), 3),), False), 0)) for each in cases]
     assert all(obstacle(driver, each) is None for each in cases)
     assert msgspec.json.decode(msgspec.json.encode(cases), type=list[Case]) == cases
     return cases, [step for each in cases for step in each.steps]
@@ -44,6 +52,16 @@ def test_a_cache_runs_alone_with_resets_conversations_and_faults_of_its_own():
     assert all(each.topology.alone for each in cases) and {Reset("decode"), Reset("decode", True)} < {*steps}
     assert any(isinstance(each, Request) and each.text and each.answered for each in steps)
     assert {each.part for each in steps if isinstance(each, Fault) and "transfer" in each.kind} == {"cache"}
+
+
+def test_the_case_whose_abort_has_met_a_write_gets_the_further_interleavings():
+    posted = trace.WritePosted(0, "P0", 0, Incarnation(1, 0, 0), "D0", 0, False, (), (), None)
+    settled, aborted = trace.WriteSettled(0, "P0", 0, True), trace.GivenUp(0, "R", (1, 0), "aborted")
+    cases = next(each for each in batches(0, Transfers) if len(each) > 20)
+    promising = max(cases, key=lambda each: len(each.steps))
+    for case in (batch := Batch(cases)):
+        batch.overlaps[case] = overlaps([posted, aborted, settled] if case == promising else [posted, settled, aborted])
+    assert len({each.interleaving for each in batch.overlaps if each.steps == promising.steps}) == 1 + REPEATS
 
 
 def test_steps_that_are_added_during_a_wait_split_it_and_an_abort_keeps_its_request():

@@ -18,20 +18,20 @@ FAILS = Fault("transfer_fail", "decode", 0.0), Request()
 
 
 @pytest.mark.slow
-def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch():
-    (finding,) = fuzz(LeaksInOneStep, cases=400, until=bool).findings
+def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch(tmp_path):
+    (finding,) = fuzz(LeaksInOneStep, cases=400, corpus=tmp_path / "corpus.json", until=bool).findings
     assert finding.broken == ["R1"] and {"transfer_fail", "decode abort"} <= ingredients(finding.case)
 
 
 @pytest.mark.slow
-def test_a_seed_repeats_with_any_jobs_and_the_cases_of_a_gate_do_not_depend_on_coverage(tmp_path):
+def test_a_seed_repeats_with_any_jobs_and_only_a_corpus_makes_cases_depend_on_coverage(tmp_path):
     (known := tmp_path / "known.json").touch()
 
     def ran(**more):
-        return fuzz(Correct, cases=70, known=known, **more).outcomes
+        return fuzz(Correct, cases=60, known=known, **more).outcomes
 
     guided = ran(corpus=tmp_path / "one")
-    assert guided == ran(corpus=tmp_path / "three", jobs=3) != ran() == ran(guided=False)
+    assert guided == ran(corpus=tmp_path / "three", jobs=3) != ran() == ran(coverage=False)
     assert (tmp_path / "one").read_text() == (tmp_path / "three").read_text() and not any(guided.values())
 
 

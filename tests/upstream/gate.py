@@ -20,8 +20,8 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing.case import Case, Request, deployment, late_starts
 from kvpoll.testing.fuzzing.findings.causes import causes_of
 from kvpoll.testing.fuzzing.findings.known import add_known, describe_entry, digest, load_known
+from kvpoll.testing.fuzzing.generation.generator import generate
 from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
-from kvpoll.testing.fuzzing.searching.plan import Plan
 from kvpoll.testing.fuzzing.searching.search import Search
 from kvpoll.testing.fuzzing.searching.worker import Worker
 from kvpoll.testing.fuzzing.system import namespace
@@ -73,7 +73,7 @@ def other_seeds(driver, seeds, cases, path):
 
 def verdict(worker, known, case, run):
     """How a search treats one run. It shrinks only where that could change the outcome."""
-    search = Search(worker._driver, 0, 0, math.inf, 0, known=known, guided=False)
+    search = Search(worker._driver, 0, 0, math.inf, 0, known=known, coverage=False)
     search._examine(case, run)
     for (suspect,) in search._suspects.values():
         if any(each.is_same(suspect.cause) for each in known.known):
@@ -86,8 +86,7 @@ def verdict(worker, known, case, run):
 def regressions(driver, planter, first, count, seed, path):
     """Half of the lines are drawn from those that a plain request runs, and half from the others."""
     worker, known, draw = Worker(driver, math.inf), load_known(path), random.Random(seed)
-    planned = itertools.chain.from_iterable(map(Plan(driver, seed).take, itertools.count()))
-    later = itertools.islice(planned, len(known.cases))
+    later = itertools.islice(generate(seed, driver), len(known.cases))
     cases = list(itertools.islice(later, first))
     worker._runner, symptoms = Runner(driver), {}
 

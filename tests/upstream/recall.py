@@ -7,6 +7,7 @@ The fuzzer is told nothing about them. A finding or its variant counts if it fit
 violation in the release with the fix.
 
 With BASELINE=FOLDER, the fuzzer of that checkout runs instead, and its results are stored beside ours.
+With GUIDED=1, each search has a new corpus.
 """
 
 import fcntl
@@ -34,7 +35,7 @@ ROOT = Path(__file__).resolve().parents[2]
 STORE, PAGE = ROOT / "reports" / "recall.json", ROOT / "reports" / "recall.md"
 BUGS = {each["title"]: each for each in tomllib.loads(Path(__file__).with_name("bugs.toml").read_text())["bug"]}
 CPU_S = 300
-BASELINE = os.environ.get("BASELINE")
+BASELINE, GUIDED = os.environ.get("BASELINE"), os.environ.get("GUIDED")
 BEGIN, END = "<!-- written by make recall -->", "<!-- end of the tables -->"
 NAMES = {"sglang": "SGLang", "vllm": "vLLM"}
 
@@ -107,7 +108,9 @@ def search(seed, *titles):
         if report.cpu_s > CPU_S:
             raise KeyboardInterrupt  # ends the search, and keeps its report
 
-    report = fuzz(BUGS[titles[0]]["backend"], budget_s=1e6, seed=int(seed), until=note, progress=stop_when_spent)
+    with tempfile.TemporaryDirectory() as folder:
+        more = {"seed": int(seed)} | ({"corpus": Path(folder, "corpus.json")} if GUIDED else {})
+        report = fuzz(BUGS[titles[0]]["backend"], budget_s=1e6, until=note, progress=stop_when_spent, **more)
     if report.interrupted and report.cpu_s <= CPU_S:
         raise KeyboardInterrupt
     found = confirmed(titles, findings)
@@ -116,7 +119,7 @@ def search(seed, *titles):
         if finding := found.get(title):
             broken = shows(BUGS[title], finding)[0].invariant
             result |= {"cpu_s": round(finding.found_cpu_s), "broken": broken, "case": msgspec.to_builtins(finding.case)}
-        store(title, f"{seed}, baseline" if BASELINE else seed, result)
+        store(title, seed + ", baseline" * bool(BASELINE) + ", guided" * bool(GUIDED), result)
         print(f"{title}: {'found' if finding else 'not found'} after {result['cpu_s']} CPU s", flush=True)
 
 

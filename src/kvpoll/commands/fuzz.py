@@ -53,10 +53,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--known", metavar="FILE", type=Path, help="the findings in this file do not fail the search")
     parser.add_argument("--update-known", action="store_true", help="add the new findings to that file, or create it")
     guidance = parser.add_mutually_exclusive_group()
-    says = "keep the cases that reach new branches in this file, and continue from them"
+    says = "also mutate the cases that reach new branches, and keep them in this file for the next search"
     guidance.add_argument("--corpus", metavar="FILE", type=Path, help=says)
-    says = "measure no coverage, so that the cases depend on the seed alone"
-    guidance.add_argument("--unguided", action="store_true", default=None, help=says)
+    says = "do not trace the branches of the tested code"
+    guidance.add_argument("--no-coverage", action="store_true", default=None, help=says)
     parser.add_argument("--seed", metavar="N", type=whole, help="selects the generated cases (default: 0)")
     parser.add_argument(
         "--out", metavar="FOLDER", help="where findings are saved (default: findings; none with --replay)"
@@ -70,9 +70,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Search or replay."""
     if arguments.replay is None and arguments.real_time:
         raise BadInput("--real-time needs --replay FILE; a search always controls the clock")
-    for name in ("budget", "cases", "seed", "jobs", "known", "corpus", "unguided"):
+    for name in ("budget", "cases", "seed", "jobs", "known", "corpus", "no_coverage"):
         if arguments.replay is not None and getattr(arguments, name) is not None:
-            raise BadInput(f"--{name} applies to a search; leave it out with --replay")
+            raise BadInput(f"--{name.replace('_', '-')} applies to a search; leave it out with --replay")
     if arguments.update_known and not arguments.known:
         raise BadInput("--update-known needs --known FILE")
     if arguments.log:
@@ -161,7 +161,7 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
 
         given = {name: getattr(arguments, name) for name in ("seed", "cases", "jobs", "known", "log", "corpus")}
         options = {name: value for name, value in given.items() if value is not None}
-        report = api.fuzz(backend, budget_s=budget_s, progress=progress, guided=not arguments.unguided, **options)
+        report = api.fuzz(backend, budget_s=budget_s, progress=progress, coverage=not arguments.no_coverage, **options)
     if arguments.update_known:
         add_known(arguments.known, [cause for finding in report.findings for cause in finding.causes], report.outcomes)
     if arguments.json:

@@ -65,7 +65,7 @@ def fuzz(
     jobs: int = 1,
     known: Path | str | None = None,
     corpus: Path | str | None = None,
-    guided: bool = True,
+    coverage: bool = True,
 ) -> Report:
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
@@ -80,8 +80,8 @@ def fuzz(
     * cases: instead of the budget, generate so many cases, and shrink all that they find.
     * jobs: the number of processes that run cases.
     * known: a file of known findings, which are counted but not reported.
-    * corpus: a file that keeps the cases which reach new branches, for the next search. It is created if it is missing.
-    * guided: false leaves the tested code without probes, so the cases depend on the seed alone.
+    * corpus: also mutate the cases that reach new branches, and keep them in this file. It is created if it is missing.
+    * coverage: false leaves the tested code without probes, and the report without branches and functions.
 
     Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be imported, if it transfers
     no KV, or if no case has run.
@@ -98,7 +98,7 @@ def fuzz(
     def search() -> Iterator[_Update]:
         prepare(driver)
         kept = stored.cases_for(driver.title, Path(corpus)) if stored and corpus else None
-        return _updates(Search(driver, seed, began, *limits, jobs, causes, guided, kept))
+        return _updates(Search(driver, seed, began, *limits, jobs, causes, coverage, kept))
 
     def tick() -> None:
         if progress:

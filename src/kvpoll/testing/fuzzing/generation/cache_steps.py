@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from kvpoll.testing.fuzzing.case import LIBRARY_FAULTS, PAGE_TOKENS, PROMPT_MAX, Case, Fault, Request, Reset, Step, Wait
 from kvpoll.testing.fuzzing.generation.steps import Draw, Kind
 
-WEIGHTS: Final = {"abort": 4, "load": 5, "retract": 3, "reset": 3, "flush": 1, "crash": 1, "pause": 1}
+WEIGHTS: Final = {"abort": 4, "load": 5, "retract": 3, "reset": 3, "burst": 2, "flush": 1, "crash": 1, "pause": 1}
 
 DELAYS_S: Final = (0.03, 0.03, 0.1, 0.1, 0.3, 0.5)
 """Up to fifty steps. A worker may wait for its cache by design, so a longer delay would count as a blocked step."""

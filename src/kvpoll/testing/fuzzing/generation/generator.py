@@ -7,6 +7,7 @@ import random
 from collections.abc import Iterator
 
 from kvpoll.testing.fuzzing.case import Case
+from kvpoll.testing.fuzzing.generation import interleavings
 from kvpoll.testing.fuzzing.generation.cache_steps import CacheDraw
 from kvpoll.testing.fuzzing.generation.deployments import Deployments
 from kvpoll.testing.fuzzing.generation.steps import Draw
@@ -37,7 +38,7 @@ def batches(seed: int, driver: type[Cluster]) -> Iterator[list[Case]]:
             continue
         base = deployments.small()
         count = 2 * driver.batch // max(2, len(base.topology.nodes()) - 1)
-        yield [next(turns).case(base) for _ in range(count)]
+        yield interleavings.with_repeats([next(turns).case(base) for _ in range(count)], order)
         for base in (deployments.varied(), deployments.varied()):
             count = 4 if base.topology.second or driver.cache_faults else 1
             yield [draws[-1].traffic(base), *(next(turns).case(base) for _ in range(count))]

@@ -68,12 +68,8 @@ class Mutator:
         return replace(other, steps=(*late_starts(other), *steps), interleaving=case.interleaving)
 
     def _moment(self, parent: Parent) -> Moment:
-        trail, steps = parent.entry.trail, parent.entry.case.steps
+        trail = parent.entry.trail
         if parent.turn is not None and self._random.random() < 0.65:
             near = trail[max(0, min(len(trail) - 1, parent.turn + self._random.choice((-2, -1, -1, 0, 0, 0, 1))))]
             return trail[parent.turn] if near.step is None else near
-        if active := [each for each in trail if each.is_active]:
-            return self._random.choice(active)
-        at = self._random.choice([index for index, each in enumerate(steps) if isinstance(each, Wait)] + [len(steps)])
-        longest = max((each.answer for each in steps[:at] if isinstance(each, Request)), default=0)
-        return Moment(at, self._random.randint(0, longest + 6))
+        return self._random.choice([each for each in trail if each.is_active] or [Moment(0)])

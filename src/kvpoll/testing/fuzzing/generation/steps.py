@@ -51,11 +51,23 @@ REQUESTS_ENOUGH: Final = 3
 
 SERVER_FAULTS: Final = ("crash", "message_drop", "late_start", "pause", "slow")
 
-WEIGHTS: Final = {"abort": 4, "load": 4, "transfer_fail": 4, "crash": 4, "retract": 2, "late": 2, "route": 2}
+WEIGHTS: Final = {
+    "abort": 4,
+    "burst": 2,
+    "load": 4,
+    "transfer_fail": 4,
+    "crash": 4,
+    "retract": 2,
+    "late": 2,
+    "route": 2,
+}
 """How often a kind leads a case in each round, if more than once. These can hit a request in many different states."""
 
 DELAYS: Final = ("transfer_slow", "transfer_slow", "transfer_slow", "transfer_block", "message_delay", "starve")
 """Faults that keep one rank in a state which is otherwise brief, so that another disturbance meets it there."""
+
+QUEUED: Final = ("abort", "crash", "route")
+"""The kinds that may also hit a request while it waits for decode's memory."""
 
 MARGINS: Final = (0, 1, 2, 5, 6, 7, PAGE_TOKENS, PAGE_TOKENS + 1, PAGE_TOKENS + 2)
 """How far below a pool or a context an engine may draw its limit: a few reserved tokens, or a page."""
@@ -72,7 +84,7 @@ class Draw:
     def __init__(self, driver: type[Cluster], order: random.Random) -> None:
         self._driver, self._is_engine, self._random = driver, issubclass(driver, EngineCluster), order
         self._kinds = self._disturbances()
-        later = [each for each in self._kinds if each[0] != "late_start"] + [("abort", None)] * WEIGHTS["abort"]
+        later = [each for each in self._kinds if each[0] != "late_start"]
         self._later = deck(later + [("busy", "decode")] * 2 * ("busy" in driver.faults and not driver.is_cache), order)
         self._leads: dict[Topology | None, Iterator[Kind]] = {}
 
@@ -83,7 +95,7 @@ class Draw:
         own: list[Kind] = [(kind, None) for kind in driver.faults if kind not in ("slow", "busy", *START_FAULTS)]
         own += [("abort", side) for side in SIDES] + [("late", None)] + [("route", each) for each in driver.routes]
         own += [("room", None)] * getattr(driver, "has_rooms", True)
-        own += [("retry", None), ("load", None)] * self._is_engine
+        own += [("retry", None), ("load", None), ("burst", None)] * self._is_engine
         kinds += [each for each in own for _ in range(WEIGHTS.get(each[0], 1) if self._is_engine else 1)]
         return [each for each in kinds if each[0] not in FAULTS or each[0] in driver.faults]
 
@@ -128,8 +140,11 @@ class Draw:
         )
         self._begin(base)
         steps = self._history(base, kinds[0][0])
-        steps += self._episode(kinds)
-        again = [each for each in kinds if each[0] not in ("late_start", "crash", "load")]
+        is_queued = "busy" in self._driver.faults and kinds[0][0] in QUEUED and self._chance(0.2)
+        is_queued &= (base.setup.decode_pages <= 14 or base.setup.slots == 1) and base.topology.decode.pp == 1
+        is_queued &= not self._limits and not self._driver.is_cache
+        steps += self._queued(*kinds[0]) if is_queued else self._episode(kinds)
+        again = [each for each in kinds if each[0] not in ("late_start", "crash", "load", "burst")]
         if self._chance(0.25) and sum(isinstance(each, Request) for each in steps) <= REQUESTS_ENOUGH:
             steps += [self._wait(), *self._episode(again)]
         interleaving = pick(0, self._random.randrange(1, 1000)) * self._is_engine
@@ -164,12 +179,10 @@ class Draw:
 
     def _at_once(self, kind: str, whom: Any, sent: list[Request | Retry]) -> list[Step]:
         pick, count = self._pick, min(len(sent), 4)
-        if kind == "abort":  # without a side, several clients leave
-            backs = self._random.sample(range(count), 1 if whom else pick(1, count, max(1, count - 1)))
-            sides = (whom,) if whom else pick(self._sides, self._sides[-1:])
-            return [Abort(side, back) for back in backs for side in sides]
-        if kind == "retry":
-            return [Retry(pick(*self._sides), self._random.randrange(count))]
+        if kind in ("abort", "retry"):
+            return [(Abort if kind == "abort" else Retry)(whom or pick(*self._sides), self._random.randrange(count))]
+        if kind == "burst":
+            return [*self._burst(count), self._request()]
         if kind == "reset":
             return [Reset(pick(*self._sides), pick(False, True))]
         if kind == "load":
@@ -206,7 +219,11 @@ class Draw:
             evicting = [replace(each, shared=0, tokens=each.tokens if self._limits else PROMPT_MAX) for each in others]
             return [replace(stored, shared=stored.tokens), Wait(2, until="answer"), *evicting, Wait(until="answer")]
         has_history = self._chance(0.6 if self._shares or lead == "crash" else 0.25)
-        return [self._request(), self._wait()] if has_history else []
+        steps: list[Step] = [self._request(), self._wait()] if has_history else []
+        if "transfer_slow" in self._driver.faults and self._chance(0.3 if lead in ("route", "late") else 0.04):
+            stuck = Fault("transfer_slow", self._pick(*SIDES), DURATIONS_S[-1])  # it outlasts the timeouts
+            steps += [stuck, self._request(), Wait(until="transfer")]
+        return steps
 
     def _episode(self, kinds: list[Kind]) -> list[Step]:
         """A fault begins before its request or in the middle of it. Other requests wait for what is freed."""
@@ -214,6 +231,8 @@ class Draw:
         is_crowded = self._is_engine and ("load" in names or self._chance(0.25))
         request = self._request(is_crowded)
         others = [self._request(is_long=True) for _ in range(pick(1, 2, 2) * is_crowded)]
+        if "burst" in names:
+            others += [self._request() for _ in range(pick(2, 2, 3) - len(others))]
         if names & {"load", "retract"}:  # they outgrow the pool, or are still running
             answer = pick(6, 18, 18, ANSWER_MAX) if "load" in names else 6
             fitting = {"tokens": pick(*LENGTHS[5:14])} if pick(True, False) else {}
@@ -227,6 +246,8 @@ class Draw:
                 back = pick(len(behind), len(behind), self._random.randint(0, len(others)))
                 step = (Abort if kind == "abort" else Retry)(whom or pick(*self._sides, "decode"), back)
                 after += [self._moment(request), step]
+            elif kind == "burst":
+                after += [self._moment(request), *self._burst(1 + len(others)), self._request()]
             elif kind == "reset":
                 after += [self._moment(request), Reset(pick(*self._sides), pick(False, True)), self._request()]
             elif kind == "late":
@@ -251,6 +272,27 @@ class Draw:
     def _delay(self) -> Fault | None:
         kind, for_s = self._pick(*DELAYS), self._pick(0.03, 0.1, 0.1, 0.5, 0.5, 3.0, DURATIONS_S[-1])
         return replace(self._fault(kind, None), for_s=for_s) if kind in self._driver.faults else None
+
+    def _burst(self, count: int) -> Iterator[Step]:
+        """The clients of all, or all but one, of the latest requests leave within a step or two."""
+        sides, gap = self._pick(self._sides, self._sides[:1], self._sides[-1:]), Wait(self._pick(0, 0, 1))
+        for back in self._random.sample(range(count), count - self._pick(0, 1)):
+            yield from (Abort(side, back) for side in sides)
+            yield gap
+
+    def _queued(self, kind: str, whom: Any) -> list[Step]:
+        """A request waits for the pages of a long answer on decode, and is disturbed meanwhile."""
+        running, waiting = (replace(self._request(), tokens=PROMPT_MAX, shared=0, second=False) for _ in range(2))
+        steps: list[Step] = [
+            replace(running, answer=ANSWER_MAX),
+            Wait(until="transfer"),
+            waiting,
+            Wait(4, until="decode"),
+        ]
+        steps.append(Fault("busy", "decode", DURATIONS_S[-1]))
+        if kind == "route":
+            return [*steps, replace(self._request(), route=whom)]
+        return [*steps, Abort(whom) if kind == "abort" else self._fault(kind, "prefill")]
 
     def _fault(self, kind: Any, whom: Any) -> Fault:
         pick, is_transfer = self._pick, "transfer" in kind

@@ -6,7 +6,7 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvpoll.testing.fuzzing.case import Case, deployment, late_starts
 from kvpoll.testing.fuzzing.guidance.tracer import Moment, Point
@@ -14,17 +14,14 @@ from kvpoll.testing.fuzzing.guidance.tracer import Moment, Point
 SCHEDULER, VIOLATING, UNTIMED = 0.4, 0.25, 0.1
 """Factors for a point outside the connector, for a case that already fails, and for a point outside the steps."""
 
-RECENT: Final = 100
-"""Without coverage, so many of the latest cases are mutated."""
-
 
 @dataclass(eq=False)
 class Entry:
-    """A case, with its turns if it was traced."""
+    """A case, with its turns."""
 
     case: Case
-    trail: tuple[Moment, ...] = ()
-    violates: bool = False
+    trail: tuple[Moment, ...]
+    violates: bool
 
     @cached_property
     def cost(self) -> tuple[bool, int]:
@@ -47,15 +44,14 @@ class Corpus:
         self._random, self._connector = order, connector
         self._best: dict[Point, Parent] = {}
         self._hits, self._tries = Counter[Point](), Counter[Parent]()
-        self._recent: list[Parent] = []
         self._weights: dict[Parent, float] = {}
 
     def __bool__(self) -> bool:
-        return bool(self._recent)
+        return bool(self._best)
 
     def add(self, entry: Entry) -> None:
         """Keep a case if it reaches something new, or is simpler than the one that was kept for it."""
-        self._recent, self._weights = [*self._recent[-RECENT:], Parent(entry)], {}
+        self._weights = {}
         for turn, moment in enumerate(entry.trail):
             for point in sorted(moment.points, key=str):  # a set's order must not change the search
                 self._hits[point] += 1
@@ -74,7 +70,7 @@ class Corpus:
 
     def choose(self, beside: Case | None = None) -> Parent:
         """Draw a parent. beside: a case that was drawn before, whose deployment it must have."""
-        self._weights = self._weights or self._weigh() or dict.fromkeys(self._recent, 1.0)
+        self._weights = self._weights or self._weigh()
         wanted = beside and deployment(beside)
         parents = [each for each in self._weights if not wanted or deployment(each.entry.case) == wanted]
         (parent,) = self._random.choices(parents, [self._weights[each] / (1 + self._tries[each]) for each in parents])

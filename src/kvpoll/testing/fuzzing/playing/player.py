@@ -36,6 +36,7 @@ from kvpoll.testing.fuzzing.checks import gaps
 from kvpoll.testing.fuzzing.checks.evidence import Evidence
 from kvpoll.testing.fuzzing.checks.message_events import with_messages
 from kvpoll.testing.fuzzing.checks.places import placed
+from kvpoll.testing.fuzzing.generation.interleavings import overlaps
 from kvpoll.testing.fuzzing.guidance.tracer import Moment, take
 from kvpoll.testing.fuzzing.playing import router
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
@@ -77,6 +78,7 @@ class Run(NamedTuple):
     has_loaded: bool
     fired: frozenset[str] = frozenset()
     evidence: Evidence = Evidence()
+    overlaps: int = 0
     trail: tuple[Moment, ...] = ()
 
 
@@ -167,7 +169,7 @@ class Player:
             engines.calls.merge()
         events, trail = cluster.events, (*self._trail, Moment(None, points=take()))
         if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:
-            return Run([], [], cluster.logged, cluster.has_loaded, trail=trail)
+            return Run([], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events), trail=trail)
         events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
         violations = placed(invariants.judge(events, bounds, cluster.invariants).violations, events)
         if engines and violations:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -20,7 +21,6 @@ from kvpoll.testing.fuzzing.generation.mutation import Mutator
 from kvpoll.testing.fuzzing.guidance.corpus import Corpus, Entry
 from kvpoll.testing.fuzzing.guidance.scope import Scope
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
-from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 from kvpoll.testing.fuzzing.playing.player import Run
 from kvpoll.testing.fuzzing.playing.runner import obstacle
 
@@ -33,7 +33,7 @@ FIRST_GENERATED: Final = 40
 
 
 class Plan:
-    """scope: the code whose coverage chooses the parents. Without one, the cases depend on the seed alone.
+    """scope: the code whose coverage chooses the parents. Without one, all cases are generated.
 
     stored: the corpus of an earlier search, which gets up to half of the cases until all of it has run.
     """
@@ -60,7 +60,7 @@ class Plan:
         """The next batch, which this job runs."""
         self._learn(self._results.pop(self._taken - self._lag, ()))
         batch = next(self._batches)
-        self._running[job], self._results[self._taken] = self._taken, [] if self._is_guided else list(map(Entry, batch))
+        self._running[job], self._results[self._taken] = self._taken, []
         self._taken, self._cases = self._taken + 1, self._cases + len(batch)
         return batch
 
@@ -94,15 +94,17 @@ class Plan:
         yield from new
 
     def _old(self, deployments: Deployments) -> Iterable[list[Case]]:
-        groups: dict[Case, list[Case]] = {}
+        """A batch would take a second case with the same steps for a repeat that it may replace."""
+        groups, seen = dict[tuple[Case, int], list[Case]](), Counter[object]()
         for case in self._runnable(filter(deployments.follows_flags, self._stored)):
-            groups.setdefault(deployment(case), []).append(case)
+            seen[key := (deployment(case), case.steps)] += 1
+            groups.setdefault((key[0], seen[key]), []).append(case)
         return groups.values()
 
     def _new(self, seed: int) -> Iterator[list[Case]]:
         corpus, mutator = self._corpus, self._mutator
         for batch in batches(seed, self._driver):
-            if not (issubclass(self._driver, EngineCluster) and corpus and self._cases >= FIRST_GENERATED):
+            if not corpus or self._cases < FIRST_GENERATED:
                 yield batch
                 continue
             yield batch + self._runnable(mutator.move(corpus.choose(), batch[0]) for _ in range(MOVED))

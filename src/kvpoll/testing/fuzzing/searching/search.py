@@ -86,10 +86,10 @@ def _size(suspect: Suspect) -> int:
     return len(suspect.cause.needs) + len(suspect.case.steps)
 
 
-def _trace(driver: type[Cluster], guided: bool) -> tuple[Tracer | None, str]:
+def _trace(driver: type[Cluster], coverage: bool) -> tuple[Tracer | None, str]:
     """The tracer of the tested code, or else the reason why there is none."""
-    if not guided:
-        return None, "guidance is turned off"
+    if not coverage:
+        return None, "tracing is turned off"
     if not issubclass(driver, EngineCluster):
         return None, "it ran without schedulers"
     try:
@@ -102,7 +102,7 @@ class Search:
     """One search. began: its start on the monotonic clock. cases: how many to generate.
 
     known: with this, only the first broken rule of each request counts, and one case of each new entry is enough.
-    Coverage then chooses no case unless there is a ``corpus``, so that an edit of the tested code changes none.
+    corpus: with this, even an empty one, coverage also chooses cases to mutate.
     """
 
     def __init__(
@@ -114,17 +114,17 @@ class Search:
         cases: float = math.inf,
         jobs: int = 1,
         known: Known | None = None,
-        guided: bool = True,
+        coverage: bool = True,
         corpus: Sequence[Case] | None = None,
     ) -> None:
         self.report = Report(tested=driver.title)
-        tracer, self.report.untraced = _trace(driver, guided)
+        tracer, self.report.untraced = _trace(driver, coverage)
         self._coverage = Coverage(tracer) if tracer else None
         self._driver, self._began, self._end_t, self._known = driver, began, began + budget_s, known
         if corpus is not None and not tracer:
             raise BadInput(f"a corpus needs coverage, but {self.report.untraced}; change that, or leave out the corpus")
         self._cases_left, self._is_counted, self._jobs, self._keeps = cases, cases < math.inf, jobs, corpus is not None
-        scope = tracer.scope if tracer and (self._keeps or not known) else None
+        scope = tracer.scope if tracer and self._keeps else None
         lag = int(cases) // CASES_PER_LAG if self._is_counted else 2 * jobs
         self._plan = Plan(driver, seed, scope, lag, corpus or ())
         self._suspects: dict[Symptom, list[Suspect]] = {}

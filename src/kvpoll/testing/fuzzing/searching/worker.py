@@ -15,6 +15,7 @@ from kvpoll.testing.fuzzing.case import Case, Request, late_starts
 from kvpoll.testing.fuzzing.findings.causes import Cause, causes_of, symptoms
 from kvpoll.testing.fuzzing.findings.known import Known
 from kvpoll.testing.fuzzing.generation.deployments import plain
+from kvpoll.testing.fuzzing.generation.interleavings import Batch
 from kvpoll.testing.fuzzing.generation.shrinker import shrink
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
@@ -101,10 +102,12 @@ class Worker:
 
     def _explore(self, cases: list[Case]) -> Iterator[Answer]:
         """A deployment that the tested code refuses is left out. In a late start, that would look like a crash."""
-        for done, case in enumerate(sorted(cases, key=lambda case: bool(late_starts(case)))):
+        batch = Batch(sorted(cases, key=lambda case: bool(late_starts(case))))
+        for done, case in enumerate(batch):
             try:
                 if time.monotonic() < self._end_t:
-                    yield self._answer("ran", (case, self._play(case)))
+                    batch.overlaps[case] = (run := self._play(case)).overlaps
+                    yield self._answer("ran", (case, run))
             except BadInput as error:
                 yield self._answer("refused", (str(error), len(cases) - done, case))
                 return
