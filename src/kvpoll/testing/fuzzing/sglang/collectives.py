@@ -184,11 +184,14 @@ class Api:
         if src != Own.rank:
             object_list[:] = pickle.loads(values[_group(group).ranks.index(src)])
 
-    def isend(self, tensor: Any, dst: int, group: Any = None, tag: int = 0) -> Work:
-        return _match(True, tensor, dst, group, tag)
+    def gather_object(self, obj: Any, object_gather_list: Any = None, dst: int = 0, group: Any = None) -> None:
+        self.all_gather_object(object_gather_list or [], obj, group)
 
-    def irecv(self, tensor: Any, src: int, group: Any = None, tag: int = 0) -> Work:
-        return _match(False, tensor, src, group, tag)
+    def isend(self, tensor: Any, dst: int = 0, group: Any = None, tag: int = 0, group_dst: int | None = None) -> Work:
+        return _match(True, tensor, dst if group_dst is None else _group(group).ranks[group_dst], group, tag)
+
+    def irecv(self, tensor: Any, src: int = 0, group: Any = None, tag: int = 0, group_src: int | None = None) -> Work:
+        return _match(False, tensor, src if group_src is None else _group(group).ranks[group_src], group, tag)
 
     def send(self, *arguments: Any, **more: Any) -> None:
         self.isend(*arguments, **more).wait()
