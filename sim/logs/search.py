@@ -14,6 +14,7 @@ DIGITS: Final = b"0123456789"
 SHAPE_BYTES_MAX: Final = 1 << 24
 """The shapes are forgotten when they take more memory."""
 
+_PROMPT: Final = re.compile(rb"Received request \S+ prompt|obj=\w+ReqInput\(")
 _LETTERS: Final = bytes(each if each in range(ord("a"), ord("z") + 1) else ord(" ") for each in range(256))
 
 
@@ -22,6 +23,14 @@ def plain(text: bytes) -> bytes:
     if any(each in text for each in (b"\x1b", b"\\", b"#033", b"^")) or re.search(rb"\[\d\d?m", text):
         text = COLOUR.sub(b"", text)
     return text if text.isascii() else text.replace("\N{NO-BREAK SPACE}".encode(), b" ")
+
+
+def _without_prompt(line: bytes) -> bytes:
+    """Each logged prompt would be a new shape, and reports nothing. It stays if other lines may be wrapped with it."""
+    found = _PROMPT.search(line)
+    if found is None or b"{" in line[: found.start()] or b"\r" in line[:-1] or b"most recent call" in line:
+        return line
+    return line[: found.end()]
 
 
 class Search:
@@ -43,6 +52,9 @@ class Search:
         """The anchors of each line of a block that has any, by its index. Their digits are not compared."""
         if self._bytes > SHAPE_BYTES_MAX:
             self._known, self._bytes = {}, 0
+        if b"Received request " in block or b"ReqInput(" in block:
+            lines = [_without_prompt(line) if b"Req" in line or b"request " in line else line for line in lines]
+            block = b"\n".join(lines)
         shapes, known = block.translate(None, DIGITS + b"abcdef").split(b"\n"), self._known
         if new := {shape: line for shape, line in zip(shapes, lines, strict=True) if shape not in known}:
             self._bytes += sum(map(len, new))

@@ -19,6 +19,7 @@ from kvpoll.cli import main
 from kvpoll.sim.logs import reading
 from kvpoll.sim.logs.diagnosis import Diagnosis
 from kvpoll.sim.logs.messages import GAP, families, known_messages
+from kvpoll.sim.logs.search import Search
 from kvpoll.sim.outcomes.catalogue import known_races
 from kvpoll.spec.protocol import load
 
@@ -408,3 +409,15 @@ def test_a_long_log_is_streamed_with_progress(monkeypatch):
     finally:
         tracemalloc.stop()
     assert found.groups["aborted"].count == 30 and len(told) > 10 and peak < len(DECODE) * 10
+
+
+@pytest.mark.parametrize(
+    "start", ["INFO Received request cmpl-7: prompt: '", "[TP0] Receive: obj=GenerateReqInput(text='"]
+)
+def test_logged_prompts_are_not_searched_one_by_one(start):
+    searched = []
+    search = Search([("error",)], lambda line, anchors: searched.append(line) or anchors)
+    lines = [f"{start}{word} error'".encode() for word in ("this", "that", "no")]
+    assert not search.hits(b"\n".join(lines), lines) and not searched
+    joined = [lines[0] + b"\rKeyError: 3", json.dumps({"log": f"{start}'\nKeyError: 3"}).encode()]
+    assert list(search.hits(b"\n".join(joined), joined)) == [0, 1]
