@@ -13,6 +13,7 @@ from enum import Enum
 from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
+from pkgutil import resolve_name
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -157,6 +158,22 @@ def test_a_release_gets_only_the_waits_for_the_gpu_that_it_lacks() -> None:
     found = streams.hooks("decode", True) | streams.hooks("prefill", True)
     assert set(found) == ({hooks.RESTORE_KV, hooks.SEND_PREFIX} if release == "0.5.21" else set())
     assert not streams.hooks("prefill", False)
+    assert (hooks.RESET_STATE in streams.hooks("decode", False, has_request_state=True)) == (release < "1")
+
+
+@pytest.mark.skipif(version("sglang") >= "1", reason="it orders the reset itself")
+@pytest.mark.parametrize("overlap", [True, False])
+def test_deepseek_v4s_reset_follows_the_pass_in_flight_and_precedes_the_publish(overlap: bool) -> None:
+    streams, scheduler = Streams(), mock.MagicMock(enable_overlap=overlap)
+    assert callable(resolve_name(f"sglang.srt.{hooks.RESET_STATE}"))
+    streams.begin_step(scheduler)
+    streams.before_publish()  # for an earlier request of this step
+    scheduler.reset_mock()
+    streams.hooks("decode", False, has_request_state=True)[hooks.RESET_STATE](scheduler.device_module.reset, 3)
+    streams.before_publish()
+    ordered = ["stream", "stream().__enter__", "reset", "stream().__exit__", "Event", "Event().record"]
+    assert [name for name, *_ in scheduler.device_module.mock_calls] == (ordered if overlap else ["reset"])
+    assert scheduler.device_module.stream.call_args_list == [mock.call(scheduler.forward_stream)] * overlap
 
 
 def test_the_hooks_of_the_plugin_only_pass_on_the_calls_of_another_backend(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -131,7 +131,9 @@ class Manager(BaseKVManager):
         self.endings = Endings(self.quarantine.user_of)
         self.stages = _stages(self.group)
         self.streams = Streams()
-        waits = self.streams.hooks(disaggregation_mode.value, getattr(server_args, "enable_hierarchical_cache", False))
+        has_request_state = any(each.value == "c128_state" for each in args.state_types)
+        has_host_cache = getattr(server_args, "enable_hierarchical_cache", False)
+        waits = self.streams.hooks(disaggregation_mode.value, has_host_cache, has_request_state)
         hooks.install(self._hooks() | waits | _retraction_hooks(args, server_args, disaggregation_mode.value))
         first = parallel.world_group.broadcast_object(_of_first_rank(given), src=0)
         epoch, machine, name, port, address, board = first

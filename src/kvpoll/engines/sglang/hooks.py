@@ -50,6 +50,7 @@ MATCH_PREFIX_0_5_21: Final = "managers.schedule_policy.match_prefix_for_req"
 RETRACT: Final = "managers.schedule_batch.retract_decode"
 RETRACT_0_5: Final = "managers.schedule_batch.ScheduleBatch.retract_decode"
 RESTORE_KV: Final = "mem_cache.common.restore_kv_cache"
+RESET_STATE: Final = "mem_cache.deepseek_v4_memory_pool.DeepSeekV4TokenToKVPool.clear_request_scoped_state"
 SEND_PREFIX: Final = "managers.scheduler.Scheduler.maybe_send_cached_prefix_chunk"
 CREATE_MODEL: Final = "model_loader.loader._initialize_model"
 TAKE_ADAPTER_TENSOR: Final = "lora.lora.LoRAAdapter._process_weight"
@@ -171,6 +172,12 @@ PATCHES: Final = Patches(
         when="decode of 0.5.21",
         why="A finished request's last pass can overwrite a request that is restored.",
         upstream="Fixed in 0.5.23",
+    ),
+    Patch(
+        (RESET_STATE,),
+        when="decode of 0.5 with DeepSeek-V4",
+        why="A finished request's last pass can overwrite the reset of the next request's state.",
+        upstream="Fixed in 1.0",
     ),
     Patch(
         (SEND_PREFIX,),

@@ -17,10 +17,11 @@ class Streams:
         self._before_publish: Any = None
         self.before_send: Any = None
 
-    def hooks(self, side: str, has_host_cache: bool) -> dict[str, Callable[..., Any]]:
-        """The hooks, for ``hooks.install``."""
+    def hooks(self, side: str, has_host_cache: bool, has_request_state: bool = False) -> dict[str, Callable[..., Any]]:
+        """The hooks, for ``hooks.install``. has_request_state: decode resets a state for each request (DeepSeek-V4)."""
         if side == "decode":
-            return {hooks.RESTORE_KV: self._restore} if releases.restores_too_early() else {}
+            restores = {hooks.RESTORE_KV: self._restore} if releases.restores_too_early() else {}
+            return restores | ({hooks.RESET_STATE: self._reset} if has_request_state and not self._holds_pages else {})
         is_unsafe = has_host_cache and releases.sends_prefix_too_early()
         return {hooks.SEND_PREFIX: lambda *_: None} if is_unsafe else {}  # the prefix then goes with the first chunk
 
@@ -46,3 +47,12 @@ class Streams:
         if self._scheduler.enable_overlap:
             self._scheduler.schedule_stream.wait_stream(self._scheduler.forward_stream)
         return restore(*arguments, **more)
+
+    def _reset(self, reset: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
+        """The reset must follow the pass in flight, and precede prefill's writes. So the next publish waits for it."""
+        scheduler = self._scheduler
+        if scheduler is None or not scheduler.enable_overlap:
+            return reset(*arguments, **more)
+        self._before_publish = None
+        with scheduler.device_module.stream(scheduler.forward_stream):
+            return reset(*arguments, **more)
