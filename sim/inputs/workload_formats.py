@@ -179,15 +179,20 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
     if clock.doubtful and not clock.has_decimal_comma:
         problem = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
         raise BadInput(f"{path}: {problem}; write times with a decimal point and no separator")
-    if doubtful := clock.points.doubtful(time_unit or known.unit, clock.has_decimal_comma):
-        problem = f"the time {doubtful!r} may have a decimal point or a thousands separator"
-        raise BadInput(f"{path}: {problem}; write times without a separator, or with a fourth decimal")
+    pointed = clock.points.doubtful(time_unit or known.unit, clock.has_decimal_comma)
+    if pointed and clock.has_decimal_comma:
+        problem = f"the time {pointed!r} may have a decimal point or a thousands separator"
+        raise BadInput(f"{path}: {problem}; write all times with a decimal point and no separator")
     if is_ragpulse and known.name == "Mooncake" and time_unit is None and _fit_seconds(found.times):
         known = RAGPULSE
     found.format = known.name
     found.unit, found.is_absolute = (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
     if time_unit is None and not found.is_absolute:
         _question_unit(path, found)
+    if pointed:
+        note = f"The time {pointed!r} was read as a fraction; if its point groups thousands, remove it"
+        found.unit_note = f"{found.unit_note}. {note}" if found.is_unit_doubtful else note
+        found.is_unit_doubtful = True
     return found
 
 

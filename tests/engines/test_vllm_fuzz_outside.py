@@ -67,10 +67,6 @@ def declared(tmp_path, monkeypatch):
         monkeypatch.syspath_prepend(tmp_path)
 
         class Declared(Cache):
-            def least_hit(self, *_):
-                """Acme stores nothing."""
-                return 0
-
             def environment(self, site):
                 return {"ACME_MODE": "two words"}
 

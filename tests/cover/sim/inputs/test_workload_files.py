@@ -284,24 +284,29 @@ def test_a_prompt_may_be_a_sum(tmp_path):
     assert WorkloadFile(path, "ms", "arrival_time,prefix_len+input_len,output_len").played().arrivals == WANTED
 
 
+def played_times(unit, times):
+    return played(f"time_{unit};isl;osl\n" + "".join(f"{each};9;9\n" for each in times.split()))
+
+
 @pytest.mark.parametrize(
-    ("unit", "times", "last_s"),
+    ("unit", "times", "last_s", "warns"),
     [
-        ("s", "0 1.500 3.000", None),
-        ("s", "900 1.234", None),
-        ("s", "0,5 1.234", None),
-        ("ms", "1.500 30.000", None),
-        ("s", "1.500 3.000", 3),
-        ("s", "0 1.234 2", 2),
-        ("s", "0 0.250 1.500", 1.5),
-        ("ms", "1.500 3000.000", 3),
-        ("ms", "0,5 1.500,0", 1.5),
+        ("s", "0 1.500 3.000", 3, True),
+        ("s", "1.125 2.375 15", 15, True),
+        ("ms", "12.345 250.125 900.500", 0.9005, True),
+        ("s", "1.500 3.000", 3, False),
+        ("s", "0 1.234 2", 2, False),
+        ("s", "0 0.250 1.500", 1.5, False),
+        ("ms", "1.500 3000.000", 3, False),
+        ("ms", "0,5 1.500,0", 1.5, False),
     ],
 )
-def test_a_point_that_may_group_thousands_is_refused_and_a_decimal_point_is_not(unit, times, last_s):
-    text = f"time_{unit};isl;osl\n" + "".join(f"{each};9;9\n" for each in times.split())
-    if last_s is None:
-        with pytest.raises(BadInput, match="a decimal point or a thousands separator"):
-            played(text)
-    else:
-        assert played(text).arrivals[-1].t == last_s
+def test_a_point_is_a_decimal_point_as_in_earlier_releases_with_a_warning_if_in_doubt(unit, times, last_s, warns):
+    found = played_times(unit, times)
+    assert found.arrivals[-1].t == pytest.approx(last_s)
+    assert (found.is_unit_doubtful, "groups thousands" in found.unit_note) == (warns, warns)
+
+
+def test_a_point_beside_a_decimal_comma_is_refused():
+    with pytest.raises(BadInput, match="a decimal point or a thousands separator"):
+        played_times("s", "0,5 1.234")

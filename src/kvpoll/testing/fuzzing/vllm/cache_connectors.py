@@ -121,6 +121,10 @@ class SharedStorage(Cache):
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
         return topology.prefill.tp == topology.decode.tp == 1
 
+    def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
+        """Any hit will do, for a prompt of several blocks."""
+        return int(tokens >= 64)
+
     def configure(self, config: Config, site: Site) -> None:
         config[EXTRA]["shared_storage_path"] = f"{site.folder}/storage"
 

@@ -156,9 +156,9 @@ class Cache(Connector):
     can_fail = False
 
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
-        """How many tokens an idle cache must load of a new prompt that has just been served. 0 turns that check off.
+        """How many tokens an idle cache must load of a new prompt that has just been served.
 
-        tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``. By default any hit will do,
-        and none is needed below 64 tokens, because the size of the cache's chunks is unknown.
+        tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``. The default, 0, demands no
+        hit, because a correct cache may store lazily or only load.
         """
-        return int(tokens >= 64)
+        return 0
