@@ -20,7 +20,7 @@ HEALTHY = [r"path +ok +no NIC to no NIC", r"speed +ok .* bare library", r"memory
 @pytest.mark.parametrize(
     ("transport", "transports_of_ucx", "expected"),
     [
-        pytest.param("nixl", "all", HEALTHY, marks=pytest.mark.long),
+        ("nixl", "all", HEALTHY),
         ("nixl", "tcp,sm,cuda_copy", ["failed .* the fallback tcp"]),
         pytest.param("nixl", "tcp", ["failed .* does not register"], marks=pytest.mark.long),
         pytest.param("nixl", "tcp,cuda_copy", ["path +failed +the library uses tcp"], marks=pytest.mark.long),

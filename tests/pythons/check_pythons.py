@@ -34,6 +34,7 @@ SOURCES = (
     "src",
 )
 SCENARIO = "decode-aborts"
+TOY_ENGINE = f"{ROOT}/tests/integration/toy_recovery.py:LeaksInOneStep"
 SEALED = 7
 """F_SEAL_SEAL, F_SEAL_SHRINK and F_SEAL_GROW."""
 LIMIT_S = 900
@@ -103,6 +104,9 @@ def check(python: Path, wheel: Path, folder: Path) -> None:
     run(*pip, "install", "--no-compile", f"{wheel}[sim]", cwd=folder)
     result = json.loads(run(kvpoll, "run", SCENARIO, "--real", "--json", cwd=folder))
     expect(f"{SCENARIO} --real: verdict, any success", (result["verdict"], result["succeeded"] > 0), ("holds", True))
+    run(*pip, "install", "--no-compile", f"{wheel}[sim,testing]", cwd=folder)
+    words = set(run(kvpoll, "fuzz", TOY_ENGINE, "--cases", 3, cwd=folder).replace(",", " ").split())
+    expect("the functions that the fuzzer's tracer lists as never run", words & {"unused", "decode"}, {"unused"})
 
 
 def main() -> int:
