@@ -154,7 +154,7 @@ def groups_of(engine: Engine) -> list[tuple[tuple[int, ...], set[str]]]:
 
 
 @pytest.mark.ci_newest
-@pytest.mark.parametrize("name", in_ci(CASES, "deepseek-v4-tp1-to-tp2", "deepseek-v4-mtp-tp2-to-tp1", "deepseek-v4.1"))
+@pytest.mark.parametrize("name", in_ci(CASES, "deepseek-v4-tp1-to-tp2", "deepseek-v4.1"))
 def test_every_group_arrives_and_one_that_is_not_sent_is_seen(start: Start, name: str) -> None:
     pair = start(CASES[name])
     connector = pair.decode.scheduler.connector

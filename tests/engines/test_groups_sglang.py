@@ -14,7 +14,6 @@ from deployments import BEGIN, COUNT, PROMPTS, ROOMS, running
 from sglang_legs import leg, until
 from sglang_models import SGLangModels
 from sglang_probe import compared, pieces_of
-from support.markers import in_ci
 
 from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair
@@ -88,8 +87,7 @@ def check(pair, wanted, lists, **more):
     return rooms
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("row", in_ci(TABLE, "dsa+mtp"))
+@pytest.mark.parametrize("row", TABLE)
 def test_every_group_arrives(models, tmp_path, row):
     name, prefill, decode, lists = TABLE[row]
     if name == "gemma" and version("sglang").startswith("0."):

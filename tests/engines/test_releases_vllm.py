@@ -31,7 +31,7 @@ KINDS = {"attention": "llama", "all-windows": "window", "some-windows": "some-wi
 
 
 @pytest.mark.ci_newest
-@pytest.mark.parametrize("kind", in_ci(KINDS, "attention", "some-windows", "mamba"))
+@pytest.mark.parametrize("kind", in_ci(KINDS, "mamba"))
 def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
     """The prompt of 128 tokens fills its last block, whose hash prefill must drop when it leaves a token to decode."""
     make(tmp_path / "model", **MODELS[KINDS[kind]])
@@ -108,7 +108,6 @@ def test_no_feature_is_off() -> None:
     } == {}
 
 
-@pytest.mark.ci_newest
 def test_a_plain_model_serves_on_a_build_that_has_moved_the_internals_of_every_feature(
     model: Path, tmp_path: Path
 ) -> None:

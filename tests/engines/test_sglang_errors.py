@@ -89,7 +89,6 @@ def fails_as_internal_error(pair: Any, side: str, name: str, rank: int) -> None:
     assert internal_errors(pair, side, rank) == before + 1
 
 
-@pytest.mark.ci
 class TestTensorParallel:
     @pytest.fixture(scope="class")
     def pair(self, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:

@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.markers import in_ci
 
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
@@ -106,7 +105,7 @@ def started(model: Path, folder: Path, transport: str) -> Iterator[Fleet]:
         yield Fleet(model, *pairs, pool)
 
 
-@pytest.fixture(scope="module", params=in_ci(["tcp", "nixl", "mooncake"], "tcp"))
+@pytest.fixture(scope="module", params=["tcp", "nixl", "mooncake"])
 def fleet(request: pytest.FixtureRequest, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
     with started(model, tmp_path_factory.mktemp("fleet"), request.param) as found:
         yield found
@@ -143,7 +142,6 @@ def test_a_decode_that_stops_and_dies_in_mid_transfer_does_not_hold_up_another(f
     fleet.serves(healthy, sick)
 
 
-@pytest.mark.ci
 def test_an_abort_on_prefill_ends_a_request_that_waits_for_decodes_memory(fleet: Fleet) -> None:
     """Decode's memory stays full until the request has ended, and decode's timeout is longer than the client's."""
     healthy, sick = fleet.healthy, fleet.sick
@@ -158,7 +156,6 @@ def test_an_abort_on_prefill_ends_a_request_that_waits_for_decodes_memory(fleet:
     assert len(occupant.result()) == COUNT
 
 
-@pytest.mark.ci
 def test_an_abort_on_decode_is_no_server_error_on_prefill(fleet: Fleet) -> None:
     pair = fleet.healthy
     meeting, before = pair.meeting(), metric(pair.prefill.url, "sglang:num_transfer_failed")

@@ -75,7 +75,6 @@ def flushes(server: Server) -> bool:
     return requests.post(f"{server.url}/flush_cache", timeout=30).ok
 
 
-@pytest.mark.ci
 def test_a_page_that_one_rank_quarantines_is_not_given_to_the_next_request(pair: SGLangPair) -> None:
     """The pool is too small for both requests, so the second must wait for the pages of the first."""
     with ThreadPoolExecutor(1) as pool:

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.markers import in_ci
 
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
@@ -91,8 +90,7 @@ def test_every_rank_listens_at_its_fixed_ports(pair: FixedPair) -> None:
     assert set(range(decode, decode + 5)) <= listening(pair.decode)
 
 
-@pytest.mark.ci
-@pytest.mark.parametrize("lasts", in_ci([False, True], False), ids=["briefly", "lasting"])
+@pytest.mark.parametrize("lasts", [False, True], ids=["briefly", "lasting"])
 def test_a_prefill_that_is_not_registered_is_not_ready_and_its_decode_is(pair: FixedPair, lasts: bool) -> None:
     """sglang#25125: the router kept sending requests to a prefill that no decode could find."""
     assert pair.statuses(pair.prefill) == {200}
@@ -133,7 +131,6 @@ def test_one_stopped_rank_makes_its_server_not_ready(pair: FixedPair, name: str)
     until(lambda: pair.statuses(server) == {200}, 60)
 
 
-@pytest.mark.ci
 def test_requests_that_decode_retracts_reach_a_dp_rank_of_prefill(pair: FixedPair) -> None:
     """Twice, so that a room is also used a third time. Decode would look up a rank that no request has reached yet."""
     asked, count = [prompt(20 + number, "retracted") for number in range(4)], 60

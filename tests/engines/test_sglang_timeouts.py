@@ -95,7 +95,6 @@ def test_a_request_waits_for_decodes_memory(pair: SGLangPair, wait_s: float = 1.
         assert occupant.result() == alone(pair, prompt(300, "occupant"), 44)
 
 
-@pytest.mark.ci
 def test_prefill_computes_for_longer_than_the_timeout(pair: SGLangPair, step_s: float = 1.5 * TIMEOUT_S) -> None:
     with slow_down(pair.prefill, step_s):
         assert served_s(pair, prompt(60, "computes")) > step_s

@@ -4,7 +4,6 @@ from importlib.metadata import version
 from importlib.util import find_spec
 
 import pytest
-from support.markers import in_ci
 
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
@@ -23,10 +22,10 @@ from kvpoll.staging.servers.sglang import SGLangPair
 WORKERS = ["--tokenizer-worker-num", "2"]
 VARIABLES = {"SGLANG_HTTP_SERVER_APP_PATH": "stubbed_app:app", "SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": "300"}
 
-pytestmark = [pytest.mark.ci, pytest.mark.skipif(version("sglang") == "0.5.21", reason="it refuses several workers")]
+pytestmark = pytest.mark.skipif(version("sglang") == "0.5.21", reason="it refuses several workers")
 
 
-@pytest.fixture(scope="module", params=in_ci(["prefill", "decode"], "prefill"))
+@pytest.fixture(scope="module", params=["prefill", "decode"])
 def side(request):
     return request.param
 

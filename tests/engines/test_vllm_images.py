@@ -16,7 +16,6 @@ import torch
 from asking import counting, is_free
 from deployments import running
 from images import chat, make_seeing
-from support.markers import in_ci
 
 from kvpoll.engines.vllm import prompts
 from kvpoll.engines.vllm.params import Item
@@ -28,7 +27,7 @@ THERE = {"do_remote_decode": True}
 SAMPLES = {"n": 3, "temperature": 1, "min_p": 1}
 
 
-@pytest.fixture(scope="module", params=in_ci(["recompute", "fail"], "recompute"))
+@pytest.fixture(scope="module", params=["recompute", "fail"])
 def pair(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VLLMPair]:
     folder = tmp_path_factory.mktemp(request.param)
     make_seeing(folder / "model")
@@ -60,7 +59,6 @@ def refused(pair: VLLMPair, cause: str = "inputs_missing") -> Iterator[None]:
     assert is_free(pair.decode)
 
 
-@pytest.mark.ci
 def test_each_image_gives_its_own_tokens_although_decode_sees_equal_prompts(pair: VLLMPair) -> None:
     colours = ("red", "blue", "green", "red")
     with counting(pair.decode, {"ok": len(colours)}):
@@ -68,13 +66,11 @@ def test_each_image_gives_its_own_tokens_although_decode_sees_equal_prompts(pair
     assert got == [wanted(pair, each) for each in colours] and got[0] != got[1]
 
 
-@pytest.mark.ci
 def test_every_sample_gets_the_kv(pair: VLLMPair) -> None:
     assert second(pair, *first(pair, "yellow", **SAMPLES), **SAMPLES) == [wanted(pair, "yellow")] * 3
     assert is_free(pair.prefill, 10)
 
 
-@pytest.mark.ci
 def test_a_failed_load_is_not_computed(pair: VLLMPair) -> None:
     (asked, told), (_, other) = first(pair, "navy"), first(pair, "pink")
     mixed_up = told | {"room_id": other["room_id"]}
@@ -84,7 +80,6 @@ def test_a_failed_load_is_not_computed(pair: VLLMPair) -> None:
     assert second(pair, asked, told) == [wanted(pair, "navy")]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("why", ["prompt_logprobs", "used twice", "no room", "no parameters", "release 0.2.0"])
 def test_a_request_that_would_get_no_load_is_not_computed(pair: VLLMPair, why: str) -> None:
     (asked, told), more = first(pair, "teal"), {"cache_salt": why}
@@ -104,7 +99,6 @@ def test_a_request_that_would_get_no_load_is_not_computed(pair: VLLMPair, why: s
     assert why != "release 0.2.0" or "needs kvpoll 0.3.0 there (0.2.0 returns less" in pair.decode.log.read_text()
 
 
-@pytest.mark.ci
 def test_a_prompt_that_ends_in_the_image_is_not_computed(pair: VLLMPair) -> None:
     """Decode always computes the last token."""
     asked, told = first(pair, "gray")
@@ -113,14 +107,12 @@ def test_a_prompt_that_ends_in_the_image_is_not_computed(pair: VLLMPair) -> None
         second(pair, asked[: int(offset) + int(length)], told)
 
 
-@pytest.mark.ci
 def test_a_description_that_cannot_be_read_fails_the_request(pair: VLLMPair) -> None:
     asked, told = first(pair, "olive")
     with refused(pair, "bad_params: kv_media"):
         second(pair, asked, told | {"kv_media": [7]})
 
 
-@pytest.mark.ci
 def test_a_preempted_request_is_not_computed(pair: VLLMPair) -> None:
     asked, told = first(pair, "purple")
     pair.decode.slow_down(0.1)

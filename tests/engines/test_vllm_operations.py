@@ -48,7 +48,6 @@ def through_proxy(prefill: Server, decode: Server, numbers: str, asked: Tokens, 
     return [token for part in parts for choice in json.loads(part)["choices"] for token in choice["token_ids"]]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("numbers", NUMBERS)
 def test_every_request_is_transferred_behind_a_proxy(pair: VLLMPair, numbers: str) -> None:
     prompts = [prompt(70, f"{numbers}{at}") for at in range(5)]
@@ -65,7 +64,6 @@ FAILING = [
 AFTER_THE_TRANSFER = ["prefill.release", "decode.progressed", "decode.snapshot", "decode.apply"]
 
 
-@pytest.mark.ci
 @pytest.mark.parametrize("fault", FAILING + AFTER_THE_TRANSFER)
 def test_an_exception_costs_one_transfer_at_most(pair: VLLMPair, fault: str) -> None:
     server, asked = getattr(pair, fault.partition(".")[0]), prompt(70, fault)

@@ -102,7 +102,6 @@ async def ask_decode(pair: Pair, asked: Tokens, told: dict[str, Any]) -> Tokens 
         return str(error)
 
 
-@pytest.mark.ci
 class TestShortTimeouts:
     """Decode has two slots and blocks for little more than one longest prompt. Prefill computes 64 tokens a step."""
 

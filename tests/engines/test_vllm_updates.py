@@ -197,7 +197,6 @@ def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging
         assert answered(pair, asked, COUNT) == wanted and "without comparing" not in pair.decode.log.read_text()
 
 
-@pytest.mark.ci
 def test_a_server_has_the_weights_that_it_loaded_whatever_its_link_names_afterwards(
     model: Path, newer: Path, tmp_path: Path
 ) -> None:

@@ -103,6 +103,7 @@ def assert_passed(pair, way):
     assert all(0 < pair["figures"][name] < 0.11 for name in ("gb_per_s", "bare_gb_per_s")), "faster than the link"
 
 
+@pytest.mark.long
 def test_an_sglang_server_fails_on_the_address_of_its_default_route_and_qualifies_with_the_right_one(hosts):
     options, quick = {"allow_all_interfaces": True, "reads": True}, ("--devices", "cpu", "--limit-s", "3")
     for number, host in enumerate(hosts.both, 1):
@@ -144,6 +145,7 @@ def test_memory_that_nvlink_cannot_reach_is_served_and_its_path_is_unproven(host
 
 
 @ON_GPUS
+@pytest.mark.long
 def test_gpu_memory_qualifies_with_the_fence(hosts):
     hosts.at_startup(EMULATOR, **NO_IPC, MC_REDIS_PASSWORD="hidden")
     [pair] = hosts.qualify("nixl", {}, "--devices", "cuda:1")
@@ -153,6 +155,7 @@ def test_gpu_memory_qualifies_with_the_fence(hosts):
 
 
 @ON_GPUS
+@pytest.mark.long
 def test_a_broken_copy_fails_on_every_gpu(hosts):
     hosts.at_startup(EMULATOR + SHORT_COPY, **NO_IPC)
     pairs = hosts.qualify("nixl", {})
@@ -168,6 +171,7 @@ def test_a_broken_copy_fails_on_every_gpu(hosts):
     ids=["idle", "off"],
 )
 @ON_GPUS
+@pytest.mark.long
 def test_a_disabled_fence_fails(hosts, mistake, options, note):
     hosts.at_startup(EMULATOR + mistake, **NO_IPC)
     [pair] = hosts.qualify("nixl", options, "--devices", "cuda:0", "--limit-s", "8")

@@ -19,7 +19,7 @@ import pytest
 WITNESSES = Path(__file__).parent / "sglang_witness"
 LIMIT_S = 120.0
 
-pytestmark = pytest.mark.engines
+pytestmark = [pytest.mark.engines, pytest.mark.long]
 
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
