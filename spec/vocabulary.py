@@ -54,6 +54,9 @@ NOT_SERVED: Final = "not_served"
 REFUSALS: Final = (BAD_REQUEST, NOT_SERVED)
 """Why an engine has ended a request without a transfer: because of what the client sent, or of its own state."""
 
+DECLINED: Final = "declined"
+"""The cause of a request that decode never started. It is not counted as a failure."""
+
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
     "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus", "Step", "Agreed",

@@ -22,10 +22,10 @@ TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "
 OBSERVED: Final = frozenset({
     # -- attempts: ``Seen`` in prefill/attempts.py
     "aborts_last_success", "announcer_waits", "another_replica_waits", "awaits_first_request", "cannot_be_earlier",
-    "cannot_be_retry", "follows_announcer", "has_use", "is_ahead", "is_duplicate", "is_first_attempt", "is_later_use",
-    "is_of_current", "is_of_rival", "is_orphan", "is_recent", "is_superseded", "may_be_new", "may_be_numbered",
-    "names_current", "names_deleted_room", "names_rejected", "rank_drains", "request_is_idle", "room_is_busy",
-    "was_refused",
+    "cannot_be_retry", "follows_announcer", "follows_guess", "has_use", "is_ahead", "is_duplicate", "is_first_attempt",
+    "is_later_use", "is_of_current", "is_of_rival", "is_orphan", "is_recent", "is_refusal", "is_superseded",
+    "may_be_new", "may_be_numbered", "names_current", "names_deleted_room", "names_rejected", "rank_drains",
+    "request_is_idle", "room_is_busy", "was_refused",
     # -- endings: ``Seen`` in ranks/endings.py, and its subclasses
     "all_have_answered", "awaits_dp_rank", "could_harm_holder", "first_lookup_runs", "has_dummy_peer",
     "has_successor", "is_retired", "is_retry", "just_ended", "knows_peer", "lookup_runs", "peer_is_silent",
@@ -37,6 +37,9 @@ OBSERVED: Final = frozenset({
 RIVALS_MAX: Final = 64
 GUESSES_MAX: Final = 6
 """The limits of these counts. The last makes the longest wait for a newer partner 32 times ``reuse_wait_s``."""
+
+GUESSES_EXTENDED: Final = 4
+"""The count after a guess that was probably wrong. It makes the next wait 8 times ``reuse_wait_s``."""
 
 
 def observe(detail: Any, name: str) -> bool:
@@ -167,6 +170,7 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "note_disowned": lambda state, _: state._replace(disowned=True),
     "clear_unpaired": lambda state, _: state._replace(rivals=0, follows_orphan=False, disowned=False),
     "count_guess": lambda state, _: state._replace(guesses=min(GUESSES_MAX, state.guesses + 1)),
+    "extend_wait": lambda state, _: state._replace(guesses=max(GUESSES_EXTENDED, state.guesses)),
     "clear_guesses": lambda state, _: state._replace(guesses=0),
     "clear_doubts": lambda state, _: type(state)(state.state),
     "note_unplaced": lambda state, _: state._replace(unplaced=True),

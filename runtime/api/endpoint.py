@@ -57,8 +57,8 @@ from kvpoll.runtime.transports.gpu.cuda_device import selected
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Computed, NodeStarted, Pair, Stream, Violated
-from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.decode.receiver import DECLINED, Receiver
+from kvpoll.spec.vocabulary import DECLINED, Incarnation
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages, required_layers
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.prefill.sender import Sender

@@ -28,7 +28,8 @@ from kvpoll.runtime.system.threads import Defects
 from kvpoll.runtime.transports.capabilities import WAYS
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Violated
-from kvpoll.statemachine.decode.receiver import DECLINED, OTHER_PROMPT
+from kvpoll.spec.vocabulary import DECLINED
+from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
 
 MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_000, 120_000)
 """SGLang's buckets, and two more up to the longest deadline."""

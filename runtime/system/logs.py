@@ -40,7 +40,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final
 
-from kvpoll.statemachine.decode.receiver import DECLINED
+from kvpoll.spec.vocabulary import DECLINED
 
 NAME: Final = "kvpoll.runtime"
 

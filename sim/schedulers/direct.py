@@ -14,10 +14,10 @@ from typing import Any, ClassVar
 from kvpoll.sim.schedulers.blocks import BlockPool
 from kvpoll.sim.schedulers.worker import ROOM_IN_USE, Home, Job, Worker, rank_config
 from kvpoll.spec.trace import GivenUp, Pair
-from kvpoll.spec.vocabulary import NOBODY, NOT_SERVED, Incarnation, Poll
+from kvpoll.spec.vocabulary import DECLINED, NOBODY, NOT_SERVED, Incarnation, Poll
 from kvpoll.statemachine.agreement import FAILED, SUCCESS
 from kvpoll.statemachine.decisions import awaits_prefill
-from kvpoll.statemachine.decode.receiver import DECLINED, Receiver
+from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.host import Request

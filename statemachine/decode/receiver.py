@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import ClassVar, Final, Protocol, get_args
 
 from kvpoll.spec.trace import Addressed, Fenced, Pair
-from kvpoll.spec.vocabulary import Incarnation, Poll
+from kvpoll.spec.vocabulary import DECLINED, Incarnation, Poll
 from kvpoll.statemachine.decisions import fences
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.finder import Finder, PeerRank
@@ -41,9 +41,6 @@ from kvpoll.statemachine.ranks.quarantine import UNPROVEN
 from kvpoll.statemachine.ranks.rank import DRAINING, LIVE, Rank, Trigger
 
 IS_DUMMY: Final = attrgetter("dummy")
-
-DECLINED: Final = "declined"
-"""The cause of a request that decode never started. It is not counted as a failure."""
 
 OTHER_PROMPT: Final = (
     "prefill has computed another prompt: two requests had one room, its answers were mixed up, "

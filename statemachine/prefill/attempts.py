@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvpoll.spec.bounded import put_newest
-from kvpoll.spec.vocabulary import REFUSALS, Incarnation
+from kvpoll.spec.vocabulary import DECLINED, REFUSALS, Incarnation
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.machine import ABSENT, UNOWNED, Room
 from kvpoll.statemachine.prefill import room_uses
@@ -23,6 +23,9 @@ from kvpoll.statemachine.roles import Attempt
 UNUSED: Final = Attempt()
 NUMBERED: Final = Attempt("Numbered")
 FACTS: Final = {Metadata: "NewUsePublished", Abort: "NewUseAborted", KeepAlive: "NewUseWaits"}
+
+LATE_LEG_WAITS: Final = 4
+"""For how many ``reuse_wait_s`` after a guess an arrival suggests that the guess was wrong."""
 
 NO_MESSAGE: Final = KeepAlive(Incarnation(0, REFUSED, -1), "", Incarnation(0, REFUSED, -1), False)
 NO_ROOM: Final = Room(Incarnation(0, REFUSED - 1, -1), ABSENT)
@@ -277,8 +280,16 @@ class Seen:
     @property
     def is_recent(self) -> bool:
         """Was the last ``NoteTime`` less than ``reuse_wait_s`` ago?"""
+        return self._noted_within(1)
+
+    @property
+    def follows_guess(self) -> bool:
+        """Has a wait run out so recently that this may be the other leg of the attempt that it failed?"""
+        return self.attempts.states.get(self.number, UNUSED).guesses > 0 and self._noted_within(LATE_LEG_WAITS)
+
+    def _noted_within(self, waits: int) -> bool:
         age_s = self.rank.timers.clock_s() - self.attempts.noted_s.get(self.number, 0.0)
-        return age_s < self.rank.host.profile.number("reuse_wait_s")
+        return age_s < waits * self.rank.host.profile.number("reuse_wait_s")
 
     @property
     def announcer_waits(self) -> bool:
@@ -318,6 +329,11 @@ class Seen:
     def is_of_rival(self) -> bool:
         """Is the message the abort of a request that found the room in use on decode?"""
         return isinstance(self.message, Abort) and self.message.cause == "room_in_use"
+
+    @property
+    def is_refusal(self) -> bool:
+        """Is the message the abort of a request that decode's engine has declined?"""
+        return isinstance(self.message, Abort) and self.message.cause in (DECLINED, *REFUSALS)
 
     @property
     def is_ahead(self) -> bool:

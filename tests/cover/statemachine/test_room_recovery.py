@@ -88,11 +88,46 @@ def test_after_attempts_that_reached_one_side_a_retry_is_served_if_its_legs_are_
     assert [each for each, room in histories([Try(), *ON_ONE], 2) if not room.is_served(retry)] == []
 
 
-@pytest.mark.parametrize(("first", "skew_s"), [(Try("abort", None), 1.5), (Try(None, "abort"), -1.5)])
-def test_wrong_guesses_do_not_go_on_for_ever_if_one_side_is_always_late(first, skew_s):
-    room = Room()
+@pytest.mark.parametrize("late_s", [1.5, 2.5, 4.5])
+@pytest.mark.parametrize("first", ON_ONE, ids=str)
+def test_an_attempt_that_reached_one_side_costs_one_retry_at_most_if_that_side_is_always_late(first, late_s):
+    room, retry = Room(), Try(skew_s=late_s if first.prefill else -late_s)
     room.is_served(first)
-    assert [room.is_served(Try(skew_s=skew_s)) for _ in range(4)] == [False, False, True, True]
+    room.is_served(retry)
+    assert [room.is_served(retry) for _ in range(3)] == [True] * 3
+
+
+def served_after_one_rejection(idle_s, seed):
+    """Of twelve requests in a room, the first never reaches prefill. The router cancels the other leg of a failed one."""
+    requests = [{"at_s": 1 + 30 * n, "input_tokens": 512, "output_tokens": 2, "room": ROOM} for n in range(12)]
+    scenario = {
+        "format": 3,
+        "topology": {"decode": {"idle_s": idle_s}},
+        "workload": {"kind": "requests", "requests": requests},
+        "timing": {"hostile_s": 360, "probes": 0},
+        "fault": [{"kind": "prefill_rejection", "target": "R", "at_s": 0, "for_s": 5, "share": 1.0, "after_s": 0.1}],
+    }
+    return sim.run(scenario, adapter="sglang", seed=seed)
+
+
+@pytest.mark.parametrize("idle_s", [1, 2])
+def test_a_room_recovers_although_the_router_cancels_the_other_leg_of_a_wrong_guess(idle_s):
+    """Each cancellation looked like a new early abort and reset the wait, so no later request was served."""
+    for seed in range(4):
+        result = served_after_one_rejection(idle_s, seed)
+        assert result.outcome.succeeded == 10 and "L11" not in result.outcome.violations
+
+
+def test_the_wait_grows_until_it_covers_legs_that_are_further_apart():
+    assert served_after_one_rejection(8, 0).outcome.succeeded == 6
+
+
+@pytest.mark.parametrize("late_s", [-2.5, 2.5])
+def test_refusals_in_a_row_do_not_delay_the_end_of_their_late_legs(late_s):
+    room = Room()
+    for _ in range(6):
+        room.is_served(Try("serve", "decline", late_s) if late_s > 0 else Try("decline", "serve", late_s))
+    assert not room.cancelled
 
 
 @pytest.mark.parametrize("skew_s", [-0.3, 0.3])

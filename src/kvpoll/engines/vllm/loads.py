@@ -17,7 +17,7 @@ from kvpoll.engines.vllm.overtaking import Overtaking
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import Orders
 from kvpoll.spec.bounded import put_newest
-from kvpoll.statemachine.decode.receiver import DECLINED
+from kvpoll.spec.vocabulary import DECLINED
 from kvpoll.statemachine.pins import Pins
 from kvpoll.statemachine.room_choice import KNOWN_MAX, ROOM_IN_USE, RoomChoice
 

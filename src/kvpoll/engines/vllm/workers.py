@@ -18,7 +18,7 @@ from kvpoll.engines.vllm.kinds import Blocks
 from kvpoll.engines.vllm.weights import Adapter, Mark, Updates
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.aux_row import Stamp
-from kvpoll.statemachine.decode.receiver import DECLINED
+from kvpoll.spec.vocabulary import DECLINED
 from kvpoll.statemachine.pins import FailedLoads
 from kvpoll.statemachine.room_choice import ROOM_IN_USE
 
