@@ -220,7 +220,7 @@ print("not_a_cause")
 
 
 def test_troubleshooting_has_one_row_for_every_failure_cause() -> None:
-    folders = ("statemachine", "runtime", "sim", "src/kvpoll/engines")
+    folders = ("spec", "statemachine", "runtime", "sim", "src/kvpoll/engines")
     in_code = causes_in([read(path) for folder in folders for path in (ROOT / folder).rglob("*.py")])
     tables = "\n".join(read(path) for path in (ROOT / "spec").rglob("*.toml"))
     in_spec = set(re.findall(r"(?:-> \w+|\"\w+(?:, \w+)*) because (\w+)", tables)) - {"detail"}
