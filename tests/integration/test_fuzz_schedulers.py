@@ -17,6 +17,7 @@ from kvpoll.testing import fuzz
 from kvpoll.testing.fuzzing.api import configured, driver_of, replay_all
 from kvpoll.testing.fuzzing.case import Abort, Case, Engine, Fault, Request, Setup, Topology, Wait
 from kvpoll.testing.fuzzing.findings.finding import finding_of, read_case
+from kvpoll.testing.fuzzing.findings.markdown import report
 from kvpoll.testing.fuzzing.libraries import modules
 from kvpoll.testing.fuzzing.playing.runner import Runner, prepare
 from kvpoll.testing.fuzzing.system import namespace
@@ -107,6 +108,22 @@ def test_hicache_returns_an_evicted_prefix_and_its_tags_are_checked(played):
         passes = (each for each in found.events if isinstance(each, Computed) and each.incarnation.room == 7009)
         assert (found.broken, next(passes).chunk) == ([], skipped)
     assert played(LoadsOtherHostSlots, cases[1:2])[0].broken == ["S5"]
+
+
+class NeverLoads(Mooncake):
+    def make_manager(self, *arguments):
+        cache = import_module("sglang.srt.mem_cache.unified_radix_cache").UnifiedRadixCache
+        cache.load_back_threshold = property(lambda _: 1000, lambda *_: None)
+        return super().make_manager(*arguments)
+
+
+def test_a_hicache_that_never_loads_is_reported_with_the_requests_that_evict(played):
+    policies = ("prefix_cache", "hicache"), ("prefix_cache", "hicache", "write_back")
+    cases = [Case(setup=Setup(pages, options=options)) for pages, options in zip((10, 24), policies, strict=True)]
+    assert [each.broken for each in played("kvpoll", cases)] == [[], []]
+    for found, evicting in zip(played(NeverLoads, cases), (2, 4), strict=True):
+        assert "it loaded 0 of its 68 tokens instead of 64" in found.violations[0].text
+        assert report(found, "").count("which evicts") == evicting
 
 
 class IgnoresEvents(Mooncake):

@@ -19,11 +19,15 @@ class Sent(NamedTuple):
 
 
 class Missed(NamedTuple):
-    """Requests for one prompt, of which the last has missed the cache of ``side``. wait_s: between them."""
+    """Requests for one prompt, of which the last has missed the cache of ``side``. wait_s: between them.
+
+    evicting: the rooms of other requests before the last. Without any, the prefix cache was flushed instead.
+    """
 
     rooms: tuple[int, ...]
     side: str
     wait_s: float
+    evicting: tuple[int, ...] = ()
 
 
 @dataclass

@@ -13,7 +13,8 @@ MISSING: Final = "missing KV that it should have stored"
 class Promise(NamedTuple):
     """Once a prompt of ``tokens`` has been served on ``stored_by``, ``side`` loads at least ``least`` of them.
 
-    code: the connector's lookup.
+    code: the connector's lookup. evicting: the lengths of the other prompts that push it out of the engine's own pool,
+    where a flush would empty the cache too.
     """
 
     stored_by: Route
@@ -21,3 +22,4 @@ class Promise(NamedTuple):
     tokens: int
     least: int
     code: str
+    evicting: tuple[int, ...] = ()

@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvpoll.testing.fuzzing.case import Request, Route
+from msgspec.structs import replace
+
+from kvpoll.testing.fuzzing.case import Request
 from kvpoll.testing.fuzzing.checks.evidence import Missed
 from kvpoll.testing.fuzzing.checks.hits import MISSING, Promise
 from kvpoll.testing.fuzzing.playing.cluster import Job
@@ -45,21 +47,29 @@ class HitProbe:
                 node = cluster.case.topology.ranks(promise.side)[0].name
                 state = f"WAITING: it loaded {loaded} of its {promise.tokens} tokens instead of {promise.least} or more"
                 cluster.calls.breach(cluster.calls.now(node), jobs[-1], MISSING, state, promise.code)
-                cluster.evidence.missed = Missed(tuple(job.room for job in jobs), promise.side, wait_s)
+                rooms = tuple(job.room for job in jobs if job.request.shared)
+                evicting = tuple(job.room for job in jobs if not job.request.shared)
+                cluster.evidence.missed = Missed(rooms, promise.side, wait_s, evicting)
                 return
 
     def _round(self, promise: Promise, count: int, wait_s: float) -> list[Job]:
-        """The requests for one new prompt. Empty if one has failed, which other checks report."""
-        cluster, requests, first = self._cluster, self._router.requests, len(self._router.requests)
-        loaded_by: Route = "local" if promise.side == "decode" else "both"
+        """The requests of one round. Empty if one has failed, which other checks report."""
+        first = len(self._router.requests)
         self._text += 1
-        for route in (*[promise.stored_by] * count, loaded_by):
-            if requests[first:]:
-                self._run(lambda: False, wait_s)
-                cluster.command(promise.side, "flush", True)
-            room, tokens = ROOMS + len(requests), promise.tokens
-            self._router.admit(Request(room, tokens=tokens, shared=tokens, route=route, text=self._text))
-            self._run(lambda: not requests[-1].legs, cluster.case.timeout_s)
-            if cluster.is_broken or requests[-1].legs or requests[-1].cause:
+        stored = Request(tokens=promise.tokens, shared=promise.tokens, route=promise.stored_by, text=self._text)
+        for _ in range(count):
+            if not self._serve(stored):
                 return []
-        return [each.job for each in requests[first:]]
+            self._run(lambda: False, wait_s)
+            if not promise.evicting:
+                self._cluster.command(promise.side, "flush", True)
+        loaded = replace(stored, route="local" if promise.side == "decode" else "both")
+        is_served = all(map(self._serve, [*(Request(tokens=each) for each in promise.evicting), loaded]))
+        return [each.job for each in self._router.requests[first:] if is_served]
+
+    def _serve(self, request: Request) -> bool:
+        """Send a request in a new room, and wait for it. Returns whether it has succeeded."""
+        cluster, requests = self._cluster, self._router.requests
+        self._router.admit(replace(request, room=ROOMS + len(requests)))
+        self._run(lambda: not requests[-1].legs, cluster.case.timeout_s)
+        return not (cluster.is_broken or requests[-1].legs or requests[-1].cause)

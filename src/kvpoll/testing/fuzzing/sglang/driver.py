@@ -12,11 +12,13 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing.backend import BackendConformance
 from kvpoll.testing.fuzzing import architecture
 from kvpoll.testing.fuzzing.case import SIDES, Case, Engine, Node, Request, Setup, Topology
+from kvpoll.testing.fuzzing.checks.hits import Promise
 from kvpoll.testing.fuzzing.given import Given
 from kvpoll.testing.fuzzing.guidance.scope import Scope, scope_of
 from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import TRANSPORTS, EngineCluster, kvpoll_paths
 from kvpoll.testing.fuzzing.sglang import options
+from kvpoll.testing.fuzzing.sglang.promises import promises_of
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 
 TIMEOUT_TURNS: Final = 6
@@ -140,6 +142,9 @@ class SchedulerCluster(EngineCluster):
 
     def command(self, side: str, kind: str, begins: bool) -> None:
         self._front(side, 0).command(kind, begins)
+
+    def promises(self) -> list[Promise]:
+        return promises_of(self.case, self.token_limit)
 
     def held(self) -> dict[str, dict[str, int]]:
         return {name: self._entered(name).held() for name in self.kernel if name in self._ranks}
