@@ -121,6 +121,23 @@ class FreesEarly(Correct):
         return ("decode", job) not in self.aborted
 
 
+class ReportsEarly(Correct):
+    """One mistake with two symptoms: each abort breaks a rule, and only a slow transfer lands in a free page."""
+
+    polls = 0
+
+    def waits_for(self, job):
+        self.polls += (is_aborted := ("decode", job) in self.aborted)
+        return not is_aborted or self.polls % 8
+
+    def decode(self, agent, pool, job):
+        yield from super().decode(agent, pool, job)
+        if ("decode", job) in self.aborted:
+            self.calls.breach(
+                self.calls.now(), job, "reporting a load that has not ended", "FINISHED", "decode (toy.py:1)"
+            )
+
+
 class IgnoresErrors(Correct):
     def failed(self, error):
         logging.getLogger("toy").warning("ignoring %s", error)

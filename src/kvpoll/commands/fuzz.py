@@ -151,8 +151,11 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
             for finding, path in zip(report.findings, paths, strict=True):
                 for variant in finding.variants[len(variants[path]) :]:
                     variants[path].append(_save(variant, folder_to_write(path.with_suffix("")), arguments))
+                    _write_report(finding, path, arguments)
                     if not arguments.json:
-                        screen.say(f"probably the same cause as {path.name}: {variants[path][-1]}\n")
+                        more = ", ".join(each for each in variant.broken if each not in finding.broken)
+                        more = f", and it also breaks {more}" * bool(more)
+                        screen.say(f"probably the same cause as {path.name}{more}: {variants[path][-1]}\n")
             limit = "" if arguments.cases else f" of {budget_s:,.0f}"
             tell(line := f"{report.elapsed_s:,.0f}{limit} s: {_counts(report)}")
             if screen.err is None and report.elapsed_s >= printed_s + PROGRESS_S:
@@ -245,9 +248,13 @@ def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path
         count += 1
     finding.save(path, shlex.join(_target(arguments)))
     if finding.violations:
-        text = import_module("kvpoll.testing.fuzzing.findings.markdown").report(finding, shlex.join(_target(arguments)))
-        path.with_suffix(".md").write_text(text, encoding="utf-8")
+        _write_report(finding, path, arguments)
     return path
+
+
+def _write_report(finding: Finding, path: Path, arguments: argparse.Namespace) -> None:
+    text = import_module("kvpoll.testing.fuzzing.findings.markdown").report(finding, shlex.join(_target(arguments)))
+    path.with_suffix(".md").write_text(text, encoding="utf-8")
 
 
 def _as_json(finding: Finding, path: Path | None) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.testing.fuzzing.case import ROOM_BASE, Abort, Case, Fault, Request, Reset, Retry, Step, describe, node_of
 from kvpoll.testing.fuzzing.checks.evidence import Evidence, Sent
+from kvpoll.testing.fuzzing.playing.player import GRACE_S
 
 
 class Api(NamedTuple):
@@ -40,6 +41,21 @@ SGLANG: Final = Api(
 SAMPLING: Final = ("stop_token_ids",)
 """The generated fields that SGLang takes inside ``sampling_params``."""
 
+HOLDING, RESETTING = "drop", "meta l4proto tcp reject with tcp reset"
+LINK_RULES: Final = {
+    **dict.fromkeys(("transfer_slow", "message_delay"), HOLDING),
+    **dict.fromkeys(("transfer_fail", "transfer_partial", "notify_fail", "connect_fail"), RESETTING),
+}
+"""The nftables rules that come closest to a fault, if the library runs over TCP. They hit all traffic to the peer."""
+
+LINK_RESTORED: Final = "nft delete table ip fault"
+
+
+def link_command(rule: str) -> str:
+    """The command that applies one of ``LINK_RULES`` to the packets for the address PEER."""
+    chain = "add chain ip fault out { type filter hook output priority 0; }"
+    return f"nft 'add table ip fault; {chain}; add rule ip fault out ip daddr PEER {rule}'"
+
 
 def api_of(evidence: Evidence) -> Api | None:
     """The API of the engine that has run, if that was vLLM or SGLang."""
@@ -47,8 +63,8 @@ def api_of(evidence: Evidence) -> Api | None:
     return None if words is None else VLLM if "vllm" in words else SGLANG
 
 
-def steps(case: Case, evidence: Evidence, probes: frozenset[int]) -> Iterator[str]:
-    """One line for each step, and for the probe requests with these rooms."""
+def steps(case: Case, evidence: Evidence, probes: frozenset[int], repeated: frozenset[int]) -> Iterator[str]:
+    """One line for each step, and for the probe requests with these rooms. repeated: those after a failed probe."""
     api, words = api_of(evidence), describe(case)[1:]
     if api is None:
         yield from (*words, "plain requests, as a health check")
@@ -60,19 +76,24 @@ def steps(case: Case, evidence: Evidence, probes: frozenset[int]) -> Iterator[st
             found = next((each for each in sent if each.room == rooms[-1]), None)
             yield text if found is None else f"{text}: {_request(api, case, sent.pop(sent.index(found)))}"
         else:
-            yield _command(api, case, step, rooms) or text
+            yield _command(api, case, step, rooms) or text + _on_a_link(step)
             rooms += [rooms[-1 - step.back]] if isinstance(step, Retry) and step.back < len(rooms) else []
     if (missed := evidence.missed) and probes.intersection(missed.rooms):
         *storing, last = (each for each in sent if each.room in missed.rooms)
         flush = f"{missed.wait_s:g} s after its answer {api.flush} to {_server(case, missed.side)}"
+        flush = f"wait {missed.wait_s:g} s after its answer" if missed.evicting else flush
         stores = _request(api, case, storing[0], "prefill" if last.is_local else "the proxy")
         yield f"when all requests and faults have ended, {len(storing)} times: {stores}, and {flush}"
+        for each in (each for each in sent if each.room in missed.evicting):
+            yield f"request in room {each.room}, which evicts; wait for its answer: {_request(api, case, each)}"
         yield f"request in room {last.room}, which should load its prompt: {_request(api, case, last)}"
         return
     if probes:
         yield "wait until all requests and faults have ended"
         yield from [f"{api.flush} to {_server(case, 'decode')}"] * evidence.flushes_before_probes
-    yield from (f"request in room {each.room}: {_request(api, case, each)}" for each in sent if each.room in probes)
+    for each in sent:
+        yield from [f"wait {GRACE_S:g} s"] * (each.room == min(repeated, default=None))
+        yield from [f"request in room {each.room}: {_request(api, case, each)}"] * (each.room in probes)
 
 
 def _server(case: Case, side: str) -> str:
@@ -94,6 +115,15 @@ def _request(api: Api, case: Case, sent: Sent, remote: str = "the proxy") -> str
     prompt = " + ".join(f"[{token}] * {len(list(run))}" for token, run in groupby(sent.prompt))
     target = _server(case, "decode" if sent.is_local else remote)
     return f'`POST {api.generate} {{"{api.prompt}": {prompt}, {json.dumps(body, default=str)[1:]}` to {target}'
+
+
+def _on_a_link(step: Step) -> str:
+    if not isinstance(step, Fault) or step.kind not in LINK_RULES or step.part == "cache" or step.target == "bootstrap":
+        return ""
+    rule = LINK_RULES[step.kind]
+    until = f"{step.for_s:g} s into the transfer" if rule == HOLDING else "when the error is logged"
+    begin = f"`{link_command(rule)}` on {step.target}'s host, where PEER is the other server"
+    return f". Over TCP, the closest is {begin}, and `{LINK_RESTORED}` {until}"
 
 
 def _command(api: Api, case: Case, step: Step, rooms: list[int]) -> str | None:

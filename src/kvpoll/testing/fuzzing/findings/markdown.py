@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import platform
 import re
 import shlex
@@ -25,6 +26,9 @@ from kvpoll.testing.fuzzing.playing.player import PROBE_ROOMS
 LINES_MAX: Final = 100
 """An issue on GitHub holds 65,536 characters."""
 
+HEADLINE_MAX: Final = 120
+"""A longer title loses its details, which the report has too."""
+
 TITLES: Final = {
     "S1": "a transfer writes to KV memory that has been freed",
     "S3": "a request's KVPoll leaves a final state",
@@ -36,7 +40,7 @@ TITLES: Final = {
     "S12": "two requests are admitted with one bootstrap_room",
     "L1": "a request never ends",
     "L2": "a failure does not reach the other side",
-    "L4": "requests keep failing after a fault has ended",
+    "L4": "later requests keep failing",
     "L6": "a scheduler step blocks",
     "L8": "a request fails without any fault",
     "L10": "a request fails or stalls because of another one's fault",
@@ -87,7 +91,9 @@ def report(finding: Finding, backend: str) -> str:
     """The report of a finding that has violations. backend: the arguments of ``kvpoll fuzz`` that name its code."""
     evidence, is_alone = finding.evidence, finding.case.topology.alone
     deployment = describe(finding.case)[0].replace("decode alone", "one server")
-    steps = http_steps.steps(finding.case, evidence, _probes(finding))
+    healed_t = next((each.t for each in finding.events if isinstance(each, trace.Healed)), math.inf)
+    earlier = {_room(each) for each in finding.events if each.t < healed_t}
+    steps = http_steps.steps(finding.case, evidence, probes := _probes(finding), probes - earlier)
     commands = [f"# {side}\n" * (not is_alone) + _wrapped(words) for side, words in sorted(evidence.commands.items())]
     names = "D0 is the server, and R its client" if is_alone else "P0 is prefill, D0 is decode, and R is the proxy"
     case = json.dumps({"kvpoll_fuzz": FORMATS[-1], "case": msgspec.to_builtins(finding.case)})
@@ -115,6 +121,7 @@ def report(finding: Finding, backend: str) -> str:
         "Connector calls": _block("text", _timeline(finding)),
         "Traceback": _block("text", dict.fromkeys(each.traceback.rstrip() for each in evidence.raised)),
         "Warnings": _block("text", (f"{where} on {text}" for where, text in finding.logged.items())),
+        "Other symptoms, probably of the same cause": list(_other_symptoms(finding)),
         "To reproduce": [
             "In the engine's environment, with kvpoll. Add `--real-time` for the real clock and transfer library.",
             *_block("sh", [f"echo {shlex.quote(case)} > case.json", f"kvpoll fuzz {backend} --replay case.json"]),
@@ -128,29 +135,47 @@ def _probes(finding: Finding) -> frozenset[int]:
     """The rooms of the probe requests that were sent before the first violation, unless it is another request's."""
     first = finding.violations[0]
     rooms = {first.pair[0]} if first.pair else set[int]().union(*finding.evidence.left.values())
-    rooms = rooms or {_room(each) for each in finding.events if each.t <= first.t}
+    if not rooms or first.invariant == "L4":  # it is reported only for a second probe
+        rooms = {_room(each) for each in finding.events if each.t <= first.t}
     return frozenset(room for room in rooms if room >= ROOM_BASE + PROBE_ROOMS)
+
+
+def _other_symptoms(finding: Finding) -> Iterator[str]:
+    """One variant for each invariant that the finding itself does not break."""
+    shown = set(finding.broken)
+    for variant in finding.variants:
+        for each in variant.violations:
+            if each.invariant not in shown:
+                shown.add(each.invariant)
+                deployment, *steps = describe(variant.case)
+                what = f"{_title(each)}: {_inline(each.text)}"
+                yield f"- On {_node(each.node, variant.case.topology.alone)}, {what}"
+                yield f"  Deployment: {deployment.replace('decode alone', 'one server')}. Steps: {'; '.join(steps)}."
 
 
 def _headline(finding: Finding) -> str:
     """What goes wrong, where, and after what."""
     first, case = finding.violations[0], finding.case
-    what = _title(first)
+    what = broken_rule(first) or _title(first)
     code = next((each.code for each in finding.causes if each.key in symptoms(first)), None)
     if first.invariant == "S10" and (raised := re.search(r"(\w+) in (\S+ \(\S+\)):", without_line(first.text))):
         what, code = raised[1], code or raised[2]
     elif first.invariant == "R1":
         code = " and ".join(text.partition(": ")[2] for _, text in symptoms(first)[:2])
-    elif first.invariant == "S1" and (posted := re.search(r"from (\S+ \(\S+\))", without_line(first.text))):
-        code = posted[1]
+    elif first.invariant in ("S1", "L6") and (at := re.search(r"(?:from|for) (\S+ \(\S+\))", without_line(first.text))):
+        code = at[1]
     side = "" if case.topology.alone else {"P": " on prefill", "D": " on decode"}.get(first.node[0], "")
     has = " ".join(f"{each};" for each in ingredients(case))
     triggers = [name for pattern, name in TRIGGERS.items() if re.search(pattern, has)]
+    triggers = [each for each in triggers if each != "a delay"] or triggers  # beside another, it only widens the race
     after = " after " + " and ".join(triggers[:2]) if triggers else ""
     after = " after a preemption" if finding.follows_preemption else after
     fields = sorted({name for step in case.steps for name in getattr(step, "fields", ())})
     needs = " and ".join([*case.setup.options, *fields]) * finding.is_shrunk
-    return what + f" in {code}" * bool(code) + side + after + f", with {needs}" * bool(needs)
+    place, options = f" in {code}" * bool(code), f", with {needs}" * bool(needs)
+    function = re.sub(r" \(\S+\)", "", place)
+    titles = [what + where + side + after + more for where, more in ((place, options), (function, options))]
+    return next((each for each in titles if len(each) <= HEADLINE_MAX), what + function + side + after)
 
 
 def _title(violated: trace.Violated) -> str:

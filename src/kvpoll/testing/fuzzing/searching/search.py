@@ -275,6 +275,9 @@ class Search:
         finding.is_shrunk, finding.is_repeatable = is_shrunk, is_repeatable
         finding.found_s, finding.found_cpu_s = report.elapsed_s, report.cpu_s
         own = next(each for each in finding.causes if each.key == suspect.cause.key)
+        # A symptom that needs an earlier violation belongs to that one's finding, if its place in the code is known.
+        roots = [each for each in finding.causes if not each.follows]
+        roots = roots if is_shrunk and all(each.code or each.names_its_place for each in roots) else []
         for first, main in zip(report.findings, self._main, strict=True) if is_repeatable else ():
             # A case is minimal only for its main symptom. Another one that also shows with less has its own cause.
             causes = [each for each in first.causes if each.key == main.key or not {*own.needs} < {*each.needs}]
@@ -284,7 +287,9 @@ class Search:
                 first.causes += (own,)
                 return finding
             is_worse = SEVERITY.get(own.invariant) == max(SEVERITY.values()) and own.invariant not in first.broken
-            if not is_worse and any(one.shares_trigger(other) for one in first.causes for other in finding.causes):
+            shares = any(one.shares_trigger(other) for one in first.causes for other in finding.causes)
+            is_effect = own.follows and bool(roots) and all(any(map(each.is_same, first.causes)) for each in roots)
+            if is_effect or (shares and not is_worse):
                 first.variants.append(finding)
                 first.causes += finding.causes
                 return finding
