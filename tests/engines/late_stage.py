@@ -4,18 +4,19 @@ from typing import Any
 
 import probed_sender  # noqa: F401
 
+from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.hosting.writes import Writes
-from kvpoll.statemachine.prefill.sender import Sender
 
 LATE, BROKEN = range(7000, 7100), range(7100, 7200)
-admit, post = Sender._open, Writes.post
+admit, post = RankClient._begin, Writes.post
 
 
-def admit_late(self: Sender, entry: Any) -> None:
-    if self.config.pp and entry.incarnation.room in LATE:
-        self.host.after(0.5, admit, self, entry)
+def admit_late(self: RankClient, transfer: Any, *rest: Any) -> None:
+    """The whole admission is late, because a rank chooses the attempt and opens the room in one step."""
+    if self.rank.role == "sender" and self.rank.config.pp and transfer.pair[0] in LATE:
+        self.rank.host.after(0.5, admit, self, transfer, *rest)
     else:
-        admit(self, entry)
+        admit(self, transfer, *rest)
 
 
 def post_or_fail(self: Writes, writer: Any, own: Any, *rest: Any) -> None:
@@ -24,4 +25,4 @@ def post_or_fail(self: Writes, writer: Any, own: Any, *rest: Any) -> None:
     post(self, writer, own, *rest)
 
 
-Sender._open, Writes.post = admit_late, post_or_fail
+RankClient._begin, Writes.post = admit_late, post_or_fail
