@@ -287,13 +287,16 @@ class Incident:
         await asyncio.gather(*(ask(number, *size) for number, size in enumerate(asked)))
         meetings = [trigger for trigger in self._awaited if trigger["event"] in ("Requested", "Answered")]
         fresh = {trigger["node"] for trigger in meetings}  # these must not have met the others yet
-        if "B0" in self.injector.down_from_the_start():
+        if is_unlisted := "B0" in self.injector.down_from_the_start():
             self.servers[0].stop()
             fresh.add("P0")
         for engine in map(self.engine, fresh):
             engine.crash()  # type: ignore[union-attr]
             engine.start()  # type: ignore[union-attr]
-        if fresh:
+        if is_unlisted:  # prefill is ready only once it has registered
+            await asyncio.to_thread(self.pair.prefill.wait_live)
+            await asyncio.to_thread(self.pair.decode.wait_ready)
+        elif fresh:
             await asyncio.to_thread(self.pair.wait_ready)
         else:
             await self.pair.answer(prompt(*PROBE), 1)

@@ -148,8 +148,15 @@ class Server(ABC):
 
     def wait_ready(self, tell: Tell = lambda text: None) -> None:
         """Block until the server is healthy. Raises RuntimeError with the end of its log if it exits or times out."""
+        self._wait(self.is_ready, tell)
+
+    def wait_live(self) -> None:
+        """``wait_ready`` for a server that cannot become ready, such as a prefill whose bootstrap server is down."""
+        self._wait(self.is_live, lambda text: None)
+
+    def _wait(self, has_started: Callable[[], bool], tell: Tell) -> None:
         begun = time.monotonic()
-        while not self.is_ready():
+        while not has_started():
             taken_s = time.monotonic() - begun
             if any(each.has_ended() for each in (self, *self.nodes)) or taken_s > START_S:
                 lines = self.log.read_text(errors="replace").splitlines()
@@ -157,15 +164,19 @@ class Server(ABC):
             tell(f"{self.name} starts, {taken_s:.0f} s")
             time.sleep(0.5)
 
+    def is_live(self) -> bool:
+        """Whether ``/health`` succeeds."""
+        return self._status("health") == HTTPStatus.OK
+
     def is_ready(self) -> bool:
         """Whether ``/health`` succeeds, and ``/ready`` too if the server has that route."""
+        return self.is_live() and self._status("ready") not in (None, HTTPStatus.SERVICE_UNAVAILABLE)
+
+    def _status(self, route: str) -> int | None:
         try:
-            is_live = requests.get(f"{self.url}/health", timeout=5).ok
-            return (
-                is_live and requests.get(f"{self.url}/ready", timeout=5).status_code != HTTPStatus.SERVICE_UNAVAILABLE
-            )
+            return requests.get(f"{self.url}/{route}", timeout=5).status_code
         except requests.RequestException:
-            return False
+            return None
 
     async def post(self, route: str, body: Mapping[str, Any]) -> Any:
         """POST a JSON body, and return the JSON response. Cancelling closes the connection. Raises Refused."""
