@@ -17,6 +17,9 @@ SELECTED: Final = 32
 INDEX_BYTES: Final = 128
 """The key of one token. A page of the index pool holds the keys of its tokens, and then their scales."""
 
+FIRST_LAYER_FROM: Final = "full_attention_layer_id_mapping"
+"""The backend asks for the first key of this attribute instead of layer 0, if the pool has it."""
+
 
 class _Layer(NamedTuple):
     """What is the same for all requests of a call. keys, values: [slots, KV heads, dim]. sinks: [heads] or None."""
@@ -39,10 +42,26 @@ def install(is_sparse: bool) -> None:
         setattr(torch.ops.sgl_kernel, f"{name}_attention_cpu", None)
         setattr(Backend, f"forward_{name}", _with_operator(getattr(Backend, f"forward_{name}"), name, operator))
     Backend.forward_extend = _over_cp_ranks(Backend.forward_extend)
+    Backend.__init__ = _on_any_stage(Backend.__init__)
     vars(torch.cuda).update(synchronize=lambda device=None: None, current_stream=lambda device=None: None)
     if is_sparse:
         torch.cuda.get_device_capability = lambda device=None: (9, 0)  # SGLang derives DSA's settings from it
         import_module("sglang.srt.layers.attention.dsa.dsa_indexer").Indexer.forward = _index
+
+
+def _on_any_stage(start: Any) -> Any:
+    """Before SGLang 1.0, the backend reads the head size from layer 0, which a later stage's window pool lacks."""
+
+    def started(backend: Any, runner: Any, *rest: Any, **more: Any) -> None:
+        pool = runner.token_to_kv_pool
+        lacks_it = 0 not in getattr(pool, "layers_mapping", (0,)) and not hasattr(pool, FIRST_LAYER_FROM)
+        if lacks_it:
+            setattr(pool, FIRST_LAYER_FROM, pool.layers_mapping)
+        start(backend, runner, *rest, **more)
+        if lacks_it:
+            delattr(pool, FIRST_LAYER_FROM)
+
+    return started
 
 
 def _with_operator(forward: Any, name: str, operator: Any) -> Any:
