@@ -305,8 +305,11 @@ class Incident:
         return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, 32)
 
     def _rid(self, rid: str) -> str:
-        """The engine's id for a request. It is unique, since the engine may remember those of an earlier incident."""
-        return f"{self._nonce:x}-{rid}"
+        """The engine's id for a request. It is unique, since the engine may remember those of an earlier incident.
+
+        No id begins with another, because SGLang aborts by prefix.
+        """
+        return f"{rid}-{self._nonce:08x}"
 
     def _prompt(self, length: int, number: int) -> Tokens:
         """A prompt that no earlier incident has left in a prefix cache."""
