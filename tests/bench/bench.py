@@ -36,6 +36,7 @@ from transfers import transfers
 
 from kvpoll.commands.options import counted, open_to_write
 from kvpoll.commands.screen import HOLDS, Screen, plural
+from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput, nearest
 
 PARTS: Final[dict[str, Callable[[Rounds], Iterator[Row]]]] = {
@@ -122,7 +123,7 @@ def machine() -> str:
     lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     processor = next((line.partition(": ")[2] for line in lines if line.startswith("model name")), platform.machine())
     cores = plural(len(os.sched_getaffinity(0)), "core")
-    return f"{processor} ({cores}), {platform.python_implementation()} {platform.python_version()}"
+    return f"{processor} ({cores}), {platform.python_implementation()} {platform.python_version()}, kvpoll {RELEASE}"
 
 
 def save(found: dict[str, Part]) -> None:
