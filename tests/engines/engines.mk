@@ -1,6 +1,6 @@
 # The environments of the real engines and transfer libraries, and the targets that use them. The Makefile includes this file.
 
-.PHONY: engines backends recall upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest check-newest test-dynamo incidents soak-hosts test-rdma test-gpu
+.PHONY: engines backends recall upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest check-newest test-dynamo incidents incidents-vllm incidents-sglang soak-hosts test-rdma test-gpu
 
 # Two real vLLM servers on the CPU, in their own environment. The image and audio packages that pip pulls in are built
 # for another torch and keep vLLM from starting, so they are removed.
@@ -201,12 +201,17 @@ recall: $(FULL_STAMP) $(SGLANG)/.installed $(VLLM)/.installed
 test-upstream: $(SGLANG)/releases/0.5.11/.unpacked $(SGLANG)/releases/0.5.12/.unpacked
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest -m engines tests/upstream $(ARGS)
 
-incidents: $(VLLM)/nixl/.unpacked $(SGLANG)/.installed $(FULL_STAMP) day
-	@for connector in kvpoll nixl; do PYTHONPATH='$(abspath $(VLLM))/nixl' \
-	    $(ALONE) $(VLLM)/bin/python tests/engines/incidents.py vllm $$connector reports/engines.json $(ARGS) || exit 1; done
-	@for connector in kvpoll mooncake; do \
-	    $(ALONE) $(SGLANG)/bin/python tests/engines/incidents.py sglang $$connector reports/engines.json $(ARGS) || exit 1; done
+# With make -j2, the engines run at the same time. INCIDENTS_OF=vllm selects one, and ARGS names incidents.
+INCIDENTS_OF ?= vllm sglang
+incidents: $(INCIDENTS_OF:%=incidents-%) $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.pages.engines reports
+
+incidents-vllm: BUILT_IN = nixl
+incidents-sglang: BUILT_IN = mooncake
+incidents-vllm: $(VLLM)/nixl/.unpacked
+incidents-vllm incidents-sglang: incidents-%: .venv-%/.installed
+	@for connector in kvpoll $(BUILT_IN); do PYTHONPATH="$$PWD/.venv-$*/nixl" \
+	    $(ALONE) .venv-$*/bin/python tests/engines/incidents.py $* $$connector reports/engines.json $(ARGS) || exit 1; done
 
 # $(call IN_DAY,vllm) runs Python in an engine's environment, with its router and its built-in connector.
 .PHONY: day test-day

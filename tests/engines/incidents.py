@@ -9,6 +9,7 @@ are not used for the next. The servers' logs are kept in ``out/incidents``.
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import platform
@@ -22,6 +23,7 @@ from typing import Any
 from kvpoll.commands.engine import serving, stage
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.sim.inputs.scenario import names_available
+from kvpoll.spec import RELEASE
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.incident import Result
 
@@ -51,15 +53,16 @@ def measure(engine: str, connector: str, names: list[str], keep: Any) -> None:
 
 def main(engine: str, connector: str, path: Path, names: list[str]) -> None:
     """Measure, and write the file after each."""
-    known = json.loads(path.read_text()) if path.exists() else {"machine": {}, "cells": []}
 
     def keep(name: str, result: Result | None, why: str | None) -> None:
         place = {"scenario": name, "engine": engine, "connector": connector}
         cell = {**place, "why_not": why} if result is None else {**asdict(result), "problems": result.problems}
-        known["cells"] = [each for each in known["cells"] if not place.items() <= each.items()] + [cell]
-        known["machine"] = {"python": platform.python_version(), "cores": len(os.sched_getaffinity(0))}
-        lines = ",\n".join(map(json.dumps, known["cells"]))
-        path.write_text(f'{{"machine": {json.dumps(known["machine"])}, "cells": [\n{lines}\n]}}\n')
+        machine = {"python": platform.python_version(), "cores": len(os.sched_getaffinity(0)), "kvpoll": RELEASE}
+        with path.open("a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)  # the other engine may be writing
+            known = json.loads(path.read_text() or '{"cells": []}')["cells"]
+            lines = ",\n".join(map(json.dumps, [*(each for each in known if not place.items() <= each.items()), cell]))
+            path.write_text(f'{{"machine": {json.dumps(machine)}, "cells": [\n{lines}\n]}}\n')
 
     measure(engine, connector, names or names_available("engines"), keep)
 
