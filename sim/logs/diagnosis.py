@@ -23,7 +23,8 @@ from kvpoll.sim.logs.errors import (
 )
 from kvpoll.sim.logs.history import DEADLY, REAL, TRACEBACK_LINES, Log, Sighting
 from kvpoll.sim.logs.messages import LogMessage, Pattern, family_of, known_messages, patterns
-from kvpoll.sim.logs.reading import COLOUR, CONTAINER, LogFile, unwrapped
+from kvpoll.sim.logs.reading import COLOUR, LogFile, container_of
+from kvpoll.sim.logs.records import unwrapped
 from kvpoll.sim.logs.search import Anchor, Search
 from kvpoll.sim.outcomes.catalogue import Race
 
@@ -84,7 +85,13 @@ class Diagnosis:
             by_anchor.setdefault(each.parts, []).append(each)
 
         def relevant(line: str, anchors: list[Anchor]) -> list[Anchor]:
-            return [each for each in anchors if by_anchor[each]] if is_chatter(line) else anchors
+            if is_chatter(line):
+                return [each for each in anchors if by_anchor[each]]
+            text = unwrapped(line)
+            is_served, lowered = any(stage_in(each) == "served" for each in (line, *text.splitlines())), text.lower()
+            return [
+                each for each in anchors if by_anchor[each] or (is_served if each in SERVED else each[0] in lowered)
+            ]
 
         self.files.append(file := LogFile(name))
         self._review(has_transfer_failed=True)  # the new file may show one
@@ -128,11 +135,11 @@ class Diagnosis:
 
     def _log_of(self, name: str, line: str) -> tuple[Log, str]:
         """The log to which a line of this file belongs, and the line without its container's prefix."""
-        prefix = CONTAINER.match(line) if len(self._logs) < PROCESSES_MAX else None
-        key = name, printable(prefix[1] or prefix[2]) if prefix else ""
+        container, line = container_of(line) if len(self._logs) < PROCESSES_MAX else ("", line)
+        key = name, printable(container)
         if key not in self._logs:
             self._logs[key] = Log(*key)
-        return self._logs[key], line[prefix.end() :] if prefix else line
+        return self._logs[key], line
 
     def _add(self, line: str, log: Log, number: int, possible: Iterable[Pattern]) -> None:
         if is_routine(line):

@@ -21,7 +21,7 @@ ANCHORS: Final = (
 )  # fmt: skip
 """Each line that matters here contains one of these in lower case."""
 
-SERVED: Final = (("post /", " ok"), ("request completed", "success"))
+SERVED: Final = (("post ", " ok"), ("request completed", "success"))
 """The same for a line that reports a successful request."""
 
 CHARACTERS_MAX: Final = 400

@@ -1,4 +1,4 @@
-"""Streams a log in blocks, and yields the lines that contain certain texts, without colour codes and JSON wrapping."""
+"""Streams a log in blocks, and yields the lines that contain certain texts, without colour codes."""
 
 from __future__ import annotations
 
@@ -6,15 +6,14 @@ import codecs
 import contextlib
 import gzip
 import io
-import json
 import re
 import sys
 import zlib
 from collections.abc import Callable, Collection, Iterator
-from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
+from kvpoll.sim.logs.exports import oldest_first, one_record_per_line
 from kvpoll.sim.logs.search import COLOUR as COLOUR
 from kvpoll.sim.logs.search import Anchor, Search, plain
 from kvpoll.spec.source import BadInput
@@ -28,11 +27,8 @@ OTHER_ARCHIVES: Final = (b"PK\x03\x04", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9
 CONTAINER: Final = re.compile(r"\[pod/(\S+)\] |([a-z][\w.-]*) +\| ")
 """The prefixes of ``kubectl logs --prefix`` and ``docker compose logs``."""
 
-OWN_RECORD: Final = frozenset({"levelname", "logger", "target", "caller", "lineno"})
-"""Keys of a record that the program itself has written. A collector's level only says which stream a line came from."""
-
-_OWN_FORM: Final = re.compile(r"\W|\d|[A-Z]{4}|[EFIW]\d{4}|[\w.]+(?:Error|Exception)\b|Exception|Traceback|Fatal|Segm")
-"""The start of a line that has a prefix of its own, or belongs to a traceback or a crash."""
+POD: Final = re.compile(r'"(?:pod_name|PodName|logStreamName|CONTAINER_NAME)": ?"([^"]+)"')
+"""The same in a collector's JSON record."""
 
 
 class LogFile:
@@ -50,22 +46,21 @@ class LogFile:
         frequent: of consecutive hits with only one of these anchors, the last is enough. advance: is told how many
         bytes of the file have been read. Raises BadInput.
         """
-        is_line_open, alone = False, [[each] for each in frequent]
-        for block in self._blocks(advance):
+        is_line_open = False
+        for block in oldest_first(self._blocks(advance)):
             is_line_open, block = not block.endswith(b"\n"), block.removesuffix(b"\n")
             lines = block.split(b"\n")
-            pairs = pairwise([*search.hits(block, lines).items(), (-1, [])])
-            hits = {index: own for (index, own), (_, following) in pairs if own != following or own not in alone}
+            hits = _without_repeats(search.hits(block, lines), lines, frequent)
             near = {index + step for index in (-1, *hits, len(lines)) for step in (-1, 0, 1)}
             for index in sorted(each for each in near if 0 <= each < len(lines)):
-                yield self.lines + index + 1, plain(lines[index]).decode(errors="replace"), hits.get(index, [])
+                yield self.lines + index + 1, _text(lines[index]), hits.get(index, [])
             self.lines += len(lines) - is_line_open
         self.lines += is_line_open
 
     def _blocks(self, advance: Callable[[int], None]) -> Iterator[bytes]:
         """Whole lines in UTF-8."""
         rest = b""
-        for data in self._data(advance):
+        for data in one_record_per_line(self._data(advance)):
             rest += data
             if b"\n" not in rest:
                 rest = rest[:-1].replace(b"\r", b"\n") + rest[-1:]
@@ -111,36 +106,26 @@ def is_binary(path: Path) -> bool:
     return False
 
 
-def unwrapped(line: str) -> str:
-    """A line in which a JSON object is replaced by its strings, one per line. Log collectors nest such objects."""
-    line = line.replace("WARN dynamo_run::subprocess:", "")  # Dynamo passes on all of an engine's lines as warnings
-    found = re.search(r'\{\s*"', line)
-    if found and not re.search(r"INFO|DEBUG|WARN|ERROR|Error|obj=", line[: found.start()]):  # or a message quotes it
-        with contextlib.suppress(ValueError, RecursionError):
-            value, end = json.JSONDecoder(strict=False).raw_decode(line, found.start())
-            return "\n".join([line[: found.start()], *_strings(value), line[end:]])
-    if escape := re.search(r"most recent call last\):(\\n|#012)", line):
-        return line.replace(escape[1], "\n")
-    if "most recent call last" in line and line.count("ERROR ") > 1:  # a pasted traceback without its line breaks
-        return re.sub(r"(?<!\d\)) (?=(?:\([^()]{1,80}\) )?ERROR \d\d-\d\d )", "\n", line)
-    return line
+def container_of(line: str) -> tuple[str, str]:
+    """The pod or container that a line names as its source, or "", and the line without that prefix."""
+    if prefix := CONTAINER.match(line):
+        return prefix[1] or prefix[2], line[prefix.end() :]
+    pod = POD.search(line) if line.startswith("{") else None
+    return pod[1] if pod else "", line
 
 
-def _strings(value: Any) -> Iterator[str]:
-    """The strings in a JSON value. A log record's time comes first, and its level stands before its message."""
-    if isinstance(value, str):
-        yield unwrapped(value)
-    elif isinstance(value, list):
-        for each in value:
-            yield from _strings(each)
-    elif isinstance(value, dict):
-        level = str(value.get("levelname") or value.get("level") or "").upper()
-        for key in sorted(value, key=lambda key: "time" not in key and key != "ts"):
-            is_message = key in ("message", "msg") or (key == "exc_info" and level.startswith("WARN"))
-            for text in _strings(value[key]):
-                for line in text.splitlines():
-                    is_own = not OWN_RECORD.isdisjoint(value) and not (level == "INFO" and _OWN_FORM.match(line))
-                    has_level = is_own or (
-                        level.startswith("WARN") and (key == "exc_info" or not _OWN_FORM.match(line))
-                    )
-                    yield f"[{level}] {line}" if level and is_message and has_level else line
+def _text(line: bytes) -> str:
+    return plain(line).decode(errors="replace")
+
+
+def _without_repeats(
+    hits: dict[int, list[Anchor]], lines: list[bytes], frequent: Collection[Anchor]
+) -> dict[int, list[Anchor]]:
+    """Of a container's consecutive hits with only one frequent anchor, keep the last."""
+    is_shared = any(container_of(_text(each))[0] for each in (lines[0], lines[-1]))
+    kept, following, alone = {}, dict[str, list[Anchor]](), [[each] for each in frequent]
+    for index, own in reversed(hits.items()):
+        container = container_of(_text(lines[index]))[0] if is_shared else ""
+        if own != following.get(container) or own not in alone:
+            kept[index] = following[container] = own
+    return kept
