@@ -22,7 +22,10 @@ VALUE_CHARACTERS_MAX: Final = 1 << 22
 
 BATCH: Final = 500
 
-_START: Final = re.compile(r'\s*(?:\[\s*){0,8}[\[{]\s*"')
+_START: Final = r'(?:\[\s*){0,8}[\[{]\s*"'
+_TITLE: Final = re.compile(rf"(?:.*\n){{0,5}}?\s*(?={_START})".encode())
+"""What may precede a document, such as the command that has printed it."""
+
 _MEMBER: Final = re.compile(r'(?:[\[{]\s*){0,9}["\]}]')
 _BETWEEN: Final = re.compile(r'(?:[\s,\]}]+|"[^"\n]{0,200}"\s*:\s*[\w.+-]*)*')
 """Punctuation, keys, and their numbers and constants."""
@@ -34,27 +37,28 @@ _TIME: Final = re.compile(rb'(?im)^\{.*?"(?:@?timestamp|_?time|ts|TimeGenerated)
 def one_record_per_line(data: Iterator[bytes]) -> Iterator[bytes]:
     """Split a JSON document into its records. data: pieces of a file in UTF-8; the first decides whether it is one."""
     head = next(data, b"").removeprefix(codecs.BOM_UTF8)
-    data = itertools.chain([head], data)
-    if not _is_document(head.decode(errors="replace")):
-        yield from data
+    title = _TITLE.match(head)
+    if title is None or not _is_document(head[title.end() :].decode(errors="replace")):
+        yield from itertools.chain([head], data)
         return
-    lines = _lines(codecs.iterdecode(data, "utf-8", errors="replace"))
+    lines = _lines(codecs.iterdecode(itertools.chain([head], data), "utf-8", errors="replace"))
     while batch := list(itertools.islice(lines, BATCH)):
         yield "\n".join([*batch, ""]).encode(errors="replace")
 
 
 def _is_document(head: str) -> bool:
     """False for JSON Lines, and for a text log that only begins with JSON, such as its settings."""
-    if not _START.match(head := head.lstrip()):
-        return False
     try:
         value, end = json.JSONDecoder().raw_decode(head)
-        is_one_line = "\n" not in head[:end] and list(_records(value)) == [value]
+        records = list(_records(value))
     except RecursionError:
         return False
     except json.JSONDecodeError as error:
         return "\n" not in head[error.pos :].rstrip()  # it is valid as far as it goes
-    return not is_one_line and (not head[end:].strip(" \t\r\n[{") or _START.match(head, end) is not None)
+    if "\n" not in head[:end] and records == [value]:
+        return False
+    has_messages = any(map(message_keys, records)) and "{" in head[:end]
+    return has_messages or re.match(rf"\s*(?:$|{_START})", head[end:]) is not None
 
 
 def _lines(pieces: Iterator[str]) -> Iterator[str]:
@@ -114,9 +118,10 @@ def oldest_first(blocks: Iterator[bytes]) -> Iterator[bytes]:
     """Reverse blocks of JSON lines, through a temporary file, if the times in the first one fall. Raises BadInput."""
     head = next(blocks, b"")
     blocks = filter(None, itertools.chain([head], blocks))
-    times = [time for time, _ in itertools.groupby(_TIME.findall(head))]
+    dated = _TIME.findall(head)
+    times = [time for time, _ in itertools.groupby(dated)]
     falls = sum(earlier > later for earlier, later in itertools.pairwise(times))
-    if not head.startswith(b"{") or falls <= 0.9 * max(1, len(times) - 1):
+    if 2 * len(dated) < head.count(b"\n") or falls <= 0.9 * max(1, len(times) - 1):
         yield from blocks
         return
     try:

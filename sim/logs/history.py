@@ -31,6 +31,7 @@ class Sighting:
 
     last_line: of its last occurrence. until_s: the first time that the log shows from there on, or 0.
     has_consequence: a transfer or a process has failed soon after it. is_outlived: see ``Log.review``.
+    precedes_restart: its process never worked again, so a later success is another's.
     """
 
     error: Error
@@ -42,6 +43,7 @@ class Sighting:
     until_s: int = 0
     has_consequence: bool = False
     is_outlived: bool = False
+    precedes_restart: bool = False
 
     @property
     def place(self) -> str:
@@ -109,7 +111,15 @@ class Log:
             self.stopping_s = None if self.errors(*DEADLY) else self.scanner.time_s
         elif stage:
             self.stopping_s = None
+        if stage == "launched" and self.worked_line:
+            self._restarted()
         return self.started(line) if stage == "ready" and self.ready_line is None else []
+
+    def _restarted(self) -> None:
+        """Mark the exceptions that may have ended the previous process. Every start repeats those of the first one."""
+        usual = self.seen.get("survived", {})
+        for key, each in self.seen.get("error", {}).items():
+            each.precedes_restart |= bool(each.error.frame) and each.line > self.worked_line and key not in usual
 
     def is_of_shutdown(self, error: Error) -> bool:
         """Whether an error is a usual part of a shutdown. A failed startup stops its processes before it reports."""
@@ -141,7 +151,7 @@ class Log:
             for each in own.values()
         ]
         for each in lesser:
-            each.is_outlived = not has_transfer_failed and each.last_line < until
+            each.is_outlived = not (has_transfer_failed or each.precedes_restart) and each.last_line < until
         return [each for each in lesser if each.is_outlived]
 
     def started(self, line: int) -> list[Sighting]:

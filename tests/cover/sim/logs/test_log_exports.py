@@ -41,6 +41,7 @@ FORMS = {
     "an unknown key": lambda lines: json.dumps(records(lines, "entry"), indent=1),
     "indented records": lambda lines: series(records(lines), indent=2).replace("\n", "\r\n"),
     "gcloud": lambda lines: json.dumps(records(lines, "textPayload", severity="ERROR", labels=LABELS)[::-1], indent=2),
+    "after its command": lambda lines: f"```\n$ gcloud logging read\n{FORMS['gcloud'](lines)}\n",
     "CloudWatch": lambda lines: json.dumps({"events": records(lines), "nextForwardToken": "f/1"}, indent=4),
     "Elasticsearch": lambda lines: json.dumps({"took": 1, "hits": {"hits": [{"_source": each} for each in records(lines)]}}),
     "Loki": lambda lines: json.dumps({"data": {"result": [{"values": [[str(10**18 + at), line] for at, line in enumerate(lines)][::-1]}]}}),

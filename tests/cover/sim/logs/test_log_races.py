@@ -241,6 +241,14 @@ def test_a_requested_shutdown_or_a_later_success_makes_an_error_harmless(listed,
         assert ("No known transfer error" in listed("a")) == bool(line)
 
 
+@pytest.mark.parametrize("between", ["", SERVED])
+def test_a_success_after_a_restart_does_not_excuse_the_last_exception_before_it(listed, between):
+    optional = (HEADER, DEATH[1], "ImportError: no plugin")
+    life = at("10:00", *optional, "server_args=()", "Application startup complete.") + SERVED
+    Path("a").write_text(life + at("10:00", HEADER, *DEATH[1:]) + between + life)
+    assert [each["text"] for each in listed("a", "--json")["first_errors"]] == ["KeyError: 3"] * (not between)
+
+
 def test_a_fault_that_the_server_has_outlived_counts_if_a_transfer_fails_in_any_log(listed):
     fault = "E0102 10:00:00.1 7 r.cpp:2] Failed to register memory 0x1: Bad address [14]\n"
     Path("a").write_text(f"{fault}Application startup complete.\n{SERVED}")
