@@ -2,6 +2,7 @@
 
 import json
 import sys
+from types import SimpleNamespace
 
 import pytest
 from toy_engines import Correct
@@ -12,6 +13,9 @@ from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz
 from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Setup, Wait, ingredients
 from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
+from kvpoll.testing.fuzzing.guidance.coverage import Coverage
+from kvpoll.testing.fuzzing.guidance.scope import Scope
+from kvpoll.testing.fuzzing.guidance.tracer import Moment
 
 NAME = f"{sys.modules[LeaksInOneStep.__module__].__file__}:LeaksInOneStep"
 FAILS = Fault("transfer_fail", "decode", 0.0), Request()
@@ -43,6 +47,15 @@ def test_the_summary_lists_what_never_ran_and_a_stored_case_runs_first(tmp_path,
 
     assert "recompute" in never_ran(Case(steps=(Request(),)))
     assert never_ran(Case(steps=FAILS)) == ["LeaksInOneStep.held:", "unused", "LeaksInOneStep:", "shut_down"]
+
+
+def test_unused_modules_of_a_package_are_listed_after_the_connector(tmp_path):
+    files = [tmp_path / name for name in ("admin.py", "connector.py")]
+    for each in files:
+        each.write_text("def load():\n    return 1\ndef save():\n    return 2\n")
+    coverage = Coverage(SimpleNamespace(files=map(str, files), scope=Scope(connector=(str(tmp_path),)), untraced=()))
+    coverage.add([Moment(0, points=((str(files[1]), 2),))])
+    assert list(coverage.never_ran().items()) == [("connector.py", ["save"]), ("admin.py", ["load", "save"])]
 
 
 def test_a_corpus_loses_only_cases_that_have_run_and_add_nothing(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import os
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
@@ -24,6 +25,7 @@ class Coverage:
         self.branches, self.functions = {"connector": 0, "scheduler": 0}, 0
         self._tracer, self._seen = tracer, set[Point]()
         self._left: dict[str, list[_Function]] = {}
+        self._lines_run = Counter[str]()
         for file in tracer.files:
             if file.startswith(tracer.scope.connector):
                 self._read(file)
@@ -37,14 +39,20 @@ class Coverage:
             if isinstance(where, tuple):
                 self.branches["connector" if is_own else "scheduler"] += 1
             elif is_own:
+                self._lines_run[file] += 1
                 self._left[file] = [each for each in self._read(file) if where not in each.lines]
         return bool(new)
 
     def never_ran(self) -> dict[str, list[str]]:
-        """The names of those functions, by the path of their file from the connector's folder."""
+        """The names of those functions, by the path of their file from the connector's folder.
+
+        The files of which most has run come first, because a large package imports many that the connector never uses.
+        """
         folder = os.path.commonpath([Path(each).resolve().parent for each in self._left] or [Path()])
-        left = {os.path.relpath(Path(file).resolve(), folder): each for file, each in self._left.items() if each}
-        return {file: [each.name for each in left[file]] for file in sorted(left)}
+        files = sorted(filter(self._left.get, self._left), key=lambda file: (-self._lines_run[file], file))
+        return {
+            os.path.relpath(Path(file).resolve(), folder): [each.name for each in self._left[file]] for file in files
+        }
 
     def _read(self, file: str) -> list[_Function]:
         if file not in self._left:
