@@ -118,14 +118,19 @@ def _text(line: bytes) -> str:
     return plain(line).decode(errors="replace")
 
 
+def _container(line: bytes) -> str:
+    """The source of a raw line. Removing colour codes is slow, and rarely needed."""
+    return container_of(line.decode(errors="replace"))[0] or container_of(_text(line))[0]
+
+
 def _without_repeats(
     hits: dict[int, list[Anchor]], lines: list[bytes], frequent: Collection[Anchor]
 ) -> dict[int, list[Anchor]]:
     """Of a container's consecutive hits with only one frequent anchor, keep the last."""
-    is_shared = any(container_of(_text(each))[0] for each in (lines[0], lines[-1]))
+    is_shared = any(_container(each) for each in (lines[0], lines[-1]))
     kept, following, alone = {}, dict[str, list[Anchor]](), [[each] for each in frequent]
     for index, own in reversed(hits.items()):
-        container = container_of(_text(lines[index]))[0] if is_shared else ""
+        container = _container(lines[index]) if is_shared else ""
         if own != following.get(container) or own not in alone:
             kept[index] = following[container] = own
     return kept
