@@ -91,10 +91,11 @@ test-isolation: $(SGLANG)/.installed $(VLLM)/nixl/.unpacked $(VLLM)/mooncake/.un
 	@PYTHONPATH='$(abspath $(VLLM))/nixl:$(abspath $(VLLM))/mooncake' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_vllm_isolation.py $(ARGS)
 	@PYTHONWARNINGS=ignore $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang_isolation.py $(ARGS)
 
-# The second command runs the tests that the first one skips for want of NIXL.
+# The second command runs the tests that the first one skips for want of NIXL. They need no RDMA, and with UCX's
+# module for it, NIXL 1.5.1 loads its own libnl beside the system's and crashes pytest's exit.
 test-deployments: $(SGLANG)/.deployments $(SGLANG)/releases/1.0.1/.unpacked $(VLLM)/nixl/.unpacked
 	@$(VLLM)/bin/python -P -m pytest tests/engines/test_*_vllm.py $(ARGS)
-	@PYTHONPATH='$(abspath $(VLLM))/nixl' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_caches_vllm.py -k nixl $(ARGS)
+	@UCX_MODULES=^ib PYTHONPATH='$(abspath $(VLLM))/nixl' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_caches_vllm.py -k nixl $(ARGS)
 	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_*_sglang.py $(ARGS)
 	@$(call ON_SGLANG,1.0.1) $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
 	@$(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python -P -m pytest \
