@@ -13,6 +13,7 @@ from typing import Annotated, Any, Final, NamedTuple, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.spec.vocabulary import ROOM_MAX
 
 EPOCH_HEADER: Final = "X-Kvpoll-Epoch"
@@ -60,6 +61,7 @@ TOPOLOGY: Final = Coordinate(-1, -1, -1, -1)
 """What ``GET /route`` asks for when it wants the engine's sizes instead of one rank."""
 
 
+@decodable
 class Topology(Struct, frozen=True):
     """The sizes and layout of a prefill engine, from which decode ranks compute whom to contact.
 
@@ -110,6 +112,7 @@ class Topology(Struct, frozen=True):
         return {name: value for name, value in fields.items() if name not in left_out}
 
 
+@decodable
 class Endpoint(Struct, frozen=True, omit_defaults=True):
     """The control address of a prefill rank, and its epoch if it registered one. SGLang's client keeps the response as
     a dictionary, and uses only the first two fields.
@@ -125,6 +128,7 @@ class Endpoint(Struct, frozen=True, omit_defaults=True):
     features: Features | None = None
 
 
+@decodable
 class RankInfo(Struct, frozen=True, kw_only=True):
     """The body of ``PUT /route``. Sizes count ranks, and ranks count from 0.
 
@@ -202,6 +206,7 @@ class RankInfo(Struct, frozen=True, kw_only=True):
         return {name: value for name, value in fields.items() if value is not None or name not in own}
 
 
+@decodable
 class Registration(RankInfo, frozen=True, kw_only=True):
     """``RankInfo`` as it is sent: a size that is left out is a mistake, not 1."""
 
@@ -222,6 +227,7 @@ def _require_rooms(field: str, rooms: list[int]) -> None:
         raise ValueError(f"{field} has a number above 2^64 - 1")
 
 
+@decodable
 class RoomEntry(Struct, frozen=True):
     """The body of ``POST /register_dp_rank``: the DP rank that runs a request. SGLang sends no attempt."""
 
@@ -233,6 +239,7 @@ class RoomEntry(Struct, frozen=True):
         _require_rooms("bootstrap_room", [self.bootstrap_room])
 
 
+@decodable
 class RoomQuery(Struct, frozen=True):
     """The body of ``POST /query_dp_ranks``. epoch: decode's; with the attempt, it identifies decode's use of a room."""
 
@@ -254,6 +261,7 @@ class RoomQuery(Struct, frozen=True):
         return list(zip(self.bootstrap_rooms, self.attempts, strict=True))
 
 
+@decodable
 class Place(Struct, frozen=True):
     """The query string that names a rank."""
 

@@ -26,6 +26,7 @@ import numpy as np
 from msgspec import Meta
 
 from kvpoll.runtime.pools.page_list import TUPLE_PAGES_MAX, PageList
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.plans.ranges import as_bytes
 from kvpoll.spec import RELEASE
 from kvpoll.spec.vocabulary import Incarnation
@@ -87,6 +88,7 @@ class Envelope(_Array, frozen=True):
     target_epoch: Count | None = None
 
 
+@decodable
 class _OfRoom(_Array, frozen=True):
     """A message about one room. ``incarnation`` carries the epoch of its receiver, as ``spec.vocabulary`` says."""
 

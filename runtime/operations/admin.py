@@ -15,11 +15,13 @@ from prometheus_client.registry import Collector
 
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.api.metrics import serve
+from kvpoll.runtime.system.decoding import decodable
 
 BODY_BYTES_MAX: Final = 4096
 ROUTES: Final = {"/health": "GET", "/declare_dead": "POST"}
 
 
+@decodable
 class _Death(msgspec.Struct, forbid_unknown_fields=True):
     """The body of ``POST /declare_dead``: an entry of ``waiting_for`` in the health report."""
 

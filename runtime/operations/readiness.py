@@ -26,6 +26,7 @@ from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.observability.metrics_server import MetricsServer
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import Address
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.spec.source import BadInput
 
 REPORT_S, SICK_REPORT_S = 1.0, 0.25
@@ -46,6 +47,7 @@ PROBES: Final = (READY, "/health", LIVE)
 _log = logging.getLogger("kvpoll.runtime")
 
 
+@decodable
 class _Report(msgspec.Struct):
     """The body of ``POST /report``. ranks: how many the server has. problem: "" if the rank is ready.
     fault: the part of the problem that only a restart cures. is_scheduler: it is from a ``RefusalReporter``.

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Death, Region, Tag, Wake
 from kvpoll.runtime.transports.plans.compact import CompactCopies
@@ -45,6 +46,7 @@ class Fault(NamedTuple):
     nth: int | None = None
 
 
+@decodable
 class Descriptor(Body):
     """sizes: bytes of each region."""
 

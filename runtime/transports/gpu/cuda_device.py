@@ -12,6 +12,7 @@ import msgspec
 import numpy as np
 
 from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, split
 from kvpoll.spec.source import BadInput
@@ -36,6 +37,7 @@ class Staged(NamedTuple):
     scratch: Any
 
 
+@decodable
 class CudaExport(msgspec.Struct, array_like=True):
     """What ``torch.UntypedStorage._share_cuda_`` returns, the GPU's identity, and where the region lies inside."""
 

@@ -40,6 +40,7 @@ from typing import Any, Final
 
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import advertised, resolve
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.system.linux import leave_network as leave_network
 from kvpoll.runtime.system.open_files import diverted, hang_up, listeners
 from kvpoll.runtime.transports.agents.engine import load_engine
@@ -103,6 +104,7 @@ MAPPING: Final = (*NVLINK, "MC_CXL_DEV_PATH", "MC_USE_TENT", "MC_USE_TEV1")
 """Settings with which a writer may map the owner's memory, so that no fence holds."""
 
 
+@decodable
 class Descriptor(Body, omit_defaults=True):
     """session: host:port of the owner's handshake. regions: [(address, nbytes)]. data_port: where it takes bytes over
     TCP, or 0. process: its ``process_id``. For the rest see ``generations``.

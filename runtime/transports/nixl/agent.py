@@ -16,6 +16,7 @@ from typing import Any, Final, Literal
 
 import numpy as np
 
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Region, TransportError
@@ -37,6 +38,7 @@ PROGRESS_PAUSE_US: Final = 1000
 STUCK_S: Final = 10.0
 
 
+@decodable
 class Descriptor(Body, omit_defaults=True):
     """agent: the name that its metadata carries. metadata: of ``get_agent_metadata``. regions: [(address, nbytes)].
 

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.agents.agent_peer import Agent
 from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Copies, Tag
@@ -42,6 +43,7 @@ LATE_READS_S: Final = 10.0
 """An agent without a progress thread is driven at this interval, until this long after an offer has failed."""
 
 
+@decodable
 class Invitation(wire.Descriptor):
     """Where a decode rank takes offers. proves: it tests each path. links: for 0.3.0, where it expects to read."""
 
@@ -49,6 +51,7 @@ class Invitation(wire.Descriptor):
     proves: bool = False
 
 
+@decodable
 class Offer(wire.Frame, frozen=True):
     """Listed ranges and grids for decode to read. Without a source it is an ordinary frame, which its bytes follow.
 

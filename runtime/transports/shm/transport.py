@@ -37,6 +37,7 @@ import msgspec
 import numpy as np
 
 from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, TransportError, Wake
@@ -68,6 +69,7 @@ FILES_MAX: Final = 240
 PATH_BYTES_MAX: Final = 107
 
 
+@decodable
 class Descriptor(Body):
     """path: of the owner's socket. sizes: bytes of each region; shared: which of them can be mapped."""
 
@@ -84,6 +86,7 @@ class Descriptor(Body):
             raise ValueError(f"the path has more than {PATH_BYTES_MAX} bytes")
 
 
+@decodable
 class Answer(msgspec.Struct, array_like=True, frozen=True):
     """The owner's answer to a hello: why the writer is refused, or None; and how many file descriptors it carries."""
 

@@ -30,6 +30,7 @@ import numpy as np
 
 from kvpoll.runtime.system import linux, threads
 from kvpoll.runtime.system.addresses import listen
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.gpu.bounce import Bounces, is_strided
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError
@@ -59,6 +60,7 @@ STALL_S: Final = 30.0
 """A connection that makes no progress for this long is closed."""
 
 
+@decodable
 class Descriptor(Body):
     """host, port: where the owner listens. cookie: what admits a writer. sizes: bytes of each region.
 
@@ -75,6 +77,7 @@ class Descriptor(Body):
         return f"{self.node} epoch {self.epoch} at {self.host}:{self.port}"
 
 
+@decodable
 class Frame(msgspec.Struct, array_like=True, frozen=True):
     """Writer to owner: ranges to fill for an incarnation, whose bytes follow.
 
@@ -95,6 +98,7 @@ class Frame(msgspec.Struct, array_like=True, frozen=True):
             raise ValueError("target and nbytes differ in length")
 
 
+@decodable
 class Answer(msgspec.Struct, array_like=True, frozen=True):
     """Owner to writer, for a hello or for frame ``number``: why it was refused, or None if it succeeded."""
 

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Final, Literal, TypeVar
 import msgspec
 
 from kvpoll.runtime.system import threads
+from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag, TransportError, Wake
 from kvpoll.runtime.transports.interface import one_line as one_line
 from kvpoll.runtime.transports.plans.ranges import Planned
@@ -38,6 +39,7 @@ Places = list[tuple[Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)], Size]]
 """(address, bytes) of each region, as the writer's transfer engine addresses it."""
 
 
+@decodable
 class Body(msgspec.Struct):
     """The fields of every descriptor: whose memory it is. Fields of bytes travel as base64."""
 
@@ -96,6 +98,7 @@ Secret = Annotated[bytes, msgspec.Meta(min_length=SECRET_BYTES, max_length=SECRE
 """The secret that authenticates a writer. Each process instance of an owner has a new one."""
 
 
+@decodable
 class Hello(msgspec.Struct, array_like=True, frozen=True):
     """A writer's first message to an owner.
 

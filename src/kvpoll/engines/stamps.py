@@ -35,6 +35,7 @@ import msgspec
 from kvpoll.engines import checkpoints, corners, digests
 from kvpoll.engines.digests import FORM_BYTES, PART_BYTES, PARTS, UNKNOWN
 from kvpoll.runtime.pools.aux_row import STAMP_DATA_BYTES, Stamp, lacks_stamps
+from kvpoll.runtime.system.decoding import decodable
 
 if TYPE_CHECKING:
     from kvpoll.engines.tensors import Loaded
@@ -96,6 +97,7 @@ class Update:
     is_hidden: bool = False
 
 
+@decodable
 class Described(msgspec.Struct, frozen=True, array_like=True):
     """The contents of a stamp. Release 0.3.0 has the fields up to ``stored_adapter``, and 0.4.0 up to ``prompt``.
 

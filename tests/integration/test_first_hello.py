@@ -1,0 +1,32 @@
+"""A long first write opens two connections at once. That could crash decode with msgspec 0.22, as SGLang's tests have it."""
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.engines
+
+TWO_HELLOS = """
+import sys, threading
+import msgspec
+from kvpoll.runtime.transports.writing.posting import Hello, heard
+
+data, calls = msgspec.msgpack.encode(Hello("P0", 1, b"")), []
+
+def switch(frame, event, _):
+    if event == "call" and frame.f_back.f_code is heard.__code__:
+        if "get_class_annotations" in calls:  # from here on, msgspec has cached the unfinished type
+            (second := threading.Thread(target=heard, args=(data, Hello))).start()
+            second.join(1)
+        calls.append(frame.f_code.co_name)
+
+sys.setprofile(switch)
+node = heard(data, Hello).node
+sys.setprofile(None)
+print(node)
+"""
+
+
+def test_a_second_connection_may_greet_while_the_first_hello_is_decoded():
+    assert subprocess.check_output([sys.executable, "-P", "-c", TWO_HELLOS], text=True, timeout=120) == "P0\n"
