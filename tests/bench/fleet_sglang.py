@@ -74,7 +74,7 @@ class Scheduler:
         else:
             spent_ms += cpu_ms(transfer.send_metadata, pages, 0, None, 0)
         while polls[-1:] != [KVPoll.Success]:
-            assert KVPoll.Failed not in polls
+            assert KVPoll.Failed not in polls, transfer.failure_exception()
             time.sleep(0.01)
             poll_ms = cpu_ms(lambda: polls.append(transfer.poll()))
         return spent_ms + poll_ms + cpu_ms(transfer.clear)

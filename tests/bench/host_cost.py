@@ -33,8 +33,7 @@ from kvpoll.runtime.transports.gpu.cuda_device import Mapped, Staged
 from kvpoll.runtime.transports.gpu.strided import StridedCopies
 from kvpoll.runtime.transports.interface import DONE, Tag
 from kvpoll.runtime.transports.nixl import agent as nixl
-from kvpoll.runtime.transports.reading import samples
-from kvpoll.runtime.transports.reading.proving_peer import ProvingPeer
+from kvpoll.runtime.transports.reading import proving_peer, samples
 from kvpoll.spec.vocabulary import Incarnation
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -113,8 +112,7 @@ def count_instead_of_moving():
     nixl_agent.initialize_xfer = counting(nixl_agent.initialize_xfer, lambda *given: given[2].descCount())
     nixl_agent.make_prepped_xfer = counting(nixl_agent.make_prepped_xfer, lambda *given: len(given[3]))
     nixl_agent.transfer = nixl_agent.check_xfer_state = lambda *given: "DONE"
-    ProvingPeer._differs = lambda *given: False  # nothing is moved
-    samples.peek = lambda *given: b""
+    samples.peek = proving_peer.peek = lambda *given: b""  # nothing is moved
     nixl.MEMORY["cuda"], nixl.PROGRESS_PAUSE_US = "DRAM", 1_000_000
     sys.modules["mooncake.engine"] = SimpleNamespace(TransferEngine=CountingMooncake)
 
