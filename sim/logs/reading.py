@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.sim.logs.exports import oldest_first, one_record_per_line
+from kvpoll.sim.logs.records import unwrapped as unwrapped
 from kvpoll.sim.logs.search import COLOUR as COLOUR
 from kvpoll.sim.logs.search import Anchor, Search, plain
 from kvpoll.spec.source import BadInput
