@@ -14,7 +14,7 @@ import tempfile
 from collections.abc import Iterator
 from typing import Any, Final
 
-from kvpoll.sim.logs.records import DECODER, message_keys
+from kvpoll.sim.logs.records import DECODER, has_message
 from kvpoll.spec.source import BadInput
 
 VALUE_CHARACTERS_MAX: Final = 1 << 22
@@ -57,7 +57,7 @@ def _is_document(head: str) -> bool:
         return "\n" not in head[error.pos :].rstrip()  # it is valid as far as it goes
     if "\n" not in head[:end] and records == [value]:
         return False
-    has_messages = any(map(message_keys, records)) and "{" in head[:end]
+    has_messages = any(map(has_message, records)) and "{" in head[:end]
     return has_messages or re.match(rf"\s*(?:$|{_START})", head[end:]) is not None
 
 
@@ -100,8 +100,9 @@ def _records(value: Any) -> Iterator[dict[str, Any]]:
             for each in value:
                 yield from _records(each)
         case dict():
-            arrays = [] if message_keys(value) else list(_arrays(value))
-            yield from _records(arrays) if arrays else [value]
+            has_text = has_message(value) or any(isinstance(each, str) and " " in each for each in value.values())
+            inner = [] if has_text else list(_records(list(_arrays(value))))
+            yield from inner if any(map(has_message, inner)) else [value]
 
 
 def _arrays(value: dict[str, Any]) -> Iterator[list[Any]]:

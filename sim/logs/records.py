@@ -18,7 +18,9 @@ MESSAGE_KEYS: Final = frozenset(
 OWN_RECORD: Final = frozenset({"levelname", "logger", "target", "caller", "lineno"})
 """Keys of a record that the program itself has written. A collector's level only says which stream a line came from."""
 
-_DETAIL_KEY: Final = re.compile(r"(?i)time|^ts$|exc|err|stack|traceback|reason|cause|detail|status|^event$|^text$")
+METADATA_KEYS: Final = frozenset({"kubernetes", "labels", "annotations", "resource", "file", "path", "_CMDLINE"})
+"""What collectors add to describe a line's source. Any other key may hold an error."""
+
 _OWN_FORM: Final = re.compile(r"\W|\d|[A-Z]{4}|[EFIW]\d{4}|[\w.]+(?:Error|Exception)\b|Exception|Traceback|Fatal|Segm")
 """The start of a line that has a prefix of its own, or belongs to a traceback or a crash."""
 
@@ -38,23 +40,12 @@ def unwrapped(line: str) -> str:
     return line
 
 
-def message_keys(record: dict[str, Any]) -> list[str]:
-    """The keys under which a record has logged text, directly or in a nested object."""
-    return [
-        key
+def has_message(record: dict[str, Any]) -> bool:
+    """Whether a record has logged text under a known key, directly or in a nested object."""
+    return any(
+        has_message(value) if isinstance(value, dict) else isinstance(value, str) and key.lower() in MESSAGE_KEYS
         for key, value in record.items()
-        if (message_keys(value) if isinstance(value, dict) else isinstance(value, str) and key.lower() in MESSAGE_KEYS)
-    ]
-
-
-def _logged_keys(record: dict[str, Any]) -> list[str]:
-    """The keys of a record without a collector's labels, paths and annotations. Of an unknown format, all keys."""
-    messages, is_own = message_keys(record), not OWN_RECORD.isdisjoint(record)
-    return [
-        key
-        for key, value in record.items()
-        if not messages or key in messages or _DETAIL_KEY.search(key) or (is_own and isinstance(value, str))
-    ]
+    )
 
 
 def _strings(value: Any) -> Iterator[str]:
@@ -66,7 +57,8 @@ def _strings(value: Any) -> Iterator[str]:
             yield from _strings(each)
     elif isinstance(value, dict):
         level = str(value.get("levelname") or value.get("level") or "").upper()
-        for key in sorted(_logged_keys(value), key=lambda key: "time" not in key.lower() and key != "ts"):
+        logged = [key for key in value if key not in METADATA_KEYS]
+        for key in sorted(logged, key=lambda key: "time" not in key.lower() and key != "ts"):
             is_message = key in ("message", "msg") or (key == "exc_info" and level.startswith("WARN"))
             for text in _strings(value[key]):
                 for line in text.splitlines():

@@ -90,6 +90,21 @@ def test_only_a_pods_own_success_shows_that_it_has_survived(answer, wrap):
     assert [each["text"] for each in found["first_errors"]] == ["KeyError: 2"]
 
 
+@pytest.mark.parametrize("indent", [None, 1])
+@pytest.mark.parametrize(
+    "record",
+    [
+        {"message": "stderr", "data": "KeyError: 3"},
+        {"msg": "worker died", "logger": "a", "extra": {"exception": "KeyError: 3"}},
+        {"fields": {"content": "KeyError: 3"}, "spans": [{"name": "a"}]},
+        {"content": "KeyError: 3", "notes": [{"message": "a"}]},
+        {"message": "ok", "logs": [{"log": "KeyError: 3"}]},
+    ],
+)
+def test_an_error_under_an_unknown_key_is_found(answer, record, indent):
+    assert [each["text"] for each in answer(json.dumps(record, indent=indent))["first_errors"]] == ["KeyError: 3"]
+
+
 def test_a_long_export_is_streamed(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "BLOCK_BYTES", 1 << 13)
     monkeypatch.setattr(exports, "VALUE_CHARACTERS_MAX", 1 << 13)
