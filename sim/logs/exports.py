@@ -51,14 +51,15 @@ def _is_document(head: str) -> bool:
     try:
         value, end = json.JSONDecoder().raw_decode(head)
         records = list(_records(value))
-    except RecursionError:
-        return False
     except json.JSONDecodeError as error:
         return "\n" not in head[error.pos :].rstrip()  # it is valid as far as it goes
+    except (ValueError, RecursionError):
+        return False
     if "\n" not in head[:end] and records == [value]:
         return False
     has_messages = any(map(has_message, records)) and "{" in head[:end]
-    return has_messages or re.match(rf"\s*(?:$|{_START})", head[end:]) is not None
+    is_rest_short = head.count("\n", end) <= 5  # such as the shell's next prompt
+    return (has_messages and is_rest_short) or re.match(rf"\s*(?:$|{_START})", head[end:]) is not None
 
 
 def _lines(pieces: Iterator[str]) -> Iterator[str]:

@@ -73,8 +73,10 @@ def test_the_wrapper_changes_no_answer(answer, monkeypatch, form, is_large):
         '["serve", "--port", "1"]\nloading',
         series({"log": "two clocks", "ts": each} for each in (5, 4, 6, 5, 7, 6)),
         '{"a": ' * 5000,
+        f'[{{"n": {"9" * 5000}}}]',
+        json.dumps({"warmup": [{"message": "hello"}]}, indent=2) + "\nloading" * 9,
     ],
-    ids=["settings", "broken", "arguments", "unordered", "deep"],
+    ids=["settings", "broken", "arguments", "unordered", "deep", "a huge number", "a message in the settings"],
 )
 def test_a_log_that_only_begins_like_an_export_keeps_its_lines(answer, start):
     (first,) = answer(f"{start}\n\n[10:00:00] KeyError: 3\nOSError: later")["first_errors"]
