@@ -57,7 +57,8 @@ def _strings(value: Any) -> Iterator[str]:
             yield from _strings(each)
     elif isinstance(value, dict):
         level = str(value.get("levelname") or value.get("level") or "").upper()
-        logged = [key for key in value if key not in METADATA_KEYS]
+        # Collectors give all of stderr the level "error", for which every line would be examined.
+        logged = [key for key in value if key not in METADATA_KEYS and value[key] not in ("error", "Error", "ERROR")]
         for key in sorted(logged, key=lambda key: "time" not in key.lower() and key != "ts"):
             is_message = key in ("message", "msg") or (key == "exc_info" and level.startswith("WARN"))
             for text in _strings(value[key]):

@@ -107,6 +107,14 @@ def test_an_error_under_an_unknown_key_is_found(answer, record, indent):
     assert [each["text"] for each in answer(json.dumps(record, indent=indent))["first_errors"]] == ["KeyError: 3"]
 
 
+@pytest.mark.parametrize("level", [{"severity": "ERROR"}, {"level": "error"}, {"status": "Error"}])
+def test_a_collectors_level_does_not_make_every_line_worth_examining(answer, monkeypatch, level):
+    examined = []
+    monkeypatch.setattr(Diagnosis, "_add", lambda self, line, *rest: examined.append(line))
+    answer(series(records([*["Decode batch"] * 9, "KeyError: 3"], **level)))
+    assert list(filter(None, examined)) == ["KeyError: 3"]
+
+
 def test_a_long_export_is_streamed(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "BLOCK_BYTES", 1 << 13)
     monkeypatch.setattr(exports, "VALUE_CHARACTERS_MAX", 1 << 13)
