@@ -105,8 +105,11 @@ def check(python: Path, wheel: Path, folder: Path) -> None:
     result = json.loads(run(kvpoll, "run", SCENARIO, "--real", "--json", cwd=folder))
     expect(f"{SCENARIO} --real: verdict, any success", (result["verdict"], result["succeeded"] > 0), ("holds", True))
     run(*pip, "install", "--no-compile", f"{wheel}[sim,testing]", cwd=folder)
-    words = set(run(kvpoll, "fuzz", TOY_ENGINE, "--cases", 3, cwd=folder).replace(",", " ").split())
-    expect("the functions that the fuzzer's tracer lists as never run", words & {"unused", "decode"}, {"unused"})
+    never_ran = json.loads(run(kvpoll, "fuzz", TOY_ENGINE, "--cases", 3, "--json", cwd=folder))["never_ran"]
+    listed = {name for names in never_ran.values() for name in names}
+    unused = {"LeaksInOneStep.held.unused", "LeaksInOneStep.shut_down"}
+    used = {"LeaksInOneStep.held", "LeaksInOneStep.decode", "Correct.decode"}
+    expect("the functions that the fuzzer's tracer lists as never run", listed & (used | unused), unused)
 
 
 def main() -> int:
