@@ -22,7 +22,7 @@ from sglang.srt.disaggregation.pp_consensus_store import PPConsensusStore
 
 from kvpoll.engines.sglang import releases, stages
 from kvpoll.runtime import KVPoll
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.testing.sglang_backends import BUILT_IN
 
 TOKENS, OPEN, TP, PP = 131_072, 4000, 8, 4

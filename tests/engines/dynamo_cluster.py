@@ -21,7 +21,7 @@ import requests
 from guides import MODEL, commands
 from sglang_legs import metric
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.server import Server, Tokens
 
 IS_VLLM = find_spec("vllm") is not None

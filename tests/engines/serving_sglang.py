@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from day.sglang_fleet import SGLangFleet
 from guides import Command
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.sglang import CPU, MODES, serve
 
 CLIENT = [

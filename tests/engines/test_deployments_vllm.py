@@ -22,7 +22,7 @@ from page_probe import recorded
 from repackaging import repackaged
 from safetensors.torch import save_file
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Refused, prompt
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair

@@ -7,7 +7,7 @@ from pathlib import Path
 from guides import MODEL, QUESTIONS, Command, commands, download, equal_transfers, run_router, running
 from sglang_legs import until
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.sglang import CPU, MODES, serve
 
 ROUTER = "sglang_router.launch_router"

@@ -8,7 +8,7 @@ import page_probe
 from guides import MODEL, QUESTIONS, Command, commands, download, equal_transfers, run_router, running
 from sglang_legs import until
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.vllm import serve
 
 CPU = ["--host", "127.0.0.1", "--dtype", "float32", "--max-model-len", "512", "--max-num-seqs", "8", "--enforce-eager"]

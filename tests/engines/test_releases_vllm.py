@@ -22,7 +22,7 @@ from support.markers import in_ci
 
 from kvpoll.engines.vllm import releases
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Refused
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair

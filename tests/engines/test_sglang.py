@@ -26,7 +26,7 @@ from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, PrefillEndpoint, Settings
 from kvpoll.spec.protocol import load
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.incident import Result
 from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import Rejected, prompt

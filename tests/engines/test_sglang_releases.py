@@ -30,7 +30,7 @@ from sglang_legs import ADMIN_KEY, administer
 from kvpoll.engines.sglang import hooks, plugin, releases
 from kvpoll.engines.sglang.streams import Streams
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import prompt
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair

@@ -35,7 +35,7 @@ from sglang_models import eagle, lora
 
 from kvpoll.engines.stamps import Weights
 from kvpoll.engines.tensors import Loaded
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import ROUNDING, make, shortfall
 from kvpoll.staging.servers.server import Server, prompt
 from kvpoll.staging.servers.sglang import SGLangPair

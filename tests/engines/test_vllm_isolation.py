@@ -19,7 +19,7 @@ from deployments import MODELS, running
 from test_vllm_timeouts import ask_decode, fault, paused
 
 from kvpoll.runtime.operations.readiness import FATAL_S
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Server, Tokens, prompt
 from kvpoll.staging.servers.vllm import EXTRA, VLLM, VLLMPair

@@ -38,7 +38,7 @@ from vllm.v1.request import Request
 from vllm.v1.worker.gpu import kv_connector
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.server import Tokens
 
 CACHE_BYTES = 48 << 20

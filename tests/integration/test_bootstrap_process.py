@@ -18,6 +18,7 @@ from support.bootstrap_stage import Client
 from kvpoll.runtime.bootstrap.client import Reply
 from kvpoll.runtime.bootstrap.rows import Endpoint, RankInfo
 from kvpoll.spec.protocol import load
+from kvpoll.staging.harness.ports import free_port
 
 WAIT_S = 60.0
 PROFILE = load().profile("reference")
@@ -27,11 +28,6 @@ RUN = "import sys; from kvpoll.commands import verbs; verbs.VERBS['serve'] = 'se
 def rank(tp: int) -> RankInfo:
     place: Any = {"attn_tp_size": 2, "attn_tp_rank": tp, "process_epoch": 1}
     return RankInfo(rank_ip="127.0.0.1", rank_port=30000 + tp, page_size=16, kv_cache_dtype="bfloat16", **place)
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 @contextmanager

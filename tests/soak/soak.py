@@ -51,8 +51,8 @@ from kvpoll.spec.trace import (
     Surveyed,
 )
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.staging.cluster.launcher import free_port
 from kvpoll.staging.harness.engine import Ended, Over, Overwritten
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.harness.worker import Place, Worker
 
 ROUTER, OUTAGE, CUT = "R", "bootstrap_amnesia", "message_drop"

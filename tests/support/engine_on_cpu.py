@@ -13,12 +13,13 @@ import importlib.machinery
 import importlib.util
 import json
 import os
-import socket
 import sys
 import time
 from collections.abc import Callable
 from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
+
+from kvpoll.staging.harness.ports import free_port
 
 os.environ |= {"SGLANG_HOST_IP": "127.0.0.1", "SGLANG_ENABLE_FAILED_SESSION_PROBE": "0", "CUDA_VISIBLE_DEVICES": ""}
 
@@ -82,12 +83,6 @@ def tell(candidate: str, seen: dict[str, Any]) -> NoReturn:
     """The one line that the test reads; then leave without waiting for threads that SGLang never ends."""
     print(json.dumps({"candidate": candidate, "seen": seen}), flush=True)
     os._exit(0)
-
-
-def free_port(low: int = 0) -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", low))
-        return int(probe.getsockname()[1])
 
 
 def start_bootstrap(port: int) -> CommonKVBootstrapServer:

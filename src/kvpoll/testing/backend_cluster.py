@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.spec.vocabulary import POLL_NUMBERS
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.harness.worker import Worker
 
 NAMES: Final = {number: name for name, number in POLL_NUMBERS.items()}
@@ -47,8 +48,7 @@ class Cluster:
         self.suite, self._folder = suite, folder
         self.processes: dict[str, Process] = {}
         self.numbers = itertools.count()
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self._port = probe.getsockname()[1]
+        self._port = free_port()
 
     def start(self, *sides: str, wait: bool = True) -> None:
         """Start "bootstrap", "prefill" or "decode", in this order."""

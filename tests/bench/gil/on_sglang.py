@@ -14,7 +14,7 @@ import numpy as np
 
 from gil import nic, steady
 from gil.meter import Meter
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.harness.worker import Worker
 from kvpoll.testing import sglang_rank
 from kvpoll.testing.sglang_backends import BUILT_IN

@@ -17,7 +17,7 @@ from kvpoll.runtime.operations.readiness import FATAL_S, SILENCE_S, Board, Repor
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.statemachine.mapping import Sizes
 
 

@@ -13,7 +13,7 @@ from guides import Command, run_router
 from page_probe import recorded, rooms_in
 from sglang_legs import until
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.server import Refused
 
 from . import launch

@@ -13,7 +13,7 @@ import requests
 from guides import Command, run_router
 from sglang_legs import ADMIN_KEY, until
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 
 SIDES = ("prefill", "decode")
 SLOTS = 4

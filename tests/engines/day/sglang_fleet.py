@@ -5,7 +5,7 @@ from typing import ClassVar
 import requests
 from sglang_legs import ADMIN_KEY
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.sglang import SGLang
 
 from . import launch

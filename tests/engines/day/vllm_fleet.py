@@ -4,7 +4,7 @@ from typing import ClassVar
 
 from sglang_legs import until
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.server import IMPORTER
 from kvpoll.staging.servers.vllm import IMPORTED, ROLES, VLLM
 

@@ -7,16 +7,11 @@ recorded in ``unexpected``.
 
 from __future__ import annotations
 
-import contextlib
 import json
-import random
 import signal
-import socket
 import time
-from collections import deque
 from collections.abc import Callable
 from functools import partial
-from itertools import filterfalse
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -34,6 +29,7 @@ from kvpoll.staging.cluster.child import Child
 from kvpoll.staging.cluster.config import LAUNCHER, Plan, ProcessConfig, RankConfig
 from kvpoll.staging.cluster.process import run_engine, run_server
 from kvpoll.staging.cluster.staged import Faults
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.statemachine.decisions import reports_healthy
 from kvpoll.statemachine.ranks.engine import share_of
 from kvpoll.statemachine.ranks.host import Request, engine_of, is_of, rank_name
@@ -467,17 +463,3 @@ class Fleet:
         """Hand a command to an engine's controller, which hands it to ``leader``. False: the connection is refused."""
         target = self.launcher.engine(engine)
         return target is not None and target.has_begun() and target.ranks[leader].order("work", command=command)
-
-
-_promised: deque[int] = deque(maxlen=1000)
-"""The ports that ``free_port`` has returned last. Their servers may not listen yet."""
-
-
-def free_port() -> int:
-    """A free loopback port below the ephemeral range, so that no client connection takes it. Raises OSError."""
-    for port in filterfalse(_promised.__contains__, random.SystemRandom().sample(range(20_000, 32_000), 100)):
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind(("127.0.0.1", port))
-            _promised.append(port)
-            return port
-    raise OSError("no free port was found on loopback")

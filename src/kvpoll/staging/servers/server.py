@@ -27,7 +27,7 @@ from typing import Any, ClassVar, Final
 import aiohttp
 import requests
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.statemachine.mapping import Sizes
 
 START_S: Final = 600.0

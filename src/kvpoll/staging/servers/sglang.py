@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, ClassVar, Final
 
 import kvpoll.staging.servers.cpu_stubs  # noqa: F401  # before SGLang is imported, here or there
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.server import (
     IMPORTER,
     Pair,

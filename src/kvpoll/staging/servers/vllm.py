@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar, Final
 
-from kvpoll.staging.cluster.launcher import free_port
+from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers import vllm_on_cpu
 from kvpoll.staging.servers.server import IMPORTER, Pair, Server, Tokens, delayed, flag, on_node
 

@@ -18,6 +18,7 @@ from support.bootstrap_stage import HURRIED, REFERENCE, SGLANG, WAIT_S, Client, 
 from kvpoll.runtime.bootstrap.client import SERVERS_MAX, BootstrapClient, Caller, Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, Topology
 from kvpoll.spec.source import BadInput
+from kvpoll.staging.harness.ports import free_port
 
 
 def ok(body: str, *headers: str) -> bytes:
@@ -90,8 +91,7 @@ def test_a_restarted_server_is_another_life(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_nobody_listens() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address = f"127.0.0.1:{listener.getsockname()[1]}"
+    address = f"127.0.0.1:{free_port()}"
     mine = Client(address)
     assert {mine.health(), mine.register(rank()), mine.topology()} == {Reply("refused")}
     mine = Client("no-such-host.invalid:8998")

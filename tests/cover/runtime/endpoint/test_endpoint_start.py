@@ -28,6 +28,7 @@ from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layo
 from kvpoll.runtime.api.metrics import CONNECTIONS_MAX, serve
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.source import BadInput
+from kvpoll.staging.harness.ports import free_port
 
 
 def belongings() -> tuple[set[str], set[str]]:
@@ -159,8 +160,7 @@ def test_a_pool_that_is_too_small() -> None:
 
 def test_a_server_that_is_not_there() -> None:
     with nothing_left():
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            address = f"127.0.0.1:{free.getsockname()[1]}"
+        address = f"127.0.0.1:{free_port()}"
         with PrefillEndpoint(settings(bootstrap=address)) as prefill:
             with pytest.raises(
                 BadInput, match=f"{address}: this rank is not registered after 0.1 s .*start the server"
@@ -448,8 +448,7 @@ def test_a_server_that_restarts_with_its_clock_behind_is_registered_with_again()
 
 def test_a_server_that_forgot_everything_is_registered_with_again() -> None:
     """It starts late, then is restarted with an empty table: the rank comes back by itself, requests go on."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     fabric = Fabric()
     quick = {"numbers": {**SOON, "register_backoff_first_s": 0.05}, "options": {"fabric": fabric}}
     with PrefillEndpoint(settings(bootstrap=f"127.0.0.1:{port}", **quick)) as prefill:
