@@ -2,6 +2,16 @@
 
 .PHONY: engines backends recall upstream test-upstream serve-vllm test-vllm serve-sglang test-sglang test-deployments test-newest check-newest test-dynamo incidents incidents-vllm incidents-sglang soak-hosts test-rdma test-gpu
 
+# The newest release of each engine that kvpoll supports.
+VLLM_NEWEST := 0.36.0
+SGLANG_NEWEST := 1.0.1
+
+# TESTS replaces the files of test-vllm, test-sglang or a part of test-deployments, so that a suite can run in pieces:
+# make test-vllm TESTS=tests/engines/test_vllm_updates.py
+TESTS ?=
+VLLM_TESTS := tests/engines/test_vllm*.py
+SGLANG_TESTS := tests/engines/test_sglang*.py tests/engines/test_groups_sglang.py
+
 # Two real vLLM servers on the CPU, in their own environment. The image and audio packages that pip pulls in are built
 # for another torch and keep vLLM from starting, so they are removed.
 VLLM := .venv-vllm
@@ -20,7 +30,7 @@ serve-vllm: $(VLLM)/.installed
 	@$(VLLM)/bin/kvpoll run prefill-killed --engine vllm
 
 test-vllm: $(VLLM)/.installed
-	@$(VLLM)/bin/python -P -m pytest tests/engines/test_vllm*.py $(ARGS)
+	@$(VLLM)/bin/python -P -m pytest $(or $(TESTS),$(VLLM_TESTS)) $(ARGS)
 
 # SGLang has no CPU build, and its declared dependencies include gigabytes of GPU packages. It is installed without
 # them, and a requirements file lists what it needs on a CPU.
@@ -43,16 +53,18 @@ serve-sglang: $(SGLANG)/.installed
 	@$(SGLANG)/bin/kvpoll run prefill-killed --engine sglang
 
 test-sglang: $(SGLANG)/.installed
-	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang*.py tests/engines/test_groups_sglang.py $(ARGS)
+	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest $(or $(TESTS),$(SGLANG_TESTS)) $(ARGS)
 
 # Other releases of the engines, and Dynamo, are unpacked beside the installed ones and use their dependencies.
-# $(call ON_VLLM,0.35.0) and $(call ON_SGLANG,1.0.1) set the environment in which a release is imported.
-VLLM_RELEASES ?= 0.31.0 0.33.0 0.34.0 0.35.0 0.36.0
-SGLANG_RELEASES ?= 0.5.21 1.0.1
+# $(call ON_VLLM,0.35.0) and $(call ON_SGLANG,0.5.21) set the environment in which a release is imported.
+VLLM_RELEASES ?= 0.31.0 0.33.0 0.34.0 0.35.0 $(VLLM_NEWEST)
+SGLANG_RELEASES ?= 0.5.21 $(SGLANG_NEWEST)
 BESIDE := -m pip install -qq --disable-pip-version-check --no-deps --upgrade --target
 ON_VLLM = EXPECTED_RELEASE=$(1) TRITON_INTERPRET=1 PYTHONPATH='$(abspath $(VLLM))'/releases/$(1)
 SGLANG_IMPORTS := kvpoll.staging.servers.cpu_stubs sglang.srt.entrypoints.http_server sglang.srt.managers.scheduler
 ON_SGLANG = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath $(SGLANG))'/releases/$(1)
+NEWEST_VLLM_UNPACKED := $(VLLM)/releases/$(VLLM_NEWEST)/.unpacked
+NEWEST_SGLANG_UNPACKED := $(SGLANG)/releases/$(SGLANG_NEWEST)/.unpacked
 
 $(VLLM)/releases/%/.unpacked: tests/engines/vllm_release.py | $(VLLM)/.installed
 	@$(VLLM)/bin/python tests/engines/vllm_release.py $* $(@D)
@@ -86,20 +98,52 @@ $(SGLANG)/harmony/.unpacked: | $(SGLANG)/.installed
 	@$(SGLANG)/bin/python $(BESIDE) $(@D) openai-harmony==0.0.4
 	@touch $@
 
-.PHONY: test-isolation
-test-isolation: $(SGLANG)/.installed $(VLLM)/nixl/.unpacked $(VLLM)/mooncake/.unpacked
+.PHONY: test-isolation test-isolation-vllm test-isolation-sglang
+test-isolation: test-isolation-vllm test-isolation-sglang
+
+test-isolation-vllm: $(VLLM)/nixl/.unpacked $(VLLM)/mooncake/.unpacked
 	@PYTHONPATH='$(abspath $(VLLM))/nixl:$(abspath $(VLLM))/mooncake' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_vllm_isolation.py $(ARGS)
+
+test-isolation-sglang: $(SGLANG)/.installed
 	@PYTHONWARNINGS=ignore $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_sglang_isolation.py $(ARGS)
 
-# The second command runs the tests that the first one skips for want of NIXL. They need no RDMA, and with UCX's
-# module for it, NIXL 1.5.1 loads its own libnl beside the system's and crashes pytest's exit.
-test-deployments: $(SGLANG)/.deployments $(SGLANG)/releases/1.0.1/.unpacked $(VLLM)/nixl/.unpacked
-	@$(VLLM)/bin/python -P -m pytest tests/engines/test_*_vllm.py $(ARGS)
+# What CI runs on each engine. The two can run at the same time, because each has a network namespace.
+.PHONY: test-pairs test-pair-vllm test-pair-sglang
+test-pairs: test-pair-vllm test-pair-sglang
+
+IN_CI := -m 'ci and not long'
+test-pair-vllm: $(NEWEST_VLLM_UNPACKED)
+	@PYTHONHASHSEED=0 $(call ON_VLLM,$(VLLM_NEWEST)) $(ALONE) $(VLLM)/bin/python -P -m pytest $(IN_CI) \
+	    $(VLLM_TESTS) tests/engines/test_releases_vllm.py tests/engines/test_caches_vllm.py $(ARGS)
+
+test-pair-sglang: $(NEWEST_SGLANG_UNPACKED)
+	@PYTHONHASHSEED=0 $(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P -m pytest $(IN_CI) $(SGLANG_TESTS) $(ARGS)
+
+help::
+	@echo '  make test-pairs       what CI runs on the newest release of each engine (or test-pair-vllm, test-pair-sglang)'
+
+DEPLOYMENT_PARTS := $(addprefix test-deployments-,vllm nixl sglang mooncake sglang-newest)
+.PHONY: $(DEPLOYMENT_PARTS)
+test-deployments: $(DEPLOYMENT_PARTS)
+
+test-deployments-vllm: $(SGLANG)/.deployments
+	@$(VLLM)/bin/python -P -m pytest $(or $(TESTS),tests/engines/test_*_vllm.py) $(ARGS)
+
+# These are the tests that test-deployments-vllm skips for want of NIXL. They need no RDMA, and with UCX's module for
+# it, NIXL 1.5.1 loads its own libnl beside the system's and crashes pytest's exit.
+test-deployments-nixl: $(VLLM)/nixl/.unpacked
 	@UCX_MODULES=^ib PYTHONPATH='$(abspath $(VLLM))/nixl' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_caches_vllm.py -k nixl $(ARGS)
-	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest tests/engines/test_*_sglang.py $(ARGS)
-	@$(call ON_SGLANG,1.0.1) $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
-	@$(call ON_SGLANG,1.0.1) $(SGLANG)/bin/python -P -m pytest \
-	    tests/engines/test_*_sglang.py 'tests/engines/test_sglang.py::test_requests_that_decode_retracts_are_computed_again[tp2]' $(ARGS)
+
+test-deployments-sglang: $(SGLANG)/.deployments
+	@PYTHONWARNINGS=ignore $(SGLANG)/bin/python -P -m pytest $(or $(TESTS),tests/engines/test_*_sglang.py) $(ARGS)
+
+test-deployments-mooncake: $(NEWEST_SGLANG_UNPACKED)
+	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python -P -m pytest -m engines tests/engines/test_pools_mooncake.py
+
+RETRACTION_WITH_TP := 'tests/engines/test_sglang.py::test_requests_that_decode_retracts_are_computed_again[tp2]'
+test-deployments-sglang-newest: $(SGLANG)/.deployments $(NEWEST_SGLANG_UNPACKED)
+	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(SGLANG)/bin/python -P -m pytest \
+	    $(or $(TESTS),tests/engines/test_*_sglang.py $(RETRACTION_WITH_TP)) $(ARGS)
 
 test-newest: $(VLLM_RELEASES:%=$(VLLM)/releases/%/.unpacked) $(SGLANG_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
 	@for release in $(VLLM_RELEASES); do echo "+ vLLM $$release"; \
@@ -124,8 +168,13 @@ check-newest-sglang: $(SGLANG)/.installed
 	    $(SGLANG)/bin/python tests/engines/wheels.py complete sglang $(SGLANG)/releases/$$release $(SGLANG_IMPORTS) && \
 	    $(call ON_SGLANG,$$release) $(SGLANG)/bin/python -P -m pytest tests/engines/test_newest_sglang.py $(ARGS)
 
-test-dynamo: $(VLLM)/releases/0.31.0/.unpacked $(SGLANG)/releases/0.5.21/.unpacked $(VLLM)/dynamo/.unpacked $(SGLANG)/dynamo/.unpacked
+.PHONY: test-dynamo-sglang test-dynamo-vllm
+test-dynamo: test-dynamo-sglang test-dynamo-vllm
+
+test-dynamo-sglang: $(SGLANG)/releases/0.5.21/.unpacked $(SGLANG)/dynamo/.unpacked
 	@$(call ON_SGLANG,0.5.21):'$(abspath $(SGLANG))/dynamo' $(ALONE) $(SGLANG)/bin/python -P -m pytest tests/engines/test_dynamo.py $(ARGS)
+
+test-dynamo-vllm: $(VLLM)/releases/0.31.0/.unpacked $(VLLM)/dynamo/.unpacked
 	@$(call ON_VLLM,0.31.0):'$(abspath $(VLLM))/dynamo' $(ALONE) $(VLLM)/bin/python -P -m pytest tests/engines/test_dynamo.py $(ARGS)
 
 # Each step stores what it has measured, so they can run separately. ARGS goes to pytest: make sameness-vllm ARGS='-k killed'.
@@ -140,11 +189,10 @@ sameness:
 	@for step in vllm sglang deployments simulations report; do $(MAKE) --no-print-directory sameness-$$step || exit 1; done
 
 sameness-vllm: $(VLLM)/.installed $(COVERAGE)/.unpacked
-	@$(SAMENESS) measure reports/sameness/vllm.json $(VLLM)/bin/python -P -m pytest tests/engines/test_vllm*.py $(ARGS)
+	@$(SAMENESS) measure reports/sameness/vllm.json $(VLLM)/bin/python -P -m pytest $(VLLM_TESTS) $(ARGS)
 
 sameness-sglang: $(SGLANG)/.installed $(COVERAGE)/.unpacked
-	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/sglang.json $(SGLANG)/bin/python -P -m pytest \
-	    tests/engines/test_sglang*.py tests/engines/test_groups_sglang.py $(ARGS)
+	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/sglang.json $(SGLANG)/bin/python -P -m pytest $(SGLANG_TESTS) $(ARGS)
 
 sameness-deployments: $(SGLANG)/.installed $(COVERAGE)/.unpacked
 	@PYTHONWARNINGS=ignore $(SAMENESS) measure reports/sameness/deployments.json $(SGLANG)/bin/python -P -m pytest \
@@ -188,9 +236,9 @@ test-gpu:
 	@$(GPU)/bin/python -m pip install -qq --disable-pip-version-check -e '.[test,torch]'
 	@$(GPU)/bin/python tests/gpu/every_transport.py --pytest $(ARGS)
 
-backends: $(SGLANG)/.installed $(SGLANG)/releases/1.0.1/.unpacked
+backends: $(SGLANG)/.installed $(NEWEST_SGLANG_UNPACKED)
 	@$(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
-	@$(call ON_SGLANG,1.0.1) $(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
+	@$(call ON_SGLANG,$(SGLANG_NEWEST)) $(ALONE) $(SGLANG)/bin/python tests/conformance/sglang_backends.py $(ARGS)
 
 UPSTREAM_RELEASES := 0.5.10rc0 0.5.10 0.5.11 0.5.12 0.5.13
 upstream: $(UPSTREAM_RELEASES:%=$(SGLANG)/releases/%/.unpacked)
@@ -241,6 +289,6 @@ help::
 	@echo '  make combinations     every pair of deployment features, into reports/combinations.md (resumes; ARGS=--help)'
 
 .PHONY: log-messages
-LOGGING := $(addprefix $(SGLANG)/releases/,0.5.10 0.5.13 0.5.23 1.0.1) $(addprefix $(VLLM)/releases/,0.29.0 0.36.0)
+LOGGING := $(addprefix $(SGLANG)/releases/,0.5.10 0.5.13 0.5.23 $(SGLANG_NEWEST)) $(addprefix $(VLLM)/releases/,0.29.0 $(VLLM_NEWEST))
 log-messages: $(FULL_STAMP) $(LOGGING:%=%/.unpacked) $(VENV)/cuda-libraries/.unpacked
 	@$(VENV_PYTHON) -P tests/upstream/log_sources.py $(LOGGING) $(VENV)/cuda-libraries

@@ -1,6 +1,6 @@
 # Every load format that runs on a CPU, with equal and with different weights.
 
-.PHONY: test-load-formats
+.PHONY: test-load-formats test-load-formats-vllm test-load-formats-sglang
 help::
 	@echo '  make test-load-formats  real servers of both engines, with each way to load the weights'
 
@@ -8,6 +8,8 @@ $(VLLM)/loaders/.unpacked: | $(VLLM)/.installed
 	@$(VLLM)/bin/python $(BESIDE) $(@D) runai-model-streamer humanize
 	@touch $@
 
-test-load-formats: $(SGLANG)/.installed $(VLLM)/loaders/.unpacked
-	@for engine in $(VLLM) $(SGLANG); do PYTHONWARNINGS=ignore PYTHONPATH='$(abspath $(VLLM))/loaders' \
-	    $(ALONE) $$engine/bin/python -P -m pytest tests/engines/test_load_formats.py $(ARGS) || exit 1; done
+test-load-formats: test-load-formats-vllm test-load-formats-sglang
+
+test-load-formats-vllm test-load-formats-sglang: test-load-formats-%: .venv-%/.installed $(VLLM)/loaders/.unpacked
+	@PYTHONWARNINGS=ignore PYTHONPATH='$(abspath $(VLLM))/loaders' \
+	    $(ALONE) .venv-$*/bin/python -P -m pytest tests/engines/test_load_formats.py $(ARGS)

@@ -4,6 +4,6 @@
 help::
 	@echo '  make test-planted     fuzz the transformers example and the cache connectors, with planted mistakes'
 
-test-planted: $(FULL_STAMP) $(TRANSFORMERS)/.unpacked $(VLLM)/releases/0.36.0/.unpacked
+test-planted: $(FULL_STAMP) $(TRANSFORMERS)/.unpacked $(NEWEST_VLLM_UNPACKED)
 	@PYTHONPATH='$(abspath $(TRANSFORMERS))' $(RUN) pytest tests/engines/test_example_search.py $(ARGS)
-	@$(call ON_VLLM,0.36.0) $(VLLM)/bin/python -P -m pytest -s tests/engines/test_planted_vllm_caches.py $(ARGS)
+	@$(call ON_VLLM,$(VLLM_NEWEST)) $(VLLM)/bin/python -P -m pytest -s tests/engines/test_planted_vllm_caches.py $(ARGS)

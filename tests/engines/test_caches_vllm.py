@@ -154,6 +154,7 @@ def groups_of(engine: Engine) -> list[tuple[tuple[int, ...], set[str]]]:
 
 
 @pytest.mark.ci_newest
+@pytest.mark.ci
 @pytest.mark.parametrize("name", in_ci(CASES, "deepseek-v4-tp1-to-tp2", "deepseek-v4.1"))
 def test_every_group_arrives_and_one_that_is_not_sent_is_seen(start: Start, name: str) -> None:
     pair = start(CASES[name])
@@ -237,6 +238,7 @@ def test_states_that_do_not_fit_are_named(start: Start, case: Case, conv: str, r
 
 
 @pytest.mark.ci_newest
+@pytest.mark.ci
 @pytest.mark.parametrize(
     ("feature", "name"),
     [

@@ -31,6 +31,7 @@ KINDS = {"attention": "llama", "all-windows": "window", "some-windows": "some-wi
 
 
 @pytest.mark.ci_newest
+@pytest.mark.ci
 @pytest.mark.parametrize("kind", in_ci(KINDS, "mamba"))
 def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
     """The prompt of 128 tokens fills its last block, whose hash prefill must drop when it leaves a token to decode."""
@@ -92,6 +93,7 @@ def test_an_image_that_only_prefill_has_is_served_where_vllm_passes_on_its_posit
 
 
 @pytest.mark.ci_newest
+@pytest.mark.ci
 def test_a_release_without_the_hook_that_sends_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     from kvpoll.engines.vllm import connector, internals
 
@@ -101,6 +103,7 @@ def test_a_release_without_the_hook_that_sends_is_refused(monkeypatch: pytest.Mo
 
 
 @pytest.mark.ci_newest
+@pytest.mark.ci
 def test_no_feature_is_off() -> None:
     releases.check()
     assert {
