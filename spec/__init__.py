@@ -7,5 +7,5 @@ can be injected. ``invariants`` checks the events that ``trace`` defines, and ``
 This package imports no other part of kvpoll, and uses no clock, randomness or threads.
 """
 
-RELEASE = "0.5.0"
+RELEASE = "0.6.0"
 """The version of kvpoll, which is also ``kvpoll.__version__``. It is here because ranks report it to their peers."""

@@ -4,8 +4,9 @@
     PYTHONPATH=/tmp/release/src .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
 
 Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that the examples
-of the README and of docs/library.md do not use. Likewise, put files of known findings into COMMIT/files, as
-known-*.json; writing them needs an engine. The directory of a pinned release is never edited afterwards.
+of the README and of docs/library.md do not use. Likewise, put files of known findings and corpora into COMMIT/files,
+as known-*.json and corpus-*.json; writing them needs an engine. The directory of a pinned release is never edited
+afterwards.
 """
 
 from __future__ import annotations
@@ -40,7 +41,13 @@ COUNTEREXAMPLES = {
     "counterexample-late-write.toml": ("S1", "late-write --defect pages-reused-at-once --states 20000"),
 }
 
-FINDINGS = ("fuzz/vllm-pull-window", "fuzz/vllm-pull-partner", "fuzz/vllm-push-blocks", "fuzz/nixl-pipeline")
+FINDINGS = (
+    "fuzz/vllm-pull-window",
+    "fuzz/vllm-pull-partner",
+    "fuzz/vllm-push-blocks",
+    "fuzz/nixl-pipeline",
+    "fuzz/pegaflow-logprobs",
+)
 
 BRIEF = """\
 title = "one request, and a prefill that crashes while decode looks for it"
@@ -196,12 +203,19 @@ def list_known() -> list[dict[str, Any]]:
     return [{"file": path.name, "causes": len(read_known(path))} for path in sorted(Path().glob("known-*.json"))]
 
 
+def list_corpora() -> list[dict[str, Any]]:
+    """Corpora of the fuzzer. Returns how many cases the release reads from each."""
+    from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus
+
+    return [{"file": path.name, "cases": len(load_corpus(path).cases)} for path in sorted(Path().glob("corpus-*.json"))]
+
+
 def pin(release: Path) -> None:
     copy_programs(release / "programs")
     (release / "files").mkdir(exist_ok=True)
     with contextlib.chdir(release / "files"):
         manifest = {"scenarios": write_scenarios(), "traces": write_traces(), "stores": write_stores()}
-        manifest |= {"findings": copy_findings(), "known": list_known()}
+        manifest |= {"findings": copy_findings(), "known": list_known(), "corpora": list_corpora()}
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         interface = snapshot.take()
     assert {route["status"] for route in interface["http_routes"].values()} == {200}, interface["http_routes"]

@@ -9,7 +9,7 @@ import pytest
 
 CHECKOUT = Path(__file__).parents[2]
 
-LAST_COMMIT, LAST_VERSION = "69f41d4e", "0.4.0"
+LAST_COMMIT, LAST_VERSION = "2c7cb269", "0.5.0"
 """The last release, which the tests on real servers upgrade from and compare with."""
 
 

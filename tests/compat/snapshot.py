@@ -66,7 +66,7 @@ PUBLIC = {
 """Public names by module; "*" stands for the module's `__all__`."""
 
 INTERNAL = {
-    "Endpoint": "contained do dp_attention freed note_dropped over pace polled refuse_own_thread report_health side",
+    "Endpoint": "contained do do_later dp_attention freed note_dropped over pace polled refuse_own_thread report_health side",
     "Transfer": "__init__ give_back has_expected_payload move refuse",
     "Protocol": "__init__",
     "Profile": "__init__",
@@ -78,11 +78,11 @@ INTERNAL = {
 ATTRIBUTES = {
     "endpoint": "callback_errors epoch metrics name node pool settings transfers violations",
     "metrics": "registry text",
-    "transfer": "endpoint on_pages_free on_poll pair rid",
+    "transfer": "endpoint on_pages_free on_pages_reusable on_poll pair rid",
     "prefill transfer": "wanted wanted_by_group",
     "server": "address epoch host port",
     "run": "outcome",
-    "outcome": "causes requests succeeded ttft_s unfired",
+    "outcome": "causes coverage requests succeeded ttft_s unfired",
     "violation": "invariant name node sentence t text times",
     "explore": "counterexamples",
     "counterexample": "steps violation",
@@ -126,7 +126,10 @@ COMMANDS = {
 }
 """Commands whose `--json` output is described. They run in this order, in one directory."""
 
-KEYED_BY_DATA = {"broken", "failed_by_first_cause", "marks", "parameters", "peer_versions", "trigger", "unjudged"}
+KEYED_BY_DATA = {
+    "broken", "coverage", "exempted", "failed_by_first_cause", "marks", "parameters", "peer_versions", "relaxed",
+    "trigger", "unchecked", "unjudged",
+}  # fmt: skip
 """JSON objects whose keys are results, not field names."""
 
 
@@ -319,7 +322,7 @@ def integration() -> Json:
         "engine options": sorted(options.OPTIONS),
         "vllm connector": [name for node in bound if (name := node.name) == "KvpollConnector"],
         "sglang backend": sglang_plugin.BACKEND,
-        "environment": sorted({text for text in _strings() if re.fullmatch(r"KVPOLL_[A-Z]+", text)}),
+        "environment": sorted({text for text in _strings() if re.fullmatch(r"KVPOLL_([A-Z]+|ON_PAGES_FREE)", text)}),
         "transport options": {name: transports._options(transports._class(name)) for name in transports.NAMES},
         "extras": sorted(project["optional-dependencies"]),
         "entry points": {group: sorted(each) for group, each in {"scripts": project["scripts"], **project["entry-points"]}.items()},

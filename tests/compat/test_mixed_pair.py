@@ -18,12 +18,12 @@ from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, Sett
 from kvpoll.spec.protocol import load
 
 RANK = Path(__file__).with_name("mixed_rank.py")
+COMMITS = ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269")
 ROLES = ("prefill", "decode")
 RECEIVERS = {"Metadata": "prefill", "Status": "decode"}
 
 CASES = [
-    *[(commit, old, kind, "none") for commit in ("64d13b9", "5966bdc") for old in ROLES for kind in ("tcp", "shm")],
-    *[(commit, old, kind, "none") for commit in ("8503b66d", "69f41d4e") for old in ROLES for kind in ("tcp", "shm")],
+    *[(commit, old, kind, "none") for commit in COMMITS for old in ROLES for kind in ("tcp", "shm")],
     *[("64d13b9", old, "tcp", message) for old in ROLES for message in RECEIVERS],
     ("64d13b9", "decode", "tcp", "until Metadata"),
     ("64d13b9", "prefill", "tcp", "until Status"),
@@ -33,6 +33,7 @@ CASES = [
             "5966bdc": ("nixl", "mooncake", "nixl mapped"),
             "8503b66d": ("nixl", "mooncake"),
             "69f41d4e": ("nixl", "mooncake"),
+            "2c7cb269": ("nixl", "mooncake"),
         }.items()
         for old in ROLES
         for kind in kinds

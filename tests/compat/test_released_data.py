@@ -19,6 +19,7 @@ from snapshot import run_json
 
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import encode, read_trace
+from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus, save_corpus
 
 Json = dict[str, Any]
 MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))
@@ -124,6 +125,30 @@ def test_a_file_of_known_findings_is_read_whole_and_survives_an_update(case: Jso
         assert new.items() >= old.items()
     add_known(path, causes)
     assert read_known(path) == causes
+
+
+def assert_kept(stored: Any, read: Any) -> None:
+    """Check that the structs which were read have every value of the stored JSON."""
+    if isinstance(stored, dict):
+        fields = msgspec.structs.asdict(read) | {"step": read.__struct_config__.tag}
+        for key, value in stored.items():
+            assert_kept(value, fields[key])
+    elif isinstance(stored, list):
+        for stored_item, read_item in zip(stored, read, strict=True):
+            assert_kept(stored_item, read_item)
+    else:
+        assert read == stored
+
+
+@each("corpora")
+def test_a_corpus_is_read_whole_and_survives_being_saved(case: Json) -> None:
+    path = Path(case["file"])
+    stored = json.loads(path.read_text(encoding="utf-8"))["cases"]
+    corpus = load_corpus(path)
+    assert len(corpus.cases) == case["cases"] > 0
+    assert_kept(stored, corpus.cases)
+    save_corpus(path, corpus.tested, corpus.cases)
+    assert load_corpus(path) == corpus
 
 
 @each("stores")

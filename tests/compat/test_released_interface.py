@@ -13,7 +13,8 @@ RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/interfac
 
 
 def test_the_pinned_releases_are_found() -> None:
-    assert {"fe572e7", "64d13b9", "5966bdc", "8503b66d", "69f41d4e"} <= {release.name for release in RELEASES}
+    pinned = {release.name for release in RELEASES}
+    assert pinned >= {"fe572e7", "64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269"}
 
 
 @pytest.mark.parametrize("part", PARTS)

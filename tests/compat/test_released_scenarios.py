@@ -39,7 +39,7 @@ def surprises(path: Path) -> list[str]:
 @pytest.mark.slow
 def test_every_bundled_scenario_of_a_release_meets_its_expectations(tmp_path_factory: pytest.TempPathFactory) -> None:
     distinct = {}
-    for commit in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e"):
+    for commit in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269"):
         paths = sorted((unpacked(commit, tmp_path_factory.mktemp("release")) / "sim" / "scenarios").rglob("*.toml"))
         assert len(paths) > 120
         distinct |= {path.read_bytes(): path for path in paths}
