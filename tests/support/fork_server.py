@@ -1,0 +1,159 @@
+"""Runs a Python command in a copy of a process that has imported kvpoll, for ``support.processes`` with ``forked``.
+
+The copy has its own streams, environment, folder and process group. It ends as Python does, after its threads and its
+``atexit`` functions. It differs from a new interpreter in three ways:
+
+- ``PRELOAD`` is imported already, so it cannot show what a program imports, or hide a module from kvpoll.
+- Python has read its own variables, such as the locale and the hash seed. Only ``PYTHONPATH`` still has an effect, and
+  it cannot replace kvpoll with another release.
+- It is not a child of the test's process.
+
+Each test process starts its server on first use. The server forks a monitor for each command, and the monitor forks
+the command and reports its id and exit status. When the test process ends, however it ends, so do all of them.
+"""
+
+import atexit
+import contextlib
+import ctypes
+import functools
+import gc
+import importlib
+import json
+import os
+import runpy
+import signal
+import socket
+import subprocess
+import sys
+import types
+from pathlib import Path
+
+PRELOAD = [
+    "kvpoll.commands.verbs",
+    "kvpoll.commands.run",
+    "kvpoll.commands.serve",
+    "kvpoll.runtime.endpoint",
+    "kvpoll.runtime.transports.shm",
+    "kvpoll.runtime.transports.tcp",
+]
+
+PR_SET_PDEATHSIG = 1
+START_LIMIT_S = 120.0
+MESSAGE_BYTES = 1 << 20
+
+
+class Child:
+    """A forked command, with the ``pid`` and the ``poll`` of ``subprocess.Popen``."""
+
+    def __init__(self, command, *, env, cwd, stdin, stdout, stderr):
+        if command[:2] != [sys.executable, "-P"] or (command[2].startswith("-") and command[2] not in ("-c", "-m")):
+            raise ValueError(f"only a script, -c or -m after processes.python() can be forked, not {command}")
+        self._status = None
+        self._monitor, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        request = {"arguments": command[2:], "environment": env, "folder": str(Path(cwd or ".").resolve())}
+        with far_end:
+            files = [file.fileno() for file in (far_end, stdin, stdout, stderr)]
+            socket.send_fds(_server(os.getpid()), [json.dumps(request).encode()], files)
+        self._monitor.settimeout(START_LIMIT_S)
+        self.pid = int(self._monitor.recv(MESSAGE_BYTES))
+        self._monitor.setblocking(False)
+
+    def poll(self):
+        if self._status is None:
+            with contextlib.suppress(BlockingIOError):
+                self._status = int(self._monitor.recv(MESSAGE_BYTES))
+                self._monitor.close()
+        return self._status
+
+
+@functools.cache
+def _server(owner_pid):
+    """Start the server of a test process, and return the connection to it. A fork of that process gets another."""
+    connection, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+    # The first test that forks must not pass its PYTHONPATH on to all later ones.
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    with far_end:
+        command = [sys.executable, "-P", __file__]
+        server = subprocess.Popen(command, stdin=far_end, stdout=subprocess.DEVNULL, env=environment, process_group=0)
+
+    @atexit.register
+    def stop():
+        if os.getpid() == owner_pid:
+            server.kill()
+            server.wait()
+            connection.close()
+
+    return connection
+
+
+def _serve():
+    """Fork for each request until the test process ends. Only the process of a command returns, with its request."""
+    for name in PRELOAD:
+        importlib.import_module(name)
+    # Otherwise each copy would visit, and so copy, all of these objects when it collects garbage.
+    gc.freeze()
+    # The kernel then reaps the monitors.
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    connection = socket.socket(fileno=os.dup(0))
+    while True:
+        message, files, _, _ = socket.recv_fds(connection, MESSAGE_BYTES, 4)
+        if not message:
+            os._exit(0)
+        if os.fork() == 0:
+            connection.close()
+            _fork_and_monitor(*files)
+            return json.loads(message)
+        for file in files:
+            os.close(file)
+
+
+def _fork_and_monitor(report, *streams):
+    """Fork, and return in the new process. This process reports the new one's id and exit status, and ends."""
+    _end_with_parent()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    pid = os.fork()
+    if pid == 0:
+        _end_with_parent()
+        os.setpgid(0, 0)
+        os.write(report, str(os.getpid()).encode())
+        for number, stream in enumerate(streams):
+            os.dup2(stream, number)
+        for file in (report, *streams):
+            os.close(file)
+        return
+    try:
+        for stream in streams:
+            os.close(stream)
+        _, status = os.waitpid(pid, 0)
+        os.write(report, str(os.waitstatus_to_exitcode(status)).encode())
+    finally:
+        os._exit(0)
+
+
+def _end_with_parent():
+    ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
+
+
+def _run(arguments, environment, folder):
+    """Do what ``python -P`` does with the arguments."""
+    os.chdir(folder)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.path[:0] = [str(Path(path).resolve()) for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path]
+    sys.orig_argv = [sys.executable, "-P", *arguments]
+    # The server's standard output was /dev/null, and Python remembers that it could seek in it.
+    sys.stdout = sys.__stdout__ = os.fdopen(1, "w", encoding="utf-8", errors=sys.stdout.errors, closefd=False)
+    if arguments[0] == "-c":
+        sys.argv = ["-c", *arguments[2:]]
+        main = sys.modules["__main__"] = types.ModuleType("__main__")
+        exec(compile(arguments[1], "<string>", "exec", dont_inherit=True), vars(main))
+    elif arguments[0] == "-m":
+        sys.argv = arguments[1:]
+        runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv = arguments
+        runpy.run_path(arguments[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    _run(**_serve())
