@@ -49,6 +49,7 @@ from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.observability.trace_file import TraceFile, began, unwritten
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.page_list import NO_PAGES, PageMask
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import is_loopback, parse_address
 from kvpoll.runtime.system.own_host import begin_life, next_epoch, own_secret, own_token
 from kvpoll.runtime.system.threads import Thread
@@ -276,7 +277,7 @@ class Endpoint(RankClient, ABC):
 
         Once an engine has called this, its requests are renewed only for ``engine_stall_s`` after the latest call.
         """
-        now_s = time.monotonic()
+        now_s = clock.now_s()
         if now_s >= self._progress_due_s:
             self._progress_due_s = now_s + (self.profile.number("engine_stall_s") or math.inf) / PROGRESS_REPORTS
             self.do(self.rank.progressed)
@@ -298,7 +299,7 @@ class Endpoint(RankClient, ABC):
         It includes every change that a transfer shows. The rest is at most a quarter of a heartbeat interval old.
         """
         if self._asked_s is None:  # an answer that does not come shows that the thread is stuck
-            self._asked_s = time.monotonic()
+            self._asked_s = clock.now_s()
             self.host.loop.post(self._measure)
         is_ending, defects = self.is_draining or self.is_closed, self.host.loop.defects
         return health.completed(self._status._replace(**self._counts), self.host)._replace(
@@ -359,9 +360,9 @@ class Endpoint(RankClient, ABC):
         if not self.is_draining:
             self.is_draining = True
             self.do(self.rank.drain)
-        end_s = time.monotonic() + timeout_s
+        end_s = clock.wall_s() + timeout_s
         while not self.status().is_drained:
-            if time.monotonic() >= end_s or not self._thread.is_alive():
+            if clock.wall_s() >= end_s or not self._thread.is_alive():
                 return False
             time.sleep(0.005)
         return True
@@ -564,14 +565,14 @@ class PrefillEndpoint(Endpoint):
         with another process). Raises TransferError in a callback.
         """
         self.refuse_own_thread("wait_registered")
-        address, end_s = self.settings.bootstrap, time.monotonic() + timeout_s
+        address, end_s = self.settings.bootstrap, clock.wall_s() + timeout_s
         while not (status := self.status()).can_serve:
             answer = status.last_answer or "no answer yet"
             if answer.startswith(("PUT /route 401", "PUT /route 403")):
                 raise BadInput(f"{address}: this rank may not register ({answer}); give the server's token")
             if answer.startswith("PUT /route 409"):
                 raise BadInput(f"{address}: this rank conflicts with a registered one ({answer})")
-            if time.monotonic() >= end_s:
+            if clock.wall_s() >= end_s:
                 raise BadInput(
                     f"{address}: this rank is not registered after {timeout_s:g} s ({answer}); "
                     f"start the server (kvpoll serve --port {address.rpartition(':')[2]}), or give its address"

@@ -6,7 +6,6 @@ have the prefix ``kvpoll_``. Every series has the label ``node``.
 
 from __future__ import annotations
 
-import time
 from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping
@@ -23,6 +22,7 @@ from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
 from kvpoll.runtime.observability.metrics_server import MetricsServer
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import Address, parse_host
 from kvpoll.runtime.system.threads import Defects
 from kvpoll.runtime.transports.capabilities import WAYS
@@ -157,15 +157,15 @@ class EndpointMetrics(Collector):
     def moved(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
         """Record a transfer's new poll state. Only for the endpoint's thread."""
         if poll is WAITING:
-            now = time.monotonic()
+            now = clock.now_s()
             self._bootstrap_ms.observe(1000 * (now - transfer.admitted_s))
             transfer.ready_s = now
         elif poll is TRANSFERRING:
             if transfer.ready_s is None:
-                transfer.ready_s = time.monotonic()
+                transfer.ready_s = clock.now_s()
         elif poll is SUCCESS:
             began_s = transfer.admitted_s if transfer.ready_s is None else transfer.ready_s
-            took_ms = 1000 * (time.monotonic() - began_s)
+            took_ms = 1000 * (clock.now_s() - began_s)
             self._latency_ms.observe(took_ms)
             self.latencies_ms.append(took_ms)
             self._outcomes["ok"] += 1

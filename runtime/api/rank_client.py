@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import threading
-import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
@@ -30,6 +29,7 @@ from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
 from kvpoll.runtime.pools.page_list import NO_PAGES
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.spec.trace import Committed, Pair, Reserved
 from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation, Poll
@@ -138,7 +138,7 @@ class RankClient:
     def _is_stuck(self) -> bool:
         """Has the endpoint's thread left a caller without an answer for ``STUCK_S``?"""
         asked_s = self._asked_s
-        return asked_s is not None and time.monotonic() - asked_s > STUCK_S and self._thread.is_alive()
+        return asked_s is not None and clock.now_s() - asked_s > STUCK_S and self._thread.is_alive()
 
     def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
         """Have the endpoint's thread begin a transfer. One that cannot begin has failed. Returns its handle."""

@@ -39,6 +39,7 @@ from kvpoll.runtime.api.transfer_state import TransferError as TransferError
 from kvpoll.runtime.pools import aux_row
 from kvpoll.runtime.pools.page_list import NO_PAGES, are_below, are_distinct, page_list
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.system import clock
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
@@ -141,7 +142,7 @@ class Transfer(Handled):
         self.on_poll: Callable[[Self, KVPoll], object] | None = on_poll
         self.on_pages_free: Callable[[Self], object] | None = on_pages_free
         self.on_pages_reusable: Callable[[Self], object] | None = on_pages_reusable
-        self.admitted_s = time.monotonic()
+        self.admitted_s = clock.now_s()
         self.ready_s: float | None = None
         self.was_exposed = False
         self.given_up_as: str | None = None
@@ -250,20 +251,20 @@ class Transfer(Handled):
     def wait_pages_reusable(self, timeout_s: float) -> bool:
         """As ``wait_pages_free``, for ``pages_reusable``. Call ``release`` first."""
         self.endpoint.refuse_own_thread("wait_pages_reusable")
-        end_s = time.monotonic() + timeout_s
+        end_s = clock.wall_s() + timeout_s
         self._wait_for(self._is_left_to_device, timeout_s)
-        while not self.pages_reusable and time.monotonic() < end_s:
+        while not self.pages_reusable and clock.wall_s() < end_s:
             time.sleep(DEVICE_CHECK_S)
         return self.pages_reusable
 
     def _wait_for(self, holds: Callable[[], bool], timeout_s: float) -> bool:
         """Block until ``holds()``. Returns False on a timeout."""
-        end_s = time.monotonic() + timeout_s
+        end_s = clock.wall_s() + timeout_s
         changed = threading.Event()
         self._waiters.append(changed.set)  # before the check below, so that no change is missed
         try:
             while not holds():
-                left_s = end_s - time.monotonic()
+                left_s = end_s - clock.wall_s()
                 if left_s <= 0 or not changed.wait(left_s):
                     return holds()
                 changed.clear()

@@ -18,7 +18,6 @@ import logging
 import os
 import socket
 import threading
-import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
@@ -40,6 +39,7 @@ from kvpoll.runtime.bootstrap.rows import (
     read,
 )
 from kvpoll.runtime.bootstrap.table import DpEntries, RankTable
+from kvpoll.runtime.system import clock as runtime_clock
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import Address, is_loopback, listen, parse_host
 from kvpoll.runtime.system.forks import keep_port_from_children
@@ -141,9 +141,9 @@ class BootstrapServer:
         *,
         is_open: bool = False,
         epoch: int | None = None,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] | None = None,
         emit: Callable[[Any], None] | None = None,
-        now: Callable[[], float] = time.monotonic,
+        now: Callable[[], float] | None = None,
         node: str = "bootstrap",
         limits: Limits | None = None,
     ) -> None:
@@ -164,6 +164,7 @@ class BootstrapServer:
         self.node = node
         self.epoch = epoch
         self.table = RankTable(protocol, profile)
+        clock = clock or runtime_clock.now_s
         self.entries = DpEntries(Machines(protocol, profile).dp_entry, profile, limits.dp_entries, clock)
         self.metrics = CollectorRegistry()
         self._requests = Counter(
@@ -174,7 +175,7 @@ class BootstrapServer:
         )
         self._token = None if is_open else f"Bearer {token or own_token()}".encode()
         self._emit = emit or (lambda event: None)
-        self._now = now
+        self._now = now or runtime_clock.now_s
         self._listener: socket.socket | None = None
         self._thread: threading.Thread | None = None
         self._loop: asyncio.AbstractEventLoop | None = None

@@ -36,7 +36,6 @@ import resource
 import struct
 import sys
 import threading
-import time
 from collections.abc import Callable
 from socket import AF_INET, SHUT_RDWR, SOCK_STREAM, fromfd
 from typing import Final
@@ -61,6 +60,7 @@ from kvpoll.runtime.control.messages import (
     decode,
     encode,
 )
+from kvpoll.runtime.system import clock as runtime_clock
 from kvpoll.runtime.system import wakeups
 from kvpoll.runtime.system.forks import keep_port_from_children
 from kvpoll.runtime.system.logs import Moments, is_due
@@ -154,14 +154,14 @@ class ControlPlane:
         queue_messages: int = QUEUE_MESSAGES,
         channels_max: int | None = None,
         senders_max: int = SENDERS_MAX,
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] | None = None,
     ) -> None:
         """Listen on ``host``:``port`` (0 picks a free port). Raises BadInput if that fails.
 
         * advertise: the host that peers connect to. Required if ``host`` is a wildcard.
         * secret: the cluster's, 1 to 64 bytes. Only processes that have it can send to this one or read its messages.
         * channels_max: by default as many as the limit of file descriptors allows.
-        * clock: returns seconds.
+        * clock: returns seconds. By default it is the protocol time of ``system/clock.py``.
         """
         _check(node, epoch, secret, host, port, advertise)
         self.node = node
@@ -176,7 +176,7 @@ class ControlPlane:
         self._logged: dict[str, float] = {}
         self._queue_messages = queue_messages
         self._channels_max = channels_max
-        self._clock = clock
+        self._clock = clock or runtime_clock.now_s
         self._channels: dict[str, Channel] = {}
         self._waiting: dict[str, Channel] = {}
         self._named: dict[zmq.Socket[bytes], str] = {}  # the monitors of channels to host names, and their endpoints
@@ -528,16 +528,16 @@ class ControlPlane:
         self._own()
         if self._closed:
             return False
-        end_s = time.monotonic() + timeout_s
+        end_s = runtime_clock.wall_s() + timeout_s
         while True:
-            ready = dict(self._poller.poll(max(0, math.ceil((end_s - time.monotonic()) * 1000))))
+            ready = dict(self._poller.poll(max(0, math.ceil((end_s - runtime_clock.wall_s()) * 1000))))
             for plane in self._waits_for:
                 if ready.pop(plane._strangers, 0):
                     plane._look_at_connections()
             for monitor in [each for each in ready if each in self._named]:
                 del ready[monitor]
                 self._observe(self._named[monitor], self._channels[self._named[monitor]])
-            if ready or time.monotonic() >= end_s:
+            if ready or runtime_clock.wall_s() >= end_s:
                 break
         if self._is_woken or self._wake in ready:
             self.clear_wake()

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from operator import attrgetter
 from random import Random
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, get_args
 
 from kvpoll.runtime.bootstrap.rows import RankInfo, Topology
@@ -35,6 +34,7 @@ from kvpoll.runtime.hosting.silences import SILENT
 from kvpoll.runtime.hosting.tombstones import UntrackingTimers, records_of
 from kvpoll.runtime.hosting.writes import Writes
 from kvpoll.runtime.pools.plan import is_finely_sliced
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.own_host import has_ended
 from kvpoll.runtime.transports.tcp.owner import REVOKED
 from kvpoll.spec.bounded import put_newest
@@ -371,8 +371,8 @@ class Host:
         if fence and self.info is None and self.transport.caps.one_sided and self.transport.fence(*instance):
             return True
         if instance not in self._ended and has_ended(*instance):
-            put_newest(self._ended, instance, monotonic(), ENDED_MAX)
-        return monotonic() > self._ended.get(instance, math.inf) + PLACED_S
+            put_newest(self._ended, instance, clock.now_s(), ENDED_MAX)
+        return clock.now_s() > self._ended.get(instance, math.inf) + PLACED_S
 
     def _saw_close(self, own_name: str, epoch: int) -> None:
         for name in self.rank.peers.names_of(own_name):

@@ -1,8 +1,8 @@
 """The event loop of one rank: clock, timers, and calls posted by other threads. One thread runs it.
 
-``after`` means the same here as in the simulator. Time is the monotonic clock, in seconds since an origin that all
-processes of a cluster share. ``speed`` makes it run faster than wall time, so that a scenario with deadlines of minutes
-runs in seconds, while messages and bytes take their real time.
+``after`` means the same here as in the simulator. Time is the protocol time of ``system/clock.py``, in seconds since an
+origin that all processes of a cluster share. ``speed`` makes it run faster than wall time, so that a scenario with
+deadlines of minutes runs in seconds, while messages and bytes take their real time.
 """
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ from __future__ import annotations
 import heapq
 import itertools
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from typing import Any, Final
 
 from kvpoll.runtime.control.plane import ControlPlane
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.threads import Defects, repeat
 
 WAIT_MAX_S: Final = 1.0
@@ -31,7 +31,7 @@ class Loop:
     def __init__(self, plane: ControlPlane, origin: float | None = None, speed: float = 1.0) -> None:
         """origin: the monotonic time of the trace's start; by default now. speed: loop seconds per wall second."""
         self.plane = plane
-        self.clock = (time.monotonic() if origin is None else origin, speed)  # other threads read it atomically
+        self.clock = (clock.now_s() if origin is None else origin, speed)  # other threads read it atomically
         self.stopped = False
         self.defects = Defects(plane.node)
         self.failed = self.defects.counts
@@ -45,7 +45,7 @@ class Loop:
     def now(self) -> float:
         """Seconds since the origin, ``speed`` times as fast as the wall."""
         origin, speed = self.clock
-        return (time.monotonic() - origin) * speed
+        return (clock.now_s() - origin) * speed
 
     @property
     def origin(self) -> float:

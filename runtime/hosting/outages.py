@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Set
-from time import monotonic
 from typing import Final
 
+from kvpoll.runtime.system import clock as runtime_clock
 from kvpoll.spec.bounded import put_newest
 
 LASTING_S: Final = 10.0
@@ -24,8 +24,9 @@ class Outages:
     engines_min: how many engines must be affected before this rank is to blame.
     """
 
-    def __init__(self, engines_min: int, clock: Callable[[], float] = monotonic) -> None:
-        self._engines_min, self._clock = engines_min, clock
+    def __init__(self, engines_min: int, clock: Callable[[], float] | None = None) -> None:
+        self._engines_min = engines_min
+        self._clock = clock or runtime_clock.now_s
         self._failing: dict[str, tuple[float, float]] = {}  # the first failure and the last one
 
     def __bool__(self) -> bool:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from typing import Final
 
 import numpy as np
@@ -10,6 +9,7 @@ import numpy as np
 from kvpoll.runtime.control.messages import HELLO, Envelope, Probe, ProbeResult, as_command, shortened
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.memory import PROBE
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.interface import Copies, Tag, Transport, TransportError
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -46,11 +46,11 @@ class Probes:
             copies = Copies(*(np.array([each]) for each in (self._probe_at, 0, len(PROBE))))
             handle = self._transport.post(peer, copies, Tag(PROBE_ROOM, 0))
             self._running += 1
-            self._poll(asker, handle, time.monotonic() + LIMIT_S)
+            self._poll(asker, handle, clock.now_s() + LIMIT_S)
 
     def _poll(self, asker: Envelope, handle: int, until_s: float) -> None:
         progress = self._transport.poll(handle)
-        if progress.state == "pending" and time.monotonic() < until_s:
+        if progress.state == "pending" and clock.now_s() < until_s:
             self._loop.after(POLL_S, self._poll, asker, handle, until_s)
             return
         self._running -= 1

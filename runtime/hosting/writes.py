@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import logging
 from functools import lru_cache, partial
-from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvpoll.runtime.hosting import silences
@@ -20,6 +19,7 @@ from kvpoll.runtime.pools.aux_row import AuxRow, Offer, pack
 from kvpoll.runtime.pools.layout import Layout, mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.runtime.pools.pool import KVPool
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.capabilities import capabilities_of
 from kvpoll.runtime.transports.interface import Progress, Tag, Transport, TransportError
 from kvpoll.runtime.transports.tcp.owner import REVOKED
@@ -214,7 +214,7 @@ class Writes:
             host.loop.soon(self._refused, writer, own, serial)
             return
         write = self._pending[handle] = _Write(
-            serial, own, destination, targets, writer, ranges.total, peer, monotonic()
+            serial, own, destination, targets, writer, ranges.total, peer, clock.now_s()
         )
         self._of_room.setdefault(own.pair, {})[handle] = write
         self._count(write, 1)
@@ -233,18 +233,19 @@ class Writes:
 
     def _look_later(self) -> None:
         self._is_looking = True
-        self.host.loop.after(silences.LOOK_S * self.host.loop.speed, self._fail_overdue, monotonic())
+        self.host.loop.after(silences.LOOK_S * self.host.loop.speed, self._fail_overdue, clock.now_s())
 
     def _fail_overdue(self, looked_s: float) -> None:
         """Fail the writes that have had their time with an unreachable peer."""
         expire = self.can.expire or (lambda handle, reason: self.transport.abort(handle))
-        self._is_looking, now_s = False, monotonic()
+        self._is_looking, now_s = False, clock.now_s()
+        wall_s = clock.wall_s()  # transports report their signs of life in real time
         if self._pending:
             self._look_later()
         heard_s: dict[silences.Instance, float] = {}
         instances = {peer: next(iter(writes.values())).instance for peer, writes in self._of_peer.items()}
         for peer, instance in instances.items():
-            heard_s[instance] = max(heard_s.get(instance, 0.0), min(now_s, self.can.heard_s(peer) or 0.0))
+            heard_s[instance] = max(heard_s.get(instance, 0.0), min(wall_s, self.can.heard_s(peer) or 0.0))
         unreachable = self._silences.look(heard_s, now_s - looked_s)
         for peer, instance in instances.items():
             for handle, write in self._of_peer[peer].items() if instance in unreachable else ():

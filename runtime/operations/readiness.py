@@ -15,7 +15,6 @@ import http.client
 import json
 import logging
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from typing import Any, Final
@@ -24,6 +23,7 @@ import msgspec
 
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.observability.metrics_server import MetricsServer
+from kvpoll.runtime.system import clock as runtime_clock
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import Address
 from kvpoll.runtime.system.decoding import decodable
@@ -66,8 +66,9 @@ class Board:
     token: what the reporters must show. port: the real one, where 0 asked for any. Raises BadInput if it cannot listen.
     """
 
-    def __init__(self, address: Address, token: str, clock: Callable[[], float] = time.monotonic) -> None:
-        self._token, self._clock = token, clock
+    def __init__(self, address: Address, token: str, clock: Callable[[], float] | None = None) -> None:
+        self._token = token
+        self._clock = clock or runtime_clock.now_s
         self._ranks = 1
         self._reports: dict[int, tuple[float, str]] = {}
         self._refusals: dict[str, str] = {}
@@ -154,7 +155,7 @@ class Reporter:
         self._endpoints, self._board, self._token = endpoints, board, token
         self._rank, self._ranks = rank, ranks
         self._closed = threading.Event()
-        self._heard_s, self._has_warned = time.monotonic(), False
+        self._heard_s, self._has_warned = runtime_clock.now_s(), False
         self._thread = threads.Thread("kvpoll-readiness", self._run)
         self._thread.start()
 
@@ -171,8 +172,8 @@ class Reporter:
         healths = [each.health() for each in self._endpoints]
         problem, fault = ("; ".join(filter(None, map(describe, healths))) for describe in (problem_of, fault_of))
         if (lost := self._post(problem, fault)) is None:
-            self._heard_s, self._has_warned = time.monotonic(), False
-        elif time.monotonic() > self._heard_s + SILENCE_S and not self._has_warned:
+            self._heard_s, self._has_warned = runtime_clock.now_s(), False
+        elif runtime_clock.now_s() > self._heard_s + SILENCE_S and not self._has_warned:
             self._has_warned = True
             text = "rank %d cannot report its readiness to %s: %s; check the options host, ready_port and token_file"
             _log.warning(text, self._rank, self._board, lost)

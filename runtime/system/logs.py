@@ -33,13 +33,13 @@ import json
 import logging
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final
 
+from kvpoll.runtime.system import clock
 from kvpoll.spec.vocabulary import DECLINED
 
 NAME: Final = "kvpoll.runtime"
@@ -66,7 +66,7 @@ def is_due(logged: dict[str, float], kind: str) -> bool:
     """Rate limit: whether a line of this kind may be logged now. ``logged`` is the caller's record of
     the last times.
     """
-    now = time.monotonic()
+    now = clock.now_s()
     due = now - logged.get(kind, -AGAIN_S) >= AGAIN_S
     if due:
         logged[kind] = now

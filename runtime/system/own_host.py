@@ -12,12 +12,12 @@ import logging
 import os
 import secrets
 import tempfile
-import time
 from collections.abc import Callable
 from functools import lru_cache
 from pathlib import Path
 from typing import IO, Final
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import is_loopback as is_loopback
 from kvpoll.spec.source import BadInput
 
@@ -46,7 +46,7 @@ def next_epoch() -> int:
 
     It is at least the wall clock in microseconds, and below 2**53, so any JSON parser keeps it exact.
     """
-    now = time.time_ns() // 1000
+    now = clock.calendar_us()
     try:
         return int(_kept("epoch", lambda known: b"%d" % max(now, int(known or 0) + 1)))
     except OSError as error:

@@ -16,6 +16,7 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.agents.engine import EnginePeer
 from kvpoll.runtime.transports.gpu.bounce import STUCK_S, Bounce
 from kvpoll.runtime.transports.interface import Region, Tag
@@ -99,7 +100,7 @@ class _Ticket:
     write: Write | None
     steps: Iterator[None] = field(init=False)
     bounce: Bounce | None = None
-    begun_s: float = field(default_factory=time.monotonic)
+    begun_s: float = field(default_factory=clock.wall_s)
 
 
 class AgentPeer(EnginePeer):
@@ -129,7 +130,7 @@ class AgentPeer(EnginePeer):
     def connect(self) -> None:
         """Test the connection if that is due."""
         is_new = self._agent is not (self._reader or self.transport.agent)
-        is_due = (is_new or time.monotonic() > self._answered_s + IDLE_S) and (self._reader or self.body.scratch)
+        is_due = (is_new or clock.wall_s() > self._answered_s + IDLE_S) and (self._reader or self.body.scratch)
         if is_due and not any(flight.write.is_pending for flight in self._flying):
             self._test()
 
@@ -206,7 +207,7 @@ class AgentPeer(EnginePeer):
         assert part.staging is not None and part.unstaged is not None
         bounces = self.transport.bounces
         with _refusing():
-            while (bounce := bounces.take(self._engine)) is None and time.monotonic() < bounces.taken_s + BUFFER_WAIT_S:
+            while (bounce := bounces.take(self._engine)) is None and clock.wall_s() < bounces.taken_s + BUFFER_WAIT_S:
                 yield
             ticket.bounce = bounce
             if bounce is not None and ticket.agent not in bounce.known_to:
@@ -231,7 +232,7 @@ class AgentPeer(EnginePeer):
         try:
             inner = agent.start(self.body, part, self._reader is not None, write is None and len(part.nbytes) == 1)
             while not agent.landed(inner):
-                silent_s, renewal = time.monotonic() - max(ticket.begun_s, self._heard_s), self.transport.renewal
+                silent_s, renewal = clock.wall_s() - max(ticket.begun_s, self._heard_s), self.transport.renewal
                 if silent_s > LOST_AFTER_S:
                     raise Broken(f"{self._owner} has not answered for {LOST_AFTER_S:g} s")
                 if write is not None and not write.is_pending and renewal and renewal.is_held_up(agent, silent_s):
@@ -242,7 +243,7 @@ class AgentPeer(EnginePeer):
                 self.transport.renewal.broke(agent, self, write)
             self._disconnect(ticket)
             raise
-        self._answered_s, self._is_silent = time.monotonic(), False
+        self._answered_s, self._is_silent = clock.wall_s(), False
         if write is not None:
             self._heard_s = self._answered_s
             self._adapt(part, self._answered_s - ticket.begun_s)
@@ -279,9 +280,9 @@ class AgentPeer(EnginePeer):
     def _test(self) -> None:
         """Move a few bytes, and wait. Raises Refused: no byte of a page has moved."""
         limit_s = min(TEST_LIMIT_S, self.test_limit_s)
-        part, until_s, errors = self._test_part(), time.monotonic() + limit_s, 0
+        part, until_s, errors = self._test_part(), clock.wall_s() + limit_s, 0
         why = f"no answer within {limit_s:g} s"
-        while errors < TEST_ATTEMPTS and time.monotonic() < until_s:
+        while errors < TEST_ATTEMPTS and clock.wall_s() < until_s:
             if not self._is_wanted():
                 return
             try:
@@ -300,7 +301,7 @@ class AgentPeer(EnginePeer):
         try:
             while not self.landed(ticket):
                 is_holding = self._current is not None and not self._current.is_pending
-                if time.monotonic() > until_s or self._gone is not None or is_holding:
+                if clock.wall_s() > until_s or self._gone is not None or is_holding:
                     self._is_silent = True
                     if not self._flying:
                         self._disconnect(ticket)

@@ -12,12 +12,11 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Final, Generic, Protocol, TypeVar
 
-from kvpoll.runtime.system import threads
+from kvpoll.runtime.system import clock, threads
 from kvpoll.runtime.transports.interface import TransportError
 from kvpoll.runtime.transports.writing.posting import Write, one_line
 from kvpoll.runtime.transports.writing.writer_thread import Peer
@@ -52,7 +51,7 @@ class Renewal(Generic[A]):
         self._in_flight: Counter[A] = Counter()
         self._broken: list[tuple[A, Peer, Write]] = []
         self._is_stale = self._has_leftovers = False
-        self._started_s = time.monotonic()
+        self._started_s = clock.now_s()
         self._lock = threading.Lock()
         self._asked, self._closed = threading.Event(), threading.Event()
         self._thread = threads.Thread("kvpoll-renewal", lambda: threads.repeat(self._step, self._is_open))
@@ -106,14 +105,14 @@ class Renewal(Generic[A]):
         waiting = self._held()
         self._asked.wait(self._delay_s)
         self._asked.clear()
-        is_old = time.monotonic() > self._started_s + LEFTOVER_PAUSES * self._delay_s
+        is_old = clock.now_s() > self._started_s + LEFTOVER_PAUSES * self._delay_s
         is_due = self._is_stale or not waiting.isdisjoint(self._held()) or (is_old and self._has_leftovers)
         try:
             if is_due and self._is_open():
                 fresh = self._start()
                 with self._lock:
                     self.former.append(self.current)
-                    self.current, self._started_s = fresh, time.monotonic()
+                    self.current, self._started_s = fresh, clock.now_s()
                     self._is_stale = self._has_leftovers = False
             for agent in list(self.former):
                 self._end_if_idle(agent)

@@ -7,7 +7,6 @@ a buffer of the same kind as the pages, so GPU memory stays on the GPU. Copies o
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -17,6 +16,7 @@ from weakref import WeakSet
 import numpy as np
 from numpy.typing import NDArray
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.gpu import cuda_device
 from kvpoll.runtime.transports.gpu.cuda_device import Wait, copy_ranges
 from kvpoll.runtime.transports.gpu.strided import StridedCopies
@@ -75,7 +75,7 @@ class Bounces:
         For each buffer that is stuck, other users get a spare one, up to twice the usual number in all.
         """
         with self._lock:
-            now_s = time.monotonic()
+            now_s = clock.wall_s()
             stuck = [its for its, since_s in self._lent.values() if now_s > since_s + STUCK_S]
             if not self._slots.acquire(blocking=False):
                 if user in stuck or self._spares >= min(len(stuck), self._count):
@@ -87,7 +87,7 @@ class Bounces:
         return bounce
 
     def _next(self) -> Bounce:
-        self.taken_s = time.monotonic()
+        self.taken_s = clock.wall_s()
         try:
             return self._free.pop()
         except IndexError:

@@ -6,7 +6,6 @@ import contextlib
 import math
 import os
 import threading
-import time
 import traceback
 import weakref
 from collections.abc import Callable, Sequence
@@ -16,6 +15,7 @@ from typing import Any, Final, Literal
 
 import numpy as np
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
@@ -76,7 +76,7 @@ class _TimedLock:
 
     def __enter__(self) -> None:
         self._lock.acquire()
-        self.taken_s = time.monotonic()
+        self.taken_s = clock.wall_s()
 
     def __exit__(self, *exception: object) -> None:
         self.taken_s = math.inf
@@ -115,7 +115,7 @@ class NixlAgent:
     @property
     def is_stuck(self) -> bool:
         """Has one call kept all others waiting for ``STUCK_S``?"""
-        return time.monotonic() > self._lock.taken_s + STUCK_S
+        return clock.wall_s() > self._lock.taken_s + STUCK_S
 
     def register(self, regions: Sequence[Region]) -> None:
         if self._device is None:

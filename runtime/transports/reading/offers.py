@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import socket
 import sys
-import time
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -18,6 +17,7 @@ from typing import Any, Final
 
 import numpy as np
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.agents.agent_peer import Agent
 from kvpoll.runtime.transports.agents.generations import AgentTransport
@@ -206,11 +206,11 @@ class OfferPeer(SendingPeer):
     def _withdraw(self, number: int, has_failed: bool) -> None:
         self._transport.give_back(self._offered.pop(number))
         if has_failed:
-            self._late_until_s = time.monotonic() + LATE_READS_S
+            self._late_until_s = clock.now_s() + LATE_READS_S
 
     def _wait(self, connection: socket.socket | None, events: int, limit_s: float | None) -> int:
         """UCX accepts connections only while somebody drives it."""
-        if self._transport.needs_progress and (self._offered or time.monotonic() < self._late_until_s):
+        if self._transport.needs_progress and (self._offered or clock.now_s() < self._late_until_s):
             for agent in {self._transport.agent, *self._offered.values()}:
                 agent.progress()
             limit_s = PROGRESS_S

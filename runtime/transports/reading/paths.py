@@ -12,7 +12,6 @@ import logging
 import os
 import random
 import threading
-import time
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -22,6 +21,7 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import advertised, listening_host
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES, Agent
@@ -288,8 +288,8 @@ class TwoPathTransport(AgentTransport):
         completed, or after writes over TCP.
         """
         peers = [] if self.reader is None else self.reader.end_peers(generation)
-        until_s = time.monotonic() + STOP_LIMIT_S
-        if not all(peer.has_stopped(until_s - time.monotonic()) for peer in peers):
+        until_s = clock.wall_s() + STOP_LIMIT_S
+        if not all(peer.has_stopped(until_s - clock.wall_s()) for peer in peers):
             raise TransportError(f"{self.name}: a read has not returned for {STOP_LIMIT_S:g} s; it is tried again")
         has_copies = any(peer.holds for peer in peers)
         if has_copies:

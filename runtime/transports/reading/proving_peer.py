@@ -12,6 +12,7 @@ from typing import Any, Final, Protocol
 
 import numpy as np
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.agents.agent_peer import Agent, AgentPeer, Unanswered
 from kvpoll.runtime.transports.agents.mappings import CLAIMS, claim_of
 from kvpoll.runtime.transports.capabilities import Way
@@ -113,7 +114,7 @@ class ProvingPeer(AgentPeer):
     # -- the ``Path`` of the proof
 
     def now_s(self) -> float:
-        return time.monotonic()
+        return clock.now_s()
 
     def open(self, waits: bool) -> bool:
         self._reader = self._library.reading_agent(self._own_generation, self._maps)
@@ -131,9 +132,9 @@ class ProvingPeer(AgentPeer):
     def _glance(self) -> None:
         """Start or continue a test of the connection that outlasts the offer. Raises Silent until it is answered."""
         probe, self._probe = self._probe, None
-        probe, began_s = probe or self._start(self._test_part(), None), time.monotonic()
+        probe, began_s = probe or self._start(self._test_part(), None), clock.wall_s()
         while not self.landed(probe):
-            if time.monotonic() > began_s + GLANCE_S:
+            if clock.wall_s() > began_s + GLANCE_S:
                 self._probe = probe
                 raise Silent(f"{self._owner} cannot be read (no answer yet)")
             time.sleep(pause_s(began_s))

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Allows, Tag, TransportError
 from kvpoll.runtime.transports.plans.compact import CompactPlan
@@ -238,6 +238,6 @@ class _OfferLane(wire.ReceivingLane):
 
     def sign(self) -> None:
         """Tell prefill that a long read goes on. No offer has the number 0."""
-        if time.monotonic() > self._signed_s + SIGN_S:
-            self._signed_s = time.monotonic()
+        if clock.now_s() > self._signed_s + SIGN_S:
+            self._signed_s = clock.now_s()
             self.reply(0, None)

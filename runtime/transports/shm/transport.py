@@ -27,7 +27,6 @@ import selectors
 import socket
 import struct
 import threading
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
@@ -36,7 +35,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from kvpoll.runtime.system import threads
+from kvpoll.runtime.system import clock, threads
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.capabilities import Capabilities
@@ -351,7 +350,7 @@ class ShmPeer(Peer):
             self._heard_s = math.inf
             has_owner = self._copy(part, self._pool)
         finally:
-            self._heard_s = time.monotonic()
+            self._heard_s = clock.wall_s()
         if not has_owner:
             # Its memory is mapped here only and goes with the mapping: whatever was placed, nobody can see it.
             self._take_no_more(f"{self._owner} has ended")
@@ -415,8 +414,8 @@ class ShmPeer(Peer):
                 os.close(file)
 
     def _await(self, connection: socket.socket) -> None:
-        until_s = time.monotonic() + _ANSWER_LIMIT_S
-        while self._gone is None and (left := until_s - time.monotonic()) > 0:
+        until_s = clock.wall_s() + _ANSWER_LIMIT_S
+        while self._gone is None and (left := until_s - clock.wall_s()) > 0:
             if self._wait(connection, select.POLLIN, left):
                 return
         raise TransportError(self._gone or f"no answer within {_ANSWER_LIMIT_S:g} s")

@@ -19,7 +19,6 @@ import secrets
 import select
 import socket
 import threading
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -28,7 +27,7 @@ from typing import Annotated, Final
 import msgspec
 import numpy as np
 
-from kvpoll.runtime.system import linux, threads
+from kvpoll.runtime.system import clock, linux, threads
 from kvpoll.runtime.system.addresses import listen
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.system.forks import keep_from_children
@@ -272,16 +271,16 @@ class Receiver:
     def close(self, limit_s: float) -> None:
         """End all connections, and only then the listener, so a refused connection proves that nothing is placed."""
         self.closing = True
-        until_s = time.monotonic() + limit_s
+        until_s = clock.wall_s() + limit_s
         with self._lock:
             lanes = list(self._open)
         for lane in lanes:
             lane.end(0)
         for lane in lanes:
-            lane.end(max(0.0, until_s - time.monotonic()))
+            lane.end(max(0.0, until_s - clock.wall_s()))
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)  # wakes its thread
-        self._thread.join(max(0.1, until_s - time.monotonic()))
+        self._thread.join(max(0.1, until_s - clock.wall_s()))
         self._listener.close()
 
 

@@ -18,7 +18,6 @@ import os
 import select
 import socket
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import lru_cache, partial
@@ -27,6 +26,7 @@ from typing import Any, Final
 import msgspec
 import numpy as np
 
+from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import WILDCARDS, listening_host, parse_host, resolve_all
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.gpu.bounce import Bounces, gpu_parts
@@ -150,7 +150,7 @@ class TcpPeer(Peer):
         self._sent += 1
         self._answers[self._sent] = None
         out = self.frame(part, room, self._sent)
-        self._progress_s = time.monotonic()
+        self._progress_s = clock.wall_s()
         if len(self._flying) < _UNHEARD_MAX and all(flight.write is self._current for flight in self._flying):
             self._turn(out, waits=False)  # no other write waits for an answer, and each system call costs the GIL
         return out
@@ -169,7 +169,7 @@ class TcpPeer(Peer):
             self._heard_s = heard_s
         self._answers |= dict.fromkeys(range(self._sent + 1, self._sent + 1 + sent.frames))
         self._sent += sent.frames
-        self._heard[:], self._progress_s = sent.heard, time.monotonic()
+        self._heard[:], self._progress_s = sent.heard, clock.wall_s()
         try:
             self._note(self._parsed())
             if sent.error is not None:
@@ -215,7 +215,7 @@ class TcpPeer(Peer):
     def _turn(self, out: list[Payload], waits: bool = True) -> None:
         """Receive answers and send some of ``out``, or wait until one of the two is possible."""
         connection, is_busy = self._connection, bool(out or self._flying)
-        left_s = max(0.0, self._until_s - time.monotonic())
+        left_s = max(0.0, self._until_s - clock.wall_s())
         ready, events = select.POLLOUT, select.POLLIN | (select.POLLOUT if out else 0)
         if waits:
             ready = self._wait(connection, events, min(_TICK_S, left_s) if is_busy else None)
@@ -226,7 +226,7 @@ class TcpPeer(Peer):
                 self._note(self._hear(connection))
             while out and ready & select.POLLOUT:
                 if out[0].done:  # it had filled the kernel's buffer, which has room again only when bytes have arrived
-                    self._heard_s = time.monotonic()
+                    self._heard_s = clock.wall_s()
                 out[0].move(connection, True, _NEVER)
                 if out[0].left:
                     break
@@ -237,11 +237,11 @@ class TcpPeer(Peer):
             self._lose(f"the connection to {self._owner} failed: {error}")
             out.clear()
         if ready or not is_busy:
-            self._progress_s = time.monotonic()
+            self._progress_s = clock.wall_s()
             return
         writes = [flight.write for flight in self._flying] + ([self._current] if self._current else [])
         limit_s = min(wire.STALL_S if any(write.is_pending for write in writes) else _ABORT_LIMIT_S, left_s)
-        if time.monotonic() - self._progress_s > limit_s:
+        if clock.wall_s() - self._progress_s > limit_s:
             self._lose(f"no progress with {self._owner} for {limit_s:g} s")
             out.clear()
 
@@ -255,7 +255,7 @@ class TcpPeer(Peer):
 
     def _note(self, answers: list[wire.Answer]) -> None:
         for answer in answers:
-            self._heard_s = time.monotonic()
+            self._heard_s = clock.wall_s()
             if answer.number in self._answers:
                 self._answers[answer.number] = answer
 
@@ -280,17 +280,17 @@ class TcpPeer(Peer):
 
     def _connect(self) -> socket.socket:
         """Connect and greet, or raise. The owner may listen on only one of the addresses of its name."""
-        until_s = time.monotonic() + _CONNECT_LIMIT_S
+        until_s = clock.wall_s() + _CONNECT_LIMIT_S
         hosts = deque(resolve_all(self._descriptor.host))
         while True:
             host = hosts.popleft()
-            accept_by_s = min(until_s, time.monotonic() + _ADDRESS_LIMIT_S)
+            accept_by_s = min(until_s, clock.wall_s() + _ADDRESS_LIMIT_S)
             try:
                 return self._connect_to(host, accept_by_s, until_s)
             except (OSError, _Lost) as error:
                 if isinstance(error, _Silent):
                     hosts.append(host)
-                if not hosts or self._gone is not None or time.monotonic() >= until_s:
+                if not hosts or self._gone is not None or clock.wall_s() >= until_s:
                     raise
 
     def _connect_to(self, host: str, accept_by_s: float, until_s: float) -> socket.socket:
@@ -318,10 +318,10 @@ class TcpPeer(Peer):
         return connection
 
     def _await(self, connection: socket.socket, events: int, until_s: float) -> None:
-        while not self._wait(connection, events, max(0.0, until_s - time.monotonic())):
+        while not self._wait(connection, events, max(0.0, until_s - clock.wall_s())):
             if self._gone is not None:
                 raise _Lost(self._gone)
-            if time.monotonic() >= until_s:
+            if clock.wall_s() >= until_s:
                 raise _Silent(f"no answer within {_CONNECT_LIMIT_S:g} s")
 
 
@@ -353,8 +353,8 @@ class TwoConnections(TcpPeer):
         self._second.end(reason, linger_s)
 
     def join(self, limit_s: float) -> bool:
-        until_s = time.monotonic() + limit_s
-        return super().join(limit_s) & self._second.join(until_s - time.monotonic())
+        until_s = clock.wall_s() + limit_s
+        return super().join(limit_s) & self._second.join(until_s - clock.wall_s())
 
 
 CLOSE_LIMIT_S: Final = 1.5

@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, ClassVar, Final, Generic, NamedTuple, TypeVar
 
-from kvpoll.runtime.system import threads, wakeups
+from kvpoll.runtime.system import clock, threads, wakeups
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
@@ -57,7 +57,7 @@ def pause_s(begun_s: float) -> float:
     """The pause before the next poll of work that began at ``begun_s``: a fraction of its duration so far. The end is
     noticed soon, but without a busy loop, which would starve the engine's threads on few cores.
     """
-    return min(0.002, max(0.00002, (time.monotonic() - begun_s) / 16))
+    return min(0.002, max(0.00002, (clock.wall_s() - begun_s) / 16))
 
 
 QUEUE_MAX: Final = 4096
@@ -192,7 +192,7 @@ class Peer(ABC):
         """Take no more writes. Those in flight fail now, and are polled until they land, for at most ``linger_s``. Does
         not wait; see ``join``.
         """
-        self._until_s = time.monotonic() + linger_s
+        self._until_s = clock.wall_s() + linger_s
         self._take_no_more(reason)
         self.nudge()
         self._fail_all()
@@ -261,7 +261,7 @@ class Peer(ABC):
         threads.contain(self._close_if_quiet)
 
     def _has_work(self) -> bool:
-        return self._gone is None or bool(self._current or (self._flying and time.monotonic() < self._until_s))
+        return self._gone is None or bool(self._current or (self._flying and clock.wall_s() < self._until_s))
 
     def _step(self) -> None:
         if self._gone is not None:
@@ -318,7 +318,7 @@ class Peer(ABC):
         self._writes.hold(write)
         self.holds += 1
         try:
-            self._flying.append(_Flight(write, self.begin(part, write.tag), time.monotonic()))
+            self._flying.append(_Flight(write, self.begin(part, write.tag), clock.wall_s()))
         except BaseException as error:
             self._part_failed(write, error)
         return True
@@ -356,7 +356,7 @@ class Peer(ABC):
                     self._part_failed(flight.write, error)
                     continue
                 if has_landed:
-                    self._heard_s = time.monotonic()
+                    self._heard_s = clock.wall_s()
                     self._part_over(flight.write)
                 else:
                     still.append(flight)
@@ -582,11 +582,11 @@ class PostingTransport(ABC, Generic[P]):
 
     def _end_peers(self, linger_s: float, limit_s: float) -> bool:
         """Fail what is under way, after a moment to drain; True when every thread has ended within the limit."""
-        until_s = time.monotonic() + limit_s
+        until_s = clock.wall_s() + limit_s
         peers = [*self.peers, *self._ended]
         for peer in peers:
             peer.end("the transport is closed", linger_s)
-        joined = [peer.join(until_s - time.monotonic()) for peer in peers]
+        joined = [peer.join(until_s - clock.wall_s()) for peer in peers]
         self.writes.fail_all("the transport is closed", drained=all(joined))
         return all(joined)
 
