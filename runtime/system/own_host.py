@@ -65,7 +65,9 @@ def begin_life(node: str, epoch: int) -> Callable[[], None]:
     """
     try:
         path = _life(node, epoch)
-        for old in sorted(path.parent.iterdir())[:-LIVES_MAX]:
+        # Sorting a full folder as paths takes several times as long as all the rest of an endpoint's start.
+        for name in sorted(os.listdir(path.parent))[:-LIVES_MAX]:  # noqa: PTH208
+            old = path.parent / name
             if _is_unlocked(old):
                 old.unlink(missing_ok=True)
         file = path.open("a+b", 0)
