@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Self
@@ -22,11 +21,12 @@ from kvpoll.runtime import (
 )
 from kvpoll.spec.protocol import load
 from support.memory_transport import Fabric, MemoryTransport
+from support.waiting import LIMIT_S as LIMIT_S
+from support.waiting import until
 
 PROTOCOL = load()
 REFERENCE = PROTOCOL.profile("reference")
 LAYOUT = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8)
-LIMIT_S = 30.0
 SOON = {
     "heartbeat_interval_s": 0.2,
     "heartbeat_max_failure": 6,
@@ -37,43 +37,60 @@ SOON = {
 """Numbers of a cluster that notices things sooner. A peer may be silent for a second: it may wait for a core."""
 
 
-def until(holds: Callable[[], Any], what: str) -> None:
-    """Wait for something that must happen."""
-    end_s = time.monotonic() + LIMIT_S
-    while not holds():
-        if time.monotonic() > end_s:
-            raise TimeoutError(what)
-        time.sleep(0.002)
+class PumpedFabric(Fabric):
+    """A fabric that reports each new write, so that nobody has to poll it."""
+
+    def __init__(self, on_write: Callable[[], None]) -> None:
+        super().__init__()
+        self._on_write = on_write
+
+    def add(self, *write: Any) -> None:
+        super().add(*write)
+        self._on_write()
 
 
 class Stage:
-    """A bootstrap server, a prefill and a decode endpoint. ``moving`` False: nothing is written before ``flow``.
+    """A bootstrap server, a prefill and a decode endpoint. While ``moving`` is False, nothing is written.
 
     The transport is "memory": its fabric is stepped by a callback in the loop of prefill, so writes can be held.
+    ``one_sided`` False makes its owner place the bytes.
     """
 
-    def __init__(self, moving: bool = True, prefill: Any = None, decode: Any = None, **both: Any) -> None:
+    def __init__(
+        self, moving: bool = True, prefill: Any = None, decode: Any = None, one_sided: bool = True, **both: Any
+    ) -> None:
+        self._moving = moving
         self.server = BootstrapServer(PROTOCOL, REFERENCE, port=0)
         self.server.start()
         self.address = self.server.address
         self.fabric: Fabric | None = None
         if "transport" not in both:
-            self.fabric = Fabric()
-            both |= {"transport": MemoryTransport, "options": {"fabric": self.fabric}}
+            self.fabric = PumpedFabric(self._pump_soon)
+            both |= {"transport": MemoryTransport, "options": {"fabric": self.fabric, "one_sided": one_sided}}
         given = {"layout": LAYOUT, **both}
         self.prefill = PrefillEndpoint(Settings(**{**given, "bootstrap": self.address, **(prefill or {})}))
         self.decode = DecodeEndpoint(Settings(**{**given, "name": "D", **(decode or {})}))
-        self.moving = moving
-        if self.fabric is not None:
-            self.prefill.do(self._pump)
         self.prefill.wait_registered(LIMIT_S)
         self.rooms = iter(range(1, 1 << 40))
+
+    @property
+    def moving(self) -> bool:
+        return self._moving
+
+    @moving.setter
+    def moving(self, moving: bool) -> None:
+        self._moving = moving
+        if self.fabric is not None:
+            self._pump_soon()
+
+    def _pump_soon(self) -> None:
+        if self._moving:
+            self.prefill.host.loop.post(self._pump)
 
     def _pump(self) -> None:
         assert self.fabric is not None
         if self.moving:
             self.fabric.run()
-        self.prefill.host.after(0.002, self._pump)
 
     def __enter__(self) -> Self:
         return self
@@ -88,7 +105,6 @@ class Stage:
         """Prefill ends, whatever is under way, and another life of it registers at the same address."""
         self.prefill.close()
         self.prefill = PrefillEndpoint(self.prefill.settings)
-        self.prefill.do(self._pump)
         self.prefill.wait_registered(LIMIT_S)
 
     def one_range(self) -> None:

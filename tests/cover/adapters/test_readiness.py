@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import pytest
 import requests
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, until
+from support.manual_clock import ManualClock
 
 from kvpoll.engines import options, readiness
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, PrefillEndpoint
@@ -130,10 +130,10 @@ def test_only_a_fault_that_lasts_without_a_break_in_a_rank_that_was_ready_asks_f
 
 def test_the_first_request_after_idling_finds_a_server_ready() -> None:
     """The status that was measured while the engine was idle is still the latest."""
-    with Stage(numbers={"engine_stall_s": 0.1, "heartbeat_interval_s": 3600}) as stage:
+    with ManualClock() as clock, Stage(numbers={"engine_stall_s": 0.1, "heartbeat_interval_s": 3600}) as stage:
         stage.prefill.wait_registered(LIMIT_S)
         stage.prefill.progressed()
-        time.sleep(0.2)
+        clock.advance(0.2)
         stage.prefill.status()
         stage.prefill.progressed()
         transfer = stage.prefill.admit(1, computing=True)

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, REFERENCE, SOON, Stage, over, until
+from support.manual_clock import ManualClock
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
 from kvpoll.runtime.bootstrap import client
@@ -125,9 +126,11 @@ def test_the_endpoint_survives_an_exception_while_it_waits(fault: Fault, error: 
         stage.served()
 
 
-def test_health_is_not_ok_while_a_thread_fails_at_every_step(fault: Fault) -> None:
+def test_health_is_not_ok_while_a_thread_fails_at_every_step(fault: Fault, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "PAUSE_S", 0.005)
     with Stage(transport="tcp") as stage:
         fault.inject(stage.decode.host.loop, "turn", "kvpoll D", times=float("inf"))
+        stage.decode.host.plane.wake()
         until(lambda: not stage.decode.health()["ok"], "health is not ok")
         assert stage.decode.health()["broken_threads"] == [f"kvpoll {stage.decode.node}"]
         fault.times = 0
@@ -343,17 +346,17 @@ def test_the_bootstrap_server_keeps_its_port_and_tables_when_its_event_loop_dies
 
 
 def test_prefill_is_not_ok_while_its_bootstrap_server_fails(fault: Fault) -> None:
-    with Stage(transport="tcp", numbers=SOON) as stage:
+    with ManualClock() as clock, Stage(transport="tcp", numbers=SOON) as stage:
         fault.inject(stage.server.entries, "expire", "bootstrap ", times=float("inf"))
         assert status_of(f"http://{stage.address}/health") == 500
         fault.assert_reported(lambda: stage.server.defects.counts)
-        until(lambda: stage.prefill.health()["bootstrap_down"], "prefill notices")
+        clock.advance_until(lambda: stage.prefill.health()["bootstrap_down"], "prefill notices")
         assert not stage.prefill.health()["ok"]
         fault.times = 0
-        until(lambda: stage.prefill.health()["ok"], "prefill is ok again")
+        clock.advance_until(lambda: stage.prefill.health()["ok"], "prefill is ok again")
         stage.served()
         stage.server.close()
-        until(lambda: not stage.prefill.health()["ok"], "prefill notices that the server has ended")
+        clock.advance_until(lambda: not stage.prefill.health()["ok"], "prefill notices that the server has ended")
         assert stage.prefill.health()["bootstrap_down"] and not stage.decode.health()["bootstrap_down"]
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, fill, over, same_bytes, until
+from support.manual_clock import ManualClock
 from support.memory_transport import MemoryTransport
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillTransfer, Settings, TransferError
@@ -592,12 +593,10 @@ def test_deadlines_do_not_follow_the_wall_clock(stage: Stage, monkeypatch: pytes
 
 def test_the_deadline_that_was_asked_for_ends_a_request() -> None:
     """Prefill's loop hangs, so nothing renews decode's timeout. The cause says whose timeout it was."""
-    with Stage(decode={"numbers": {"waiting_timeout_s": 2}}) as stage:
+    with ManualClock() as clock, Stage(decode={"numbers": {"waiting_timeout_s": 2}}) as stage:
         source, target = stage.ready()
-        go = threading.Event()
-        stage.prefill.do(go.wait, LIMIT_S)
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-        go.set()
+        with clock.blocking(stage.prefill):
+            assert clock.advance_until(lambda: target.poll() == KVPoll.Failed) == pytest.approx(2, abs=0.01)
         assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert target.failure == source.failure == "waiting_timeout"
         over(source, target)
@@ -642,20 +641,12 @@ def test_aux_rows_of_prefill_are_waited_for() -> None:
 
 def test_a_suspected_peer_fails_the_request_and_says_so() -> None:
     """Decode's loop stands still. Prefill asks it, hears nothing, and gives up its rooms; no page is lost."""
-    with Stage(numbers=SOON) as stage:
+    with ManualClock() as clock, Stage(numbers=SOON) as stage:
         source, target = stage.ready()
-        held, go = threading.Event(), threading.Event()
-
-        def hold() -> None:
-            held.set()
-            go.wait(LIMIT_S)
-
-        stage.decode.do(hold)
-        assert held.wait(LIMIT_S)
-        assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-        assert source.failure == "decode_lost"
-        assert not source.send([0, 1], last=True) and source.pages_free, "nothing is taken by a transfer that failed"
-        go.set()
+        with clock.blocking(stage.decode):
+            clock.advance_until(lambda: source.poll() == KVPoll.Failed)
+            assert source.failure == "decode_lost"
+            assert not source.send([0, 1], last=True) and source.pages_free, "a failed transfer takes nothing"
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         over(source, target)
         stage.served()

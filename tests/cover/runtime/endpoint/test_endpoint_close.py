@@ -15,11 +15,21 @@ from typing import Any
 
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, until
+from support.manual_clock import ManualClock
 from support.own_process import listening
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings, TransferError
-from kvpoll.runtime.api.endpoint import CLOSE_LIMIT_S
 from kvpoll.runtime.system.own_host import has_ended
+
+ORDERLY_LIMIT_S = 0.5
+CLOSE_LIMIT_S = ORDERLY_LIMIT_S + 2.0
+
+
+@pytest.fixture
+def short_limits(monkeypatch):
+    """``close`` gives up its orderly part sooner. It has as much time as usual to end the threads."""
+    monkeypatch.setattr("kvpoll.runtime.api.endpoint.ORDERLY_LIMIT_S", ORDERLY_LIMIT_S)
+    monkeypatch.setattr("kvpoll.runtime.api.endpoint.CLOSE_LIMIT_S", CLOSE_LIMIT_S)
 
 
 def thread_of(endpoint: DecodeEndpoint) -> threading.Thread:
@@ -240,10 +250,10 @@ def test_a_request_that_reaches_the_rank_after_close_began_fails_as_closed() -> 
 
 
 @pytest.mark.parametrize("step", ["admit", "abort"])
-def test_close_ends_the_thread_however_deep_the_queue_is(step, monkeypatch):
+def test_close_ends_the_thread_however_deep_the_queue_is(step, monkeypatch, short_limits):
     """Slow steps stand for a deep queue: opening or aborting all of it would take twice the limit."""
     endpoint = DecodeEndpoint(Settings(LAYOUT))
-    thread, real, done, goodbyes, count = thread_of(endpoint), getattr(endpoint.rank, step), [], [], 4000
+    thread, real, done, goodbyes, count = thread_of(endpoint), getattr(endpoint.rank, step), [], [], 2000
 
     def slow(*given):
         time.sleep(2 * CLOSE_LIMIT_S / count)
@@ -281,8 +291,8 @@ def test_a_closed_endpoint_keeps_nothing_of_the_requests_that_it_refuses():
     assert len(endpoint.host.loop._posted) == before
 
 
-def test_pages_stay_quarantined_if_prefill_runs_out_of_time_to_abort_its_write(monkeypatch):
-    with Stage(moving=False, numbers=SOON) as stage:
+def test_pages_stay_quarantined_if_prefill_runs_out_of_time_to_abort_its_write(monkeypatch, short_limits):
+    with ManualClock() as clock, Stage(moving=False, numbers=SOON) as stage:
         stage.prefill.admit(99)  # its abort takes all the time
         source, target = stage.ready()
         source.send([0, 1], last=True)
@@ -300,8 +310,9 @@ def test_pages_stay_quarantined_if_prefill_runs_out_of_time_to_abort_its_write(m
         monkeypatch.setattr(stage.prefill.transport, "close", lambda: None)  # a write that cannot be interrupted
         stage.prefill.close()
         assert aborted == [99] and source.failure == "endpoint_closed"
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-        assert stage.fabric.under_way and not source.pages_free and not target.wait_pages_free(0.5)
+        clock.advance_until(lambda: target.poll() == KVPoll.Failed)
+        clock.advance(0.5)
+        assert stage.fabric.under_way and not source.pages_free and not target.pages_free
         assert not has_ended(stage.prefill.node, stage.prefill.epoch), "decode would take that as proof of an exit"
         stop_writing()
-        assert target.wait_pages_free(LIMIT_S)
+        clock.advance_until(lambda: target.pages_free)

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, fill, over, same_bytes, until
+from support.manual_clock import ManualClock
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.spec.source import BadInput
@@ -118,13 +119,15 @@ STEPS = ("prefill admits", "decode admits", "decode publishes", "prefill sends",
 def test_a_drain_at_any_step_fails_no_admitted_request(order, side):
     """A draining prefill unregistered before decode had looked it up."""
     for drains_after in order[order.index(f"{side} admits") :]:
-        with Stage() as stage:
+        with ManualClock() as clock, Stage() as stage:
             endpoint, ends = getattr(stage, side), {}
             fill(stage.prefill, (0, 1), 1)
             for step in order:
                 take(stage, ends, step)
                 if step == drains_after:
-                    assert not endpoint.drain(0.05)
+                    assert not endpoint.drain(0.0)
+                    clock.advance(0.05)
+                    assert not endpoint.drain(0.0)
             assert ends["decode"].wait(timeout_s=LIMIT_S) == KVPoll.Success, (drains_after, ends["decode"].failure)
             assert ends["prefill"].wait(timeout_s=LIMIT_S) == KVPoll.Success
             assert same_bytes(stage, (0, 1), (0, 1))
@@ -166,7 +169,7 @@ def take(stage, ends, step):
 @pytest.mark.parametrize("is_retry", [False, True])
 def test_a_request_that_decode_has_already_aborted_fails_promptly_unless_it_is_a_retry(is_retry):
     """Without attempt numbers prefill took it for a retry, and held it for the whole bootstrap timeout."""
-    with Stage() as stage:
+    with ManualClock() as clock, Stage() as stage:
         first = stage.decode.admit(7, stage.address)
         first.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         first.abort("client_left")
@@ -174,10 +177,12 @@ def test_a_request_that_decode_has_already_aborted_fails_promptly_unless_it_is_a
         until(lambda: 7 in stage.prefill.rank.rooms, "prefill hearing of it")
         source = stage.prefill.admit(7)
         if not is_retry:
-            assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed and source.failure.startswith("client_left")
+            clock.advance_until(lambda: source.poll() == KVPoll.Failed)
+            assert source.failure.startswith("client_left")
             return
         target = stage.decode.admit(7, stage.address)
-        assert source.wait(timeout_s=2) == KVPoll.Bootstrapping, "decode waits for memory, and has said so"
+        clock.advance(2)
+        assert source.poll() == KVPoll.Bootstrapping, "decode waits for memory, and has said so"
         target.publish([1])
         assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         source.send([1], last=True)

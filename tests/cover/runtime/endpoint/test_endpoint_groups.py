@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, Stage, over, until
+from support.manual_clock import ManualClock
 from support.memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
@@ -232,7 +233,7 @@ def test_the_death_of_one_prefill_rank_proves_nothing_of_its_siblings() -> None:
         "epoch": 1,
         "monitored": True,
     }
-    with ExitStack() as stack:
+    with ManualClock() as clock, ExitStack() as stack:
         server = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0))
         sources = []
         for tp in (0, 1):
@@ -240,6 +241,7 @@ def test_the_death_of_one_prefill_rank_proves_nothing_of_its_siblings() -> None:
             given = Settings(layout, bootstrap=server.address, sizes=Sizes(tp=2), tp=tp, **memory)
             endpoint = stack.enter_context(PrefillEndpoint(given))
             sources.append(endpoint.admit(1))
+        clock.settle()
         quick = {"drain_timeout_s": 0.2}
         decode = stack.enter_context(DecodeEndpoint(Settings(WHOLE, name="D", numbers=quick, **memory)))
         target = decode.admit(1, server.address)
@@ -250,9 +252,11 @@ def test_the_death_of_one_prefill_rank_proves_nothing_of_its_siblings() -> None:
             source.send([0], last=True)
             until(lambda number=number: fabric.under_way == number, "its write")
         sources[0].endpoint.do(lambda: (fabric.step(), fabric.kill(sources[0].endpoint.node)))
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure == "prefill_lost"
+        clock.advance_until(lambda: target.poll() == KVPoll.Failed)
+        assert target.failure == "prefill_lost"
         target.release()
-        assert not target.wait_pages_free(1.0) and decode.health()["quarantined_pages"] == 1
+        clock.advance(1.0)
+        assert not target.pages_free and decode.health()["quarantined_pages"] == 1
         until(lambda: sources[1].poll() == KVPoll.Failed, "the sibling hearing of it")
         sources[1].endpoint.do(fabric.run)
         assert target.wait_pages_free(LIMIT_S), "the sibling has acknowledged"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.endpoint_stage import LIMIT_S, Stage, over, until
+from support.manual_clock import ManualClock
 
 from kvpoll.runtime import KVPoll
 from kvpoll.statemachine.prefill import backlog
@@ -32,11 +33,12 @@ def test_aborts_of_rooms_that_prefill_never_got_leave_room_for_the_next(monkeypa
 
 @pytest.mark.parametrize("is_known", [False, True], ids=["before decode is known", "after"])
 def test_a_decode_that_waits_for_memory_gets_the_cause_of_prefills_abort(is_known: bool) -> None:
-    with Stage(numbers=SLOW_KEEP_ALIVES) as stage:
+    with ManualClock() as clock, Stage(numbers=SLOW_KEEP_ALIVES) as stage:
         source, target = stage.prefill.admit(7), stage.decode.admit(7, stage.address)
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         if is_known:
-            until(lambda: stage.prefill.rank.decodes.waiters, "decode's first keep-alive")
+            clock.advance_until(lambda: stage.prefill.rank.decodes.waiters, "decode's first keep-alive")
         source.abort("client_left")
-        assert (target.wait(timeout_s=LIMIT_S), target.failure) == (KVPoll.Failed, "client_left")
+        clock.advance_until(lambda: target.failure)
+        assert (target.poll(), target.failure) == (KVPoll.Failed, "client_left")
         over(source, target)

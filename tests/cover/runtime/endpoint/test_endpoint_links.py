@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
+from support.manual_clock import ManualClock
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint
 from kvpoll.runtime.control import messages as wire
@@ -22,7 +23,7 @@ LOST = 12
 
 def test_prefill_hears_of_a_failure_that_came_while_the_link_was_cut() -> None:
     """It has met no decode rank for the request, so nobody else would end it before its deadline, two minutes."""
-    with Stage(transport="tcp", numbers=SOON) as stage:
+    with ManualClock() as clock, Stage(transport="tcp", numbers=SOON) as stage:
         stage.served()
         ends, faults = (stage.prefill, stage.decode), Faults()
         staged = [Staged(end.host, lambda kind, **content: None) for end in ends]
@@ -36,31 +37,32 @@ def test_prefill_hears_of_a_failure_that_came_while_the_link_was_cut() -> None:
         source, target = stage.admit()
         assert target.wait(KVPoll.WaitingForInput, timeout_s=30) == KVPoll.WaitingForInput
         target.publish([0, 1])
-        assert target.wait(timeout_s=30) == KVPoll.Failed
+        clock.advance_until(lambda: target.poll() == KVPoll.Failed)
         target.release()
         lost = stage.prefill.host.marks
-        until(
+        clock.advance_until(
             lambda: lost.get("message_lost", 0) >= LOST or stage.prefill.node not in stage.decode.rank.peers.watched,
             "silence",
         )
         assert source.poll() == KVPoll.Bootstrapping
         faults.restore(stage.prefill.node, stage.decode.node)
         change()
-        assert source.wait(timeout_s=10) == KVPoll.Failed
+        clock.advance_until(lambda: source.poll() == KVPoll.Failed, limit_s=10)
         over(source, target)
         stage.served()
 
 
 def test_a_request_that_waited_in_vain_leads_to_the_successor_of_a_prefill_that_lives_on() -> None:
     """One that was paused and replaced answered again: decode published to it for as long as it lived."""
-    with Stage(transport="tcp", numbers={"waiting_timeout_s": 2}) as stage:
+    with ManualClock() as clock, Stage(transport="tcp", numbers={"waiting_timeout_s": 2}) as stage:
         stage.served()
         former, stage.prefill = stage.prefill, PrefillEndpoint(stage.prefill.settings)
         stage.prefill.wait_registered(LIMIT_S)
         source, target = stage.admit()
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         target.publish([0])
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure == "waiting_timeout"
+        clock.advance_until(lambda: target.poll() == KVPoll.Failed)
+        assert target.failure == "waiting_timeout"
         over(source, target)
         stage.served()
         former.close()
@@ -68,7 +70,7 @@ def test_a_request_that_waited_in_vain_leads_to_the_successor_of_a_prefill_that_
 
 def test_a_prefill_that_is_known_by_two_names_is_alive_by_both() -> None:
     """One client says 127.0.0.1, another one localhost: what is heard of either is heard of both."""
-    with Stage(numbers=SOON) as stage:
+    with ManualClock() as clock, Stage(numbers=SOON) as stage:
         host, answers = stage.decode.host, list[str]()
         take = host.take
 
@@ -84,7 +86,7 @@ def test_a_prefill_that_is_known_by_two_names_is_alive_by_both() -> None:
             target.publish([2 * number, 2 * number + 1])
             assert source.wait(KVPoll.WaitingForInput, timeout_s=30) == KVPoll.WaitingForInput, source.failure
             waiting.append((source, target))
-        until(lambda: answers.count("Pong") >= 2 * LOST, "heartbeats")
+        clock.advance_until(lambda: answers.count("Pong") >= 2 * LOST, "heartbeats")
         for source, target in waiting:
             source.send([0, 1], last=True)
             assert target.wait(timeout_s=30) == KVPoll.Success, target.failure
@@ -94,9 +96,9 @@ def test_a_prefill_that_is_known_by_two_names_is_alive_by_both() -> None:
 def test_an_address_at_which_there_is_no_bootstrap_server_is_named() -> None:
     """The client's error says where decode has looked, and what it got there."""
     soon = SOON | {"topology_attempts": 10, "register_slow_retry_s": 0.2, "http_timeout_s": 0.5}
-    with Stage(numbers=soon) as stage:
+    with ManualClock() as clock, Stage(numbers=soon) as stage:
         target = stage.decode.admit(1, "127.0.0.1:1")
-        assert target.wait(timeout_s=30) == KVPoll.Failed
+        clock.advance_until(lambda: target.poll() == KVPoll.Failed)
         told = "topology_refused: GET 127.0.0.1:1/route: refused; is this the address of prefill's bootstrap server?"
         assert target.failure == told
         over(target)
@@ -262,7 +264,7 @@ def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 
 def test_a_successor_at_another_port_hears_of_a_request_that_decode_took_to_the_dead() -> None:
     """Only a further request made decode look for it. Where the router sent none, it waited for its deadline."""
-    with Stage(transport="tcp", numbers=SOON) as stage:
+    with Stage(transport="tcp", numbers=SOON | {"heartbeat_max_failure": 2}) as stage:
         _, target = stage.ready(room=5, attempt=0)
         stage.prefill.host.loop.stop()  # it crashes
         with PrefillEndpoint(stage.prefill.settings) as successor:

@@ -2,6 +2,7 @@
 
 import pytest
 from support.endpoint_stage import LIMIT_S, Stage, over
+from support.manual_clock import ManualClock
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll
 from kvpoll.runtime.control import messages as wire
@@ -22,7 +23,8 @@ def test_the_first_frames_of_a_channel_are_lost(monkeypatch, kind):
         return envelope, messages
 
     monkeypatch.setattr(plane, "decode", decode)
-    with Stage(transport="tcp") as stage:
+    # The gap shows with the next heartbeat. The test clock cannot be used, since it would wait for the lost frames.
+    with Stage(transport="tcp", numbers={"heartbeat_interval_s": 0.2}) as stage:
         source, target = stage.admit()
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         target.publish([0, 1])
@@ -34,13 +36,14 @@ def test_the_first_frames_of_a_channel_are_lost(monkeypatch, kind):
 
 def test_keep_alives_do_not_renew_two_sides_that_wait_for_each_other():
     numbers = {"bootstrap_timeout_s": 1.5, "admission_timeout_s": 1.0, "waiting_timeout_s": 1.0}
-    with Stage(transport="tcp", numbers=numbers) as stage:
+    with ManualClock() as clock, Stage(transport="tcp", numbers=numbers) as stage:
         host, take = stage.prefill.host, stage.prefill.host.take
         host.take = lambda envelope, message: isinstance(message, wire.Metadata) or take(envelope, message)
         source, target = stage.admit()
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         target.publish([0, 1])
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure.startswith("waiting_timeout")
+        clock.advance_until(lambda: target.poll() == KVPoll.Failed)
+        assert target.failure.startswith("waiting_timeout")
         over(source, target)
 
 

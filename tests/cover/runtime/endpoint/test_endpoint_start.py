@@ -7,8 +7,6 @@ import importlib.util
 import re
 import socket
 import struct
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -20,8 +18,10 @@ from typing import Any
 import msgspec
 import pytest
 from prometheus_client import CollectorRegistry
+from support import processes
 from support.bootstrap_stage import Client, answering
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, over, until
+from support.manual_clock import ManualClock
 from support.memory_transport import Fabric, MemoryTransport
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
@@ -29,6 +29,8 @@ from kvpoll.runtime.api.metrics import CONNECTIONS_MAX, serve
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.harness.ports import free_port
+
+pytestmark = pytest.mark.usefixtures("small_heap")
 
 
 def belongings() -> tuple[set[str], set[str]]:
@@ -55,10 +57,7 @@ def nothing_left() -> Iterator[None]:
         left[:] = [after[0] - before[0], after[1] - before[1]]
         return not any(left)
 
-    try:
-        until(is_gone, "everything being gone")
-    except TimeoutError:
-        raise AssertionError(f"left behind: {left}") from None
+    until(is_gone, lambda: f"the end of what was left behind: {left}")
 
 
 def settings(**given: Any) -> Settings:
@@ -338,7 +337,7 @@ def test_close_tells_the_peers_and_ends_what_was_under_way() -> None:
 
 def test_goodbye_frees_what_its_peer_kept_in_quarantine() -> None:
     """The acknowledgement of an abort is lost, so decode keeps the pages; prefill drains, and says goodbye."""
-    with Stage(moving=False, numbers={**SOON, "heartbeat_interval_s": 30}) as stage:
+    with ManualClock() as clock, Stage(moving=False, numbers={**SOON, "heartbeat_interval_s": 30}) as stage:
         source, target = stage.ready()
         source.send([0, 1], last=True)
         until(lambda: source.poll() == KVPoll.Transferring, "the write being posted")
@@ -352,7 +351,8 @@ def test_goodbye_frees_what_its_peer_kept_in_quarantine() -> None:
         stage.moving = True
         assert source.wait_pages_free(LIMIT_S)
         source.release()
-        assert not target.wait_pages_free(1.0), "nothing proves to decode that the writer is quiet"
+        clock.advance(1.0)
+        assert not target.pages_free, "nothing proves to decode that the writer is quiet"
         assert stage.decode.health()["quarantined_pages"] == 2 and not target.is_over
         assert not stage.decode.drain(0.05), "and it cannot say that it is drained"
         assert stage.prefill.drain(LIMIT_S)
@@ -419,16 +419,14 @@ def _unlisted(stage: Stage) -> bool:
 
 
 def test_a_draining_rank_is_not_listed_again_when_the_server_restarts() -> None:
-    with Stage(numbers=SOON) as stage:
+    with ManualClock() as clock, Stage(numbers=SOON) as stage:
         source, target = stage.ready()
         stage.prefill.drain(0.0)
         until(lambda: _unlisted(stage), "the server not listing it any more")
         port = stage.server.port
         stage.server.close()
         with BootstrapServer(PROTOCOL, REFERENCE, port=port) as stage.server:
-            watched = threading.Event()
-            stage.prefill.host.loop.post(stage.prefill.host.after, 1.5, watched.set)
-            assert watched.wait(LIMIT_S), "several rounds of probes of the server"
+            clock.advance(1.5)  # several rounds of probes of the server
             assert _unlisted(stage)
             source.send([0, 1], last=True)
             assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
@@ -438,11 +436,11 @@ def test_a_draining_rank_is_not_listed_again_when_the_server_restarts() -> None:
 
 def test_a_server_that_restarts_with_its_clock_behind_is_registered_with_again() -> None:
     """Ranks took it for the life that was over, and it stayed empty."""
-    with Stage(numbers=SOON) as stage:
+    with ManualClock() as clock, Stage(numbers=SOON) as stage:
         for epoch in (2000, 1500):
             stage.server.close()
             stage.server = BootstrapServer(PROTOCOL, REFERENCE, port=stage.server.port, epoch=epoch).start()
-            until(stage.server.table.__len__, f"the rank being listed in epoch {epoch}")
+            clock.advance_until(stage.server.table.__len__, f"the rank being listed in epoch {epoch}")
         assert not _unlisted(stage)
 
 
@@ -470,14 +468,14 @@ def test_ranks_that_were_refused_together_come_back_apart() -> None:
 
 def test_a_rank_that_was_taken_out_of_the_table_comes_back() -> None:
     """DELETE /route left it unlisted for ever, while it said "registered"."""
-    with Stage(numbers=SOON) as stage:
+    with ManualClock() as clock, Stage(numbers=SOON) as stage:
         info = stage.prefill.host.info
         assert info is not None
         operator = Client(stage.address, REFERENCE, own_token())
         assert operator.unregister(info.coordinate, info.process_epoch).status == 200
         missed = "kvpoll_bootstrap_refused_total", {"reason": "unknown_rank"}
-        until(lambda: stage.server.metrics.get_sample_value(*missed), "its hearing that it is not listed")
-        until(lambda: operator.health(info).status == 200, "its being listed again")
+        clock.advance_until(lambda: stage.server.metrics.get_sample_value(*missed), "its hearing that it is not listed")
+        clock.advance_until(lambda: operator.health(info).status == 200, "its being listed again")
         stage.served()
 
 
@@ -511,7 +509,7 @@ for transport in ("shm", "tcp"):
     PrefillEndpoint(Settings(layout, bootstrap="127.0.0.1:9", transport=transport)).close()
 print(*sys.modules)
 """
-    told = subprocess.run([sys.executable, "-P", "-c", work], capture_output=True, text=True, timeout=120)
+    told = processes.run(processes.python("-c", work))
     loaded = set(told.stdout.split())
     assert "kvpoll.runtime.api.endpoint" in loaded, told.stderr
     packages = {name.split(".")[1] for name in loaded if name.startswith("kvpoll.")}

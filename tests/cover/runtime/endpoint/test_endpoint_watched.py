@@ -6,7 +6,6 @@ import io
 import json
 import logging
 import random
-import threading
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +13,7 @@ from typing import Any
 
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
-from support.memory_transport import Fabric, MemoryTransport
+from support.manual_clock import ManualClock
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.system import logs
@@ -92,13 +91,10 @@ def test_a_log_in_a_file_with_what_went_wrong(tmp_path: Path) -> None:
 
 
 def test_a_suspected_peer_and_dropped_messages_are_said(lines: Any) -> None:
-    with Stage(numbers=SOON) as stage:
+    with ManualClock() as clock, Stage(numbers=SOON) as stage:
         stage.ready()  # a peer that no request concerns is forgotten instead
-        held, go = threading.Event(), threading.Event()
-        stage.decode.do(lambda: (held.set(), go.wait(LIMIT_S)))
-        assert held.wait(LIMIT_S)
-        until(lambda: said(lines(), "peer_suspected"), "suspicion")
-        go.set()
+        with clock.blocking(stage.decode):
+            clock.advance_until(lambda: said(lines(), "peer_suspected"), "suspicion")
         until(lambda: said(lines(), "link_restored"), "its end")
         node = stage.prefill.node
         channel = stage.decode.rank.peers.instances()[0].address
@@ -269,11 +265,7 @@ def test_the_same_story_under_the_reference_rules_is_clean() -> None:
 
 def test_who_refuses_the_bytes_of_a_paused_writer_has_the_pages_back_and_no_alarm() -> None:
     """The fence: decode's own process places what comes. The next request has the pages while the writer is paused."""
-    fabric = Fabric()
-    fenced = {"transport": MemoryTransport, "options": {"fabric": fabric, "one_sided": False}}
-    with Stage(moving=False, monitored=True, **fenced) as stage:
-        stage.fabric = fabric
-        stage.prefill.do(stage._pump)
+    with Stage(moving=False, monitored=True, one_sided=False) as stage:
         source, target = stage.ready((3, 4))
         source.send([3, 4], last=True)
         until(lambda: source.poll() == KVPoll.Transferring, "the write being posted")
@@ -288,7 +280,7 @@ def test_who_refuses_the_bytes_of_a_paused_writer_has_the_pages_back_and_no_alar
         heir.publish([3, 4])
         before = [stage.decode.pool.get(*plane, page).tobytes() for plane in LAYOUT.planes for page in (3, 4)]
         stage.moving = True
-        until(lambda: not fabric.under_way, "the end of the write")
+        until(lambda: not stage.fabric.under_way, "the end of the write")
         assert [stage.decode.pool.get(*plane, page).tobytes() for plane in LAYOUT.planes for page in (3, 4)] == before
         assert stage.decode.violations == []
         heir.abort("over")

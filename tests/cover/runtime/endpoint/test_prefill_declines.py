@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.endpoint_stage import LIMIT_S, Stage, over, until
+from support.manual_clock import ManualClock
 
 from kvpoll.runtime import DecodeTransfer, KVPoll
 from kvpoll.spec.vocabulary import BAD_REQUEST
@@ -28,7 +29,7 @@ def is_announced(stage: Stage) -> bool:
 
 @pytest.mark.parametrize("decode", ["has published", "publishes later", "waits for memory"])
 def test_decode_fails_with_the_reason_and_the_room_can_be_used_again(decode: str) -> None:
-    with Stage() as stage:
+    with ManualClock() as clock, Stage() as stage:
         target = found(stage)
         if decode == "has published":
             target.publish((0, 1))
@@ -36,7 +37,7 @@ def test_decode_fails_with_the_reason_and_the_room_can_be_used_again(decode: str
         decline(stage)
         if decode == "publishes later":
             target.publish((0, 1))
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        clock.advance_until(lambda: target.poll() == KVPoll.Failed)
         assert target.failure == "bad_request: too long"
         over(target)
         stage.served(room=ROOM)
@@ -45,12 +46,12 @@ def test_decode_fails_with_the_reason_and_the_room_can_be_used_again(decode: str
 @pytest.mark.parametrize("publishes", [True, False])
 def test_decode_is_told_although_it_has_counted_more_uses_of_the_room(publishes: bool) -> None:
     """The earlier use went to another DP rank, or to prefill's predecessor."""
-    with Stage() as stage:
+    with ManualClock() as clock, Stage() as stage:
         decline(stage)
         target = stage.decode.admit(ROOM, stage.address, attempt=1)
         if publishes and target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput:
             target.publish((0, 1))
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+        clock.advance_until(lambda: target.poll() == KVPoll.Failed)
         assert target.failure == "bad_request: too long"
 
 

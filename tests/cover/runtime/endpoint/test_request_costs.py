@@ -67,7 +67,7 @@ def test_requests_succeed_although_prefill_has_forgotten_the_digests(sent):
 
 
 @pytest.mark.parametrize("ending", ["success", "abort by decode", "abort by prefill", "decode first"])
-def test_a_finished_request_leaves_nothing_for_the_garbage_collector(ending):
+def test_a_finished_request_leaves_nothing_for_the_garbage_collector(ending, small_heap):
     def tracked_after(count):
         for _ in range(count):
             if ending == "success":

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 import warnings
 import weakref
 from collections.abc import Iterator
@@ -23,8 +22,7 @@ def stage() -> Iterator[SteppedStage]:
 
 
 @pytest.fixture
-def warned() -> Iterator[list[warnings.WarningMessage]]:
-    gc.collect()
+def warned(small_heap: None) -> Iterator[list[warnings.WarningMessage]]:
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always", ResourceWarning)
         yield caught
