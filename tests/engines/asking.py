@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any
+
+from support.waiting import until
 
 from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
 
@@ -26,9 +27,8 @@ def answered(pair: Pair, prompt: Tokens, count: int, **more: Any) -> Tokens | st
 
 def is_free(server: Server, limit_s: float = 60.0) -> bool:
     """Does no request hold any of its KV cache, now or soon?"""
-    until_s = time.monotonic() + limit_s
-    while server.held() and time.monotonic() < until_s:
-        time.sleep(0.2)
+    with suppress(TimeoutError):
+        until(lambda: not server.held(), limit_s=limit_s)
     return server.held() == 0
 
 
@@ -37,7 +37,8 @@ def counting(server: Server, expected: dict[str, int], limit_s: float = 20.0) ->
     """Assert that exactly these transfers end on a server meanwhile, by cause. Right tokens can come from recomputation."""
     before = server.transfers()
     yield
-    until_s = time.monotonic() + limit_s
-    while (found := dict(server.transfers() - before)) != expected and time.monotonic() < until_s:
-        time.sleep(0.1)
-    assert found == expected, found
+
+    def ended() -> dict[str, int]:
+        return dict(server.transfers() - before)
+
+    until(lambda: ended() == expected, lambda: f"the transfers {expected}, and not {ended()}", limit_s)

@@ -1,4 +1,4 @@
-"""A tiny model for the servers of both engines, and what they import from here."""
+"""A tiny model, the pair of servers that tests share, and what servers import from here."""
 
 from __future__ import annotations
 
@@ -21,9 +21,12 @@ collect_ignore = (
 )
 collect_ignore += ["test_example_search.py"] if find_spec("transformers") is None else []
 if find_spec("sglang") is not None:  # before transformers, which remembers a missing torchvision that SGLang 1.0 needs
-    import kvpoll.staging.servers.cpu_stubs  # noqa: F401
-# Servers import their injected faults from here, and kvpoll from where the tests do.
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(Path(__file__).parent), os.environ.get("PYTHONPATH")]))
+    import kvpoll.staging.servers.cpu_stubs
+if find_spec("vllm") is not None:  # for the tests that run its scheduler in this process
+    import kvpoll.staging.servers.plain_cpu  # noqa: F401
+# Servers import their injected faults from here, and kvpoll and ``support`` from where the tests do.
+HERE = Path(__file__).parent
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(HERE), str(HERE.parent), os.environ.get("PYTHONPATH")]))
 
 
 @pytest.fixture(scope="session")
@@ -33,6 +36,34 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("model")
     make(folder)
     return folder
+
+
+@pytest.fixture(scope="session")
+def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    """The pair of the installed engine that all files share. It has served one request.
+
+    A test must leave it as it found it. One that kills a server, or needs other flags, starts a pair of its own.
+    """
+    from asking import answered
+
+    from kvpoll.staging.servers.server import prompt, running
+
+    folder = tmp_path_factory.mktemp("shared")
+    if find_spec("vllm") is not None:
+        from kvpoll.staging.servers.vllm import VLLMPair
+
+        started = VLLMPair(model, folder)
+    else:
+        from sglang_legs import ADMIN_KEY
+
+        from kvpoll.staging.servers.sglang import SGLangPair
+
+        flags = [*ADMIN_KEY, "--abort-on-priority-when-disabled"]
+        started = SGLangPair(model, folder, arguments={"prefill": flags, "decode": flags})
+    with running(started):
+        tokens = answered(started, prompt(40, "warm-up"), 2)
+        assert isinstance(tokens, list), tokens
+        yield started
 
 
 @pytest.fixture

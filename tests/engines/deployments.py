@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,7 @@ from asking import answered, is_free
 from page_probe import recorded
 
 from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Pair, Server, Tokens, prompt
+from kvpoll.staging.servers.server import Pair, Server, Tokens, prompt, running
 
 COUNT = 8
 BEGIN = prompt(128, "begin")
@@ -64,23 +63,10 @@ class Models:
     def answers(self, name: str) -> list[Tokens]:
         """A single server's answers to PROMPTS."""
         if name not in self._answers:
-            server: Any = self._single(self.path(name), name)
-            try:
-                server.wait_ready()
+            with running(self._single(self.path(name), name)) as server:
                 self._answers[name] = [self._tokens(asyncio.run(server.complete(each, COUNT))) for each in PROMPTS]
-            finally:
-                server.close()
             assert all(len(set(each)) > 2 for each in self._answers[name]), "a model that repeats itself proves nothing"
         return self._answers[name]
-
-
-@contextmanager
-def running(pair: Pair) -> Iterator[Any]:
-    try:
-        pair.wait_ready()
-        yield pair
-    finally:
-        pair.close()
 
 
 def served(pair: Pair, **more: Any) -> list[Tokens | str]:

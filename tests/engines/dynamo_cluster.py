@@ -10,9 +10,6 @@ import json
 import os
 import re
 import shlex
-import subprocess
-import sys
-from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -22,7 +19,7 @@ from guides import MODEL, commands
 from sglang_legs import metric
 
 from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Server, Tokens
+from kvpoll.staging.servers.server import Server, Tokens, run_python, running
 
 IS_VLLM = find_spec("vllm") is not None
 if IS_VLLM:
@@ -52,8 +49,7 @@ LOOPBACK = dict.fromkeys(
 
 def single_answers(model: Path, folder: Path, prompts: list[Tokens]) -> list[Tokens]:
     """What one server of the engine generates, without Dynamo and kvpoll."""
-    with closing(VLLM("single", model, folder, {}, []) if IS_VLLM else SGLang("single", model, folder, [], {})) as one:
-        one.wait_ready()
+    with running(VLLM("single", model, folder, {}, []) if IS_VLLM else SGLang("single", model, folder, [], {})) as one:
         answers = [asyncio.run(one.complete(each, COUNT)) for each in prompts]
     return [each["choices"][0]["token_ids"] if IS_VLLM else each["output_ids"] for each in answers]
 
@@ -63,32 +59,16 @@ def words(tokens: Tokens) -> list[str]:
     return [f"w{each}" for each in tokens if each > 3]
 
 
-class Process(Server):
-    """One ``python`` command. It is ready when its /health is."""
-
-    def __init__(self, name: str, folder: Path) -> None:
-        super().__init__(name, folder)
-        text = (Path(__file__).parents[2] / "docs" / PAGE).read_text()
-        exported = dict(shlex.split(each)[0].split("=", 1) for each in re.findall(r"^export (.*)", text, re.MULTILINE))
-        own = {"DYN_FILE_KV": str(folder / "discovery"), "XDG_CACHE_HOME": str(folder / "cache")}
-        self.environment = os.environ | LOOPBACK | exported | own
-        self.environment.pop("SGLANG_HOST_IP", None)  # the guide does not set it
-
-    def run(self, *arguments: str) -> None:
-        with self.log.open("a") as log:
-            self.child = subprocess.Popen(
-                [sys.executable, "-m", *arguments], stdout=log, stderr=log, env=self.environment, start_new_session=True
-            )
-        self.pid = self.child.pid
-
-    def has_ended(self) -> bool:
-        return self.child.poll() is not None
-
-    def read_held(self, text: str) -> int:
-        raise AssertionError("not asked")
+def environment(folder: Path) -> dict[str, str | None]:
+    """The variables that the guide exports, and those that keep Dynamo on loopback and its files in a folder."""
+    text = (Path(__file__).parents[2] / "docs" / PAGE).read_text()
+    exported = dict(shlex.split(each)[0].split("=", 1) for each in re.findall(r"^export (.*)", text, re.MULTILINE))
+    own = {"DYN_FILE_KV": str(folder / "discovery"), "XDG_CACHE_HOME": str(folder / "cache")}
+    unset = {"SGLANG_HOST_IP": None}  # the harness sets it, and the guide does not
+    return LOOPBACK | exported | own | unset
 
 
-class Worker(Process):
+class Worker(Server):
     """kvpoll_url: of kvpoll's metrics. url: of Dynamo's health and the engine's metrics."""
 
     def __init__(self, side: str, model: Path, folder: Path) -> None:
@@ -96,7 +76,7 @@ class Worker(Process):
         options = {"trace": str(folder / f"{side}.jsonl"), "metrics_port": free_port()}
         self.kvpoll_url = f"http://127.0.0.1:{options['metrics_port']}"
         site = str(Path(__file__).with_name("dynamo_site"))
-        self.environment |= {
+        variables = environment(folder) | {
             "PYTHONPATH": f"{site}{os.pathsep}{os.environ['PYTHONPATH']}",
             "DYN_SYSTEM_PORT": str(self.port),
         }
@@ -106,12 +86,14 @@ class Worker(Process):
         if IS_VLLM:
             transfer = json.loads(given.pop())
             transfer["kv_connector_extra_config"] = transfer.get("kv_connector_extra_config", {}) | options
-            self.run(module, *given, json.dumps(transfer), *VLLM_CPU)
+            given += [json.dumps(transfer), *VLLM_CPU]
         else:
-            self.environment |= {"KVPOLL_OPTIONS": json.dumps(options), "SGLANG_MODEL_ON_CPU": str(model)}
-            self.run(module, *given, *CPU, *MODES[side][2:], "--enable-metrics")
+            variables |= {"KVPOLL_OPTIONS": json.dumps(options), "SGLANG_MODEL_ON_CPU": str(model)}
+            given += [*CPU, *MODES[side][2:], "--enable-metrics"]
+        self.start(run_python, ["-m", module, *given], variables)
 
-    def transfers(self, cause: str) -> float:
+    def ended_with(self, cause: str) -> float:
+        """How many transfers have ended with this cause."""
         return metric(self.kvpoll_url, f'kvpoll_transfers_total{{cause="{cause}"')
 
     def cache_usage(self) -> float | None:
@@ -120,11 +102,12 @@ class Worker(Process):
         return metric(self.url, name) if name in requests.get(f"{self.url}/metrics", timeout=30).text else None
 
 
-class Frontend(Process):
+class Frontend(Server):
     def __init__(self, model: Path, folder: Path) -> None:
         super().__init__("frontend", folder)
         self.model = str(model)
-        self.run("dynamo.frontend", *commands(PAGE, "python -m dynamo.frontend", {8000: self.port})[0])
+        given = commands(PAGE, "python -m dynamo.frontend", {8000: self.port})[0]
+        self.start(run_python, ["-m", "dynamo.frontend", *given], environment(folder))
 
     def streamed(self, prompt: Tokens) -> list[str] | str:
         """The words of a streamed chat response, or the error that the client got."""

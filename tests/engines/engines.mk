@@ -266,7 +266,7 @@ incidents-vllm incidents-sglang: incidents-%: .venv-%/.installed
 .PHONY: day test-day
 DAY_OF ?= vllm sglang
 DAY_NEEDS := $(SGLANG)/.deployments $(SGLANG)/harmony/.unpacked $(VLLM)/nixl/.unpacked
-IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath tests/engines):$(abspath tests/compat)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
+IN_DAY = PYTHONWARNINGS=ignore PYTHONPATH='$(abspath tests/engines):$(abspath tests/compat):$(abspath tests)':"$$PWD/.venv-$(1)/nixl:$$PWD/.venv-$(1)/harmony" \
     $(ALONE) .venv-$(1)/bin/python -P
 day: $(DAY_NEEDS) $(FULL_STAMP)
 	@worse=0; for engine in $(DAY_OF); do $(call IN_DAY,$$engine) -m day $$engine reports/day.json || worse=1; done; \

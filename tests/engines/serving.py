@@ -14,8 +14,10 @@ from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 
-from guides import MODEL, Command
+from guides import MODEL
 from huggingface_hub import try_to_load_from_cache
+
+from kvpoll.staging.servers.server import Command
 
 LOAD = ["--request-rate", "2", "--max-concurrency", "4", "--disable-tqdm"]
 """Random arrivals and lengths keep the four clients out of step, so that a request finds decode busy."""
@@ -62,4 +64,5 @@ def main(engine, rounds, requests):
 
 
 if __name__ == "__main__":
+    sys.path.append(str(Path(__file__).parents[1]))  # the fleets import support, and pytest is not here to find it
     main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))

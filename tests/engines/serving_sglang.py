@@ -8,9 +8,9 @@ from importlib.machinery import ModuleSpec
 from types import SimpleNamespace
 
 from day.sglang_fleet import SGLangFleet
-from guides import Command
 
 from kvpoll.staging.harness.ports import free_port
+from kvpoll.staging.servers.server import Command
 from kvpoll.staging.servers.sglang import CPU, MODES, serve
 
 CLIENT = [

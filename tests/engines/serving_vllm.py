@@ -1,8 +1,8 @@
 """vLLM's servers and client for ``serving``. Both connectors use NIXL."""
 
 from day.vllm_fleet import CONNECTORS, PRELOADED, Replica, VLLMFleet
-from guides import Command
-from sglang_legs import until
+from sglang_legs import metric
+from support.waiting import until
 
 from kvpoll.staging.servers.server import IMPORTER
 from kvpoll.staging.servers.vllm import EXTRA, ROLES
@@ -34,4 +34,4 @@ class Serving(VLLMFleet):
 
     def check_transfers(self, count):
         """Without a transfer, decode would compute the prompts itself, and no request would fail."""
-        until(lambda: Command.metric(self.servers[1], TRANSFERS[self.connector]) >= count)
+        until(lambda: metric(self.servers[1].url, TRANSFERS[self.connector]) >= count)

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -39,14 +38,6 @@ def leg(pair: Pair, server: Any, asked: Tokens, count: int, **more: Any) -> Toke
         return pair.tokens(asyncio.run(server.complete(asked, count, **more)))
     except Refused as error:
         return str(error)
-
-
-def until(holds: Callable[[], Any], limit_s: float = 30.0) -> None:
-    """Wait for a condition; fails the test after the limit."""
-    end_s = time.monotonic() + limit_s
-    while not holds():
-        assert time.monotonic() < end_s
-        time.sleep(0.02)
 
 
 def traced(folder: Path, side: str, event: str) -> list[dict[str, Any]]:

@@ -7,7 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import requests
-from sglang_legs import has_traced, until
+from sglang_legs import has_traced
+from support.waiting import until
 
 from kvpoll.staging.servers.server import prompt
 
@@ -30,7 +31,7 @@ IN_THE_API = {
     "stream, late": {"input_ids": TOO_LONG, "stream": True},
 }
 IN_THE_SCHEDULER = {
-    "pool": {"input_ids": [1] * 3000},
+    "pool": {"input_ids": [1] * 5000},
     "session": {"session_params": {"id": "unknown"}},
     "logprob start": {"return_logprob": True, "logprob_start_len": 99},
     "sampling mask": {"return_sampling_mask": True},
@@ -69,7 +70,7 @@ def other_leg(pair: Any, side: str, wrong: dict[str, Any], room: int | None = No
         post(getattr(pair, side), meeting | wrong)
         end_s = time.monotonic() + SOON_S
         answer = waiting.result(SOON_S)
-    until(lambda: not held(pair.decode), end_s - time.monotonic())
+    until(lambda: not held(pair.decode), limit_s=end_s - time.monotonic())
     if room is None:
         assert statuses(pair, meeting) == [200, 200]
     return answer.status_code, next(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import socket
-import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
@@ -23,6 +22,7 @@ import pytest
 import torch
 import vllm_cache_sets as sets
 import vllm_models
+from support import processes
 from support.markers import in_ci
 from unsent_layers import leaving_out
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
@@ -304,7 +304,7 @@ def released(path: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     command = ["git", "-C", Path(__file__).parent, "show", f"64d13b9:{path}"]
     module = ModuleType(f"released_{Path(path).stem}")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    exec(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout, vars(module))
+    exec(processes.run(command).stdout, vars(module))
     return module
 
 

@@ -13,13 +13,13 @@ from typing import Any
 import pytest
 import requests
 from asking import answered
-from deployments import COUNT, PROMPTS, Models, running, served
-from sglang_legs import until
+from deployments import COUNT, PROMPTS, Models, served
+from support.waiting import until
 
 from kvpoll.commands.plan import Plan, prepare
 from kvpoll.staging.engine_run import serving, stage
 from kvpoll.staging.incident import Result
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 TP2, PP2, DP2 = (["--" + name + "-size", "2"] for name in ("tp", "pp", "dp"))

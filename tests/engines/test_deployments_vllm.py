@@ -16,7 +16,7 @@ import pytest
 import requests
 import torch
 from asking import answered
-from deployments import COUNT, MODELS, PROMPTS, Models, running, served
+from deployments import COUNT, MODELS, PROMPTS, Models, served
 from images import chat, make_seeing
 from page_probe import recorded
 from repackaging import repackaged
@@ -24,7 +24,7 @@ from safetensors.torch import save_file
 
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Refused, prompt
+from kvpoll.staging.servers.server import Refused, prompt, running
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
 TP2, DP2 = (["--" + name + "-parallel-size", "2"] for name in ("tensor", "data"))

@@ -19,10 +19,10 @@ if find_spec("dynamo") is None:
     pytest.skip("needs Dynamo: make test-dynamo", allow_module_level=True)
 
 from dynamo_cluster import IS_VLLM, Frontend, Worker, single_answers, words
-from guides import running
-from sglang_legs import metric, traced, until
+from sglang_legs import metric, traced
+from support.waiting import until
 
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import ServerGroup, prompt, running
 
 SERVED = [prompt(length) for length in (5, 33, 64, 127, 200, 301)]
 INTERRUPTED, LATER = prompt(120, "interrupted"), prompt(150, "later")
@@ -38,8 +38,10 @@ def cluster(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[A
     (chat_model / "chat_template.jinja").write_text("{% for each in messages %}{{ each['content'] }}{% endfor %}")
     prompts = [*SERVED, INTERRUPTED, LATER]
     wanted = dict(zip(map(tuple, prompts), map(words, single_answers(model, folder, prompts)), strict=True))
-    workers = [Worker(side, chat_model, folder) for side in ("prefill", "decode")]
-    with running(Frontend(chat_model, folder), *workers) as (frontend, prefill, decode):
+    prefill = Worker("prefill", chat_model, folder)
+    decode = Worker("decode", chat_model, folder)
+    frontend = Frontend(chat_model, folder)
+    with running(ServerGroup(frontend, prefill, decode)):
         found = SimpleNamespace(
             frontend=frontend, prefill=prefill, decode=decode, folder=folder, model=chat_model, wanted=wanted
         )
@@ -50,20 +52,23 @@ def cluster(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[A
 def wait_until_routed(cluster: Any) -> None:
     """The frontend learns of a worker a moment after that is ready."""
     lengths = iter(range(40, 2000))
-    until(lambda: cluster.frontend.streamed(prompt(next(lengths), "probe")) and cluster.prefill.transfers("ok"), 90)
+    until(
+        lambda: cluster.frontend.streamed(prompt(next(lengths), "probe")) and cluster.prefill.ended_with("ok"),
+        limit_s=90,
+    )
 
 
 def test_streamed_responses_are_those_of_a_single_server_and_each_has_a_transfer(cluster: Any) -> None:
     workers = cluster.prefill, cluster.decode
-    before = [each.transfers("ok") for each in workers]
+    before = [each.ended_with("ok") for each in workers]
     with ThreadPoolExecutor(3) as pool:
         assert list(pool.map(cluster.frontend.streamed, SERVED)) == [cluster.wanted[tuple(each)] for each in SERVED]
-    until(lambda: [each.transfers("ok") for each in workers] == [each + len(SERVED) for each in before])
+    until(lambda: [each.ended_with("ok") for each in workers] == [each + len(SERVED) for each in before])
 
 
 def test_prefill_is_killed_during_a_transfer_and_replaced(cluster: Any) -> None:
     decode, gate = cluster.decode, cluster.folder / "gate"
-    written, succeeded = len(traced(cluster.folder, "prefill", "WriteSettled")), decode.transfers("ok")
+    written, succeeded = len(traced(cluster.folder, "prefill", "WriteSettled")), decode.ended_with("ok")
     gate.touch()
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(cluster.frontend.streamed, INTERRUPTED)
@@ -76,15 +81,15 @@ def test_prefill_is_killed_during_a_transfer_and_replaced(cluster: Any) -> None:
     assert got == cluster.wanted[tuple(INTERRUPTED)] if IS_VLLM else isinstance(got, str), got  # vLLM recomputes
     # With SGLang the frontend still has a stream from prefill. It may see that break first, and abort the request.
     causes = ["prefill_lost"] if IS_VLLM else ["prefill_lost", "aborted"]
-    until(lambda: sum(map(decode.transfers, causes)) == 1)
-    assert decode.transfers("ok") == succeeded
+    until(lambda: sum(map(decode.ended_with, causes)) == 1)
+    assert decode.ended_with("ok") == succeeded
     assert re.search(rf"room=\d+ .*cause=\W?({'|'.join(causes)})", decode.log.read_text())
     for name in ("kvpoll_transfers_live", "kvpoll_pages_quarantined"):
         until(lambda name=name: metric(decode.kvpoll_url, name) == 0)
-    until(lambda: decode.cache_usage() == 0, 60)
+    until(lambda: decode.cache_usage() == 0, limit_s=60)
 
-    with running(Worker("prefill", cluster.model, cluster.folder)) as (cluster.prefill,):
+    with running(Worker("prefill", cluster.model, cluster.folder)) as cluster.prefill:
         wait_until_routed(cluster)
-        before = [each.transfers("ok") for each in (cluster.prefill, decode)]
+        before = [each.ended_with("ok") for each in (cluster.prefill, decode)]
         assert cluster.frontend.streamed(LATER) == cluster.wanted[tuple(LATER)]
-        until(lambda: [each.transfers("ok") for each in (cluster.prefill, decode)] == [each + 1 for each in before])
+        until(lambda: [each.ended_with("ok") for each in (cluster.prefill, decode)] == [each + 1 for each in before])

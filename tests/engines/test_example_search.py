@@ -2,11 +2,11 @@
 
 import json
 import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support import processes
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "transformers_serving"
 ADMIT = "    async with endpoint.admit(room, bootstrap, on_pages_reusable=freeing(engine, request)) as transfer:\n"
@@ -26,9 +26,8 @@ def test_a_search_finds_only_a_planted_mistake(tmp_path, old, new, cases, broken
     handover = shutil.copytree(EXAMPLE, tmp_path / "example") / "handover.py"
     assert handover.read_text().count(old) == 1
     handover.write_text(handover.read_text().replace(old, new))
-    command = [sys.executable, "-m", "kvpoll", "fuzz", "fuzzed.py:Example", "--cases", str(cases), "--json"]
-    done = subprocess.run(command, cwd=handover.parent, capture_output=True, text=True, timeout=1800)
-    assert done.returncode == bool(broken), done.stdout + done.stderr
+    command = [sys.executable, "-m", "kvpoll", "fuzz", "fuzzed.py:Example", "--cases", cases, "--json"]
+    done = processes.run(command, status=1 if broken else 0, cwd=handover.parent, limit_s=1800)
     report = json.loads(done.stdout)
     found = {each["invariant"] for finding in report["findings"] for each in finding["violations"]}
     assert report["loaded"] and (broken in found if broken else not found)

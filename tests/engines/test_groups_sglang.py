@@ -10,12 +10,13 @@ from importlib.metadata import version
 import pytest
 import requests
 from asking import answered, is_free
-from deployments import BEGIN, COUNT, PROMPTS, ROOMS, running
-from sglang_legs import leg, until
+from deployments import BEGIN, COUNT, PROMPTS, ROOMS
+from sglang_legs import leg
 from sglang_models import SGLangModels
 from sglang_probe import compared, pieces_of
+from support.waiting import until
 
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 TP2, PP2 = "--tp-size 2", "--pp-size 2"
@@ -117,12 +118,8 @@ def test_a_lora_adapter_gives_the_right_tokens_and_another_one_fails(models, tmp
     def served_with(second):
         return f"--enable-lora --lora-backend torch_native --lora-paths a={models.path('lora')} b={models.path(second)}"
 
-    single = SGLang("single", models.path("llama"), tmp_path, served_with("other-lora").split(), {})
-    try:
-        single.wait_ready()
+    with running(SGLang("single", models.path("llama"), tmp_path, served_with("other-lora").split(), {})) as single:
         wanted = [asyncio.run(single.complete(each, COUNT, lora_path="a"))["output_ids"] for each in PROMPTS]
-    finally:
-        single.close()
     assert wanted != models.answers("llama")
     with deployed(models, "llama", tmp_path, served_with("other-lora"), served_with("lora")) as pair:
         check(pair, wanted, {}, lora_path="a")

@@ -5,10 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 
 import page_probe
-from guides import MODEL, QUESTIONS, Command, commands, download, equal_transfers, run_router, running
-from sglang_legs import until
+from guides import MODEL, QUESTIONS, answers, commands, download, equal_transfers
+from routers import Router
+from sglang_legs import metric
+from support.waiting import until
 
 from kvpoll.staging.harness.ports import free_port
+from kvpoll.staging.servers.server import Command, ServerGroup, running
 from kvpoll.staging.servers.vllm import serve
 
 CPU = ["--host", "127.0.0.1", "--dtype", "float32", "--max-model-len", "512", "--max-num-seqs", "8", "--enforce-eager"]
@@ -21,8 +24,8 @@ def serve_probed(arguments):
 
 def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> None:
     download()
-    with running(Command("single", tmp_path, serve, ["--model", MODEL, "--port", str(free_port()), *CPU])) as (single,):
-        wanted = single.answers()
+    with running(Command("single", tmp_path, serve, ["--model", MODEL, "--port", str(free_port()), *CPU])) as single:
+        wanted = answers(single)
     pairs = [{port: free_port() for port in (30000, 8100, 8200, 8998)} for _ in range(2)]
     given = [each for ports in pairs for each in commands("vllm.md", "vllm serve", ports)]
     servers = [
@@ -30,16 +33,13 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
     ]
     first, second = (commands("vllm.md", "vllm-router", ports)[0] for ports in pairs)
     arguments = first + second[second.index("--prefill") : second.index("--port")]
-    with (
-        running(*servers),
-        running(Command("router", tmp_path, run_router, arguments, "vllm_router.launch_router")) as (router,),
-    ):
-        assert router.answers() == wanted and all(wanted)
+    with running(ServerGroup(*servers)), running(Router("vllm", tmp_path, arguments)) as router:
+        assert answers(router) == wanted and all(wanted)
 
         ok = 'kvpoll_transfers_total{cause="ok"'
-        until(lambda: sum(each.metric(ok) for each in servers) == 2 * len(QUESTIONS))
+        until(lambda: sum(metric(each.url, ok) for each in servers) == 2 * len(QUESTIONS))
         assert equal_transfers(tmp_path) == len(QUESTIONS)
-        assert all(each.metric(ok) for each in servers), "every server had a part"
-        assert sum(each.metric("kvpoll_transfer_latency_ms_count") for each in servers) == 2 * len(QUESTIONS)
-        assert not any(each.metric("sglang:") for each in servers)
+        assert all(metric(each.url, ok) for each in servers), "every server had a part"
+        assert sum(metric(each.url, "kvpoll_transfer_latency_ms_count") for each in servers) == 2 * len(QUESTIONS)
+        assert not any(metric(each.url, "sglang:") for each in servers)
         assert not any("no weights found" in each.log.read_text() for each in servers)

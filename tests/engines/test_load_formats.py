@@ -14,12 +14,11 @@ if not (IS_VLLM := bool(find_spec("vllm"))) and not find_spec("sglang"):
     pytest.skip("needs an engine: make test-load-formats", allow_module_level=True)
 
 from asking import answered
-from deployments import running
 from load_formats import mistral, plain, sharded
 from safetensors.torch import load_file
 
 from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import prompt, running
 
 FORMATS = {
     "safetensors": plain,

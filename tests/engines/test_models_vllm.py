@@ -8,21 +8,22 @@ from __future__ import annotations
 import asyncio
 import re
 import signal
-import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
 import pytest
 import requests
+import torch
 import vllm_models
 from asking import alone, answered, counting, is_free
-from deployments import COUNT, PROMPTS, ROOMS, running, served
+from deployments import COUNT, PROMPTS, ROOMS, served
 from page_probe import recorded
+from support.waiting import until
 from vllm_models import eagle, speculation
 
 from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import Refused, prompt
+from kvpoll.staging.servers.server import Refused, prompt, running
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
 TP2 = ["--tensor-parallel-size", "2"]
@@ -73,13 +74,6 @@ def metric(server: Any, name: str) -> float:
     return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"vllm:{name}_total"))
 
 
-def soon(holds: Callable[[], Any]) -> None:
-    until_s = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < until_s
-        time.sleep(0.05)
-
-
 @pytest.fixture(scope="class")
 def gpt_oss(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     folder = tmp_path_factory.mktemp("gpt-oss")
@@ -101,8 +95,8 @@ class TestGptOssFromTp1ToTp2WithEagleOnDecode:
 
         async def interrupted() -> Any:
             request = asyncio.create_task(pair.answer(tokens, COUNT))
-            await asyncio.to_thread(soon, (pair.folder / "held").exists)
-            await asyncio.to_thread(soon, pair.decode.held)
+            await asyncio.to_thread(until, (pair.folder / "held").exists, limit_s=60)
+            await asyncio.to_thread(until, pair.decode.held, limit_s=60)
             fault(request)
             return (await asyncio.gather(request, return_exceptions=True))[0]
 
@@ -113,7 +107,7 @@ class TestGptOssFromTp1ToTp2WithEagleOnDecode:
     def memory(self, pair: Any, name: str) -> list[str]:
         (pair.folder / f"digest.{name}").touch()
         answers = [pair.folder / f"{name}.tp{rank}" for rank in range(2)]
-        soon(lambda: all(each.exists() for each in answers))
+        until(lambda: all(each.exists() for each in answers), limit_s=60)
         return [each.read_text() for each in answers]
 
     def test_an_abort_leaves_no_block_held_or_overwritten(self, gpt_oss: Any) -> None:
@@ -149,7 +143,7 @@ def test_mtp_on_both_sides_and_then_on_decode_only(tmp_path: Path) -> None:
         pair.arguments = {}
         pair.prefill = pair.start("prefill")
         pair.prefill.wait_ready()
-        soon(lambda: isinstance(answered(pair, PROMPTS[0], 1), list))
+        until(lambda: isinstance(answered(pair, PROMPTS[0], 1), list), limit_s=60)
         assert_serves(pair, 4)
         assert metric(pair.decode, "spec_decode_num_drafts")
 
@@ -215,6 +209,7 @@ def test_moe_with_data_and_expert_parallelism_on_both_sides(tmp_path: Path) -> N
         assert_tokens_depend_on_the_transfer(pair)
 
 
+@pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="vLLM has an FP8 cache only on a CPU with AVX-512")
 def test_an_fp8_kv_cache(tmp_path: Path) -> None:
     flags = [*BFLOAT16, "--kv-cache-dtype", "fp8"]
     with deployed("llama", tmp_path, flags, flags) as pair:

@@ -5,9 +5,11 @@ from __future__ import annotations
 from pathlib import Path
 
 from asking import alone, answered, is_free
-from deployments import COUNT, PROMPTS, running
-from sglang_legs import traced, until
+from deployments import COUNT, PROMPTS
+from sglang_legs import traced
+from support.waiting import until
 
+from kvpoll.staging.servers.server import running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 

@@ -5,26 +5,25 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import subprocess
-import sys
 import time
-from contextlib import closing
 from pathlib import Path
 
+import claimed_amx
 import pytest
 import requests
 from asking import alone, answered, counting
-from deployments import BEGIN, COUNT, MODELS, PROMPTS, running, served
+from deployments import BEGIN, COUNT, MODELS, PROMPTS, served
 from images import chat, make_placing
 from packaging.version import Version
-from sglang_legs import until
+from support import processes
 from support.markers import in_ci
+from support.waiting import until
 
 from kvpoll.engines.vllm import releases
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Refused
+from kvpoll.staging.servers.model import ROUNDING, make, shortfall
+from kvpoll.staging.servers.server import START_S, Launch, Refused, running
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
 KINDS = {"attention": "llama", "all-windows": "window", "some-windows": "some-windows", "mamba": "granite"}
@@ -50,12 +49,15 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
         assert ("has not been tested" not in pair.decode.log.read_text()) == is_tested
 
 
+def test_a_mamba_model_serves_on_a_cpu_that_reports_amx(tmp_path: Path) -> None:
+    """There vLLM 0.31 would choose a convolution that has no float32."""
+    make(tmp_path / "model", **MODELS["granite"])
+    tokens = claimed_amx.generate("vllm", tmp_path / "model", tmp_path, BEGIN)
+    assert shortfall(tmp_path / "model", BEGIN, tokens) < ROUNDING
+
+
 def test_a_server_is_ready_unless_it_refuses_requests(model: Path, tmp_path: Path) -> None:
     """From 0.36 on, a pause that does not keep requests refuses new ones. Every release does so while it shuts down."""
-
-    class Pausable(VLLM):
-        def start(self, main, arguments, environment):
-            super().start(main, arguments, environment | {"VLLM_SERVER_DEV_MODE": "1"})
 
     def await_probes(ready: int) -> None:
         urls = f"{server.url}/health", f"{server.url}/ready", f"http://127.0.0.1:{port}/ready"
@@ -65,8 +67,8 @@ def test_a_server_is_ready_unless_it_refuses_requests(model: Path, tmp_path: Pat
     transfer = {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"}
     transfer |= {"kv_role": "kv_both", "kv_connector_extra_config": {"ready_port": (port := free_port())}}
     refuses = Version(releases.version()).release >= (0, 36)
-    with closing(Pausable("both", model, tmp_path, transfer, ["--shutdown-timeout", "600"])) as server:
-        server.wait_ready()
+    pausable = Launch(variables={"VLLM_SERVER_DEV_MODE": "1"})
+    with running(VLLM("both", model, tmp_path, transfer, ["--shutdown-timeout", "600"], pausable)) as server:
         for route in ("pause?mode=wait", "resume", "pause?mode=keep", "pause?mode=abort", "resume"):
             requests.post(f"{server.url}/{route}", timeout=60).raise_for_status()
             await_probes(503 if refuses and route.endswith(("wait", "abort")) else 200)
@@ -131,8 +133,8 @@ type.__delattr__(vllm.v1.request.RequestStatus, "FINISHED_STOPPED")
 sys.modules["vllm.v1.core.sched.interface"] = None
 from kvpoll.engines.vllm import KvpollConnector
 """
-    environment = os.environ | {"VLLM_LOGGING_LEVEL": "WARNING"}
-    done = subprocess.run([sys.executable, "-P", "-c", code], env=environment, capture_output=True, text=True)
+    variables = {"VLLM_LOGGING_LEVEL": "WARNING"}
+    done = processes.run(processes.python("-c", code), status=1, variables=variables, limit_s=START_S)
     assert "kvpoll has not been tested with vLLM 0.99.0" in done.stdout + done.stderr
     error = done.stderr.splitlines()[-1]
     assert error.startswith("kvpoll.spec.source.BadInput: kvpoll cannot run in vLLM 0.99.0: ") and "0.36" in error

@@ -8,7 +8,6 @@ import re
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -16,11 +15,12 @@ from typing import Any
 from unittest import mock
 
 import pytest
-import requests
+import sglang_legs
 from asking import alone, answered, is_free
 from page_bytes import SEEN, compare_pages
-from sglang_legs import traced, until
+from sglang_legs import administer, traced
 from support.markers import in_ci
+from support.waiting import until
 
 from kvpoll.commands.engine import stage
 from kvpoll.commands.plan import Plan, prepare
@@ -29,20 +29,10 @@ from kvpoll.spec.protocol import load
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.incident import Result
 from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import Rejected, prompt
+from kvpoll.staging.servers.server import ANSWER_S, Rejected, prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair as Pair
 
 COUNT = 16
-
-
-@pytest.fixture(scope="module")
-def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    found = Pair(model, tmp_path_factory.mktemp("pair"))
-    try:
-        found.wait_ready()
-        yield found
-    finally:
-        found.close()
 
 
 @pytest.mark.parametrize("length", [5, 16, 100, 301])
@@ -65,12 +55,8 @@ def test_only_the_answer_of_a_single_server_is_within_rounding_of_the_best(pair:
 
 def test_every_page_arrives_with_its_bytes_and_one_in_a_wrong_place_is_seen(model: Path, tmp_path: Path) -> None:
     """The controls: some mistakes change the tokens, and whole pages that change places only the bytes."""
-    spoiled = Pair(model, tmp_path, mistake="spoiled_sender")
-    try:
-        spoiled.wait_ready()
+    with running(Pair(model, tmp_path, mistake="spoiled_sender")) as spoiled:
         assert compare_pages(spoiled) == SEEN
-    finally:
-        spoiled.close()
 
 
 def test_requests_at_once_share_the_beginning_of_their_prompts(pair: Pair) -> None:
@@ -98,7 +84,7 @@ def test_a_room_comes_back_and_is_one_request_at_a_time(pair: Pair) -> None:
     assert [answered(pair, asked, COUNT, room=4711) for _ in range(3)] == [wanted] * 3
     with ThreadPoolExecutor(1) as pool:
         long = pool.submit(answered, pair, prompt(pair.LONGEST, 3), COUNT, room=4711)
-        wait_for(pair)
+        until(pair.decode.held, "decode has memory for the request", ANSWER_S)
         assert "room_in_use: another request has it" in answered(pair, asked, COUNT, room=4711)
         assert long.result() == alone(pair, prompt(pair.LONGEST, 3), COUNT)
 
@@ -117,16 +103,10 @@ def test_kv_of_another_prompt_is_not_used(pair: Pair) -> None:
     assert is_free(pair.decode) and is_free(pair.prefill)
 
 
-def wait_for(pair: Pair) -> None:
-    """Until decode has memory for a request."""
-    while not pair.decode.held():
-        time.sleep(0.01)
-
-
 def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(answered, pair, prompt(pair.LONGEST, 4), COUNT, rid="leaves")
-        wait_for(pair)
+        until(pair.decode.held, "decode has memory for the request", ANSWER_S)
         asyncio.run(pair.abort("decode", "leaves"))
         assert isinstance(answer.result(), str)
     assert is_free(pair.decode, 5) and is_free(pair.prefill)
@@ -136,19 +116,21 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
 @pytest.mark.parametrize("tp", in_ci([1, 2], 1), ids=["tp1", "tp2"])
 def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_decode: Any, tp: int) -> None:
     """As in a weight update: decode drops the KV of what it runs, and asks prefill itself for it."""
-    other_decode("--tp-size", str(tp), "--admin-api-key", "sesame")  # SGLang 1.0 pauses only with a key
+    if tp > 1:
+        other_decode("--tp-size", str(tp))
     asked, count = [prompt(length, 21) for length in (40, 200)], 48
-    wanted, url = [alone(pair, each, count) for each in asked], pair.decode.url
-    admin = {"Authorization": "Bearer sesame"}
+    wanted = [alone(pair, each, count) for each in asked]
     pair.decode.slow_down(0.15)
     with ThreadPoolExecutor(2) as pool:
         answers = [pool.submit(answered, pair, each, count) for each in asked]
-        until(lambda: requests.get(f"{url}/v1/loads", timeout=30).json()["loads"][0]["num_running_reqs"] == 2)
-        requests.post(f"{url}/pause_generation", json={"mode": "retract"}, headers=admin, timeout=30).raise_for_status()
-        time.sleep(1)
-        assert not any(each.done() for each in answers)
-        requests.post(f"{url}/continue_generation", json={}, headers=admin, timeout=30).raise_for_status()
-        pair.decode.slow_down(0)
+        try:
+            until(lambda: sglang_legs.load(pair.decode)["num_running_reqs"] == 2)
+            administer(pair.decode, "pause_generation", mode="retract")
+            time.sleep(1)
+            assert not any(each.done() for each in answers)
+        finally:  # later tests share this server
+            administer(pair.decode, "continue_generation")
+            pair.decode.slow_down(0)
         assert [each.result() for each in answers] == wanted
     assert is_free(pair.decode, 5) and is_free(pair.prefill)
 
@@ -196,9 +178,10 @@ def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(pair: Pair, other_
 
 
 @pytest.mark.ci
-def test_prefill_is_killed_the_client_hears_soon_and_the_next_request_succeeds(pair: Pair) -> None:
+def test_prefill_is_killed_the_client_hears_soon_and_the_next_request_succeeds(model: Path, tmp_path: Path) -> None:
     result = Result("prefill-killed", "sglang", "kvpoll")
-    stage(pair, prepare(Plan("prefill-killed")), 0, result)
+    with running(Pair(model, tmp_path)) as pair:
+        stage(pair, prepare(Plan("prefill-killed")), 0, result)
     (answer,) = result.answers
     assert not result.problems and "prefill_lost" in answer.told and answer.took_s < 30
 

@@ -19,8 +19,7 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
-from deployments import running
-from sglang_legs import has_traced, until
+from sglang_legs import has_traced
 from sglang_rejections import (
     ASKED,
     BAD_REQUEST,
@@ -35,7 +34,9 @@ from sglang_rejections import (
     post,
     statuses,
 )
+from support.waiting import until
 
+from kvpoll.staging.servers.server import running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 
@@ -45,12 +46,6 @@ def serving(model: Path, folder: Path, prefill: Sequence[str] = (), decode: Sequ
     arguments = {"prefill": [*flags, *prefill], "decode": [*flags, *decode]}
     with running(SGLangPair(model, folder, arguments=arguments, has_single=False)) as found:
         assert statuses(found, found.meeting()) == [200, 200]
-        yield found
-
-
-@pytest.fixture(scope="module")
-def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    with serving(model, tmp_path_factory.mktemp("pair")) as found:
         yield found
 
 
@@ -95,9 +90,9 @@ def test_retries_are_served_in_the_room_of_a_request_that_was_refused_early(pair
 
 
 @pytest.mark.ci
-def test_a_call_without_the_api_key_ends_nothing(pair: Any) -> None:
-    meeting = pair.meeting()
-    with ThreadPoolExecutor(1) as pool:
+def test_a_call_without_the_api_key_ends_nothing(model: Path, tmp_path: Path) -> None:
+    with serving(model, tmp_path) as pair, ThreadPoolExecutor(1) as pool:
+        meeting = pair.meeting()
         waiting = pool.submit(post, pair.decode, meeting)
         until(lambda: held(pair.decode))
         assert post(pair.prefill, meeting, {}).status_code == 401
@@ -123,7 +118,7 @@ ROWS = {
 
 def still_serves(pair: Any) -> None:
     assert statuses(pair, pair.meeting()) == [200, 200]
-    until(lambda: not held(pair.prefill) and not held(pair.decode), SOON_S)
+    until(lambda: not held(pair.prefill) and not held(pair.decode), limit_s=SOON_S)
 
 
 @pytest.mark.ci

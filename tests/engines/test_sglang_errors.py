@@ -23,11 +23,11 @@ if find_spec("sglang") is None:
 
 import requests
 from asking import answered, is_free
-from deployments import running
-from sglang_legs import ADMIN_KEY, administer, leg, metric, until
+from sglang_legs import ADMIN_KEY, administer, leg, metric
+from support.waiting import until
 
 from kvpoll.runtime import Layout
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 COUNT = 4

@@ -24,7 +24,8 @@ if find_spec("sglang") is None:
 
 import requests
 from asking import is_free
-from sglang_legs import has_traced, leg, listening, metric, until
+from sglang_legs import has_traced, leg, listening, metric
+from support.waiting import until
 
 from kvpoll.staging.servers.model import ROUNDING, shortfall
 from kvpoll.staging.servers.server import prompt
@@ -75,7 +76,7 @@ class Fleet:
         (gate := source.folder / f"gate.{meeting['bootstrap_room']}").touch()
         try:
             legs = self.send(source, target, LONG, **meeting)
-            until(held.exists, 60)
+            until(held.exists, limit_s=60)
             assert min(source.prefill.held() or 0, target.decode.held() or 0) >= LONG
             yield legs
         finally:
@@ -185,14 +186,14 @@ def test_a_burst_of_aborts_that_prefill_never_saw_fails_no_later_request(fleet: 
         body = {"input_ids": [[5]] * size, "sampling_params": {"max_new_tokens": 1}}
         body |= pair.meeting() | {"bootstrap_room": rooms}
         burst = fleet.pool.submit(requests.post, f"{pair.decode.url}/generate", json=body, timeout=120)
-        until(lambda burst=burst: burst.done() or waiting() == size, 60)
+        until(lambda burst=burst: burst.done() or waiting() == size, limit_s=60)
         assert not burst.done(), burst.result().text[:500]
         asyncio.run(pair.decode.post("/abort_request", {"abort_all": True}))
         burst.result()
-        until(lambda: waiting() == 0, 60)
+        until(lambda: waiting() == 0, limit_s=60)
     asked, meeting = prompt(40, "late"), pair.meeting()
     answer = fleet.pool.submit(leg, pair, pair.decode, asked, COUNT, **meeting)
-    until(lambda: answer.done() or has_traced(pair.folder, "prefill", meeting["bootstrap_room"]), 60)
+    until(lambda: answer.done() or has_traced(pair.folder, "prefill", meeting["bootstrap_room"]), limit_s=60)
     assert not answer.done(), answer.result()
     leg(pair, pair.prefill, asked, COUNT, **meeting)
     assert shortfall(fleet.model, asked, answer.result()) < ROUNDING

@@ -19,10 +19,10 @@ if find_spec("sglang") is None:
 
 import requests
 from asking import alone, answered, is_free
-from deployments import running
-from sglang_legs import ADMIN_KEY, administer, leg, load, traced, until
+from sglang_legs import ADMIN_KEY, administer, leg, load, traced
+from support.waiting import until
 
-from kvpoll.staging.servers.server import Tokens, prompt
+from kvpoll.staging.servers.server import Tokens, prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 COUNT = 8
@@ -127,7 +127,7 @@ def test_sigterm_to_prefill_loses_no_admitted_request(model: Path, tmp_path: Pat
         pair.prefill.slow_down(0)
         (tmp_path / "gate").unlink()
         assert {stage: on_decode.result() for stage, (_, on_decode) in legs.items()} == wanted
-        until(pair.prefill.has_ended, 60)
+        until(pair.prefill.has_ended, limit_s=60)
         assert len(traced(tmp_path, "decode", "Committed")) == len(asked) and is_free(pair.decode, 5)
 
         pair.prefill.close()

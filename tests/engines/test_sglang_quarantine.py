@@ -20,9 +20,10 @@ if find_spec("sglang") is None:
 
 import requests
 from asking import alone, answered, is_free
-from sglang_legs import leg, slow_down, until
+from sglang_legs import leg, slow_down
+from support.waiting import until
 
-from kvpoll.staging.servers.server import Server, Tokens, prompt
+from kvpoll.staging.servers.server import Server, Tokens, prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 COUNT = 8
@@ -41,13 +42,9 @@ class TwoRanks(SGLangPair):
 @pytest.fixture(scope="module")
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SGLangPair]:
     options = {"numbers": {"heartbeat_max_failure": 15}}
-    found = TwoRanks(model, tmp_path_factory.mktemp("pair"), options=options, mistake="held_writes")
-    try:
-        found.wait_ready()
+    with running(TwoRanks(model, tmp_path_factory.mktemp("pair"), options=options, mistake="held_writes")) as found:
         assert answered(found, prompt(40), COUNT) == alone(found, prompt(40), COUNT)
         yield found
-    finally:
-        found.close()
 
 
 @contextmanager

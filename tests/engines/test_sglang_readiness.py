@@ -22,13 +22,13 @@ if find_spec("sglang") is None:
 import psutil
 import requests
 from asking import answered, is_free
-from deployments import running
-from sglang_legs import ADMIN_KEY, administer, listening, traced, until
+from sglang_legs import ADMIN_KEY, administer, listening, traced
+from support.waiting import until
 
 from kvpoll.runtime.operations.readiness import FATAL_S
 from kvpoll.runtime.system.addresses import listen
 from kvpoll.staging.servers.bootstrap import Remote
-from kvpoll.staging.servers.server import Server, prompt
+from kvpoll.staging.servers.server import Server, prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 ARGUMENTS = {
@@ -97,14 +97,14 @@ def test_a_prefill_that_is_not_registered_is_not_ready_and_its_decode_is(pair: F
     bootstrap = Remote(pair.folder)
     bootstrap.stop()
     try:
-        until(lambda: pair.statuses(pair.prefill) == {503}, 60)
+        until(lambda: pair.statuses(pair.prefill) == {503}, limit_s=60)
         assert all("bootstrap_down" in each.text or "registering" in each.text for each in pair.probes(pair.prefill))
         assert pair.statuses(pair.decode) == pair.liveness_of_prefill() == {200}
         if lasts:
-            until(lambda: pair.liveness_of_prefill() == {503}, 2 * FATAL_S)
+            until(lambda: pair.liveness_of_prefill() == {503}, limit_s=2 * FATAL_S)
     finally:
         bootstrap.start(amnesia=True)
-    until(lambda: pair.statuses(pair.prefill) == pair.liveness_of_prefill() == {200}, 60)
+    until(lambda: pair.statuses(pair.prefill) == pair.liveness_of_prefill() == {200}, limit_s=60)
     assert len(answered(pair, prompt(41), 4)) == 4
 
 
@@ -124,11 +124,11 @@ def test_one_stopped_rank_makes_its_server_not_ready(pair: FixedPair, name: str)
     url = f"http://127.0.0.1:{pair.first[name] + 4}/ready"
     rank.send_signal(signal.SIGSTOP)
     try:
-        until(lambda: "rank 1" in requests.get(url, timeout=30).json()["problems"], 60)
+        until(lambda: "rank 1" in requests.get(url, timeout=30).json()["problems"], limit_s=60)
         assert (pair.statuses(server), pair.statuses(other)) == ({503}, {200})
     finally:
         rank.send_signal(signal.SIGCONT)
-    until(lambda: pair.statuses(server) == {200}, 60)
+    until(lambda: pair.statuses(server) == {200}, limit_s=60)
 
 
 def test_requests_that_decode_retracts_reach_a_dp_rank_of_prefill(pair: FixedPair) -> None:
@@ -145,7 +145,7 @@ def test_requests_that_decode_retracts_reach_a_dp_rank_of_prefill(pair: FixedPai
         pair.decode.slow_down(0.5)
         answers = [pool.submit(answered, pair, each, count, room=room) for room, each in enumerate(asked, 7_000_001)]
         for done in (1, 2):
-            until(lambda done=done: transfers() == 4 * done, 60)
+            until(lambda done=done: transfers() == 4 * done, limit_s=60)
             administer(pair.decode, "pause_generation", mode="retract")
             assert not any(each.done() for each in answers)
             administer(pair.decode, "continue_generation")

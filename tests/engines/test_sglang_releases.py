@@ -23,8 +23,8 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
+import claimed_amx
 from asking import answered
-from deployments import running
 from sglang_legs import ADMIN_KEY, administer
 
 from kvpoll.engines.sglang import hooks, plugin, releases
@@ -32,7 +32,7 @@ from kvpoll.engines.sglang.streams import Streams
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 pytestmark = pytest.mark.ci
@@ -217,6 +217,13 @@ def test_a_release_without_the_internals_of_features_serves_a_plain_model(model:
         for each in pair.servers:
             administer(each, "update_weights_from_disk", model_path=str(model), weight_version="2")
         assert answered(pair, prompt(40), 4) == wanted
+
+
+@pytest.mark.long
+def test_a_model_serves_on_a_cpu_that_reports_amx(model: Path, tmp_path: Path) -> None:
+    """There SGLang would call kernels that take only 16-bit floats."""
+    tokens = claimed_amx.generate("sglang", model, tmp_path, prompt(40))
+    assert shortfall(model, prompt(40), tokens) < ROUNDING
 
 
 def test_a_server_that_uses_a_missing_feature_is_refused_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:

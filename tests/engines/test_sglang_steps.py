@@ -11,7 +11,7 @@ import pytest
 if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
-from sglang_legs import until
+from support.waiting import until
 
 from kvpoll.engines.sglang import openings
 from kvpoll.engines.sglang.causes import Causes

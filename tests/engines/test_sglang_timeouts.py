@@ -20,12 +20,13 @@ if find_spec("sglang") is None:
 
 import psutil
 from asking import alone, answered, is_free
-from sglang_legs import leg, slow_down, until
+from sglang_legs import leg, slow_down
+from support.waiting import until
 
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 COUNT = 8
@@ -48,13 +49,9 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SGLa
     variables = {f"{PREFIX}{name}_TIMEOUT": str(TIMEOUT_S) for name in ("BOOTSTRAP", "WAITING")}
     variables[f"{PREFIX}THREAD_POOL_SIZE"] = "4"
     options = {"numbers": {"heartbeat_interval_s": HEARTBEAT_S}}
-    found = SmallCache(model, tmp_path_factory.mktemp("pair"), options=options, variables=variables)
-    try:
-        found.wait_ready()
+    with running(SmallCache(model, tmp_path_factory.mktemp("pair"), options=options, variables=variables)) as found:
         assert answered(found, prompt(40), COUNT) == alone(found, prompt(40), COUNT)
         yield found
-    finally:
-        found.close()
 
 
 def served_s(pair: SGLangPair, asked: list[int]) -> float:

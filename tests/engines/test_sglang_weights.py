@@ -27,17 +27,17 @@ if find_spec("sglang") is None:
 import requests
 import torch
 from asking import answered, is_free
-from deployments import running
 from repackaging import repackaged
 from safetensors.torch import load_file
-from sglang_legs import ADMIN_KEY, administer, leg, traced, until
+from sglang_legs import ADMIN_KEY, administer, leg, traced
 from sglang_models import eagle, lora
+from support.waiting import until
 
 from kvpoll.engines.stamps import Weights
 from kvpoll.engines.tensors import Loaded
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import ROUNDING, make, shortfall
-from kvpoll.staging.servers.server import Server, prompt
+from kvpoll.staging.servers.server import Server, prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 COUNT = 6

@@ -10,13 +10,12 @@ if find_spec("sglang") is None:
 
 import requests
 from asking import answered
-from deployments import running
-from sglang_legs import until
 from sglang_rejections import BAD_REQUEST, IN_THE_API, other_leg, statuses
+from support.waiting import until
 
 from kvpoll.staging.servers.bootstrap import Remote
 from kvpoll.staging.servers.model import ROUNDING, shortfall
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 WORKERS = ["--tokenizer-worker-num", "2"]
@@ -60,8 +59,8 @@ def test_the_workers_report_readiness_apart_from_liveness(pair):
     bootstrap = Remote(pair.folder)
     bootstrap.stop()
     try:
-        until(lambda: status(pair.prefill, "ready") == 503, 60)
+        until(lambda: status(pair.prefill, "ready") == 503, limit_s=60)
         assert status(pair.prefill, "health") == status(pair.decode, "ready") == 200
     finally:
         bootstrap.start(amnesia=True)
-    until(lambda: status(pair.prefill, "ready") == 200, 60)
+    until(lambda: status(pair.prefill, "ready") == 200, limit_s=60)

@@ -6,7 +6,6 @@ import ast
 import asyncio
 import inspect
 import re
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
@@ -23,21 +22,11 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.incident import RIGHT, Result
 from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.vllm import VLLMPair as Pair
 
 COUNT = 16
 SHORT_HOLD = {"bootstrap_timeout_s": 30, "admission_timeout_s": 29}
-
-
-@pytest.fixture(scope="module")
-def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-    found = Pair(model, tmp_path_factory.mktemp("pair"), options={"numbers": {"waiting_timeout_s": 30.0}})
-    try:
-        found.wait_ready()
-        yield found
-    finally:
-        found.close()
 
 
 NOT_NEEDED = {
@@ -390,9 +379,10 @@ def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(pair: Pair, other_
     assert is_free(pair.decode) and is_free(pair.prefill)
 
 
-def test_prefill_is_killed_while_decode_waits_and_comes_back(pair: Pair) -> None:
+def test_prefill_is_killed_while_decode_waits_and_comes_back(model: Path, tmp_path: Path) -> None:
     result = Result("prefill-killed", "vllm", "kvpoll")
-    stage(pair, prepare(Plan("prefill-killed")), 0, result)
+    with running(Pair(model, tmp_path, options={"numbers": {"waiting_timeout_s": 30.0}})) as pair:
+        stage(pair, prepare(Plan("prefill-killed")), 0, result)
     assert not result.problems and [answer.told for answer in result.answers] == [RIGHT]
 
 
@@ -400,10 +390,6 @@ def test_every_block_arrives_with_its_bytes_and_one_in_a_wrong_place_is_seen(mod
     """The controls: some mistakes change the tokens, and whole blocks that change places only the bytes. vLLM's memory cannot
     be shared, so shm gives way to tcp, and who reads the log is told.
     """
-    spoiled = Pair(model, tmp_path, "spoiled_connector:SpoiledConnector", {"transport": "shm"})
-    try:
-        spoiled.wait_ready()
+    with running(Pair(model, tmp_path, "spoiled_connector:SpoiledConnector", {"transport": "shm"})) as spoiled:
         assert compare_pages(spoiled) == SEEN
         assert "written over tcp in place of shm" in (tmp_path / "decode.log").read_text()
-    finally:
-        spoiled.close()

@@ -5,18 +5,14 @@ cancel it. The list of places is in docs/vllm.md.
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 import requests
 from asking import counting, is_free
-from deployments import running
+from support.waiting import until
 
 from kvpoll.staging.servers.server import prompt
-from kvpoll.staging.servers.vllm import VLLMPair
 
 pytestmark = pytest.mark.ci
 
@@ -39,13 +35,6 @@ PLACES = {
 """What makes decode reject a request in each place."""
 
 
-@pytest.fixture(scope="module")
-def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    with running(VLLMPair(model, tmp_path_factory.mktemp("pair"))) as found:
-        asyncio.run(found.answer(ASKED, 2))
-        yield found
-
-
 def post(server: Any, params: Any, fields: dict[str, Any]) -> requests.Response:
     body = {"model": "tiny", "prompt": ASKED, "max_tokens": 2, "kv_transfer_params": params, **fields}
     return requests.post(f"{server.url}/{body.pop('route', 'v1/completions')}", json=body, timeout=60)
@@ -53,9 +42,7 @@ def post(server: Any, params: Any, fields: dict[str, Any]) -> requests.Response:
 
 def computed(pair: Any) -> dict[str, Any]:
     params: dict[str, Any] = asyncio.run(pair.first(ASKED))
-    end_s = time.monotonic() + 20
-    while not pair.prefill.held():
-        assert time.monotonic() < end_s
+    until(pair.prefill.held, "prefill holds the blocks", 20)
     return params
 
 

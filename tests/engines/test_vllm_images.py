@@ -14,12 +14,11 @@ import pytest
 import requests
 import torch
 from asking import counting, is_free
-from deployments import running
 from images import chat, make_seeing
 
 from kvpoll.engines.vllm import prompts
 from kvpoll.engines.vllm.params import Item
-from kvpoll.staging.servers.server import Refused, Tokens
+from kvpoll.staging.servers.server import Refused, Tokens, running
 from kvpoll.staging.servers.vllm import VLLMPair
 
 COUNT = 8

@@ -8,20 +8,21 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
 from typing import Any
 
 import pytest
 import requests
 from asking import alone, answered, is_free
-from deployments import MODELS, running
+from deployments import MODELS
+from support.waiting import until
 from test_vllm_timeouts import ask_decode, fault, paused
 
 from kvpoll.runtime.operations.readiness import FATAL_S
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Server, Tokens, prompt
+from kvpoll.staging.servers.server import Server, Tokens, prompt, running
 from kvpoll.staging.servers.vllm import EXTRA, VLLM, VLLMPair
 from kvpoll.testing.fuzzing.vllm.connectors import PARTNER
 
@@ -75,15 +76,11 @@ def fleet(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 def connected(fleet: Fleet) -> None:
     """Decode knows the sick prefill, so it publishes its blocks at once."""
     before = fleet.decode.transfers()["ok"]
-    until(lambda: answered(fleet, prompt(40, time.monotonic_ns()), 1) and fleet.decode.transfers()["ok"] > before)
+    until(
+        lambda: answered(fleet, prompt(40, time.monotonic_ns()), 1) and fleet.decode.transfers()["ok"] > before,
+        limit_s=60,
+    )
     assert is_free(fleet.decode)
-
-
-def until(holds: Callable[[], Any]) -> None:
-    until_s = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < until_s
-        time.sleep(0.1)
 
 
 def failed_loads(fleet: Fleet) -> int:
@@ -160,15 +157,15 @@ def test_a_server_whose_step_hangs_with_a_transfer_open_is_not_ready(fleet: Flee
 
     asyncio.run(hang())
     assert "kvpoll is not ready: rank 0: registered, stalled" in fleet.prefill.log.read_text()
-    until(lambda: status(fleet.prefill) == 200)
+    until(lambda: status(fleet.prefill) == 200, limit_s=60)
 
 
 def test_a_prefill_that_no_decode_can_find_is_not_ready_and_later_not_live(fleet: Fleet) -> None:
     """sglang#25125. This test comes last."""
     requests.post(f"{fleet.healthy.url}/collective_rpc", json={"method": "close_bootstrap_server"}, timeout=60)
-    until(lambda: status(fleet.healthy) == 503)
+    until(lambda: status(fleet.healthy) == 503, limit_s=60)
     assert "bootstrap_down" in fleet.healthy.log.read_text() and status(fleet.decode) == 200
     assert [status(fleet.healthy, "health") for _ in range(5)] == [200] * 5
     time.sleep(FATAL_S)
-    until(lambda: status(fleet.healthy, "health") == 503)
+    until(lambda: status(fleet.healthy, "health") == 503, limit_s=60)
     assert "kvpoll needs a restart of this server: rank 0: the bootstrap server" in fleet.healthy.log.read_text()

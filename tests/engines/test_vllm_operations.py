@@ -6,22 +6,19 @@ import asyncio
 import json
 import os
 import signal
-import subprocess
-import sys
-import time
 from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 import requests
 from asking import alone, answered, counting, is_free
-from deployments import running
 from guides import commands
 from sidecar import NUMBERS, sidecar
+from support import processes
+from support.waiting import until
 
-from kvpoll.staging.servers.server import Server, Tokens, prompt
+from kvpoll.staging.servers.server import Launch, Server, Tokens, prompt, running
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
 COUNT = 8
@@ -73,38 +70,26 @@ def test_an_exception_costs_one_transfer_at_most(pair: VLLMPair, fault: str) -> 
     assert is_free(pair.decode, 10)
     is_unclaimed = fault in ("decode.read", "decode.admit")  # prefill learns nothing, and waits for its timeout
     assert is_free(pair.prefill, HOLD_S + 5 if is_unclaimed else HOLD_S / 2)
-    until_s = time.monotonic() + 10
-    while (pair.folder / fault).exists() and time.monotonic() < until_s:
-        time.sleep(0.1)
-    assert not (pair.folder / fault).exists(), "the fault did not fire"
+    until(lambda: not (pair.folder / fault).exists(), "the fault fires", 10)
     with counting(pair.decode, {"ok": 1}):
         assert answered(pair, asked, COUNT, cache_salt="next") == wanted
     assert f"MemoryError: injected into {fault.partition('.')[2]}" in server.log.read_text()
     assert fault not in FAILING or (server.transfers() - before)["internal_error"] == 1
 
 
-def serve_released(arguments: list[str], source: str) -> None:
-    code = "import sys; from kvpoll.staging.servers.vllm import serve; serve(sys.argv[1:])"
-    path = os.pathsep.join([source, os.environ["PYTHONPATH"]])
-    os.execve(sys.executable, [sys.executable, "-P", "-c", code, *arguments], os.environ | {"PYTHONPATH": path})
-
-
 @pytest.mark.parametrize(("commit", "lacks"), [("64d13b9", "room_id"), ("5966bdc", "kv_tokens")])
-def test_a_released_server_works_beside_this_one(
-    pair: VLLMPair, tmp_path: Path, monkeypatch: Any, commit: str, lacks: str
-) -> None:
+def test_a_released_server_works_beside_this_one(pair: VLLMPair, tmp_path: Path, commit: str, lacks: str) -> None:
     """Except as a prefill of 64d13b9, which refuses aux rows of another size. Decode then computes the prompt."""
-    archive = subprocess.run(["git", "-C", CHECKOUT, "archive", commit], stdout=subprocess.PIPE, check=True).stdout
-    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive, check=True)
-    start = VLLM.start
-    monkeypatch.setattr(VLLM, "start", lambda self, _, *rest: start(self, serve_released, *rest, str(tmp_path / "src")))
+    processes.run(["git", "-C", CHECKOUT, "archive", "--output", tmp_path / "release.tar", commit])
+    processes.run(["tar", "-x", "-f", "release.tar"], cwd=tmp_path)
     transfer = {
         "kv_connector": "KvpollConnector",
         "kv_connector_module_path": "kvpoll.engines.vllm",
         "kv_role": "kv_both",
     }
-    with closing(VLLM("released", pair.model, tmp_path, transfer, [])) as released:
-        released.wait_ready()
+    with running(
+        VLLM("released", pair.model, tmp_path, transfer, [], Launch(source=str(tmp_path / "src")))
+    ) as released:
         first = asyncio.run(released.complete(prompt(20), 1, {"do_remote_decode": True}))
         assert lacks not in first["kv_transfer_params"], "this is not the released code"
         for prefill, decode, numbers in ((pair.prefill, released, "go"), (released, pair.decode, "exact")):

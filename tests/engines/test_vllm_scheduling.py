@@ -15,6 +15,7 @@ from unittest import mock
 import pytest
 import vllm
 import vllm_cache_sets as sets
+from support.waiting import until
 from vllm.model_executor.layers.attention import Attention
 from vllm.v1.engine import FinishReason
 from vllm.v1.request import RequestStatus
@@ -63,12 +64,12 @@ ENGINES: list[Engine] = []
 
 
 def run(is_done: Callable[[], Any], *only: Engine) -> None:
-    until_s = time.monotonic() + LIMIT_S
-    while not is_done():
-        assert time.monotonic() < until_s
+    def step(_pause_s: float) -> None:
         for each in only or ENGINES:
             each.step()
         time.sleep(0.001)
+
+    until(is_done, limit_s=LIMIT_S, pause=step)
 
 
 def steps(count: int) -> None:

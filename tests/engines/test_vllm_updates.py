@@ -14,12 +14,11 @@ import pytest
 import requests
 import vllm_models
 from asking import alone, answered, is_free
-from deployments import running
 from repackaging import repackaged
 from safetensors.torch import load_file, save_file
 
 from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import Refused, Server, Tokens, prompt
+from kvpoll.staging.servers.server import Refused, Server, Tokens, prompt, running
 from kvpoll.staging.servers.vllm import VLLMPair
 
 COUNT = 8

@@ -21,6 +21,7 @@ from typing import Any
 from unittest import mock
 
 import torch
+from support.waiting import until
 from vllm import SamplingParams
 from vllm.config import KVTransferConfig, set_current_vllm_config
 from vllm.distributed import parallel_state
@@ -291,12 +292,13 @@ class Pair:
 
     def run(self, is_done: Callable[[], Any]) -> None:
         """Step both until this holds."""
-        until_s = time.monotonic() + LIMIT_S
-        while not is_done():
-            assert time.monotonic() < until_s
+
+        def step(_pause_s: float) -> None:
             self.prefill.step()
             self.decode.step()
             time.sleep(0.001)
+
+        until(is_done, limit_s=LIMIT_S, pause=step)
 
     def begin(self, rid: str, prompt: Tokens) -> None:
         """Compute a prompt on prefill, and give it to decode."""

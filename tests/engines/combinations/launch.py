@@ -1,4 +1,4 @@
-"""The main process of a server: the engine's own command, with what it needs on a CPU."""
+"""The main functions of the servers: the engine's own command, with what it needs on a CPU."""
 
 import functools
 import os
@@ -11,9 +11,9 @@ from . import host_caches
 POLL_S = 0.01
 
 
-def main(arguments, engine, source=""):
-    """source: the folder from which to import kvpoll, if not today's."""
-    launch.use_kvpoll_from(source, __name__, arguments, engine)
+def prepare():
+    """Do what the servers of both engines need. This also runs with the kvpoll of the last release."""
+    launch.log_version()
     if "PROMETHEUS_MULTIPROC_DIR" in os.environ:  # the fork server has imported the library without it
         from prometheus_client import values
 
@@ -22,16 +22,16 @@ def main(arguments, engine, source=""):
         import page_probe
 
         page_probe.install()
-    {"vllm": vllm, "sglang": sglang}[engine](arguments)
 
 
-def sglang(arguments):
+def sglang(arguments, mistake):
+    prepare()
     from kvpoll.staging.servers.sglang import serve
 
     if "--hicache-io-backend" in arguments:
         host_caches.install_sglang()
     slow_down_polling()
-    serve(arguments, "")
+    serve(arguments, mistake)
 
 
 def slow_down_polling():
@@ -45,6 +45,7 @@ def slow_down_polling():
 
 
 def vllm(arguments):
+    prepare()
     from kvpoll.staging.servers.vllm import serve
 
     # isort: split

@@ -4,41 +4,26 @@ import json
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import ClassVar
 
 import requests
 from asking import is_free
-from guides import Command, run_router
 from page_probe import recorded, rooms_in
-from sglang_legs import until
+from routers import start_router
 
 from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import Refused
+from kvpoll.staging.servers.server import Refused, ServerGroup
 
-from . import launch
 from .cases import CASES
 from .results import KVPOLL
 from .table import SIDES
 
 
-class Launched:
-    """Makes a class of server start through ``launch.main``. variables: added to its environment."""
-
-    def __init__(self, engine, source, variables, *arguments):
-        self._launch = engine, source, variables
-        super().__init__(*arguments)
-
-    def start(self, main, arguments, environment, *_):
-        engine, source, variables = self._launch
-        arguments = [each for each in arguments if each != "--skip-tokenizer-init"]
-        super().start(launch.main, arguments, environment | variables, engine, source)
-
-
-class Deployment(ExitStack, ABC):
+class Deployment(ServerGroup, ABC):
     """contender: one of ``results.CONTENDERS``. source: the folder of its kvpoll, if not today's.
 
-    ROUTER: its module, and the flag for disaggregation. CASES: the requests to it. PROXY_CASES: those that take the
+    CASES: the requests to the router. PROXY_CASES: those that take the
     router's place. Each is a function of the deployment, a client and the fields of a completion, with those fields.
     """
 
@@ -63,32 +48,16 @@ class Deployment(ExitStack, ABC):
         (metrics := self.folder / f"{name}-metrics").mkdir()
         variables = {"PROMETHEUS_MULTIPROC_DIR": str(metrics)}
         variables |= {"RECORDS_PAGES": "1"} if self.contender == KVPOLL else {}
-        server = self.servers[name] = self.launch(name, features, variables)
-        self.callback(server.close)
-        return server
+        self.servers[name] = self.adopt(self.launch(name, features, variables))
+        return self.servers[name]
 
     def open(self):
         """Start everything, and return the router's URL. Its retries are off, because they would hide failures."""
         prefill, decode = (self.start(side, self.row.features(side)) for side in SIDES)
-        prefill.wait_ready()
-        decode.wait_ready()
-        module, mode = self.ROUTER
-        arguments = [mode, "--port", str(free_port()), "--worker-startup-check-interval", "1", "--disable-retries"]
-        arguments += ["--disable-circuit-breaker", "--decode", decode.url, "--prefill", prefill.url]
-        arguments += [str(self.bootstrap_port)] * (self.row.engine == "sglang")
-        router = Command("router", self.folder, run_router, arguments, module)
-        self.callback(router.close)
-        router.wait_ready()
-
-        def has_both():
-            workers = requests.get(f"{router.url}/workers", timeout=60).json()["workers"]
-            return {each["url"].partition("@")[0] for each in workers if each["is_healthy"]} == {
-                prefill.url,
-                decode.url,
-            }
-
-        until(has_both, 120)
-        return router.url
+        self.wait_ready()
+        prefills = {prefill.url: self.bootstrap_port if self.row.engine == "sglang" else None}
+        flags = ["--disable-retries", "--disable-circuit-breaker"]
+        return start_router(self, self.row.engine, self.folder, prefills, [decode.url], *flags).url
 
     # -- each of these raises Refused
 

@@ -1,11 +1,13 @@
 """SGLang's servers behind sglang-router."""
 
+from kvpoll.staging.servers.server import Launch
 from kvpoll.staging.servers.sglang import SGLang
 
+from . import launch
 from .cases import POOL_TOKENS
 from .host_caches import LOADED, STORED
 from .results import BUILT_IN
-from .servers import Deployment, Launched
+from .servers import Deployment
 
 COMMON = f"--served-model-name tiny --max-total-tokens {POOL_TOKENS} --num-reserved-decode-tokens 32 --enable-metrics --grammar-backend xgrammar"
 HOST_CACHE = (
@@ -28,13 +30,7 @@ ON_DECODE = FLAGS | {"prefix": ("", "--disaggregation-decode-enable-radix-cache"
 WORKERS = {"SGLANG_HTTP_SERVER_APP_PATH": "stubbed_app:app", "SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": "300"}
 
 
-class Server(Launched, SGLang):
-    pass
-
-
 class SGLangDeployment(Deployment):
-    ROUTER = "sglang_router.launch_router", "--pd-disaggregation"
-
     def launch(self, name, features, variables):
         known = ON_DECODE if name == "decode" else FLAGS
         flags = " ".join([COMMON, *(each[feature in features] for feature, each in known.items())]).split()
@@ -42,7 +38,8 @@ class SGLangDeployment(Deployment):
         flags += ["--disaggregation-bootstrap-port", str(self.bootstrap_port)]
         variables |= {"SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR": str(self.folder / "storage")}
         variables |= WORKERS if "api" in features else {}
-        return Server("sglang", self.source, variables, name, self.model, self.folder, flags, {})
+        how = Launch(launch.sglang, variables, self.source)
+        return SGLang(name, self.model, self.folder, flags, {}, launch=how, has_tokenizer=True)
 
     def host_copies(self, side):
         features = self.row.features(side)

@@ -9,13 +9,14 @@ import requests
 from day.fleet import at_once
 from day.vllm_fleet import CONNECTORS
 
-from kvpoll.staging.servers.server import Refused
+from kvpoll.staging.servers.server import Launch, Refused
 from kvpoll.staging.servers.vllm import BLOCK, EXTRA, ROLES, VLLM
 
+from . import launch
 from .cases import POOL_TOKENS, SAMPLES, texts, words
 from .host_caches import LOADED, STORED
 from .results import BUILT_IN
-from .servers import Deployment, Launched
+from .servers import Deployment
 
 SLOTS = 4
 COMMON = f"--num-gpu-blocks-override {POOL_TOKENS // BLOCK} --max-model-len 512 --max-num-batched-tokens 128 --max-num-seqs {SLOTS}"
@@ -31,10 +32,6 @@ FLAGS = {
 
 VARIABLES = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo"}
 OFFLOADING = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", EXTRA: {"cpu_bytes_to_use": 64 << 20}}
-
-
-class Server(Launched, VLLM):
-    pass
 
 
 def after_prefill(deployment, client, **fields):
@@ -88,7 +85,6 @@ def rejected_duplicate(deployment, client):
 
 
 class VLLMDeployment(Deployment):
-    ROUTER = "vllm_router.launch_router", "--vllm-pd-disaggregation"
     CASES: ClassVar = {"Beam search": lambda client: texts(client.complete(n=2, max_tokens=2, use_beam_search=True))}
     CASES |= Deployment.CASES
     PROXY_CASES: ClassVar = {
@@ -101,7 +97,8 @@ class VLLMDeployment(Deployment):
     def launch(self, name, features, variables):
         flags = " ".join([COMMON, *(each[feature in features] for feature, each in FLAGS.items())]).split()
         transfer = {} if name == "single" else self.transfer_config(name, "offload" in features)
-        return Server("vllm", self.source, variables | VARIABLES, name, self.model, self.folder, transfer, flags)
+        how = Launch(launch.vllm, variables | VARIABLES, self.source)
+        return VLLM(name, self.model, self.folder, transfer, flags, how)
 
     def transfer_config(self, side, offloads):
         own = {**CONNECTORS["nixl" if self.contender == BUILT_IN else "kvpoll"], "kv_role": ROLES[side]}

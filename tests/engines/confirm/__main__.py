@@ -8,11 +8,11 @@ import json
 import sys
 import tempfile
 from collections import Counter
-from contextlib import closing
 from importlib import import_module
 from pathlib import Path
 
 from confirm import CONTROL, COUNT
+from kvpoll.staging.servers.server import running
 
 
 async def counted(probe, pair, single, references):
@@ -31,13 +31,11 @@ async def counted(probe, pair, single, references):
 def rows(deployment, connectors, folder):
     deployment.make(model := folder / "model")
     references = {}
-    with closing(deployment.single(model, folder)) as single:
-        single.wait_ready()
+    with running(deployment.single(model, folder)) as single:
         for connector in connectors:
             print(f"starting servers with {connector}; their logs are in {folder}", flush=True)
             (logs := folder / connector).mkdir()
-            with closing(deployment.pair(model, logs, connector)) as pair:
-                pair.wait_ready()
+            with running(deployment.pair(model, logs, connector)) as pair:
                 for title, probe in deployment.probes[connector].items():
                     yield connector, title, asyncio.run(counted(probe, pair, single, references))
 

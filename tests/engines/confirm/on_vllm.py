@@ -6,14 +6,14 @@ from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 
-from kvpoll.staging.servers.vllm import ROLES, VLLM, VLLMPair  # sets the environment of vLLM's import
+from kvpoll.staging.servers.vllm import ROLES, VLLM, VLLMPair, serve  # sets the environment of vLLM's import
 
 # isort: split
 from vllm.version import __version__
 
 from confirm import CONTROL, COUNT, Deployment, outcome
 from kvpoll.staging.servers.model import make
-from kvpoll.staging.servers.server import prompt
+from kvpoll.staging.servers.server import Launch, prompt
 from kvpoll.testing.fuzzing.vllm.catalogue import DECLARED
 from kvpoll.testing.fuzzing.vllm.declaration import HOST, Call
 from kvpoll.testing.fuzzing.vllm.transfer_connectors import side_channels
@@ -27,14 +27,9 @@ SITES = {
 SETTINGS = {"HostBufferConnector": {"kv_connector_module_path": "confirm.host_buffer"}}
 
 
-def serve_with_nixl(main, arguments):
+def serve_with_nixl(arguments):
     import_module("confirm.nixl_on_cpu")
-    main(arguments)
-
-
-class Server(VLLM):
-    def start(self, main, arguments, environment):
-        super().start(partial(serve_with_nixl, main), arguments, side_channels(SITES[self.name]))
+    serve(arguments)
 
 
 class Pair(VLLMPair):
@@ -43,7 +38,9 @@ class Pair(VLLMPair):
     def start(self, name):
         config = {"kv_connector": self.connector, "kv_role": ROLES[name], "kv_buffer_device": "cpu", "engine_id": name}
         config = self.transfer_config(name) if self.connector == "kvpoll" else config | SETTINGS.get(self.connector, {})
-        return Server(name, self.model, self.folder, config | {"kv_load_failure_policy": "fail"}, FLAGS)
+        config |= {"kv_load_failure_policy": "fail"}
+        launch = Launch(serve_with_nixl, side_channels(SITES[name]))
+        return self.adopt(VLLM(name, self.model, self.folder, config, FLAGS, launch))
 
     async def served(self, tokens, turn=None):
         """turn: a lock that keeps other prompts out of its prefill steps."""

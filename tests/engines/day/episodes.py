@@ -2,8 +2,10 @@
 
 import time
 from concurrent.futures import wait
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from functools import partial
+
+from support.waiting import until
 
 from .fleet import SIDES, SLOTS
 
@@ -96,10 +98,8 @@ def rejections(fleet, clients):
     clients.ask("unknown adapter", adapter=True, limit_s=10).result()
     wait([clients.ask(f"hangs up {number}", length=600, tokens=40, limit_s=0.05 * 2**number) for number in range(4)])
     # SGLang itself notices a hang-up only after 4 s. The steady requests may wait as long, so their wait counts too.
-    with fleet.timed("pages come back after hang-ups"), clients.away():
-        end_s = time.monotonic() + PAGES_LIMIT_S
-        while fleet.held() and time.monotonic() < end_s:
-            time.sleep(0.2)
+    with fleet.timed("pages come back after hang-ups"), clients.away(), suppress(TimeoutError):
+        until(lambda: not fleet.held(), limit_s=PAGES_LIMIT_S)  # reaching the limit shows in the time
 
 
 def of(fleet_class):

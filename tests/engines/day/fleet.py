@@ -8,12 +8,12 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import count
 
-import psutil
 import requests
-from guides import Command, run_router
-from sglang_legs import ADMIN_KEY, until
+from routers import start_router
+from sglang_legs import ADMIN_KEY
+from support.waiting import until
 
-from kvpoll.staging.harness.ports import free_port
+from kvpoll.staging.servers.server import ServerGroup
 
 SIDES = ("prefill", "decode")
 SLOTS = 4
@@ -27,16 +27,18 @@ def at_once(function, items):
         return list(pool.map(function, items))
 
 
-class Fleet(ABC):
-    """servers: those behind the router. Each has ``side``, and in ``urls`` its API servers.
+class Fleet(ServerGroup, ABC):
+    """servers: those behind the router. Each has ``side``, ``bootstrap_port``, and in ``urls`` its API servers.
     checkpoints: every one that the servers have had, in order. took: the seconds of each operation.
     """
 
     def __init__(self, connector, models, folder):
+        super().__init__()
         folder.mkdir(parents=True)
         self.connector, self.models, self.folder = connector, models, folder
         self.servers, self.checkpoints, self.took, self.aborts = [], [models.first], {}, []
-        self.router, self._started, self._numbers = None, [], count()
+        self.router = None
+        self._numbers = count()
 
     @abstractmethod
     def launch(self, side, name, source):
@@ -70,23 +72,15 @@ class Fleet(ABC):
 
     def start_router(self):
         """Clients use the new one as soon as it knows all servers."""
-        arguments = ["--port", str(free_port()), "--worker-startup-check-interval", "1", self.ROUTER_MODE]
-        for server in self.servers:
-            for url in server.urls:
-                arguments += [f"--{server.side}", url, *map(str, self.worker(server).values())]
-        router = Command("router", self.folder, run_router, arguments, self.ROUTER)
-        self._started.append(router)
-        router.wait_ready()
-        self.wait_routed(router)
-        self.router = router
+        prefills = {url: each.bootstrap_port for each in self.servers if each.side == "prefill" for url in each.urls}
+        self.router = start_router(self, self.ENGINE, self.folder, prefills, self.urls(["decode"]))
 
-    def worker(self, server):
-        """What the router must know of a server, beside its URL and its side."""
-        return {}
+    def urls(self, sides=SIDES):
+        """Return the URLs of the API servers of these sides."""
+        return [url for server in self.servers if server.side in sides for url in server.urls]
 
     def start(self, side, source=""):
-        server = self.launch(side, f"{side}{next(self._numbers)}", source)
-        self._started.append(server)
+        server = self.adopt(self.launch(side, f"{side}{next(self._numbers)}", source))
         server.side = side
         server.wait_ready()
         return server
@@ -106,14 +100,7 @@ class Fleet(ABC):
         time.sleep(2)  # for the requests that the router has already assigned to it
         with self.timed(f"drain a {server.side}"):
             os.kill(server.pid, signal.SIGTERM)
-            until(server.has_ended, LIMIT_S)
-
-    def routed(self, router):
-        return {each["url"]: each for each in requests.get(f"{router.url}/workers", timeout=60).json()["workers"]}
-
-    def wait_routed(self, router):
-        wanted = {url: True for server in self.servers for url in server.urls}
-        until(lambda: {url: each["is_healthy"] for url, each in self.routed(router).items()} == wanted, 60)
+            until(server.has_ended, limit_s=LIMIT_S)
 
     def post(self, route, sides=SIDES, **body):
         """To every API server of these sides at once. Raises HTTPError."""
@@ -124,7 +111,7 @@ class Fleet(ABC):
             if not answer.ok:
                 raise requests.HTTPError(f"{route}: {answer.status_code} {answer.text[:200]}")
 
-        at_once(post, [url for server in self.servers if server.side in sides for url in server.urls])
+        at_once(post, self.urls(sides))
 
     def slow_down(self, side, step_s):
         for server in self.servers:
@@ -161,12 +148,3 @@ class Fleet(ABC):
         begun_s = time.monotonic()
         yield
         self.aborts.append((begun_s, time.monotonic()))
-
-    def close(self):
-        """The ranks under vLLM's supervisor have process groups of their own."""
-        for server in self._started:
-            with suppress(psutil.Error):
-                for process in () if server.has_ended() else psutil.Process(server.pid).children(True):
-                    with suppress(psutil.Error):
-                        process.kill()
-            server.close()

@@ -1,35 +1,23 @@
-"""The main process of a server. It also runs with the kvpoll of an earlier release, and logs which one it has."""
-
-import os
-import sys
+"""The main functions of the servers. They also run with the kvpoll of the last release, and log which one they have."""
 
 SUPERVISED = "--data-parallel-multi-port-external-lb"
 
 
-def main(arguments, engine, source=""):
-    """source: the folder from which to import kvpoll, if not today's."""
-    use_kvpoll_from(source, __name__, arguments, engine)
-    {"vllm": vllm, "sglang": sglang}[engine](arguments)
-
-
-def use_kvpoll_from(source, module, arguments, engine):
-    """Given a folder, replace this process by one that runs a module's ``main`` with the kvpoll from there."""
-    if source:
-        code = f"import sys; from {module} import main; main(sys.argv[1:], {engine!r})"
-        path = os.pathsep.join([source, os.environ["PYTHONPATH"]])
-        os.execve(sys.executable, [sys.executable, "-P", "-c", code, *arguments], os.environ | {"PYTHONPATH": path})
+def log_version():
     import kvpoll
 
     print(f"kvpoll {kvpoll.__version__}", flush=True)
 
 
-def sglang(arguments):
+def sglang(arguments, mistake):
+    log_version()
     from kvpoll.staging.servers.sglang import serve
 
-    serve(arguments, "")
+    serve(arguments, mistake)
 
 
 def vllm(arguments):
+    log_version()
     from kvpoll.staging.servers.server import delayed
     from kvpoll.staging.servers.vllm import serve
 

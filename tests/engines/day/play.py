@@ -158,7 +158,7 @@ def play(engine, folder, names=()):
         (folder / LAST_COMMIT).mkdir()
         source = str(unpacked(LAST_COMMIT, folder / LAST_COMMIT) / "src")
     with ExitStack() as stack:
-        fleets = [stack.enter_context(closing(made(each, models, folder / each))) for each in ("kvpoll", made.BUILT_IN)]
+        fleets = [stack.enter_context(made(each, models, folder / each)) for each in ("kvpoll", made.BUILT_IN)]
         at_once(lambda fleet: fleet.open(source), fleets)
         assert not source or all(
             each.log.read_text().startswith(f"kvpoll {LAST_VERSION}") for each in fleets[0].servers

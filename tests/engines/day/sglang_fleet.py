@@ -6,6 +6,7 @@ import requests
 from sglang_legs import ADMIN_KEY
 
 from kvpoll.staging.harness.ports import free_port
+from kvpoll.staging.servers.server import Launch
 from kvpoll.staging.servers.sglang import SGLang
 
 from . import launch
@@ -18,20 +19,10 @@ FLAGS = [
 ]  # fmt: skip
 
 
-class Replica(SGLang):
-    def __init__(self, source, label, *arguments):
-        self.source, self.label = source, label
-        super().__init__(*arguments)
-
-    def start(self, main, arguments, environment, mistake):
-        self.urls, self.name, self.log = [self.url], self.label, self.log.with_stem(self.label)
-        super().start(launch.main, arguments, environment, "sglang", self.source)
-
-
 class SGLangFleet(Fleet):
+    ENGINE = "sglang"
     BUILT_IN = "mooncake"
     MODEL: ClassVar = {}
-    ROUTER, ROUTER_MODE = "sglang_router.launch_router", "--pd-disaggregation"
     PAUSES: ClassVar = {"keep": "in_place", "retract": "retract", "abort": "abort"}
     REJECTED: ClassVar = {"by both": (5000, 4), "by one side": (2500, 4)}
     PATIENCE_S = 10
@@ -42,21 +33,23 @@ class SGLangFleet(Fleet):
         flags = [*FLAGS, "--disaggregation-transfer-backend", self.connector]
         flags += ["--disaggregation-bootstrap-port", str(port)]
         flags += ["--max-total-tokens", "2048"] if side == "prefill" else ["--max-running-requests", str(SLOTS)]
-        server = Replica(source, name, side, self.checkpoints[-1], self.folder, flags, {})
+        how = Launch(launch.sglang, source=source, name=name)
+        server = SGLang(side, self.checkpoints[-1], self.folder, flags, {}, launch=how)
+        server.urls = [server.url]
         server.bootstrap_port = port
         return server
-
-    def worker(self, server):
-        return {"bootstrap_port": server.bootstrap_port} if server.side == "prefill" else {}
 
     def route(self, removed=None):
         url = f"{self.router.url}/workers"
         if removed is None:
-            body = {"url": self.servers[-1].url, "worker_type": self.servers[-1].side, **self.worker(self.servers[-1])}
+            added = self.servers[-1]
+            body = {"url": added.url, "worker_type": added.side}
+            if added.side == "prefill":
+                body["bootstrap_port"] = added.bootstrap_port
             requests.post(url, json=body, timeout=60).raise_for_status()
         else:
-            requests.delete(f"{url}/{self.routed(self.router)[removed.url]['id']}", timeout=60).raise_for_status()
-        self.wait_routed(self.router)
+            requests.delete(f"{url}/{self.router.workers()[removed.url]['id']}", timeout=60).raise_for_status()
+        self.router.wait_routed(self.urls())
 
     def request(self, prompt, tokens, adapter, sampling):
         sampling = {"temperature": 0, "max_new_tokens": tokens, "ignore_eos": True} | sampling

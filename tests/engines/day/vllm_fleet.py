@@ -2,10 +2,10 @@
 
 from typing import ClassVar
 
-from sglang_legs import until
+from support.waiting import until
 
 from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.server import IMPORTER
+from kvpoll.staging.servers.server import IMPORTER, Launch
 from kvpoll.staging.servers.vllm import IMPORTED, ROLES, VLLM
 
 from . import launch
@@ -38,26 +38,27 @@ IMPORTER.set_forkserver_preload([*PRELOADED, "vllm.model_executor.models.qwen3_m
 
 
 class Replica(VLLM):
-    supervisor = None
+    """A server of a fleet. With two DP ranks, each has an API server, and ``url`` is that of their supervisor."""
 
-    def __init__(self, source, *arguments):
-        self.source = source
-        super().__init__(*arguments)
+    bootstrap_port = None
 
-    def start(self, main, arguments, environment):
+    def __init__(self, source, name, model, folder, transfer, more):
+        self.supervisor = None
+        if launch.SUPERVISED in more:
+            port = free_port()
+            self.supervisor = f"http://127.0.0.1:{port}"
+            more = [*more, "--data-parallel-supervisor-port", str(port), "--data-parallel-rpc-port", str(free_port())]
+        super().__init__(name, model, folder, transfer, more, Launch(launch.vllm, VARIABLES, source))
         self.urls = [self.url]
-        if launch.SUPERVISED in arguments:
+        if self.supervisor:
             self.urls.append(f"http://127.0.0.1:{self.port + 1}")
-            self.url = self.supervisor = f"http://127.0.0.1:{(port := free_port())}"
-            ports = ["--data-parallel-supervisor-port", str(port), "--data-parallel-rpc-port", str(free_port())]
-            arguments = [*arguments, *ports]
-        super().start(launch.main, arguments, environment | VARIABLES, "vllm", self.source)
+            self.url = self.supervisor
 
 
 class VLLMFleet(Fleet):
+    ENGINE = "vllm"
     BUILT_IN = "nixl"
     MODEL: ClassVar = {"kind": "qwen3_moe", "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 128}
-    ROUTER, ROUTER_MODE = "vllm_router.launch_router", "--vllm-pd-disaggregation"
     PAUSES: ClassVar = {"keep": "keep", "drain": "wait", "abort": "abort"}
     REJECTED: ClassVar = {"by both": (2100, 4), "by one side": (1030, 4)}
     """The lengths of prompt and answer. Decode has the shorter context, so it alone rejects the second."""
@@ -76,7 +77,7 @@ class VLLMFleet(Fleet):
         former = self.router
         self.start_router()
         if removed is not None and removed.side == "decode":  # it gets a request only when prefill has answered
-            until(lambda: not self.routed(former)[removed.url]["load"], LIMIT_S)
+            until(lambda: not former.workers()[removed.url]["load"], limit_s=LIMIT_S)
 
     def probed(self, server):
         return super().probed(server) + ([f"{server.supervisor}/health"] if server.supervisor else [])

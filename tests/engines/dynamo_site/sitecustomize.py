@@ -5,7 +5,8 @@ from pathlib import Path
 
 import gated_send  # noqa: F401
 
-from kvpoll.staging.servers import cpu_stubs  # noqa: F401  # Dynamo imports torchvision with either engine
+# Dynamo imports torchvision with either engine, so both need the stubs.
+from kvpoll.staging.servers import cpu_stubs, plain_cpu  # noqa: F401
 
 if model := os.environ.get("SGLANG_MODEL_ON_CPU"):
     from kvpoll.staging.servers import cpu_kernels

@@ -1,8 +1,8 @@
-"""The engine-independent part of real test servers: one server with its processes, a pair of servers, and a client.
+"""The engine-independent part of real test servers: one server with its processes, a group of them, and a pair.
 
 A server is two or three processes that each import the whole engine, which takes minutes on a laptop. Here one process
 imports it once, and every server is forked from that process within seconds. The engines themselves require "spawn", so
-this is only for tests.
+this is only for tests. A command that needs a new interpreter starts in the same way, through ``run_python``.
 """
 
 from __future__ import annotations
@@ -19,15 +19,18 @@ import sys
 import time
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Self, TypeVar
 
 import aiohttp
 import requests
 
 from kvpoll.staging.harness.ports import free_port
+from kvpoll.staging.servers.failure import NotStarted
+from kvpoll.staging.servers.process_tree import kill_session
 from kvpoll.statemachine.mapping import Sizes
 
 START_S: Final = 600.0
@@ -44,6 +47,11 @@ IMPORTER: Final = multiprocessing.get_context("forkserver")
 
 Tokens = list[int]
 Tell = Callable[[str], None]
+Main = Callable[..., None]
+"""The main function of a server. It takes the command line, and then any further strings."""
+
+Variables = Mapping[str, str | None]
+"""Changes to an environment. None removes a variable."""
 
 
 class Refused(Exception):
@@ -64,14 +72,59 @@ def prompt(length: int, seed: int | str = 0, begin: Tokens | None = None) -> Tok
     return [*(begin or []), *(draw.randrange(4, WORDS) for _ in range(length))]
 
 
-def _run(main: Callable[..., None], log: Path, arguments: list[str], environment: Mapping[str, str], more: Any) -> None:
+@dataclass(frozen=True)
+class Launch:
+    """How the process of a server differs from the usual one of its class.
+
+    * main: runs in place of the usual main function, with the same arguments.
+    * variables: changes to its environment.
+    * source: a folder with another release of kvpoll. The server then imports its main function in a new interpreter,
+      so that function may use only what that release has.
+    * name: of the server and its log, if several servers have the same role.
+    """
+
+    main: Main | None = None
+    variables: Variables = field(default_factory=dict)
+    source: str = ""
+    name: str = ""
+
+
+USUAL: Final = Launch()
+
+
+def run_python(arguments: list[str]) -> None:
+    """A main function that replaces the forked process by ``python`` with these arguments.
+
+    ``subprocess`` would not do: SGLang has Linux kill it when the thread that started it ends.
+    """
+    os.execv(sys.executable, [sys.executable, *arguments])
+
+
+def _code_that_calls(main: Main, more: Sequence[str]) -> str:
+    """Write a program for ``python -c``. It runs this release's ``plain_cpu`` by path, as earlier ones have none."""
+    plain_cpu = str(Path(__file__).with_name("plain_cpu.py"))
+    statements = [
+        "import runpy, sys",
+        f"runpy.run_path({plain_cpu!r})",
+        f"from {main.__module__} import {main.__name__} as main",
+        f"main(sys.argv[1:], *{more!r})",
+    ]
+    return "; ".join(statements)
+
+
+def _run(main: Main, log: Path, arguments: list[str], environment: Variables, more: Sequence[str]) -> None:
     """The main process of a server, from which its other processes are forked."""
     gc.freeze()  # or each collection would walk, and so copy, all that the fork server has imported
     os.setsid()
     out = os.open(log, os.O_CREAT | os.O_WRONLY | os.O_APPEND, 0o644)
     os.dup2(out, 1)
     os.dup2(out, 2)
-    os.environ.update(environment, **{DELAY: str(log.with_suffix(".delay"))})
+    os.environ[DELAY] = str(log.with_suffix(".delay"))
+    for name, value in environment.items():
+        if value is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = value
     sys.argv = ["server", *arguments]
     enable_fault_injection()
     main(arguments, *more)
@@ -98,26 +151,37 @@ def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
     return slow_step
 
 
-class Server(ABC):
-    """One server, whose processes form a session of their own.
+class Server:
+    """One server or router, whose processes form a session of their own.
 
-    LOADS: the route that reports its KV cache usage. nodes: the further nodes of a multi-node engine.
+    * LOADS: the route that reports its KV cache usage.
+    * nodes: the further nodes of a multi-node engine.
+    * log: the file that takes the output of all its processes.
     """
 
     LOADS: ClassVar[str]
 
-    def __init__(self, name: str, folder: Path) -> None:
-        self.name = name
-        self.port = free_port()
+    def __init__(self, name: str, folder: Path, launch: Launch = USUAL, port: int | None = None) -> None:
+        self.name = launch.name or name
+        self.launch = launch
+        self.port = port or free_port()
         self.url = f"http://127.0.0.1:{self.port}"
-        self.log = folder / f"{name}.log"
+        self.log = folder / f"{self.name}.log"
         self.nodes: list[Server] = []
+        self._log_offset = self.log.stat().st_size if self.log.exists() else 0
         self._is_closed = False
 
-    def start(
-        self, main: Callable[..., None], arguments: list[str], environment: Mapping[str, str], *more: str
-    ) -> None:
-        """Run ``main(arguments, *more)`` in a process of its own, with these on its command line."""
+    def start(self, main: Main, arguments: list[str], environment: Variables, *more: str) -> None:
+        """Run ``main(arguments, *more)`` in a process of its own, with the changes of ``launch``."""
+        main = self.launch.main or main
+        environment = {**environment, **self.launch.variables}
+        if self.launch.source:
+            code = _code_that_calls(main, more)
+            folders = [self.launch.source, os.environ.get("PYTHONPATH")]
+            environment["PYTHONPATH"] = os.pathsep.join(filter(None, folders))
+            main = run_python
+            arguments = ["-P", "-c", code, *arguments]
+            more = ()
         self.process = IMPORTER.Process(target=_run, args=(main, self.log, arguments, environment, more))
         self.process.start()
         self.pid = self.process.pid or 0
@@ -142,12 +206,12 @@ class Server(ABC):
             found[cause] += round(float(count))
         return found
 
-    @abstractmethod
     def read_held(self, text: str) -> int:
-        """Parse the number of held tokens from the response of ``LOADS``."""
+        """Parse the number of held tokens from the response of ``LOADS``. Only an engine's subclass can."""
+        raise NotImplementedError(f"{self.name} does not report its KV cache usage")
 
     def wait_ready(self, tell: Tell = lambda text: None) -> None:
-        """Block until the server is healthy. Raises RuntimeError with the end of its log if it exits or times out."""
+        """Block until the server is healthy. Raises NotStarted, with the cause, if it exits or times out."""
         self._wait(self.is_ready, tell)
 
     def wait_live(self) -> None:
@@ -158,9 +222,11 @@ class Server(ABC):
         begun = time.monotonic()
         while not has_started():
             taken_s = time.monotonic() - begun
-            if any(each.has_ended() for each in (self, *self.nodes)) or taken_s > START_S:
-                lines = self.log.read_text(errors="replace").splitlines()
-                raise RuntimeError(f"{self.name} did not start after {taken_s:.0f} s:\n" + "\n".join(lines[-25:]))
+            if statuses := [each.process.exitcode for each in (self, *self.nodes) if each.has_ended()]:
+                summary = f"{self.name} did not start: it exited with status {statuses[0]} after {taken_s:.0f} s"
+                raise NotStarted(summary, self.log, self._log_offset)
+            if taken_s > START_S:
+                raise NotStarted(f"{self.name} did not start within {START_S:g} s", self.log, self._log_offset)
             tell(f"{self.name} starts, {taken_s:.0f} s")
             time.sleep(0.5)
 
@@ -200,19 +266,80 @@ class Server(ABC):
         self.log.with_suffix(".delay").write_text(str(step_s), encoding="ascii")
 
     def signal(self, number: int) -> None:
-        """Send a signal to all of the server's processes that still exist."""
+        """Send a signal to the process group of each of the server's nodes."""
         with contextlib.suppress(ProcessLookupError):
             os.killpg(self.pid, number)
         for node in self.nodes:
             node.signal(number)
 
     def close(self) -> None:
-        """Kill the server, and wait for its exit."""
-        if not self._is_closed:  # also if its main process has ended: that may have left workers behind
-            self.signal(signal.SIGKILL)
+        """Kill all processes of the server, and wait for their exit."""
+        for node in self.nodes:
+            node.close()
+        # A main process that has ended may have left workers behind, unless its number has been given out again.
+        is_pid_reused = self.has_ended() and Path(f"/proc/{self.pid}").exists()
+        if not self._is_closed and not is_pid_reused:
+            kill_session(self.pid)
+            self.signal(signal.SIGKILL)  # for a system on which that finds no process
         self._is_closed = True
-        while not all(each.has_ended() for each in (self, *self.nodes)):
+        while not self.has_ended():
             time.sleep(0.01)
+
+
+class Command(Server):
+    """A server or router that runs ``main(arguments, *more)``, and listens on the ``--port`` among its arguments."""
+
+    def __init__(
+        self, name: str, folder: Path, main: Main, arguments: list[str], *more: str, launch: Launch = USUAL
+    ) -> None:
+        super().__init__(name, folder, launch, flag(arguments, "--port", 0))
+        self.start(main, arguments, {}, *more)
+
+
+AnyServer = TypeVar("AnyServer", bound=Server)
+
+
+class ServerGroup:
+    """Servers that are stopped together. As a context manager, it stops them at the end of the block.
+
+    ``started`` lists every server that was added, including those that have been closed since.
+    """
+
+    def __init__(self, *servers: Server) -> None:
+        self.started = list(servers)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+    def adopt(self, server: AnyServer) -> AnyServer:
+        """Add a server that has been started, and return it."""
+        self.started.append(server)
+        return server
+
+    def wait_ready(self, tell: Tell = lambda text: None) -> None:
+        """Block until all servers are healthy. Raises NotStarted."""
+        for server in self.started:
+            server.wait_ready(tell)
+
+    def close(self) -> None:
+        """Kill all servers with their children, even if this call is interrupted."""
+        with contextlib.ExitStack() as stack:
+            for server in self.started:
+                stack.callback(server.close)
+
+
+Startable = TypeVar("Startable", bound=Server | ServerGroup)
+
+
+@contextlib.contextmanager
+def running(servers: Startable) -> Iterator[Startable]:
+    """Wait until a server or a group is healthy, yield it, and kill it afterwards. Raises NotStarted."""
+    with contextlib.closing(servers):
+        servers.wait_ready()
+        yield servers
 
 
 def flag(arguments: Sequence[str], name: str, default: int = 1) -> int:
@@ -225,7 +352,7 @@ def on_node(options: Mapping[str, Any], node: int) -> dict[str, Any]:
     return {**options, "host": f"127.0.0.{node + 1}"} if node else dict(options)
 
 
-class Pair(ABC):
+class Pair(ServerGroup, ABC):
     """A prefill and a decode server, and a client that behaves like the engine's own proxies.
 
     * CONNECTORS: the supported connectors, kvpoll first. ROOMLESS: those whose requests carry no room.
@@ -249,11 +376,12 @@ class Pair(ABC):
     decode: Server
 
     def __init__(self) -> None:
+        super().__init__()
         self.before_decode: Callable[[], None] = lambda: None
 
     @property
     def servers(self) -> list[Server]:
-        """All servers."""
+        """The servers that are in use now."""
         return [self.prefill, self.decode]
 
     @classmethod
@@ -284,12 +412,9 @@ class Pair(ABC):
         """Extract the generated tokens from a response."""
 
     def wait_ready(self, tell: Tell = lambda text: None) -> None:
-        """Block until all servers are healthy."""
-        for server in self.servers:
-            server.wait_ready(tell)
+        """Block until the servers that are in use are healthy. Raises NotStarted."""
+        ServerGroup(*self.servers).wait_ready(tell)
 
     def close(self) -> None:
-        """Kill all servers, even if this call is interrupted."""
-        with contextlib.ExitStack() as stack:
-            for server in self.servers:
-                stack.callback(server.close)
+        """Kill all servers, including any that the pair did not start itself."""
+        ServerGroup(*self.started, *self.servers).close()

@@ -23,6 +23,8 @@ import kvpoll.staging.servers.cpu_stubs  # noqa: F401  # before SGLang is import
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.server import (
     IMPORTER,
+    USUAL,
+    Launch,
     Pair,
     Refused,
     Rejected,
@@ -37,6 +39,7 @@ from kvpoll.statemachine.mapping import Sizes
 
 IMPORTED: Final = [
     "kvpoll.staging.servers.cpu_stubs",
+    "kvpoll.staging.servers.plain_cpu",
     "sglang.srt.entrypoints.http_server",
     "sglang.srt.managers.scheduler",
     "sglang.srt.models.llama",
@@ -135,7 +138,7 @@ def serve(arguments: list[str], mistake: str) -> None:
 
 class SGLang(Server):
     """One SGLang server. name: "prefill", "decode", or "single" for one that does both. more: arguments.
-    variables: added to its environment.
+    variables: added to its environment. has_tokenizer: whether it takes text as well as tokens.
     """
 
     LOADS: ClassVar = "/v1/loads"
@@ -149,15 +152,17 @@ class SGLang(Server):
         options: Mapping[str, Any],
         mistake: str = "",
         variables: Mapping[str, str] | None = None,
+        launch: Launch = USUAL,
+        has_tokenizer: bool = False,
     ) -> None:
-        super().__init__(name, folder)
+        super().__init__(name, folder, launch)
         arguments = [
             "--model-path",
             str(model),
             "--port",
             str(self.port),
             *CPU,
-            "--skip-tokenizer-init",
+            *([] if has_tokenizer else ["--skip-tokenizer-init"]),
             "--skip-server-warmup",
             *MODES[name],
             *more,
@@ -168,7 +173,9 @@ class SGLang(Server):
             arguments += meeting
             for rank in range(1, flag(more, "--nnodes")):
                 others = [*more, *meeting, "--node-rank", str(rank)]
-                self.nodes.append(SGLang(name, model, folder, others, options, mistake, variables))
+                self.nodes.append(
+                    SGLang(name, model, folder, others, options, mistake, variables, launch, has_tokenizer)
+                )
         self.start(
             serve, arguments, {"KVPOLL_OPTIONS": json.dumps(on_node(options, node)), **(variables or {})}, mistake
         )
@@ -241,7 +248,7 @@ class SGLangPair(Pair):
         own = {"name": "D0"} if name == "decode" else {}
         options = {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options}
         arguments = [*self.backend, *self.arguments.get(name, ()), *more]
-        return SGLang(name, self.model, self.folder, arguments, options, self.mistake, self.variables)
+        return self.adopt(SGLang(name, self.model, self.folder, arguments, options, self.mistake, self.variables))
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
         return self.tokens(await self.third.complete(prompt, count))

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers import vllm_on_cpu
-from kvpoll.staging.servers.server import IMPORTER, Pair, Server, Tokens, delayed, flag, on_node
+from kvpoll.staging.servers.server import IMPORTER, USUAL, Launch, Pair, Server, Tokens, delayed, flag, on_node
 
 QUIET: Final = {
     "OMP_NUM_THREADS": "1",
@@ -35,6 +35,7 @@ QUIET: Final = {
 
 IMPORTED: Final = [
     __name__,
+    "kvpoll.staging.servers.plain_cpu",
     "vllm.entrypoints.launchers.api_server.entry",
     "vllm.v1.engine.core",
     "vllm.v1.worker.cpu_worker",
@@ -85,8 +86,16 @@ class VLLM(Server):
 
     LOADS: ClassVar = "/metrics"
 
-    def __init__(self, name: str, model: Path, folder: Path, transfer: Mapping[str, Any], more: Sequence[str]) -> None:
-        super().__init__(name, folder)
+    def __init__(
+        self,
+        name: str,
+        model: Path,
+        folder: Path,
+        transfer: Mapping[str, Any],
+        more: Sequence[str],
+        launch: Launch = USUAL,
+    ) -> None:
+        super().__init__(name, folder, launch)
         arguments = [
             "--model",
             str(model),
@@ -117,7 +126,7 @@ class VLLM(Server):
             arguments += meeting
             for rank in range(1, flag(more, "--nnodes")):
                 others = [*more, *meeting, "--node-rank", str(rank), "--headless"]
-                self.nodes.append(VLLM(name, model, folder, transfer, others))
+                self.nodes.append(VLLM(name, model, folder, transfer, others, launch))
         self.start(serve, arguments, {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())})
 
     async def complete(self, prompt: Tokens, count: int, kv: Any = None, **more: Any) -> dict[str, Any]:
@@ -174,7 +183,8 @@ class VLLMPair(Pair):
         self.prefill, self.decode = self.start("prefill"), self.start("decode")
 
     def start(self, name: str, *more: str) -> VLLM:
-        return VLLM(name, self.model, self.folder, self.transfer_config(name), (*self.arguments.get(name, ()), *more))
+        arguments = [*self.arguments.get(name, ()), *more]
+        return self.adopt(VLLM(name, self.model, self.folder, self.transfer_config(name), arguments))
 
     def transfer_config(self, name: str) -> dict[str, Any]:
         """The ``--kv-transfer-config`` of "prefill" or "decode"."""

@@ -1,0 +1,56 @@
+"""Kills all processes of a server, including those that have left its process group."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import time
+from pathlib import Path
+from typing import Final, NamedTuple
+
+POLL_S: Final = 0.01
+
+
+class _Process(NamedTuple):
+    pid: int
+    parent: int
+    session: int
+
+
+def kill_session(leader: int) -> None:
+    """Kill a process, the members of its session and all their descendants, and wait until they have exited.
+
+    A signal to the process group is not enough: the ranks under vLLM's supervisor have groups of their own. Only
+    Linux lists its processes in ``/proc``, so elsewhere this finds none.
+    """
+    doomed = {leader}
+    while doomed := _with_descendants(doomed, leader):
+        for pid in doomed:
+            with contextlib.suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        time.sleep(POLL_S)
+
+
+def _with_descendants(pids: set[int], session: int) -> set[int]:
+    """Return those of these processes that still run, the members of a session, and the descendants of both."""
+    processes = _running()
+    found = {each.pid for each in processes if each.pid in pids or each.session == session}
+    while children := {each.pid for each in processes if each.parent in found} - found:
+        found |= children
+    return found
+
+
+def _running() -> list[_Process]:
+    """List all processes but the zombies, which only wait for a parent to collect their status."""
+    processes = []
+    for folder in Path("/proc").glob("[0-9]*"):
+        try:
+            status = (folder / "stat").read_bytes()
+        except OSError:  # it has exited meanwhile
+            continue
+        # The name comes before these fields. It is in parentheses, and can contain any character.
+        state, parent, _group, session, *_ = status.rpartition(b")")[2].split()
+        if state not in (b"Z", b"X"):
+            processes.append(_Process(int(folder.name), int(parent), int(session)))
+    return processes
