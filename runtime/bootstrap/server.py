@@ -48,7 +48,7 @@ from kvpoll.runtime.system.own_host import next_epoch, own_token
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, NodeStopped
-from kvpoll.statemachine.roles import Machines
+from kvpoll.statemachine.machine import Machine
 
 PORT: Final = 8998
 """SGLang's default (--disaggregation-bootstrap-port)."""
@@ -165,7 +165,7 @@ class BootstrapServer:
         self.epoch = epoch
         self.table = RankTable(protocol, profile)
         clock = clock or runtime_clock.now_s
-        self.entries = DpEntries(Machines(protocol, profile).dp_entry, profile, limits.dp_entries, clock)
+        self.entries = DpEntries(Machine("dp_entry", profile), profile, limits.dp_entries, clock)
         self.metrics = CollectorRegistry()
         self._requests = Counter(
             "kvpoll_bootstrap_requests", "HTTP requests by route and status.", ["route", "code"], registry=self.metrics
