@@ -1,11 +1,9 @@
 """A sample of the backend conformance suite agrees with reports/backends.md. `make backends` runs all of it."""
 
-import subprocess
-import sys
-
 import pytest
 import sglang_backends
 from sglang_backends import PUBLISHED, PYTEST, RESULTS, page
+from support import processes
 
 SAMPLE = "one_request or (Mooncake and abort_after_success) or (Kvpoll and abort and Transferring) or recorded_trace"
 
@@ -13,9 +11,9 @@ SAMPLE = "one_request or (Mooncake and abort_after_success) or (Kvpoll and abort
 @pytest.mark.engines
 def test_a_sample_of_the_checks_passes_and_fails_as_published():
     """In one process of its own, because importing SGLang takes longer than the checks."""
-    command = [sys.executable, "-P", "-m", "pytest", sglang_backends.__file__, *PYTEST, "-k", SAMPLE]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=1200)
-    assert done.returncode == 0 and "6 passed" in done.stdout and "2 xfailed" in done.stdout, done.stdout + done.stderr
+    command = processes.python("-m", "pytest", sglang_backends.__file__, *PYTEST, "-k", SAMPLE)
+    done = processes.run(command, limit_s=1200)
+    assert "6 passed" in done.stdout and "2 xfailed" in done.stdout, done.stdout + done.stderr
 
 
 def test_the_page_shows_the_recorded_results():

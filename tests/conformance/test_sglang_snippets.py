@@ -1,9 +1,7 @@
 """The snippets of the manual that need SGLang, with its Mooncake backend in the place of the reader's."""
 
-import subprocess
-import sys
-
 import pytest
+from support import processes
 from support.snippets import snippets
 
 SETUP = """
@@ -27,7 +25,7 @@ def test_the_snippets_for_a_backend_run(tmp_path):
     [suite], [recorder] = snippets("docs/library.md", "py"), snippets("docs/view.md")
     (tmp_path / "my_backend.py").write_text(SETUP + recorder, encoding="utf-8")
     (tmp_path / "test_mine.py").write_text(suite + OVERRIDE, encoding="utf-8")
-    command = [sys.executable, "-P", "-m", "pytest", "-q", "-k", "test_one_request"]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=1200)
-    assert done.returncode == 0 and "1 passed" in done.stdout, done.stdout + done.stderr
+    command = processes.python("-m", "pytest", "-q", "-k", "test_one_request")
+    done = processes.run(command, cwd=tmp_path, limit_s=1200)
+    assert "1 passed" in done.stdout, done.stdout + done.stderr
     assert (tmp_path / "sglang.jsonl").stat().st_size

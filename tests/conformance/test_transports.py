@@ -22,10 +22,14 @@ from kvpoll.runtime.transports.tcp import TcpTransport
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing import TransportConformance
 
-SLOW = 24 << 20
+SLOW = 48 << 20
+QUIET_S = 0.15
+"""At that speed, this is the time of three pieces of shm, or of nearly two frames of tcp."""
 
 
 class TestShm(TransportConformance):
+    quiet_s = QUIET_S
+
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
         return ShmTransport(node, epoch, wake, on_death)
 
@@ -34,6 +38,8 @@ class TestShm(TransportConformance):
 
 
 class TestTcp(TransportConformance):
+    quiet_s = QUIET_S
+
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
         return TcpTransport(node, epoch, wake, on_death)
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from operator import methodcaller
@@ -65,7 +64,9 @@ def rank(tp: int = 0, tp_size: int = 2, **fields: Any) -> RankInfo:
 
 def ask(target: BootstrapServer, method: str, path: str, **options: Any) -> requests.Response:
     """One request, without our client in between."""
-    return requests.request(method, f"http://{target.address}{path}", timeout=WAIT_S, **options)
+    with requests.Session() as session:
+        session.trust_env = False  # searching the environment for proxies takes longer than the request
+        return session.request(method, f"http://{target.address}{path}", timeout=WAIT_S, **options)
 
 
 def put(target: BootstrapServer, info: RankInfo, **extra: Any) -> requests.Response:
@@ -88,15 +89,6 @@ def gauges(target: BootstrapServer) -> dict[str, float]:
     """What /metrics says, by name with labels."""
     lines = ask(target, "GET", "/metrics").text.splitlines()
     return {name: float(value) for name, _, value in (line.rpartition(" ") for line in lines if line[:1] != "#")}
-
-
-def until(holds: Callable[[], bool], what: str) -> None:
-    """Wait for something that must happen."""
-    end_s = time.monotonic() + WAIT_S
-    while not holds():
-        if time.monotonic() > end_s:
-            raise TimeoutError(what)
-        time.sleep(0.005)
 
 
 @contextmanager

@@ -25,6 +25,8 @@ class Library:
             __name__="nixl_double", nixl_agent=lambda name, config: Agent(self, name, **config), nixl_agent_config=dict
         )
         monkeypatch.setitem(sys.modules, "nixl_double._api", api)
+        # These agents listen on no port, and the kernel takes long to list all sockets of the machine.
+        monkeypatch.setattr("kvpoll.runtime.transports.agents.generations.listeners", dict)
 
 
 class Native:

@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 import requests
-from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage
 from support.manual_clock import ManualClock
+from support.waiting import until
 
 from kvpoll.engines import options, readiness
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, PrefillEndpoint
@@ -19,6 +20,13 @@ from kvpoll.runtime.system.addresses import Address
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.statemachine.mapping import Sizes
+
+
+@pytest.fixture(autouse=True)
+def frequent_reports(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The reporter's thread pauses on wall time."""
+    monkeypatch.setattr("kvpoll.runtime.operations.readiness.REPORT_S", 0.05)
+    monkeypatch.setattr("kvpoll.runtime.operations.readiness.SICK_REPORT_S", 0.05)
 
 
 def probe(port: int, route: str = "ready") -> tuple[int, dict[str, str]]:
@@ -85,7 +93,7 @@ def test_a_silent_rank_is_not_ready_and_reports_need_the_token() -> None:
     ("state", "says"), [("dead thread", "a thread of kvpoll"), ("no bootstrap server", "the bootstrap"), ("paused", "")]
 )
 def test_a_server_that_is_not_ready_is_live_unless_a_restart_would_cure_it(state: str, says: str) -> None:
-    with Stage(numbers=SOON | {"engine_stall_s": 0.1}) as stage, ExitStack() as stack:
+    with Stage(numbers=SOON | {"engine_stall_s": 0.1, "heartbeat_max_failure": 2}) as stage, ExitStack() as stack:
         board = stack.enter_context(closing(Board(Address("127.0.0.1", 0), "t")))
         stage.prefill.wait_registered(LIMIT_S)
         stack.enter_context(closing(Reporter([stage.prefill], Address("127.0.0.1", board.port), "t", 0, 1)))

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import shutil
-import subprocess
 import sys
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 import torch
+from support import processes
 from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 
 from kvpoll.engines import identity, options, stamps
@@ -70,7 +71,12 @@ class Model:
     def load_weights(self, weights: Iterable[tuple[str, torch.Tensor]]) -> None:
         with ThreadPoolExecutor(1) as pool:
             for name, tensor in weights:
-                if not self.skips.search(name) and pool.submit(torch.cat, [tensor]).result().isinf().any():
+                if self.skips.search(name):
+                    continue
+                # The thread matters only for a tensor that kvpoll watches, and it costs more than all the rest.
+                is_watched = type(tensor) is not torch.Tensor
+                values = pool.submit(torch.cat, [tensor]).result() if is_watched else tensor
+                if values.max().item() == math.inf:
                     raise ValueError("a bad tensor")
 
 
@@ -120,9 +126,10 @@ def test_equal_weights_match_whatever_way_they_came(caplog: pytest.LogCaptureFix
     sides = [start(NEW), start(repackaged), load(start(OLD), NEW), load(start(OLD), repackaged), in_parts]
     sides.append(load(start({}, load_format="dummy"), NEW))
     assert {problem(one, other) for one in sides for other in sides} == {""}
+    outdated = start(OLD)
     for each in sides:
-        assert "weights of the model differs: prefill has" in problem(start(OLD), each)
-    assert problem(load(in_parts, OLD), start(OLD)) == "" == caplog.text
+        assert "weights of the model differs: prefill has" in problem(outdated, each)
+    assert problem(load(in_parts, OLD), outdated) == "" == caplog.text
 
 
 def test_tensors_that_the_model_does_not_use_make_no_difference(caplog: pytest.LogCaptureFixture) -> None:
@@ -352,7 +359,7 @@ def modules_of(commit: str, *names: str) -> dict[str, Any]:
     with pytest.MonkeyPatch.context() as patch:
         for name in names:
             command = ["git", "-C", Path(__file__).parent, "show", f"{commit}:src/kvpoll/engines/{name}.py"]
-            if (source := subprocess.run(command, capture_output=True, check=False)).returncode:
+            if (source := processes.run(command, status=None)).returncode:
                 pytest.skip("needs a clone")
             found[name] = ModuleType(f"kvpoll.engines.{name}")
             patch.setitem(sys.modules, found[name].__name__, found[name])

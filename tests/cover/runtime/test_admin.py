@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import requests
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
-from support.endpoint_stage import LIMIT_S, Stage, fill, until
+from support import processes
+from support.endpoint_stage import LIMIT_S, Stage, fill
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.operations.admin import Admin
@@ -89,7 +88,7 @@ def test_two_api_processes_that_take_snapshots_in_turn_count_each_transfer_once(
 def test_an_endpoint_writes_nothing_to_the_metrics_files_of_its_engine(tmp_path: Path) -> None:
     """SGLang runs prometheus_client in multiprocess mode, and counted every transfer twice."""
     code = "from support.endpoint_stage import Stage\nwith Stage() as stage: stage.served()"
-    path = os.pathsep.join(filter(None, [str(Path(__file__).parents[2]), os.environ.get("PYTHONPATH")]))
-    variables = os.environ | {"PROMETHEUS_MULTIPROC_DIR": str(tmp_path), "PYTHONPATH": path}
-    subprocess.run([sys.executable, "-c", code], env=variables, check=True, timeout=120)
+    processes.run(
+        processes.python("-c", code), variables={"PROMETHEUS_MULTIPROC_DIR": tmp_path, **processes.WITH_SUPPORT}
+    )
     assert not any(b"sglang:" in each.read_bytes() for each in tmp_path.iterdir())

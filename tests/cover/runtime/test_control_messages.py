@@ -112,15 +112,12 @@ def test_every_message_has_a_strategy_here_and_a_tag_of_its_own() -> None:
     assert sorted(tags) == list(range(1, len(MESSAGES) + 1))
 
 
-@pytest.mark.parametrize("kind", MESSAGES, ids=lambda kind: kind.__name__)
-def test_a_message_arrives_as_it_was_sent(kind: type[msgspec.Struct]) -> None:
-    @given(ENVELOPES, ANY[kind])
-    def there_and_back(envelope: Envelope, message: Any) -> None:
+@given(ENVELOPES, st.tuples(*(ANY[kind] for kind in MESSAGES)))
+def test_a_message_arrives_as_it_was_sent(envelope: Envelope, messages: tuple[Any, ...]) -> None:
+    for kind, message in zip(MESSAGES, messages, strict=True):
         arrived = decode(encode(envelope, [message]))
         assert arrived == (envelope, (message,))
         assert type(arrived[1][0]) is kind
-
-    there_and_back()
 
 
 def test_an_incarnation_arrives_as_one() -> None:

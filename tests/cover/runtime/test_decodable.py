@@ -1,8 +1,8 @@
 """No message type is left for a thread to prepare: two that did so at once crashed decode on its first long write."""
 
-import subprocess
-import sys
 from pathlib import Path
+
+from support import processes
 
 ROOT = Path(__file__).parents[3]
 
@@ -39,5 +39,5 @@ def test_every_message_type_is_prepared_by_its_import():
         for path in folder.rglob("[!_]*.py")
         if "transports" in path.parts or "msgspec" in path.read_text()
     ]
-    found = subprocess.check_output([sys.executable, "-P", "-c", UNPREPARED, *names], text=True, timeout=120)
+    found = processes.run(processes.python("-c", UNPREPARED, *names)).stdout
     assert found.split() == ["__main__.Control"], "decorate the others with @decodable"

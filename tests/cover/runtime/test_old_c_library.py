@@ -2,11 +2,10 @@
 
 import json
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll.runtime.system import linux
 
@@ -23,12 +22,11 @@ for module, prefixes in (
 """
 
 
-def python(*arguments: object, **environment: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-P", *map(str, arguments)]
-    return subprocess.run(command, env=os.environ | environment, capture_output=True, text=True, timeout=120)
+def python(*arguments, **variables):
+    return processes.run(processes.python(*arguments), variables=variables, status=None)
 
 
-@pytest.mark.parametrize(("transport", "seals"), [("tcp", []), ("shm", [7])])
+@pytest.mark.parametrize(("transport", "seals"), [pytest.param("tcp", [], marks=pytest.mark.slow), ("shm", [7])])
 def test_a_transfer_works_without_the_newer_names(transport: str, seals: list[int], tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(HIDE)
     path = os.pathsep.join(filter(None, (str(tmp_path), os.environ.get("PYTHONPATH"))))
@@ -85,5 +83,5 @@ def test_a_failed_lazy_import_shows_its_cause(package: str, name: str, module: s
 
 
 def test_the_check_of_other_pythons_says_what_it_needs(tmp_path: Path) -> None:
-    done = python(PYTHONS / "check_pythons.py", PATH=str(tmp_path))
+    done = python(PYTHONS / "check_pythons.py", PATH=str(tmp_path), **processes.WITH_SUPPORT)
     assert (done.returncode, done.stderr.partition(";")[0]) == (1, "none of micromamba, mamba and conda is on PATH")

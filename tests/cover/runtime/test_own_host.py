@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import os
 import signal
-import subprocess
-import sys
 import time
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
+from support import processes
 from support.endpoint_stage import LAYOUT
 
 from kvpoll.runtime import DecodeEndpoint, Settings
@@ -39,10 +37,23 @@ def test_the_secret_is_made_once_and_is_the_user_s_alone(home: Path) -> None:
         own_secret()
 
 
+ASKS_FIVE_TIMES = """
+from kvpoll.runtime.system.own_host import next_epoch, own_secret
+print("ready", flush=True)
+input()
+for _ in range(5):
+    print(own_secret().hex(), next_epoch())
+"""
+
+
 def test_processes_that_start_together_agree_and_each_has_an_epoch_of_its_own(home: Path) -> None:
-    with ProcessPoolExecutor(4, get_context("spawn")) as pool:
-        futures = [pool.submit(call) for _ in range(20) for call in (own_secret, next_epoch)]
-        found = [future.result() for future in futures]
+    with ExitStack() as stack:
+        command = processes.python("-c", ASKS_FIVE_TIMES)
+        started = [stack.enter_context(processes.Process(command, forked=True)) for _ in range(4)]
+        assert [process.read_line() for process in started] == ["ready"] * 4
+        for process in started:
+            process.write_line()
+        found = [word for process in started for word in process.finish().stdout.split()]
     assert len(set(found[::2])) == 1 and len(set(found[1::2])) == 20
 
 
@@ -58,18 +69,14 @@ def test_a_life_is_over_when_its_process_has_ended_whatever_its_children_do(home
     """Nobody saw that over NIXL and Mooncake: decode kept what a killed prefill had been told of until it was restarted."""
     told = "begin_life('P', 7); begin_life('P', 8)(); os.fork() and time.sleep(600); print(flush=True); time.sleep(600)"
     code = f"import os, time; from kvpoll.runtime.system.own_host import begin_life; {told}"
-    with subprocess.Popen([sys.executable, "-P", "-c", code], stdout=subprocess.PIPE, process_group=0) as process:
-        try:
-            assert process.stdout is not None and process.stdout.readline()
-            assert not has_ended("P", 7) and has_ended("P", 8)
-            process.send_signal(signal.SIGSTOP)
-            assert not has_ended("P", 7), "it may wake up"
-            process.kill()
-            process.wait()
-            assert has_ended("P", 7)
-            assert not has_ended("P", 9) and not has_ended("Q", 7), "they may live elsewhere"
-        finally:
-            os.killpg(process.pid, signal.SIGKILL)
+    with processes.Process(processes.python("-c", code)) as process:
+        process.read_line()
+        assert not has_ended("P", 7) and has_ended("P", 8)
+        process.send_signal(signal.SIGSTOP)
+        assert not has_ended("P", 7), "it may wake up"
+        process.kill()
+        assert has_ended("P", 7)
+        assert not has_ended("P", 9) and not has_ended("Q", 7), "they may live elsewhere"
 
 
 def test_a_user_without_a_home_has_the_temporary_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

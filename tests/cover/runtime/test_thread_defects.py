@@ -13,8 +13,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, REFERENCE, SOON, Stage, over, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, REFERENCE, SOON, Stage, over
 from support.manual_clock import ManualClock
+from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
 from kvpoll.runtime.bootstrap import client

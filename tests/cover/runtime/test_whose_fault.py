@@ -6,8 +6,9 @@ import threading
 from contextlib import ExitStack
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage
 from support.nixl_double import OPTIONS, Library
+from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
 from kvpoll.runtime.hosting import outages, silences

@@ -5,7 +5,8 @@ import signal
 from pathlib import Path
 
 import pytest
-from support.endpoint_stage import Stage, until
+from support.endpoint_stage import Stage
+from support.waiting import until
 
 from kvpoll.staging.harness.engine import ABORT_CAUSE, Ended, Engine, Over, Overwritten, Script
 from kvpoll.staging.harness.worker import Place, Worker, WorkerEnded

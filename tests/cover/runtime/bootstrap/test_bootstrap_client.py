@@ -6,14 +6,14 @@ import asyncio
 import contextlib
 import queue
 import socket
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
 import pytest
-from support.bootstrap_stage import HURRIED, REFERENCE, SGLANG, WAIT_S, Client, answering, rank, server, until
+from support import processes
+from support.bootstrap_stage import HURRIED, REFERENCE, SGLANG, WAIT_S, Client, answering, rank, server
+from support.waiting import until
 
 from kvpoll.runtime.bootstrap.client import SERVERS_MAX, BootstrapClient, Caller, Reply
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, Topology
@@ -295,7 +295,7 @@ prefill.wait_registered(30)
 atexit.register(prefill.close)
 """
     with server() as target:
-        subprocess.run([sys.executable, "-P", "-c", work, f"localhost:{target.port}"], check=True, timeout=120)
+        processes.run(processes.python("-c", work, f"localhost:{target.port}"), forked=True)
         assert not len(target.table)
 
 

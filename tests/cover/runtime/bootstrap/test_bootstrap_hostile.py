@@ -6,13 +6,15 @@ import json
 import socket
 import time
 from collections.abc import Iterator
+from contextlib import closing
+from http.client import HTTPConnection
 from typing import Any
 
 import pytest
 import requests
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from support.bootstrap_stage import HURRIED, WAIT_S, ask, gauges, put, rank, route, server
+from support.bootstrap_stage import HURRIED, WAIT_S, ask, put, rank, server
 
 from kvpoll.runtime.bootstrap.server import BootstrapServer, Limits
 
@@ -33,11 +35,25 @@ def target() -> Iterator[BootstrapServer]:
 
 def state(target: BootstrapServer) -> Any:
     """Everything that the server shows, but for the counters of what it was asked."""
-    counters = ("requests", "refused")
-    shown = {name: value for name, value in gauges(target).items() if not any(each in name for each in counters)}
-    rooms = ask(target, "POST", "/query_dp_ranks", json={"bootstrap_rooms": [0, 1, 2]}).json()
-    answers = [route(target), route(target, 0), route(target, 1), ask(target, "GET", "/ready")]
-    return shown, rooms, [(answer.status_code, answer.json()) for answer in answers]
+    place = "/route?prefill_dp_rank={0}&prefill_cp_rank={0}&target_pp_rank={0}&target_tp_rank={1}"
+    questions = [
+        ("GET", "/metrics", None),
+        ("POST", "/query_dp_ranks", json.dumps({"bootstrap_rooms": [0, 1, 2]})),
+        ("GET", place.format(-1, -1), None),
+        ("GET", place.format(0, 0), None),
+        ("GET", place.format(0, 1), None),
+        ("GET", "/ready", None),
+    ]
+    answers = []
+    # Every test asks all this twice, so it uses one connection and the cheapest client.
+    with closing(HTTPConnection(target.host, target.port, timeout=WAIT_S)) as connection:
+        for method, path, body in questions:
+            connection.request(method, path, body, JSON)
+            answer = connection.getresponse()
+            answers.append((answer.status, answer.read().decode()))
+    (_, metrics), *others = answers
+    shown = [line for line in metrics.splitlines() if "requests" not in line and "refused" not in line]
+    return shown, others
 
 
 def refused(target: BootstrapServer, method: str, path: str, **options: Any) -> requests.Response:
@@ -49,6 +65,13 @@ def refused(target: BootstrapServer, method: str, path: str, **options: Any) -> 
     assert list(answer.json()) == ["error"] and reason and "\n" not in reason and len(reason) < 400
     assert state(target) == before
     return answer
+
+
+def test_the_state_shows_the_rank_and_the_room(target: BootstrapServer) -> None:
+    shown, answers = state(target)
+    assert [status for status, _ in answers] == [200, 503, 503, 503, 503]
+    assert json.loads(answers[0][1]) == {"1": 0}
+    assert "kvpoll_bootstrap_ranks_registered 1.0" in shown
 
 
 def without(name: str) -> dict[str, Any]:

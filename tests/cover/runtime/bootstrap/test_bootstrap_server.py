@@ -25,8 +25,8 @@ from support.bootstrap_stage import (
     rank,
     route,
     server,
-    until,
 )
+from support.waiting import until
 
 from kvpoll.runtime.bootstrap import server as bootstrap
 from kvpoll.runtime.bootstrap.rows import Coordinate, Refused
@@ -503,6 +503,7 @@ def test_without_files_it_says_one_line_and_goes_on_or_is_closed(
     goes_on: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """asyncio tries again after a second, hundreds of times: while the server closed, each try wrote a traceback."""
+    monkeypatch.setattr(asyncio.constants, "ACCEPT_RETRY_DELAY", 0.1)
     cleanup = web.AppRunner.cleanup
 
     async def after_the_tries(runner: web.AppRunner) -> None:

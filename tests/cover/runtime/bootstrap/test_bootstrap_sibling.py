@@ -93,7 +93,7 @@ class Real:
         return entry_key(self.target.profile, (int(room), int(attempt)))
 
 
-@pytest.mark.parametrize("profile", ["reference", "sglang-0.5.23"])
+@pytest.mark.parametrize("profile", ["reference", pytest.param("sglang-0.5.23", marks=pytest.mark.slow)])
 @settings(max_examples=40)
 @given(calls=CALLS)
 def test_both_say_the_same(profile: str, calls: list[Call]) -> None:

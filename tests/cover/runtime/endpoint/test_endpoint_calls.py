@@ -11,9 +11,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, fill, over, same_bytes, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, fill, over, same_bytes
 from support.manual_clock import ManualClock
 from support.memory_transport import MemoryTransport
+from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillTransfer, Settings, TransferError
 from kvpoll.runtime.control import messages as wire

@@ -14,9 +14,10 @@ from contextlib import ExitStack
 from typing import Any
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage
 from support.manual_clock import ManualClock
 from support.own_process import listening
+from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings, TransferError
 from kvpoll.runtime.system.own_host import has_ended

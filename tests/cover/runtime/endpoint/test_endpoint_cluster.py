@@ -8,8 +8,9 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, fill, over, same_bytes, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, fill, over, same_bytes
 from support.manual_clock import ManualClock
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.spec.source import BadInput

@@ -10,9 +10,10 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, Stage, over, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, Stage, over
 from support.manual_clock import ManualClock
 from support.memory_transport import Fabric, MemoryTransport
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.pools.pool import KVPool

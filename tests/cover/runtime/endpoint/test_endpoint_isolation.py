@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from support.endpoint_stage import LIMIT_S, Stage, over, until
+from support.endpoint_stage import LIMIT_S, Stage, over
 from support.manual_clock import ManualClock
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.statemachine.prefill import backlog

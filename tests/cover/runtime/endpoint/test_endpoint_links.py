@@ -6,8 +6,9 @@ from contextlib import closing
 from typing import Any
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over
 from support.manual_clock import ManualClock
+from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint
 from kvpoll.runtime.control import messages as wire

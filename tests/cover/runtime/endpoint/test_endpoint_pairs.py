@@ -7,7 +7,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from support.endpoint_stage import LIMIT_S, Stage, over, until
+from support.endpoint_stage import LIMIT_S, Stage, over
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.api.endpoint import Endpoint

@@ -1,7 +1,8 @@
 """Endpoints under a profile with defects, as ``kvpoll run --real`` starts them."""
 
 import pytest
-from support.endpoint_stage import LIMIT_S, Stage, until
+from support.endpoint_stage import LIMIT_S, Stage
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from support.endpoint_stage import LIMIT_S, Stage, over, until
+from support.endpoint_stage import LIMIT_S, Stage, over
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 

@@ -20,9 +20,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 from support import processes
 from support.bootstrap_stage import Client, answering
-from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, over, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, over
 from support.manual_clock import ManualClock
 from support.memory_transport import Fabric, MemoryTransport
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.api.metrics import CONNECTIONS_MAX, serve

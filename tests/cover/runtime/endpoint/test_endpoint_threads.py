@@ -19,9 +19,10 @@ from typing import Any
 
 import pytest
 from support.endpoint_stage import LAYOUT as SMALL
-from support.endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, fill, same_bytes, until
+from support.endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, fill, same_bytes
 from support.memory_transport import Fabric, MemoryTransport
 from support.thread_switches import Event, RLock, Switcher
+from support.waiting import until
 
 from kvpoll.runtime import (
     BootstrapServer,
@@ -43,7 +44,10 @@ from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.control.messages import Envelope
 
-SEEDS = range(*map(int, os.environ.get("THREAD_SEEDS", "0:20").split(":")))
+if "THREAD_SEEDS" in os.environ:
+    SEEDS = [*range(*map(int, os.environ["THREAD_SEEDS"].split(":")))]
+else:
+    SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 20))]
 SWITCHED = {module.__file__ for module in (endpoint, health, loop, metrics, rank_client, transfer)} | {__file__}
 RANKS = tuple(
     str(Path(rank_client.Sender.admit.__code__.co_filename).parents[1] / each)

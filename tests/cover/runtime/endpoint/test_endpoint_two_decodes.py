@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
-from support.endpoint_stage import LIMIT_S, Stage, fill, over, same_bytes, until
+from support.endpoint_stage import LIMIT_S, Stage, fill, over, same_bytes
+from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, DecodeTransfer, KVPoll, Sizes
 

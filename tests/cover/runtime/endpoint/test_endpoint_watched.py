@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over
 from support.manual_clock import ManualClock
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.system import logs

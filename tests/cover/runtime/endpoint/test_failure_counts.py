@@ -3,7 +3,8 @@
 from dataclasses import replace
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 

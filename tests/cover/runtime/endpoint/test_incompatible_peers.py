@@ -19,7 +19,8 @@ def doctor(capsys, stage, *options):
     return found["failed"], found["steps"][-1]["note"]
 
 
-def test_a_wrong_secret(capsys, tmp_path):
+def test_a_wrong_secret(capsys, tmp_path, monkeypatch):
+    monkeypatch.setattr("kvpoll.staging.peer_check.LOOK_S", 0.2)
     with Stage(transport="shm", numbers=SOON, prefill={"secret": b"one"}, decode={"secret": b"two"}) as stage:
         for _ in range(2):  # the second finds the rank known to be unusable
             transfer = stage.admit()[1]

@@ -4,7 +4,8 @@ import asyncio
 import threading
 
 import pytest
-from support.endpoint_stage import LIMIT_S, Stage, over, until
+from support.endpoint_stage import LIMIT_S, Stage, over
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll, RankGroup, TransferError
 

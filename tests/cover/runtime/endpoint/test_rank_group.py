@@ -7,7 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
-from support.endpoint_stage import LIMIT_S, until
+from support.endpoint_stage import LIMIT_S
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll, RankGroup, TransferError
 

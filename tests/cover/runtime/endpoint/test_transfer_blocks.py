@@ -9,8 +9,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
 from support.stepped_endpoints import SteppedStage
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 

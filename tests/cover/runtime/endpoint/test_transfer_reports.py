@@ -4,7 +4,8 @@ import logging
 import threading
 
 import pytest
-from support.endpoint_stage import LIMIT_S, Stage, until
+from support.endpoint_stage import LIMIT_S, Stage
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 

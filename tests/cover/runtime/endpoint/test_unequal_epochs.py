@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, over
+from support.manual_clock import ManualClock
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.statemachine.mapping import Sizes
@@ -25,21 +26,35 @@ def publish(transfer, poll):
         transfer.publish([1])
 
 
-@pytest.mark.parametrize("name", ["d", ""])
-@pytest.mark.parametrize("attempt", [None, 0])
-@pytest.mark.parametrize("first", ["prefill", "decode"])
-@pytest.mark.parametrize("epochs", [(100, 200), (200, 200, 100, 100)])
+TWO = (100, 200)
+FOUR = (200, 200, 100, 100)
+
+
+@pytest.mark.parametrize(
+    ("epochs", "first", "attempt", "name"),
+    [  # every combination of any three of them
+        (TWO, "prefill", None, ""),
+        (TWO, "prefill", 0, "d"),
+        (TWO, "decode", None, "d"),
+        (TWO, "decode", 0, ""),
+        (FOUR, "prefill", None, "d"),
+        (FOUR, "prefill", 0, ""),
+        (FOUR, "decode", None, ""),
+        (FOUR, "decode", 0, "d"),
+    ],
+)
 def test_decode_ranks_with_unequal_epochs_fail_at_once(epochs, first, attempt, name):
-    with ExitStack() as stack:
+    with ManualClock() as clock, ExitStack() as stack:
         address = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0)).address
         [prefill] = ranks(stack, PrefillEndpoint, [1], bootstrap=address)
         decodes = ranks(stack, DecodeEndpoint, epochs, name=name)
+        prefill.wait_registered(LIMIT_S)
         for room in (1, 2):
             source = prefill.admit(room, attempt) if first == "prefill" else None
             targets = [each.admit(room, address, attempt, on_poll=publish) for each in decodes]
             assert {each.wait(timeout_s=LIMIT_S) for each in targets} == {KVPoll.Failed}
             source = source or prefill.admit(room, attempt)
-            assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+            clock.advance_until(lambda source=source: source.poll() == KVPoll.Failed)
             assert "epoch" in source.failure
             for each in targets:
                 assert (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import ctypes
+import functools
 import math
 import re
 from dataclasses import replace
@@ -25,6 +26,9 @@ P, T, H, D = 6, 16, 4, 8
 BASE = Layout((0,), P, T, H, D, "float32")
 
 
+parse_layout = functools.lru_cache(maxsize=16)(Layout.from_bytes)
+
+
 def copy(source: KVPool, target: KVPool, ours: list[int], theirs: list[int]) -> None:
     """Carry out prefill's plan, with decode's layout as it arrives over the wire."""
 
@@ -35,7 +39,7 @@ def copy(source: KVPool, target: KVPool, ours: list[int], theirs: list[int]) -> 
             offset -= region.nbytes
         raise AssertionError("outside the pool")
 
-    plan = Copier(source.layout, Layout.from_bytes(target.layout.to_bytes())).copies(ours, theirs)
+    plan = Copier(source.layout, parse_layout(target.layout.to_bytes())).copies(ours, theirs)
     for begin, end, nbytes in zip(*(column.tolist() for column in plan), strict=True):
         ctypes.memmove(address(target, end), address(source, begin), nbytes)
 
@@ -85,7 +89,8 @@ def cases(draw):
 
 def layout_of(sizes: dict[str, int], rank: int, tp: int, **more) -> Layout:
     fields = sizes["pages"], sizes["tokens"], sizes["heads"], sizes["dim"]
-    return replace(Layout(range(sizes["layers"]), *fields, "float32", tp_rank=rank, tp_size=tp), **more)
+    given = dict(zip(("pages", "page_tokens", "heads", "head_dim"), fields, strict=True))
+    return Layout(range(sizes["layers"]), dtype="float32", tp_rank=rank, tp_size=tp, **given | more)
 
 
 @SEEDED

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from itertools import product
+from typing import Any
 from unittest.mock import patch
 
 import numpy as np
@@ -12,6 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
+from kvpoll.runtime.pools import plan as plan_module
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import FEW_RANGES, Copier, share
 from kvpoll.runtime.transports.interface import Copies
@@ -87,8 +89,8 @@ def models(draw: st.DrawFn) -> Model:
     )
 
 
-def element(layer: int, part: str, part_of_prompt: int, head: int, token: int, dim: int) -> int:
-    """A number for each element of a prompt's KV, the same wherever it is kept."""
+def element(layer: int, part: str, part_of_prompt: int, head: Any, token: Any, dim: Any) -> Any:
+    """A number for each element of a prompt's KV, the same wherever it is kept. The last three may be arrays."""
     number = layer * 2 + (part == "v")
     for digit, base in ((part_of_prompt, 8), (head, 16), (token, 8), (dim, 4)):
         number = number * base + digit
@@ -96,17 +98,15 @@ def element(layer: int, part: str, part_of_prompt: int, head: int, token: int, d
 
 
 def memory_of(layout: Layout, prompt: list[int]) -> NDArray[np.int32]:
-    """A rank's memory that holds a prompt in these pages, in order, and UNTOUCHED elsewhere; said slowly."""
+    """A rank's memory that holds a prompt in these pages, in order, and UNTOUCHED elsewhere."""
     memory = np.full(layout.total_bytes // 4, UNTOUCHED, dtype=np.int32)
+    head, token, dim = np.indices((layout.local_heads, layout.page_tokens, layout.head_dim))
+    place = (head, token, dim) if layout.order == "HND" else (token, head, dim)
     for (layer, part), begin in zip(layout.planes, layout.starts, strict=True):
         for number, page in enumerate(prompt):
             start = (begin + page * layout.page_stride) // 4
             view = memory[start : start + layout.page_bytes // 4].reshape(layout.page_shape)
-            for head, token, dim in product(
-                range(layout.local_heads), range(layout.page_tokens), range(layout.head_dim)
-            ):
-                place = (head, token, dim) if layout.order == "HND" else (token, head, dim)
-                view[place] = element(layer, part, number, layout.first_head + head, token, dim)
+            view[place] = element(layer, part, number, layout.first_head + head, token, dim)
     return memory
 
 
@@ -119,7 +119,7 @@ def apply(plan: Copies, source: NDArray[np.int32], target: NDArray[np.int32], to
 
 
 @settings(max_examples=120)
-@given(models(), st.integers(1, 4), st.randoms(use_true_random=False), st.sampled_from([0, FEW_RANGES]))
+@given(models(), st.integers(1, 4), st.randoms(use_true_random=True), st.sampled_from([0, FEW_RANGES]))
 def test_all_ranks_together_fill_exactly_the_pages_that_were_named(
     model: Model, length: int, random: object, few: int
 ) -> None:
@@ -129,6 +129,7 @@ def test_all_ranks_together_fill_exactly_the_pages_that_were_named(
     pages = 6
     sources = model.prefill(pages)
     prompts = {id(source): random.sample(range(pages), length) for source in sources}  # type: ignore[attr-defined]
+    memories = {id(source): memory_of(source, prompts[id(source)]) for source in sources}
     for target in model.decode(pages + 1):
         prompt = random.sample(range(pages + 1), length)  # type: ignore[attr-defined]
         memory = np.full(target.total_bytes // 4, UNTOUCHED, dtype=np.int32)
@@ -136,9 +137,9 @@ def test_all_ranks_together_fill_exactly_the_pages_that_were_named(
         contacted = [source for source in sources if set(source.layers) <= set(target.layers)]
         for source in contacted:
             theirs = prompts[id(source)]
-            with patch("kvpoll.runtime.pools.plan.FEW_RANGES", few):
+            with patch.object(plan_module, "FEW_RANGES", few):
                 plan = Copier(source, target).copies(theirs, prompt)
-            apply(plan, memory_of(source, theirs), memory, touched)
+            apply(plan, memories[id(source)], memory, touched)
         expected = memory_of(target, prompt)
         assert np.array_equal(memory, expected)
         assert np.array_equal(touched, np.repeat(expected != UNTOUCHED, 4))

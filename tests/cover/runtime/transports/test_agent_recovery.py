@@ -5,8 +5,9 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from support.endpoint_stage import LIMIT_S, SOON, Stage, until
+from support.endpoint_stage import LIMIT_S, SOON, Stage
 from support.nixl_double import OPTIONS, Library
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.transports.agents import agent_peer, nics

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll.runtime.transports import NAMES, make
 from kvpoll.runtime.transports.agents.engine import cause_and_mend, load_engine
@@ -16,8 +15,6 @@ from kvpoll.runtime.transports.mooncake import Descriptor, open_interfaces, refu
 from kvpoll.runtime.transports.nixl import Descriptor as NixlDescriptor
 from kvpoll.runtime.transports.writing.posting import decode, encode
 from kvpoll.spec.source import BadInput
-
-LIMIT_S = 60.0
 
 
 def made(name: str, **options: object) -> object:
@@ -39,14 +36,7 @@ def test_the_factory_imports_no_engine() -> None:
     script = "import sys, kvpoll.runtime.transports as t; print(sorted(set(sys.modules) & set(%r)))"
     heavy = ["torch", "triton", "mooncake", "nixl_cu12", "zmq"]
     source = str(Path(__file__).parents[4] / "src")
-    told = subprocess.run(
-        [sys.executable, "-P", "-c", script % heavy],
-        env={"PYTHONPATH": source},
-        capture_output=True,
-        text=True,
-        timeout=LIMIT_S,
-        check=True,
-    )
+    told = processes.run(processes.python("-c", script % heavy), env={"PYTHONPATH": source})
     assert told.stdout == "[]\n"
     assert set(NAMES) == {"shm", "tcp", "mooncake", "nixl", "cuda_ipc"}
 
@@ -111,9 +101,8 @@ def test_mooncake_is_refused_where_other_machines_could_reach_it() -> None:
 def test_a_namespace_with_only_loopback_is_recognised() -> None:
     """Read by ioctl: /sys still shows the interfaces of the machine in there."""
     script = "from kvpoll.runtime.transports.mooncake import *\nleave_network()\nprint(open_interfaces())"
-    command = [sys.executable, "-P", "-c", script]
-    alone = {**os.environ, "OPENBLAS_NUM_THREADS": "1"}  # numpy's threads could not go along
-    told = subprocess.run(command, env=alone, capture_output=True, text=True, timeout=LIMIT_S, check=False)
+    alone = {"OPENBLAS_NUM_THREADS": "1"}  # numpy's threads could not go along
+    told = processes.run(processes.python("-c", script), variables=alone, status=None)
     if "cannot create a network namespace" in told.stderr:
         pytest.skip(told.stderr.strip().splitlines()[-1])
     assert told.stdout == "[]\n", told.stderr

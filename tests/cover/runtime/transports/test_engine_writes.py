@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from support.transport_stage import LIMIT_S, eventually
+from support.waiting import LIMIT_S, until
 
 from kvpoll.runtime.transports.agents.engine import EnginePeer, EngineTransport
 from kvpoll.runtime.transports.interface import DONE, PENDING, Progress, Tag
@@ -120,13 +120,13 @@ def scenes() -> Iterator[Callable[..., Scene]]:
 
 
 def becomes(scene: Scene, handle: int, wanted: Progress) -> None:
-    assert eventually(lambda: scene.transport.poll(handle) == wanted)
+    assert until(lambda: scene.transport.poll(handle) == wanted)
 
 
 def test_a_write_is_done_when_its_last_part_has_landed(scenes: Callable[..., Scene]) -> None:
     scene = scenes()
     handle = scene.put("lands 1", "stays 2", "lands 3")
-    eventually(lambda: scene.engine.begun == ["lands 1", "stays 2"])
+    until(lambda: scene.engine.begun == ["lands 1", "stays 2"])
     assert scene.transport.poll(handle) == PENDING
     scene.engine.landed_now.add("stays 2")
     becomes(scene, handle, DONE)
@@ -138,7 +138,7 @@ def test_a_write_is_done_when_its_last_part_has_landed(scenes: Callable[..., Sce
 def test_an_aborted_write_is_drained_when_what_was_begun_has_landed(scenes: Callable[..., Scene]) -> None:
     scene = scenes()
     handle = scene.put("stays 1", "lands 2")
-    eventually(lambda: scene.engine.begun == ["stays 1"])
+    until(lambda: scene.engine.begun == ["stays 1"])
     scene.transport.abort(handle)
     assert scene.transport.poll(handle) == Progress("failed", False, "aborted by its user")
     scene.engine.landed_now.add("stays 1")
@@ -152,10 +152,10 @@ def test_what_the_engine_breaks_off_is_never_drained(scenes: Callable[..., Scene
     at_once = scene.put("broken 1")
     becomes(scene, at_once, Progress("failed", False, "it gave up"))
     later = scene.put("breaks 1", "stays 2")
-    eventually(lambda: len(scene.engine.begun) == 3)
+    until(lambda: len(scene.engine.begun) == 3)
     scene.engine.landed_now |= {"breaks 1", "stays 2"}
     becomes(scene, later, Progress("failed", False, "RuntimeError: the peer is gone"))
-    eventually(lambda: scene.peer.holds == 2)  # the broken one and the one that broke: for ever
+    until(lambda: scene.peer.holds == 2)  # the broken one and the one that broke: for ever
     scene.peer.end("a newer life")
     assert not scene.engine.closed.wait(0.2)  # an engine must not lose what it may still work on
 
@@ -170,7 +170,7 @@ def test_what_the_engine_refused_is_drained(scenes: Callable[..., Scene]) -> Non
 def test_a_part_at_rest_by_proof_is_drained_though_not_placed(scenes: Callable[..., Scene]) -> None:
     scene = scenes()
     handle = scene.put("dies 1")
-    eventually(lambda: scene.engine.begun == ["dies 1"])
+    until(lambda: scene.engine.begun == ["dies 1"])
     scene.engine.landed_now.add("dies 1")
     becomes(scene, handle, Progress("failed", True, "its process has ended"))
 
@@ -178,7 +178,7 @@ def test_a_part_at_rest_by_proof_is_drained_though_not_placed(scenes: Callable[.
 def test_an_abort_counts_even_while_the_engine_holds_the_thread(scenes: Callable[..., Scene]) -> None:
     scene = scenes()
     held, queued = scene.put("stuck 1"), scene.put("lands 2")
-    eventually(lambda: scene.engine.begun == ["stuck 1"])
+    until(lambda: scene.engine.begun == ["stuck 1"])
     for handle in (held, queued):
         scene.transport.abort(handle)
     assert scene.transport.poll(held) == Progress("failed", False, "aborted by its user")
@@ -191,7 +191,7 @@ def test_an_abort_counts_even_while_the_engine_holds_the_thread(scenes: Callable
 def test_a_failed_part_in_flight_does_not_hold_up_the_next_write(scenes: Callable[..., Scene]) -> None:
     scene = scenes()
     first, second = scene.put("stays 1"), scene.put("lands 2")
-    eventually(lambda: scene.engine.begun == ["stays 1"])
+    until(lambda: scene.engine.begun == ["stays 1"])
     scene.transport.abort(first)
     becomes(scene, second, DONE)
     assert scene.transport.poll(first) == Progress("failed", False, "aborted by its user")
@@ -200,7 +200,7 @@ def test_a_failed_part_in_flight_does_not_hold_up_the_next_write(scenes: Callabl
 def test_a_retired_peer_fails_what_waits_and_watches_what_flies(scenes: Callable[..., Scene]) -> None:
     scene = scenes()
     flying, waiting = scene.put("stays 1"), scene.put("lands 2")
-    eventually(lambda: scene.engine.begun == ["stays 1"])
+    until(lambda: scene.engine.begun == ["stays 1"])
     scene.peer.end("epoch 1 has come")
     assert scene.transport.poll(flying) == Progress("failed", False, "epoch 1 has come")
     assert scene.transport.poll(waiting) == Progress("failed", True, "epoch 1 has come")
@@ -215,7 +215,7 @@ def test_a_retired_peer_fails_what_waits_and_watches_what_flies(scenes: Callable
 def test_close_fails_what_is_pending_within_two_seconds_though_a_thread_is_held(scenes: Callable[..., Scene]) -> None:
     scene = scenes()
     held, queued = scene.put("stuck 1"), scene.put("lands 2")
-    eventually(lambda: scene.engine.begun == ["stuck 1"])
+    until(lambda: scene.engine.begun == ["stuck 1"])
     began = time.monotonic()
     scene.transport.close()
     assert time.monotonic() - began < 2
@@ -228,11 +228,11 @@ def test_close_fails_what_is_pending_within_two_seconds_though_a_thread_is_held(
 def test_a_forgotten_write_is_unknown_and_still_settles(scenes: Callable[..., Scene]) -> None:
     scene = scenes()
     handle = scene.put("stays 1")
-    eventually(lambda: scene.engine.begun == ["stays 1"])
+    until(lambda: scene.engine.begun == ["stays 1"])
     scene.transport.forget(handle)
     with pytest.raises(KeyError):
         scene.transport.poll(handle)
     assert scene.peer.holds == 1
     scene.engine.landed_now.add("stays 1")
-    eventually(lambda: scene.peer.holds == 0)
+    until(lambda: scene.peer.holds == 0)
     scene.transport.forget(handle)  # twice is once

@@ -7,7 +7,8 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.endpoint_stage import LIMIT_S, Stage, until
+from support.endpoint_stage import LIMIT_S, Stage
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll, Layout
 from kvpoll.runtime.pools import plan
@@ -105,13 +106,22 @@ def test_exactly_the_published_bytes_may_be_written(layout, pages, row):
     }
     allowed |= set(range(layout.row_offset(row), layout.row_offset(row) + layout.row_bytes))
     allows = Published(layout, tuple(pages), row)
-    for at in range(0, size(layout) + 2, 2):
-        longest = next(n for n in range(size(layout) + 1) if at + n not in allowed)
+    end = size(layout)
+    for at in range(0, end + 2, 2):
+        longest = next(n for n in range(end + 1) if at + n not in allowed)
         assert not allows(np.array([at]), np.array([longest + 1]))
         assert not longest or allows(np.array([at]), np.array([longest]))
 
 
-@pytest.mark.parametrize(("transport", "is_compiled"), [("tcp", True), ("shm", True), ("tcp", False), ("shm", False)])
+@pytest.mark.parametrize(
+    ("transport", "is_compiled"),
+    [
+        ("shm", True),
+        ("tcp", False),
+        pytest.param("tcp", True, marks=pytest.mark.slow),
+        pytest.param("shm", False, marks=pytest.mark.slow),
+    ],
+)
 def test_millions_of_ranges_arrive_in_little_memory(transport, is_compiled, monkeypatch):
     """One list of the ranges of this prompt would take 100 MiB."""
     tokens = 16_384 if is_compiled else 256

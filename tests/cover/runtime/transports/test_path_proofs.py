@@ -4,8 +4,9 @@ import threading
 
 import msgspec
 import pytest
-from support.endpoint_stage import LIMIT_S, Stage, fill, over, until
+from support.endpoint_stage import LIMIT_S, Stage, fill, over
 from support.nixl_double import OPTIONS, Agent, Library
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.pools.pool import zeros

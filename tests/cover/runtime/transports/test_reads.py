@@ -7,8 +7,9 @@ from dataclasses import replace
 
 import pytest
 from support.emulated_cuda.mutants import mutated
-from support.endpoint_stage import LAYOUT, LIMIT_S, until
+from support.endpoint_stage import LAYOUT, LIMIT_S
 from support.nixl_double import OPTIONS, Library
+from support.waiting import until
 
 from kvpoll.runtime import KVPool
 from kvpoll.runtime.pools.plan import Copier

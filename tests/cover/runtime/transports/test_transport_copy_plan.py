@@ -5,9 +5,10 @@ The reference is a loop over bytes of ordinary arrays; whatever a plan says is c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
 from itertools import product
+from typing import Any
 from unittest.mock import patch
 
 import numpy as np
@@ -35,20 +36,29 @@ def test_a_plan_merged_and_cut_in_any_way_copies_the_same_bytes(
     assert (target.bytes == expected(source.bytes, copies)).all()
 
 
-@pytest.fixture(params=["short", "long", "without a compiler"], scope="module")
-def copy(request: pytest.FixtureRequest) -> Iterator[Callable[..., bool]]:
+WAYS = ["short", "long", "without a compiler"]
+
+
+def copy_in_way(way: str, *arguments: Any) -> bool:
+    with patch.object(memcpy, "compiled", None if way == "without a compiler" else memcpy.compiled):
+        return memcpy.copy(*arguments, is_long=way == "long")
+
+
+@pytest.fixture(params=WAYS)
+def copy(request: pytest.FixtureRequest) -> Callable[..., bool]:
     """Each way in which ranges are copied in one call."""
     if request.param != "without a compiler" and memcpy.compiled is None:
         pytest.skip("install gcc and python3-dev, then kvpoll again")
-    with patch.object(memcpy, "compiled", None if request.param == "without a compiler" else memcpy.compiled):
-        yield partial(memcpy.copy, is_long=request.param == "long")
+    return partial(copy_in_way, request.param)
 
 
 @given(disjoint_copies(), st.sampled_from([np.int64, np.int32]))
-def test_one_call_copies_the_same_bytes(copy: Callable[..., bool], copies: Copies, dtype: type) -> None:
-    source, target = Memory(seed=1), Memory(seed=None)
-    assert copy(Copies(*(column.astype(dtype) for column in copies)), source.space, target.space)
-    assert (target.bytes == expected(source.bytes, copies)).all()
+def test_one_call_copies_the_same_bytes(copies: Copies, dtype: type) -> None:
+    source = Memory(seed=1)
+    for way in WAYS:
+        target = Memory(seed=None)
+        assert copy_in_way(way, Copies(*(column.astype(dtype) for column in copies)), source.space, target.space)
+        assert (target.bytes == expected(source.bytes, copies)).all(), way
 
 
 def test_a_long_range_arrives_whole_and_alone_however_it_is_aligned(copy: Callable[..., bool]) -> None:

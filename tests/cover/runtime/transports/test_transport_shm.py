@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 from support.own_process import sockets
 from support.slow_transports import SlowShm
-from support.transport_stage import LIMIT_S, eventually
+from support.waiting import LIMIT_S, until
 
 from kvpoll.runtime.system.linux import MFD_ALLOW_SEALING, memfd_create
 from kvpoll.runtime.transports.interface import Copies, Progress, Region, Tag, TransportError
@@ -84,7 +84,7 @@ def writer(node: str = "prefill9", kind: type = ShmTransport, **options: object)
 
 def write(made: ShmTransport, owner: Owner, copies: Copies) -> Progress:
     handle = made.post(made.connect(owner.descriptor, "decode0", 1), copies, Tag(ROOM, 1))
-    assert eventually(lambda: made.poll(handle).state != "pending")
+    assert until(lambda: made.poll(handle).state != "pending")
     return made.poll(handle)
 
 
@@ -113,7 +113,7 @@ def test_an_owner_s_thread_may_see_the_end_before_it_is_woken(owner: Owner) -> N
     with owner.knock():
         keeper._stopping = True
         os.eventfd_write(keeper._wake, 1)
-        assert eventually(lambda: not keeper._thread.is_alive())
+        assert until(lambda: not keeper._thread.is_alive())
     owner.transport.close()
 
 
@@ -122,7 +122,7 @@ def test_a_forked_child_that_closes_its_copy_leaves_the_owner_s_thread_asleep(ow
     keeper = owner.transport._listener
     assert keeper is not None
     os.eventfd_write(keeper._wake, 1)
-    assert eventually(lambda: not select.select([keeper._wake], [], [], 0)[0])
+    assert until(lambda: not select.select([keeper._wake], [], [], 0)[0])
 
 
 def test_an_admitted_writer_s_end_is_reported_once_and_a_bye_is_none(owner: Owner) -> None:
@@ -136,7 +136,7 @@ def test_an_admitted_writer_s_end_is_reported_once_and_a_bye_is_none(owner: Owne
     first.close()
     assert owner.deaths == [], "its life goes on in another connection"
     second.close()
-    assert eventually(lambda: owner.deaths) and owner.deaths == [("prefill0", 1)]
+    assert until(lambda: owner.deaths) and owner.deaths == [("prefill0", 1)]
     third = owner.knock(owner.hello(epoch=2))
     for file in socket.recv_fds(third, 64, 8)[1]:
         os.close(file)
@@ -154,7 +154,7 @@ def test_a_former_life_that_was_fenced_while_it_wrote_is_over_with_its_bye(owner
     assert write(made, owner, one(0, 8)).state == "done"
     assert not owner.transport.fence("prefill9", 1)
     made.let_go("decode0")
-    assert eventually(lambda: owner.deaths) and owner.deaths == [("prefill9", 1)]
+    assert until(lambda: owner.deaths) and owner.deaths == [("prefill9", 1)]
     made.close()
 
 
@@ -170,7 +170,7 @@ def test_a_writer_that_cannot_take_the_files_is_not_taken_for_dead(
     with monkeypatch.context() as context:
         context.setattr("kvpoll.runtime.transports.shm.transport.Mapping", refuse)
         assert write(made, owner, one(0, 8)).state == "failed"
-    assert eventually(lambda: sockets() <= before), "both ends have closed the connection"
+    assert until(lambda: sockets() <= before), "both ends have closed the connection"
     assert owner.deaths == [] and write(made, owner, one(0, 8)).state == "done"
     made.close()
 
@@ -179,14 +179,14 @@ def test_a_closed_writer_is_reported_and_a_closed_owner_ends_the_writes(owner: O
     made, slow = writer(), writer("prefill8", SlowShm, bytes_per_s=1000)
     assert write(made, owner, one(0, 8)).state == "done"
     made.close()
-    assert eventually(lambda: owner.deaths == [("prefill9", 1)])
+    assert until(lambda: owner.deaths == [("prefill9", 1)])
     handle = slow.post(slow.connect(owner.descriptor, "decode0", 1), one(0, NBYTES), Tag(ROOM, 1))
-    assert eventually(lambda: owner.changed > 8)
+    assert until(lambda: owner.changed > 8)
     owner.transport.close()
-    assert eventually(lambda: slow.poll(handle).drained)
+    assert until(lambda: slow.poll(handle).drained)
     assert slow.poll(handle).state == "failed" and owner.deaths == [("prefill9", 1)]
     late = slow.post(slow.connect(owner.descriptor, "decode0", 1), one(0, 8), Tag(ROOM, 2))
-    assert eventually(lambda: slow.poll(late).state == "failed") and slow.poll(late).drained
+    assert until(lambda: slow.poll(late).state == "failed") and slow.poll(late).drained
     slow.close()
 
 
@@ -241,7 +241,7 @@ def test_plain_memory_can_be_read_from_but_not_written_to(owner: Owner) -> None:
     descriptor = plain.register([Region(memory.ctypes.data, NBYTES, keep=memory)])
     made = writer()
     handle = made.post(made.connect(descriptor, "decode1", 1), one(0, 8), Tag(ROOM, 1))
-    assert eventually(lambda: made.poll(handle).state == "failed")
+    assert until(lambda: made.poll(handle).state == "failed")
     assert "not shared memory" in str(made.poll(handle).reason) and made.poll(handle).drained
     memory[:] = 6
     assert write(plain, owner, one(0, 8)).state == "done" and as_array(owner.pool)[0] == 6
@@ -270,7 +270,7 @@ def test_disconnecting_an_instance_does_not_feign_a_death(owner: Owner) -> None:
     made.connect(descriptors.encode("shm", msgspec.structs.replace(owner.body, epoch=2)), "decode0", 2)
     assert write(made, owner, one(0, 8)).state == "done", "a predecessor may still be draining"
     made.disconnect("decode0", 1)
-    assert eventually(lambda: sockets() <= before), "both ends have closed the connection"
+    assert until(lambda: sockets() <= before), "both ends have closed the connection"
     progress = made.poll(made.post(older, one(0, 8), Tag(ROOM, 2)))
     assert progress.drained and "was disconnected" in str(progress.reason)
     made.close()

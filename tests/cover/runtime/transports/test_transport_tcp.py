@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.own_process import listening
-from support.transport_stage import LIMIT_S, eventually
+from support.waiting import LIMIT_S, until
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
@@ -121,7 +121,7 @@ def serves(owner: Owner) -> bool:
     as_array(source)[:] = 5
     writer.register([source])
     handle = writer.post(writer.connect(owner.descriptor, "decode0", 1), one(0, 100), Tag(Incarnation(9, 0, 1), 1))
-    done = eventually(lambda: writer.poll(handle).state != "pending") and writer.poll(handle).state == "done"
+    done = until(lambda: writer.poll(handle).state != "pending") and writer.poll(handle).state == "done"
     writer.close()
     return done and owner.changed == 100
 
@@ -194,7 +194,7 @@ def test_a_malformed_frame_closes_its_connection_and_changes_nothing(owner: Owne
 def test_a_writer_that_vanishes_in_the_middle_of_a_frame_leaves_only_what_it_sent(owner: Owner) -> None:
     raw = owner.greeted()
     raw.sendall(frame((0, 100)) + b"\xee" * 60)
-    assert eventually(lambda: owner.changed == 60)
+    assert until(lambda: owner.changed == 60)
     raw.shutdown(socket.SHUT_WR)
     assert is_closed(raw)
     raw.close()
@@ -232,10 +232,10 @@ def test_without_a_file_or_a_thread_a_write_fails_and_drains_and_the_next_one_is
     with monkeypatch.context() as context:
         context.setattr(missing, refuse)
         handle = writer.post(peer, one(0, 100), Tag(ROOM, 1))
-        assert eventually(lambda: writer.poll(handle).drained)
+        assert until(lambda: writer.poll(handle).drained)
     assert writer.poll(handle).state == "failed" and str(error) in str(writer.poll(handle).reason)
     handle = writer.post(peer, one(0, 100), Tag(ROOM, 2))
-    assert eventually(lambda: writer.poll(handle) == DONE)
+    assert until(lambda: writer.poll(handle) == DONE)
     writer.close()
 
 
@@ -244,7 +244,7 @@ def test_a_write_to_an_owner_that_advertises_no_host_name_drains(owner: Owner) -
     writer, body = transport("prefill0"), msgspec.structs.replace(owner.body, host="\u00e9" * 70)
     writer.register([allocate(NBYTES)])
     handle = writer.post(writer.connect(descriptors.encode("tcp", body), "decode0", 1), one(0, 8), Tag(ROOM, 1))
-    assert eventually(lambda: writer.poll(handle).drained) and writer.poll(handle).state == "failed"
+    assert until(lambda: writer.poll(handle).drained) and writer.poll(handle).state == "failed"
     writer.close()
 
 
@@ -300,7 +300,7 @@ def test_revoke_fences_a_frame_that_is_half_received(owner: Owner) -> None:
     """The bytes that are still on their way go into the bin, the connection and its other writes go on."""
     raw = owner.greeted()
     raw.sendall(frame((0, 1000)) + b"\xee" * 400)
-    assert eventually(lambda: owner.changed == 400)
+    assert until(lambda: owner.changed == 400)
     assert owner.transport.revoke(ROOM)
     as_array(owner.pool)[:] = 0
     raw.sendall(b"\xee" * 600)
@@ -331,7 +331,7 @@ def test_what_a_proxy_still_holds_when_it_ends_the_connection_never_enters_revok
         there.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         there.close()
         listener.close()
-        assert eventually(lambda: writer.poll(handle).drained), "this process sends nothing more"
+        assert until(lambda: writer.poll(handle).drained), "this process sends nothing more"
         assert owner.transport.revoke(ROOM)
         here.sendall(held)
         assert answer(here) == wire.Answer(wire.REVOKED, handle)
@@ -343,7 +343,7 @@ def test_a_newer_connection_of_a_writer_is_welcomed_only_after_the_older_one_has
     """Else two threads would place for one writer, in no order."""
     older = owner.greeted()
     older.sendall(frame((0, 1000)) + b"\xee" * 400)
-    assert eventually(lambda: owner.changed == 400)
+    assert until(lambda: owner.changed == 400)
     newer = owner.greeted()
     as_array(owner.pool)[:] = 0
     with contextlib.suppress(OSError):
@@ -359,7 +359,7 @@ def test_two_writers_of_one_name_and_epoch_do_not_end_each_other_s_connections(o
 
     def write(writer: TcpTransport) -> Progress:
         handle = writer.post(writer.connect(owner.descriptor, "decode0", 1), one(0, 8), Tag(ROOM, 1))
-        assert eventually(lambda: writer.poll(handle).drained)
+        assert until(lambda: writer.poll(handle).drained)
         return writer.poll(handle)
 
     for writer in writers:
@@ -368,7 +368,7 @@ def test_two_writers_of_one_name_and_epoch_do_not_end_each_other_s_connections(o
     assert "another engine of this name and epoch is writing" in str(write(writers[1]).reason)
     assert write(writers[0]) == DONE
     writers[0].close()
-    assert eventually(lambda: write(writers[1]) == DONE), "it has the name for itself"
+    assert until(lambda: write(writers[1]) == DONE), "it has the name for itself"
     writers[1].close()
 
 
@@ -396,11 +396,11 @@ def test_a_long_write_ends_when_both_of_its_connections_are_through(
     writer.register([source])
     peer = writer.connect(owner.descriptor, "decode0", 1)
     handle = writer.post(peer, one(0, NBYTES), Tag(ROOM, 1))
-    assert eventually(lambda: writer.poll(handle).reason or owner.changed == NBYTES // 16 * 15)
-    assert eventually(lambda: not peer.holds and peer._current is None)
+    assert until(lambda: writer.poll(handle).reason or owner.changed == NBYTES // 16 * 15)
+    assert until(lambda: not peer.holds and peer._current is None)
     assert writer.poll(handle)[:2] == ("failed" if is_cut else "pending", False)
     may_send.set()
-    assert eventually(lambda: writer.poll(handle).drained)
+    assert until(lambda: writer.poll(handle).drained)
     assert (writer.poll(handle) == DONE) == np.array_equal(as_array(source), as_array(owner.pool)) == (not is_cut)
     writer.close()
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("kvpoll-tcp-to-decode0")]
@@ -457,64 +457,73 @@ def writer_to(silent: SilentOwner) -> tuple[TcpTransport, int]:
     writer = transport("prefill0")
     writer.register([allocate(NBYTES)])
     handle = writer.post(writer.connect(silent.descriptor, "decode0", 1), one(0, NBYTES), Tag(ROOM, 1))
-    assert eventually(lambda: len(silent.connections) == 1)
+    assert until(lambda: len(silent.connections) == 1)
     silent.welcomes.release()
-    assert eventually(lambda: silent.greeted == 1)
+    assert until(lambda: silent.greeted == 1)
     return writer, handle
 
 
+@pytest.fixture
+def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The writer waits on its socket, so these limits are wall time."""
+    for name, limit_s in (("_TICK_S", 0.02), ("_ABORT_LIMIT_S", 0.1), ("_LINGER_S", 0.1)):
+        monkeypatch.setattr(f"kvpoll.runtime.transports.tcp.transport.{name}", limit_s)
+
+
 def test_silence_ends_the_connection_and_who_is_let_go_has_no_thread(
-    silent: SilentOwner, monkeypatch: pytest.MonkeyPatch
+    silent: SilentOwner, short_waits: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     writer, handle = writer_to(silent)
     monkeypatch.setattr(wire, "STALL_S", 0.3)
-    assert eventually(lambda: writer.poll(handle).drained)
+    assert until(lambda: writer.poll(handle).drained)
     assert "no progress" in str(writer.poll(handle).reason)
     writer.let_go("decode0")
-    assert eventually(lambda: "kvpoll-tcp-to-decode0" not in {thread.name for thread in threading.enumerate()})
+    assert until(lambda: "kvpoll-tcp-to-decode0" not in {thread.name for thread in threading.enumerate()})
     writer.close()
 
 
-def test_an_owner_that_stands_still_keeps_an_aborted_write_for_a_moment_only(silent: SilentOwner) -> None:
+def test_an_owner_that_stands_still_keeps_an_aborted_write_for_a_moment_only(
+    silent: SilentOwner, short_waits: None
+) -> None:
     """Its source pages and aux row are wanted by others, who would wait for as long as a connection may stall."""
     writer, handle = writer_to(silent)
-    assert eventually(silent.has_frame)
+    assert until(silent.has_frame)
     writer.abort(handle)
-    assert eventually(lambda: writer.poll(handle).drained)
+    assert until(lambda: writer.poll(handle).drained)
     writer.close()
 
 
 def test_an_abort_fails_at_once_and_waits_for_the_owner_s_word(silent: SilentOwner) -> None:
     writer, handle = writer_to(silent)
-    assert eventually(silent.has_frame)
+    assert until(silent.has_frame)
     writer.abort(handle)
     assert writer.poll(handle) == Progress("failed", False, "aborted by its user")
     silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle + 1)))  # of a write that nobody waits for
     silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle)))
-    assert eventually(lambda: writer.poll(handle).drained)
+    assert until(lambda: writer.poll(handle).drained)
     assert writer.peers[0]._answers == {}, "an owner could fill the writer's memory with them"
     writer.close()
 
 
 def test_the_end_of_the_connection_drains(silent: SilentOwner) -> None:
     writer, handle = writer_to(silent)
-    assert eventually(silent.has_frame)
+    assert until(silent.has_frame)
     silent.connections[0].close()
-    assert eventually(lambda: writer.poll(handle).drained) and writer.poll(handle).state == "failed"
+    assert until(lambda: writer.poll(handle).drained) and writer.poll(handle).state == "failed"
     writer.close()
 
 
 def test_an_answer_that_is_none_ends_the_connection(silent: SilentOwner) -> None:
     writer, handle = writer_to(silent)
-    assert eventually(silent.has_frame)
+    assert until(silent.has_frame)
     silent.connections[0].sendall(b"HTTP/1.1 400 Bad Request")
-    assert eventually(lambda: writer.poll(handle).drained) and "malformed response" in str(writer.poll(handle).reason)
+    assert until(lambda: writer.poll(handle).drained) and "malformed response" in str(writer.poll(handle).reason)
     writer.close()
 
 
-def test_close_does_not_wait_for_the_silent(silent: SilentOwner) -> None:
+def test_close_does_not_wait_for_the_silent(silent: SilentOwner, short_waits: None) -> None:
     writer, handle = writer_to(silent)
-    assert eventually(silent.has_frame)
+    assert until(silent.has_frame)
     writer.close()
     progress = writer.poll(handle)
     assert progress.state == "failed" and progress.drained, "its thread has ended"
@@ -527,7 +536,7 @@ def test_nobody_at_the_address_fails_the_write_with_nothing_sent() -> None:
     writer = transport("prefill0")
     writer.register([allocate(NBYTES)])
     handle = writer.post(writer.connect(gone.descriptor, "decode0", 1), one(0, 8), Tag(ROOM, 1))
-    assert eventually(lambda: writer.poll(handle).state == "failed")
+    assert until(lambda: writer.poll(handle).state == "failed")
     progress = writer.poll(handle)
     assert progress.drained and "decode0 epoch 1 at 127.0.0.1" in str(progress.reason)
     writer.close()

@@ -9,7 +9,8 @@ from typing import Any
 
 import numpy as np
 import pytest
-from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over, until
+from support.endpoint_stage import LAYOUT, LIMIT_S, Stage, over
+from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
 from kvpoll.runtime.transports.tcp import owner as wire
