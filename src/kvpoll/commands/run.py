@@ -101,13 +101,14 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         prepared.scenario.require_plain(prepared.profile, "--engine")
         return engine.act(prepared, arguments, screen)
     record = None if arguments.record is None else Path(arguments.record)
-    result = sim.RunResult(prepared, play(run_of(prepared, arguments), record, screen))
+    outcome = play(run_of(prepared, arguments), record, screen)
     if arguments.json:
-        screen.json(result.as_json())
+        # This name loads the explorer, which takes longer than a short run.
+        screen.json(sim.RunResult(prepared, outcome).as_json())
     else:
-        show(prepared, result.outcome, record, screen)
-    screen.warn(*prepared.hook_warnings(result.outcome.uncalled))
-    return status(result.outcome)
+        show(prepared, outcome, record, screen)
+    screen.warn(*prepared.hook_warnings(outcome.uncalled))
+    return status(outcome)
 
 
 def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
