@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import gc
 import multiprocessing
 import os
 import signal
@@ -23,6 +24,7 @@ from pathlib import Path
 from typing import Any, Final, NoReturn
 
 PRELOAD: Final = [
+    "kvpoll.staging.cluster.preload",
     "kvpoll.staging.cluster.process",
     *(f"kvpoll.runtime.{name}" for name in ("endpoint", "transports.shm", "transports.tcp")),
 ]
@@ -149,6 +151,7 @@ def _live(log: Path | None, run: Callable[..., None], arguments: tuple[Any, ...]
         # Every child is given an end of the pipe that keeps the fork server alive, so that it may fork too.
         if not is_copy:
             os.close(forkserver._forkserver._forkserver_alive_fd)  # type: ignore[attr-defined]
+            gc.freeze()  # or a collection would visit, and so copy, all that the fork server has imported
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         run(*arguments)
         status = 0
