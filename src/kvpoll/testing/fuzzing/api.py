@@ -155,7 +155,7 @@ def replay_all(
 
     def run() -> Iterator[Finding]:
         prepare(driver, real_time)
-        runner = Runner(driver, real_time)
+        runner = Runner(driver, real_time, cases=len(read))
         return (finding_of(driver, case, runner.play(case)) for case in read)
 
     return isolated(run, log)

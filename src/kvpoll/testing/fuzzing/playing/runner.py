@@ -115,10 +115,11 @@ def cpu_s() -> float:
 class Runner:
     """Takes over the clocks of this process, after ``prepare``. Raises BadInput if the tested code does not start.
 
+    cases: about how many it will run.
     warmed: the driver's warm-up cases, with their runs.
     """
 
-    def __init__(self, driver: type[Cluster], real_time: bool = False) -> None:
+    def __init__(self, driver: type[Cluster], real_time: bool = False, cases: float = math.inf) -> None:
         self._driver, self._real_time = driver, real_time
         self._templates: dict[Case, tuple[Child, float]] = {}  # with their CPU time; the latest used is last
         self._disk = Disk(driver.paths)
@@ -132,7 +133,7 @@ class Runner:
                     self.warmed.append((case, self._started(case).play(case, is_traced=False)))
         elif not real_time:
             clock.install()
-        prepare_to_fork()
+        prepare_to_fork(cases)
 
     @property
     def cpu_s(self) -> float:

@@ -139,7 +139,7 @@ class Search:
     def __iter__(self) -> Iterator[Report]:
         """Search until the budget is used. Yields the report after each case, and after each shrinking."""
         report, used, idle = self.report, dict[Child, Answer](), list[Child]()
-        workers = [Child(Worker(self._driver, self._end_t).serve) for _ in range(self._jobs)]
+        workers = [Child(Worker(self._driver, self._end_t, self._cases_left).serve) for _ in range(self._jobs)]
         while workers:
             ready = wait([each.answers for each in workers])
             worker = next(each for each in workers if each.answers in ready)

@@ -57,15 +57,19 @@ class Answer(NamedTuple):
 
 
 class Worker:
-    """end_t: on the monotonic clock; only a run that completes a finding starts later."""
+    """end_t: on the monotonic clock; only a run that completes a finding starts later.
 
-    def __init__(self, driver: type[Cluster], end_t: float) -> None:
+    cases: how many the whole search generates.
+    """
+
+    def __init__(self, driver: type[Cluster], end_t: float, cases: float = math.inf) -> None:
+        self._cases = cases
         self._driver, self._end_t, self._runs = driver, end_t, 0
 
     def serve(self, tasks: Iterable[Any]) -> Iterator[Answer]:
         """A task is a list of cases; a suspect with the causes that need no more shrinking; or one to confirm."""
         namespace.enter()  # cases use fixed ports
-        self._runner = Runner(self._driver)
+        self._runner = Runner(self._driver, cases=self._cases)
         for checked in (*self._runner.warmed, self._check_plain_request()):
             yield self._answer("warmed", checked)
         yield self._answer("idle")

@@ -42,6 +42,9 @@ START_S: Final = 20.0
 PAUSE_MAX_S: Final = 0.015
 MADV_COLLAPSE, HUGE_PAGE = 25, 2 << 20
 
+HUGE_PAGES_CASES_MIN: Final = 32
+"""Moving the memory to huge pages copies all of it, which costs more than it saves in fewer cases."""
+
 
 class Process:
     """One forked process. is_busy: it has not answered its start or its last call. answer: the latest one.
@@ -121,9 +124,11 @@ class Process:
             os.close(file)
 
 
-def prepare_to_fork() -> None:
-    """Make forks cheaper with huge pages. With SGLang imported, page tables are a third of a case's cost."""
+def prepare_to_fork(cases: float = math.inf) -> None:
+    """Make the forks of so many cases cheaper. With SGLang imported, page tables are a third of a case's cost."""
     gc.freeze()  # or a collection in a forked process would copy all of its memory
+    if cases < HUGE_PAGES_CASES_MIN:
+        return
     libc = ctypes.CDLL(None)
     for line in Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace").splitlines():
         addresses, mode, _, _, inode, *_ = line.split()

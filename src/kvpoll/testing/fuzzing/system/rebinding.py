@@ -21,8 +21,10 @@ def rebind(pairs: Iterable[tuple[Any, Any]], spared: Iterable[dict[str, Any]] = 
             holder.update({key: new[id(value)] for key, value in holder.items() if id(value) in new})
         elif type(holder) is CellType and not isinstance(holder.cell_contents, type):  # ``super()`` needs its class
             holder.cell_contents = new[id(holder.cell_contents)]
-    tuples = {id(holder) for holder in holders if type(holder) is tuple}
-    for function in gc.get_objects():
+    given = set(map(id, pairs))
+    tuples = {id(holder): holder for holder in holders if type(holder) is tuple and id(holder) not in given}
+    # A list of all objects would change their reference counts, and so copy all memory of a forked process.
+    for function in gc.get_referrers(*tuples.values()):
         if type(function) is FunctionType and id(function.__defaults__) in tuples:
             function.__defaults__ = tuple(new.get(id(each), each) for each in function.__defaults__ or ())
     sys._clear_type_cache()
