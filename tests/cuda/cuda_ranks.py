@@ -12,7 +12,8 @@ from dataclasses import replace
 
 import numpy as np
 from support.emulated_cuda import driver
-from support.endpoint_stage import PROTOCOL, REFERENCE, until
+from support.endpoint_stage import PROTOCOL, REFERENCE
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPool, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.staging.cluster import child

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cuda_ranks import FABRIC, LAYOUT, NEIGHBOUR, NUMBERS, Cluster, outcome, paths, with_nvlink_between_nodes
 from support.emulated_cuda import driver
-from support.endpoint_stage import until
+from support.waiting import until
 
 pytestmark = [
     pytest.mark.engines,

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import pytest
 from cuda_ranks import FABRIC, LAYOUT, NEIGHBOUR, Cluster, paths, with_nvlink_between_nodes
 from support.emulated_cuda import driver
-from support.endpoint_stage import until
+from support.waiting import until
 
 from kvpoll.engines import library_settings
 from kvpoll.runtime.transports.agents.libraries import LIBRARIES

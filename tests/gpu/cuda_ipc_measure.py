@@ -6,18 +6,16 @@ A pure function returns the figures; nothing here judges them. The other process
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 import time
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
+from support import processes
 
 from kvpoll.runtime.transports import make
 from kvpoll.runtime.transports.interface import Copies, Region, Tag, TransportError
 from kvpoll.spec.vocabulary import Incarnation
-
-LIMIT_S: Final = 120.0
 
 
 class Load(NamedTuple):
@@ -72,20 +70,15 @@ def measure(load: Load | None = None) -> Figures:
     for number in range(load.writes):
         owner.accept(Incarnation(number, 0, 0), lambda at, nbytes: True)
     order = {"load": load, "descriptor": descriptor.decode()}
-    child = subprocess.Popen([sys.executable, "-P", __file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:
-        told, _ = child.communicate(json.dumps(order), timeout=LIMIT_S)
-        if child.returncode:
-            raise TransportError(f"cuda_ipc: the writer that was to be measured ended with status {child.returncode}")
-        seen = json.loads(told.splitlines()[-1])
+        done = processes.run(processes.python(__file__), input=json.dumps(order), variables=processes.WITH_SUPPORT)
+        seen = json.loads(done.stdout.splitlines()[-1])
         torch.cuda.synchronize()
         one = load.payload_bytes / seen["one_s"] / 1e9
         many = load.writes * load.payload_bytes / seen["many_s"] / 1e9
         plain, verified = _device_copy(torch, load), _right(torch, target, load)
         return Figures(load.payload_bytes, one, many, plain, verified)
     finally:
-        child.kill()
-        child.wait()
         owner.close()
 
 

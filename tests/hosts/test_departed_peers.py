@@ -76,6 +76,6 @@ def test_all_that_peers_and_aborted_requests_held_comes_back(transport):
         settled(prefill, decode)
         before = usage()
         replace_peers(["killed", "killed" if transport in ONE_HOST else "vanished", "killed", "idle"])
-        until(lambda: not excess(), excess, 90)
+        until(lambda: not excess(), excess, limit_s=90)
         fleet.serve(prefill, decode)
         assert prefill.call("health")["ok"] and decode.call("health")["ok"]

@@ -3,11 +3,10 @@
 import json
 import re
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from support import processes
 from support.emulated_cuda import driver, launch
 from support.host_network import Network
 
@@ -51,9 +50,8 @@ class Hosts:
 
     def start(self, index, *more):
         host = self.both[index]
-        command = [*host.enter, sys.executable, "-P", "-m", "kvpoll", "doctor", *more, *ARGUMENTS, "--mib", "32"]
-        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
-        self.started.append(subprocess.Popen(command, env=host.environment, cwd=self.folder, **streams))
+        command = [*host.enter, *processes.kvpoll("doctor", *more, *ARGUMENTS, "--mib", "32")]
+        self.started.append(processes.Process(command, env=host.environment, cwd=self.folder, merge_stderr=True))
         return self.started[-1]
 
     def report(self, role):
@@ -71,11 +69,11 @@ class Hosts:
     def run(self, *arguments):
         """The pairs of the report, on which both hosts must agree."""
         commands = [self.start(index, *arguments) for index in (0, 1)]
-        outputs = [each.communicate(timeout=400)[0] for each in commands]
+        outputs = [each.finish(status=None, limit_s=400).stdout for each in commands]
         report = self.report("decode")
         print(outputs[1], json.dumps([pair.get("logs") for pair in report["pairs"]], indent=1))
         assert report == self.report("prefill") and report["complete"], outputs
-        assert [each.returncode for each in commands] == [not report["healthy"]] * 2
+        assert [each.poll() for each in commands] == [not report["healthy"]] * 2
         assert report["healthy"] == all("failed" not in results(pair).values() for pair in report["pairs"])
         assert all(step["note"] in output for output in outputs for pair in report["pairs"] for step in pair["steps"])
         assert (self.folder / "secret").read_text().strip() not in json.dumps(report)
@@ -88,8 +86,7 @@ def hosts():
         made = Hosts(network)
         yield made
         for each in made.started:
-            each.kill()
-            each.wait()
+            each.close()
 
 
 def results(pair):
@@ -180,11 +177,11 @@ def test_a_disabled_fence_fails(hosts, mistake, options, note):
 
 def test_prefill_outlasts_a_wrong_secret_and_reports_a_decode_that_ends(hosts):
     prefill = hosts.start(0, "tcp", "--secret-file", "secret", "--devices", "cpu")
-    assert "rejects this secret" in hosts.start(1, "tcp", "--secret-file", "token").communicate(timeout=60)[0]
+    assert "rejects this secret" in hosts.start(1, "tcp", "--secret-file", "token").finish(status=None).stdout
     decode = hosts.start(1, "tcp", "--secret-file", "secret", "--devices", "cpu")
-    assert any(line.startswith("  abort") for line in decode.stdout)
+    decode.read_until(lambda line: line.startswith("  abort"))
     decode.kill()
-    assert "failed: the other host's command has ended" in prefill.communicate(timeout=200)[0]
+    assert "failed: the other host's command has ended" in prefill.finish(status=1, limit_s=200).stdout
     report = hosts.report("prefill")
-    assert (prefill.returncode, report["complete"]) == (1, False)
+    assert report["complete"] is False
     assert [step["result"] for step in report["pairs"][0]["steps"][:3]] == ["ok"] * 3

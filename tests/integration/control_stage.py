@@ -8,6 +8,7 @@ from typing import Any
 
 import zmq
 from support.peer_stage import Observer
+from support.waiting import until
 
 from kvpoll.runtime.control.messages import Command, Envelope, Ping, encode
 from kvpoll.runtime.control.plane import ControlPlane
@@ -117,15 +118,20 @@ def bodies(inbox: list[Any]) -> list[Any]:
 INTERVAL_S = 0.25
 """Generous for a process that answers at once, even on a loaded machine with the misses below."""
 MISSES = 8
+SHORTEST_TURN_S = 0.002
+"""The wall time of a turn in which no answer is expected."""
 
 
 class Watch(Observer):
-    """A rank's loop with heartbeats: receive, tell the peer table, tick."""
+    """A rank's loop with heartbeats: receive, tell the peer table, tick.
+
+    Its clock skips ahead while no probe is unanswered, except those to the peers that are ``down``.
+    """
 
     def __init__(self, plane: ControlPlane, *peers: Any, silent: int = MISSES) -> None:
         super().__init__(
             time.monotonic(),
-            lambda peer, serial: plane.send(peer.address, peer.name, None, Ping(serial)),
+            self._ping,
             lambda peer: plane.is_refused(peer.address),
             heartbeat_interval_s=INTERVAL_S,
             heartbeat_max_failure=MISSES,
@@ -133,18 +139,27 @@ class Watch(Observer):
         )
         self.plane = plane
         self.messages = 0
+        self.down: set[str] = set()
+        self._unanswered: set[str] = set()
+        self._skipped_s = 0.0
         for peer in peers:
             self.peers.meet(peer.node, Listing(peer.epoch, peer.endpoint))
+
+    def _ping(self, peer: Any, serial: int) -> None:
+        self._unanswered.add(peer.name)
+        self.plane.send(peer.address, peer.name, None, Ping(serial))
 
     def turn(self) -> None:
         for envelope, _ in self.plane.receive():
             self.messages += 1
             self.heard(envelope.node, envelope.epoch, envelope.endpoint)
-        due = self.beats.tick(time.monotonic())
-        self.plane.wait(due - time.monotonic())
+            self._unanswered.discard(envelope.node)
+        now_s = time.monotonic() + self._skipped_s
+        wait_s = self.beats.tick(now_s) - now_s
+        if self._unanswered <= self.down:
+            self._skipped_s += max(0.0, wait_s - SHORTEST_TURN_S)
+            wait_s = min(wait_s, SHORTEST_TURN_S)
+        self.plane.wait(wait_s)
 
-    def until(self, condition: Callable[[], bool]) -> None:
-        end = time.monotonic() + PATIENCE_S
-        while not condition():
-            assert time.monotonic() < end, f"said {self.said}, gaps {self.beats.gaps}"
-            self.turn()
+    def turn_until(self, condition: Callable[[], bool]) -> None:
+        until(condition, lambda: f"said {self.said}, gaps {self.beats.gaps}", pause=lambda _: self.turn())

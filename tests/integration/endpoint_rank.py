@@ -4,8 +4,6 @@ steps.
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable
 from typing import Any
 
 from support.slow_transports import SLOW
@@ -95,14 +93,6 @@ def start_rank(role: str, address: str, **settings: Any) -> Worker:
         worker.kill()
         raise
     return worker
-
-
-def until(holds: Callable[[], Any], what: str) -> None:
-    end_s = time.monotonic() + LIMIT_S
-    while not holds():
-        if time.monotonic() > end_s:
-            raise TimeoutError(what)
-        time.sleep(0.01)
 
 
 def published(decode: DecodeEndpoint, server: BootstrapServer, room: int) -> Any:

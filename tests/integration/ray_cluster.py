@@ -3,12 +3,11 @@
 import json
 import os
 import signal
-import subprocess
-import sys
-import time
 from pathlib import Path
 
 from ray.cluster_utils import Cluster
+from support import processes
+from support.waiting import until
 
 from kvpoll.sim.campaigns.campaign import record_of
 from kvpoll.sim.campaigns.plan import Plan, prepare
@@ -32,29 +31,23 @@ SEEDS = 8
 
 def workers(count):
     """(node, pid) of the workers that have been inside a seed, once there are so many."""
-    limit = time.monotonic() + 120
-    while len(found := list(Path().glob("*.running"))) < count:
-        assert time.monotonic() < limit, found
-        time.sleep(0.02)
+    until(lambda: len(list(Path().glob("*.running"))) >= count, f"{count} workers run a seed", limit_s=120)
+    found = Path().glob("*.running")
     return {(path.name.split(".")[0], int(path.name.split(".")[1])) for path in found}
 
 
 def campaign(cluster, second):
     """One worker is killed in the middle of a seed, and then the whole second node."""
     words = ["run", "happy", "--swarm", "--check", "spy.py", "--seeds", str(SEEDS), "--backend", "ray", "--json"]
-    command = [sys.executable, "-P", "-m", "kvpoll", *words]
-    driver = subprocess.Popen(command, stdout=subprocess.PIPE, env=os.environ | {"RAY_ADDRESS": cluster.address})
-    try:
+    with processes.Process(processes.kvpoll(*words), variables={"RAY_ADDRESS": cluster.address}) as driver:
         first = workers(2)
         os.kill(next(pid for node, pid in first if node != second.node_id), signal.SIGKILL)
         workers(3)
         cluster.remove_node(second, allow_graceful=False)
         Path("go").touch()
-        printed = driver.communicate(timeout=200)[0]
-        assert printed.startswith(b"{"), printed[:1000]
+        printed = driver.finish(status=None, limit_s=200).stdout
+        assert printed.startswith("{"), printed[:1000]
         return len({node for node, _ in first}), json.loads(printed)["runs"]
-    finally:
-        driver.kill()
 
 
 if __name__ == "__main__":

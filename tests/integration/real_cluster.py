@@ -13,13 +13,13 @@ import functools
 import os
 import signal
 import socket
-import time
 from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import numpy as np
+from support import waiting
 from support.slow_transports import SLOW
 
 from kvpoll.judge.merged import Tail, merged
@@ -148,15 +148,15 @@ class Play:
 
     def until(self, condition: Callable[[], Any], what: str, limit_s: float = LIMIT_S) -> Any:
         """Turn the cluster until this is true, and return what it gave. Fails after ``limit_s`` of the wall."""
-        launcher, end_s = self.launcher, time.monotonic() + limit_s
-        while True:
+
+        def look() -> Any:
             self.listen()
-            found = condition()
-            if found:
-                return found
-            if time.monotonic() > end_s:
-                raise AssertionError(f"{what}: not within {limit_s:g} s\n{self.story()}")
-            launcher.loop.turn(launcher.receive, 0.005)
+            return condition()
+
+        def turn(_: float) -> None:
+            self.launcher.loop.turn(self.launcher.receive, 0.005)
+
+        return waiting.until(look, lambda: f"{what}\n{self.story()}", limit_s, turn)
 
     def past(self, seconds: float) -> None:
         """Let this much of the cluster's time go by."""
@@ -421,24 +421,6 @@ def process_state(pid: int) -> str | None:
     except (FileNotFoundError, ProcessLookupError):
         return None
     return stat.rpartition(")")[2].split()[0]
-
-
-def descendants(pid: int) -> set[int]:
-    """Every process below this one."""
-    parents: dict[int, list[int]] = {}
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            try:
-                fields = (entry / "stat").read_text().rpartition(")")[2].split()
-            except (FileNotFoundError, ProcessLookupError):
-                continue
-            parents.setdefault(int(fields[1]), []).append(int(entry.name))
-    found: set[int] = set()
-    new = [pid]
-    while new:
-        new = [child for parent in new for child in parents.get(parent, [])]
-        found.update(new)
-    return found
 
 
 def listening() -> set[int]:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from support.transport_stage import eventually
+from support.waiting import until
 
 from kvpoll.runtime import KVPool, Layout
 from kvpoll.runtime.pools.plan import Copier
@@ -39,7 +39,7 @@ def write_one_head(name, reads, results):
     agent.start = lambda body, part, *how: ranges.append(len(part.own.addresses())) or start(body, part, *how)
     peer = writer.connect(descriptor, "D", 0)
     handle = writer.post(peer, Copier(SOURCE, TARGET).plan(ours, theirs), Tag(room, 1))
-    eventually(lambda: writer.poll(handle).state != "pending")
+    until(lambda: writer.poll(handle).state != "pending")
     expected = np.zeros_like(target)
     expected[:, theirs] = source[:, ours, :, 1:]
     results.send((writer.poll(handle), np.array_equal(target, expected), sum(ranges)))

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import socket
-import subprocess
-import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from support import processes
 from support.bootstrap_stage import Client
 
 from kvpoll.runtime.bootstrap.client import Reply
@@ -22,7 +20,6 @@ from kvpoll.staging.harness.ports import free_port
 
 WAIT_S = 60.0
 PROFILE = load().profile("reference")
-RUN = "import sys; from kvpoll.commands import verbs; verbs.VERBS['serve'] = 'serve'; sys.exit(verbs.perform(sys.argv[1:]))"
 
 
 def rank(tp: int) -> RankInfo:
@@ -31,16 +28,10 @@ def rank(tp: int) -> RankInfo:
 
 
 @contextmanager
-def serving(port: int) -> Iterator[tuple[subprocess.Popen[str], int]]:
+def serving(port: int) -> Iterator[tuple[processes.Process, int]]:
     """The process, which listens, and the epoch that it announced."""
-    command = [sys.executable, "-P", "-c", RUN, "serve", "--port", str(port), "--json", "--open"]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
-    try:
-        assert process.stdout is not None
-        yield process, json.loads(process.stdout.readline())["epoch"]
-    finally:
-        process.kill()
-        process.communicate()
+    with processes.Process(processes.kvpoll("serve", "--port", port, "--json", "--open"), forked=True) as process:
+        yield process, json.loads(process.read_line())["epoch"]
 
 
 def test_a_server_that_is_late_killed_and_restarted_without_its_memory() -> None:
@@ -51,7 +42,6 @@ def test_a_server_that_is_late_killed_and_restarted_without_its_memory() -> None
         assert client.register(rank(0)) == client.register(rank(1)) == Reply(200, first)
         assert client.topology().body.server_epoch == first
         process.kill()
-        process.wait(WAIT_S)
         assert client.health() == Reply("refused")
     with serving(port) as (_, second):
         assert second > first
@@ -67,10 +57,9 @@ def test_a_stopped_server_does_later_what_nobody_waited_for_and_counts_it_once()
     hurried = Client(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": 0.5}))
     patient = Client(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": WAIT_S}))
     with serving(port) as (process, _):
-        process.send_signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, process.pid, os.WSTOPPED)  # its threads run until one of them has seen it
+        process.pause()
         assert hurried.register(rank(0)) == Reply("timeout")
-        process.send_signal(signal.SIGCONT)
+        process.resume()
         assert patient.register(rank(0)).status == 200
         assert patient.topology().status == 503
         assert patient.register(rank(1)).status == 200

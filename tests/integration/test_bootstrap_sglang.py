@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 import requests
+from support import processes
 from support.bootstrap_stage import Client
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
@@ -38,22 +37,9 @@ def environment() -> dict[str, str]:
 def real_servers() -> Iterator[dict[str, int]]:
     """Ports of SGLang's own servers, one for each test below, in a process of their own."""
     names = ("client", "reference", "sglang-0.5.23", "pipeline")
-    process = subprocess.Popen(
-        [sys.executable, str(SCRIPTS / "real_server.py"), str(len(names))],
-        env=environment(),
-        text=True,
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.DEVNULL,
-    )
-    try:
-        assert process.stdout is not None
-        line = next((line for line in process.stdout if line.startswith("[")), "")
-        assert line, "SGLang's servers did not come up"
-        yield dict(zip(names, json.loads(line), strict=True))
-    finally:
-        process.kill()
-        process.communicate()
+    with processes.Process(processes.python(SCRIPTS / "real_server.py", len(names)), env=environment()) as process:
+        ports = json.loads(process.read_until(lambda line: line.startswith("[")))
+        yield dict(zip(names, ports, strict=True))
 
 
 def ours(profile: str = "reference") -> BootstrapServer:
@@ -69,15 +55,7 @@ def rank(tp: int, **fields: Any) -> RankInfo:
 def seen() -> Any:
     """What SGLang's classes saw of our servers."""
     with ours() as first, ours() as second:
-        told = subprocess.run(
-            [sys.executable, str(SCRIPTS / "real_clients.py"), str(first.port), str(second.port)],
-            env=environment(),
-            capture_output=True,
-            text=True,
-            timeout=LIMIT_S,
-            check=False,
-        )
-    assert told.returncode == 0, told.stderr[-4000:]
+        told = processes.run(processes.python(SCRIPTS / "real_clients.py", first.port, second.port), env=environment())
     return json.loads(told.stdout.splitlines()[-1])
 
 

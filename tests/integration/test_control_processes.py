@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -13,6 +11,8 @@ from typing import Any
 
 import pytest
 from control_stage import CALL_BOUND_S, INTERVAL_S, MISSES, Watch
+from support import processes
+from support.waiting import until
 
 from kvpoll.runtime.control.messages import Command, Goodbye, Missed, Ping, Pong, Reply
 from kvpoll.runtime.control.plane import CLOSE_BOUND_S, ControlPlane
@@ -40,33 +40,17 @@ while os.getppid() == parent:
 """
 
 
-class Far:
+class Far(processes.Process):
     """A rank in a process of its own: it answers pings, and every Command with a Reply."""
 
     def __init__(self, node: str = "P0", epoch: int = 0, port: int = 0) -> None:
+        super().__init__(processes.python("-c", FAR, node, epoch, port), forked=True)
         self.node, self.epoch = node, epoch
-        self.process = subprocess.Popen(
-            [sys.executable, "-P", "-c", FAR, node, str(epoch), str(port)], stdout=subprocess.PIPE, text=True
-        )
-        assert self.process.stdout is not None
-        self.endpoint = self.process.stdout.readline().strip()
-        assert self.endpoint, "the far process did not start"
+        self.endpoint = self.read_line()
 
     @property
     def port(self) -> int:
         return int(self.endpoint.rpartition(":")[2])
-
-    def signal(self, number: signal.Signals) -> None:
-        os.kill(self.process.pid, number)
-        if number == signal.SIGSTOP:  # its threads run until one of them has seen it
-            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
-
-    def kill(self) -> None:
-        if self.process.poll() is None:
-            self.process.kill()  # SIGKILL ends a stopped process too
-        self.process.wait(timeout=PATIENCE_S)
-        assert self.process.stdout is not None
-        self.process.stdout.close()
 
 
 @pytest.fixture
@@ -79,7 +63,7 @@ def far() -> Iterator[Callable[..., Far]]:
 
     yield make
     for each in made:
-        each.kill()
+        each.close()
 
 
 @pytest.fixture
@@ -123,14 +107,11 @@ def test_a_stopped_peer_makes_nobody_wait_and_knows_what_it_missed(near: Control
     """One hung prefill froze the decode scheduler, and with it the traffic to everybody else."""
     hung, well = far("P0"), far("P1")
     ask(near, hung, "before")
-    hung.signal(signal.SIGSTOP)
+    hung.pause()
     assert fill(near, hung) < CALL_BOUND_S
     assert ask(near, well, "meanwhile").rid == "meanwhile"
-    hung.signal(signal.SIGCONT)
-    end = time.monotonic() + PATIENCE_S
-    while not near.send(hung.endpoint, "P0", 0, Command("asked", b"after")):  # its queue has to move first
-        assert time.monotonic() < end
-        near.wait(0.05)
+    hung.resume()
+    until(lambda: near.send(hung.endpoint, "P0", 0, Command("asked", b"after")), "its queue moves", pause=near.wait)
     missed = 0
     while missed < near.dropped["queue_full"]:  # one gap, or more where its queue moved a little while it was filled
         inbox = hear(near, lambda message: isinstance(message, Missed))
@@ -143,7 +124,7 @@ def test_a_plane_closes_in_time_whatever_its_peers_do(far: Any) -> None:
     plane = ControlPlane("D0", 0, queue_messages=200)
     for peer in (stopped, killed):
         ask(plane, peer, "before")
-    stopped.signal(signal.SIGSTOP)
+    stopped.pause()
     killed.kill()
     for peer in (stopped, killed):
         fill(plane, peer)
@@ -200,7 +181,7 @@ def test_goodbye_ends_a_peer_in_good_order(near: ControlPlane, far: Any) -> None
     peer = far("P0")
     ask(near, peer, "before")
     near.send(peer.endpoint, "P0", 0, Goodbye("scale-down"))
-    assert peer.process.wait(timeout=PATIENCE_S) == 0
+    assert peer.wait() == 0
 
 
 # --- heartbeats over the plane --------------------------------------------------------------------
@@ -210,12 +191,14 @@ def test_a_stopped_peer_is_suspected_never_replaced_and_restored_when_it_goes_on
     """Its connection stays open, so it gets more time than a killed one."""
     peer, other = far("P0"), far("P1")
     watch = Watch(near, peer, other, silent=MISSES + 4)
-    watch.until(lambda: watch.messages >= 4)
-    peer.signal(signal.SIGSTOP)
-    watch.until(lambda: ("suspected", "P0", 0) in watch.said)
+    watch.turn_until(lambda: watch.messages >= 4)
+    peer.pause()
+    watch.down.add("P0")
+    watch.turn_until(lambda: ("suspected", "P0", 0) in watch.said)
     assert watch.peers.find("P0", 0).state.misses >= MISSES + 4
-    peer.signal(signal.SIGCONT)
-    watch.until(lambda: ("restored", "P0") in watch.said[watch.said.index(("suspected", "P0", 0)) :])
+    peer.resume()
+    watch.down.clear()
+    watch.turn_until(lambda: ("restored", "P0") in watch.said[watch.said.index(("suspected", "P0", 0)) :])
     assert not [word for word in watch.said if word[0] == "replaced" or word == ("suspected", "P1", 0)]
 
 
@@ -223,11 +206,13 @@ def test_a_killed_peer_is_replaced_when_its_successor_answers(near: ControlPlane
     """The closed connection gives it away: the limit for silence is never reached."""
     peer = far("P0", 6)
     watch = Watch(near, peer, silent=10_000)
-    watch.until(lambda: watch.messages >= 2)
+    watch.turn_until(lambda: watch.messages >= 2)
     peer.kill()
-    watch.until(lambda: ("suspected", "P0", 6) in watch.said)
+    watch.down.add("P0")
+    watch.turn_until(lambda: ("suspected", "P0", 6) in watch.said)
     far("P0", 7, peer.port)
-    watch.until(lambda: watch.said[-1] == ("restored", "P0"))
+    watch.down.clear()
+    watch.turn_until(lambda: watch.said[-1] == ("restored", "P0"))
     assert [word for word in watch.said if word[0] == "replaced"] == [("replaced", "P0", 6)]
     assert watch.said.index(("suspected", "P0", 6)) < watch.said.index(("replaced", "P0", 6))
 
@@ -236,10 +221,10 @@ def test_a_restart_faster_than_the_heartbeat_is_noticed(near: ControlPlane, far:
     """SGLang's probe of the server saw nothing, and requests died one by one at their deadlines."""
     peer = far("P0", 0)
     watch = Watch(near, peer)
-    watch.until(lambda: watch.messages >= 2)
+    watch.turn_until(lambda: watch.messages >= 2)
     peer.kill()
     far("P0", 1, peer.port)
-    watch.until(lambda: ("replaced", "P0", 0) in watch.said)
+    watch.turn_until(lambda: ("replaced", "P0", 0) in watch.said)
     assert watch.peers.find("P0", 1).state == ("Alive", 1, 0)
 
 
@@ -253,12 +238,12 @@ class Peer:
 
 plane = ControlPlane("D0", 0)
 watch = Watch(plane, Peer)
-watch.until(lambda: watch.messages >= 3)
+watch.turn_until(lambda: watch.messages >= 3)
 gaps = watch.beats.gaps
 print("watching", flush=True)
-watch.until(lambda: watch.beats.gaps > gaps)
+watch.turn_until(lambda: watch.beats.gaps > gaps)
 heard = watch.messages
-watch.until(lambda: watch.messages >= heard + 3)
+watch.turn_until(lambda: watch.messages >= heard + 3)
 print([word for word in watch.said if word[0] != "restored"], flush=True)  # which one late answer is enough for
 plane.close()
 """
@@ -267,17 +252,10 @@ plane.close()
 def test_who_was_stopped_itself_suspects_nobody(far: Any) -> None:
     """SIGSTOP of the watcher for longer than all misses together: it wakes, and its peers were well all the time."""
     peer = far("P0")
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    watcher = subprocess.Popen(
-        [sys.executable, "-P", "-c", SLEEPER, peer.endpoint], stdout=subprocess.PIPE, text=True, env=environment
-    )
-    try:
-        assert watcher.stdout is not None
-        assert watcher.stdout.readline() == "watching\n"
-        os.kill(watcher.pid, signal.SIGSTOP)
+    command = processes.python("-c", SLEEPER, peer.endpoint)
+    with processes.Process(command, variables={"PYTHONPATH": os.pathsep.join(sys.path)}, forked=True) as watcher:
+        assert watcher.read_line() == "watching"
+        watcher.pause()
         time.sleep(INTERVAL_S * (MISSES + 2))  # what is tested is this very pause
-        os.kill(watcher.pid, signal.SIGCONT)
-        assert watcher.communicate(timeout=PATIENCE_S)[0] == "[]\n"
-    finally:
-        watcher.kill()
-        watcher.wait()
+        watcher.resume()
+        assert watcher.finish().stdout == "[]\n"

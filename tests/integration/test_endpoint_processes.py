@@ -7,8 +7,7 @@ that a write is long enough to be struck in its middle.
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -27,9 +26,11 @@ from endpoint_rank import (
     published,
     served,
     start_rank,
-    until,
 )
+from support import processes
+from support.manual_clock import ManualClock
 from support.slow_transports import SLOW as SLOWED
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.hosting import host
@@ -71,25 +72,32 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
     """shm: the writer itself puts the bytes there, so nothing but its word, or its death, gives the pages back."""
     child = start_rank("prefill", server.address, options=SLOW, numbers=PATIENT)
     settings = Settings(LAYOUT, name="D", numbers=NUMBERS, monitored=True)
+
+    def let_pass(duration_s: float) -> None:
+        """The writer's process runs on the wall clock, so decode's clock must not outrun it."""
+        time.sleep(duration_s)
+        clock.advance(duration_s)
+
     try:
-        with DecodeEndpoint(settings) as decode:
+        with ManualClock() as clock, DecodeEndpoint(settings) as decode:
             transfer = struck(child, decode, server, 1)
             transfer.abort("client left")
             assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed and transfer.failure == "client left"
             transfer.release()
             # Twice drain_timeout_s, and longer than suspicion takes: a timer is no proof.
-            assert not transfer.wait_pages_free(1.5) and not transfer.is_over
+            clock.advance(1.5)
+            assert not transfer.pages_free and not transfer.is_over
             assert decode.health()["quarantined_pages"] == PAGES
             assert f'kvpoll_pages_quarantined{{node="D"}} {PAGES}.0' in decode.metrics.text().decode()
             assert not decode.drain(0.1)
             child.signal(end)
-            assert transfer.wait_pages_free(LIMIT_S)
+            until(lambda: transfer.pages_free, "the proof", pause=let_pass)
             fill(decode.pool, ALL, UNTOUCHED)
             if end == signal.SIGCONT:
                 ended = child.call("end", 1)
                 assert ended["free"] and ended["poll"] == KVPoll.Failed
             assert count(decode.pool, ALL, UNTOUCHED) == PAGES * LAYOUT.page_bytes * 2, "no byte came after that"
-            until(lambda: transfer.is_over, "its end")
+            until(lambda: transfer.is_over, "its end", pause=let_pass)
             assert decode.health()["quarantined_pages"] == 0 and decode.violations == []
     finally:
         child.kill()
@@ -243,10 +251,11 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(server: Boo
         child.kill()
 
 
+@pytest.mark.slow
 def test_the_toy_engine_runs_as_its_page_says() -> None:
     example = HERE.parents[1] / "examples" / "toy_engine.py"
     assert len(example.read_text(encoding="utf-8").splitlines()) < 80
-    ran = subprocess.run([sys.executable, "-P", str(example)], capture_output=True, text=True, timeout=120)
+    ran = processes.run(processes.python(example), forked=True)
     assert ran.stderr == ""
     assert ran.stdout.splitlines() == [
         "decode 101: 2 pages right, tokens [31, 32, 33, 34]",

@@ -1,9 +1,7 @@
 """A long first write opens two connections at once. That could crash decode with msgspec 0.22, as SGLang's tests have it."""
 
-import subprocess
-import sys
-
 import pytest
+from support import processes
 
 pytestmark = pytest.mark.engines
 
@@ -29,4 +27,4 @@ print(node)
 
 
 def test_a_second_connection_may_greet_while_the_first_hello_is_decoded():
-    assert subprocess.check_output([sys.executable, "-P", "-c", TWO_HELLOS], text=True, timeout=120) == "P0\n"
+    assert processes.run(processes.python("-c", TWO_HELLOS)).stdout == "P0\n"

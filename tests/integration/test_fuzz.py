@@ -122,6 +122,8 @@ def test_the_namespace_has_only_loopback_and_is_not_ours():
 
 
 class Waiter:
+    NAMES = ("sleep", "event", "queue", "asyncio", "zmq", "socket")
+
     def wait(self, name):
         began, (near, _far), poller = time.monotonic(), socket.socketpair(), zmq.Poller()
         near.settimeout(3600)
@@ -139,19 +141,20 @@ class Waiter:
         return time.monotonic() - began
 
 
-@pytest.mark.parametrize("name", ["sleep", "event", "queue", "asyncio", "zmq", "socket"])
-def test_a_timed_wait_ends_when_the_virtual_clock_reaches_it(name):
+def test_a_timed_wait_ends_when_the_virtual_clock_reaches_it():
     def run():
         clock.install()
         processes = Processes(clock.VirtualClock())
-        processes.start("P0", Waiter)
+        for name in Waiter.NAMES:
+            processes.start(name, Waiter)
         processes.settle()
-        processes["P0"].call("wait", name)
+        for name in Waiter.NAMES:
+            processes[name].call("wait", name)
         for by_s in (0, 3599, 1):
             processes.advance(by_s)
-            yield processes["P0"].answer
+            yield {name: process.answer for name, process in processes.items()}
 
-    assert list(isolated(run)) == [None, None, 3600]
+    assert list(isolated(run)) == [dict.fromkeys(Waiter.NAMES, answer) for answer in (None, None, 3600)]
 
 
 def test_messages_are_delayed_in_order_or_dropped_whole():

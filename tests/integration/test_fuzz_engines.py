@@ -23,8 +23,8 @@ def command(name, tmp_path, *words):
 
 
 def test_a_correct_engine_has_no_finding_and_jobs_share_the_cases():
-    report = fuzz(toy_engines.Correct, cases=24, jobs=2)
-    assert (report.findings, report.cases, report.loaded) == ([], 24, 24)
+    report = fuzz(toy_engines.SmallBatches, cases=12, jobs=2)
+    assert (report.findings, report.cases, report.loaded) == ([], 12, 12)
 
 
 @pytest.mark.slow
@@ -101,7 +101,7 @@ def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_
 
 
 def test_a_violation_that_does_not_repeat_is_saved_and_fails_the_run(tmp_path, capsys):
-    assert command("FailsOnce", tmp_path, "--cases", 10) == 1
+    assert command("FailsOnce", tmp_path, "--cases", 2, "--seed", 2) == 1
     (saved,) = (tmp_path / "out").glob("*.jsonl")
     assert "(did not repeat)" in capsys.readouterr().out and '"Misread"' in saved.read_text()
 

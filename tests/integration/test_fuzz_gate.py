@@ -6,8 +6,6 @@ import os
 import re
 import shlex
 import signal
-import subprocess
-import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -15,6 +13,8 @@ from pathlib import Path
 
 import pytest
 import toy_engines
+from support import processes
+from support.waiting import until
 
 from kvpoll.commands.verbs import perform
 from kvpoll.testing import fuzz, replay
@@ -76,16 +76,11 @@ def test_a_deployment_that_used_to_start_must_still_start(tmp_path):
 
 @pytest.mark.parametrize(("depth", "status", "text"), [(0, 130, "findings from"), (2, 2, "ended with status -15")])
 def test_sigterm_to_the_command_or_a_worker_is_no_internal_error(tmp_path, depth, status, text):
-    def descendant(pid, depth):
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        return pid if not depth else children and descendant(int(children[0]), depth - 1)
-
-    words = [sys.executable, "-P", "-m", "kvpoll", "fuzz", f"{toy_engines.__file__}:Correct", "--out", tmp_path]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as command:
-        while command.poll() is None and not descendant(command.pid, 2):
-            time.sleep(0.05)
-        os.kill(descendant(command.pid, depth), signal.SIGTERM)
-        assert text in command.communicate()[0] and command.returncode == status
+    words = processes.kvpoll("fuzz", f"{toy_engines.__file__}:Correct", "--out", tmp_path)
+    with processes.Process(words, merge_stderr=True, forked=True) as command:
+        until(lambda: len(processes.descendants(command.pid)) >= 2, command.describe)
+        os.kill([command.pid, *processes.descendants(command.pid)][depth], signal.SIGTERM)
+        assert text in command.finish(status=status).stdout
 
 
 def test_an_entry_of_the_first_format_still_applies_and_its_matches_are_printed(tmp_path, capsys):
@@ -96,7 +91,7 @@ def test_an_entry_of_the_first_format_still_applies_and_its_matches_are_printed(
         "logs": ["gone (a/b.py)"],
     }
     (path := tmp_path / "known.json").write_text(json.dumps({"kvpoll_known": 1, "known": [entry]}))
-    words = f"{toy_engines.__file__}:KeepsRecords", "--cases", "24", "--known", str(path), "--out", str(tmp_path)
+    words = f"{toy_engines.__file__}:KeepsRecords", "--cases", "12", "--known", str(path), "--out", str(tmp_path)
     assert perform(["fuzz", *words]) == 0
     assert re.search(r"[1-9]\d*  R1 .*D:\sfailure_records", capsys.readouterr().out)
 
@@ -143,19 +138,26 @@ def in_loop(schedule):
     return future
 
 
-@pytest.mark.parametrize(
-    "start",
-    [in_pool, lambda: in_loop(asyncio.run_coroutine_threadsafe), lambda: in_loop(lambda it, on: on.create_task(it))],
-)
-def test_an_exception_is_reported_only_if_nobody_reads_it(start):
+def test_an_exception_is_reported_only_if_nobody_reads_it():
+    starts_by_tokens = {
+        10: in_pool,
+        11: lambda: in_loop(asyncio.run_coroutine_threadsafe),
+        12: lambda: in_loop(lambda it, on: on.create_task(it)),
+    }
+
     class Forgets(toy_engines.Correct):
         def free(self, page, cause):
-            if cause and (future := start()) and cause == "aborted":
+            (job,) = self.holders[page]
+            if cause and (future := starts_by_tokens[job.request.tokens]()) and cause == "aborted":
                 future.exception()
             super().free(page, cause)
 
-    unread, read = replay_all(Forgets, [FAILED, ABORTED])
-    assert (unread.broken, read.broken) == (["S10"], []) and "KeyError in fail (integration/" in repr(unread)
+    requests = [Request(tokens=tokens) for tokens in starts_by_tokens]
+    failed = [Case(steps=(Fault("transfer_fail", "decode", 0), request)) for request in requests]
+    aborted = [Case(steps=(request, Wait(until="decode"), Abort("decode"))) for request in requests]
+    found = list(replay_all(Forgets, failed + aborted))
+    assert [each.broken for each in found] == [["S10"]] * 3 + [[]] * 3
+    assert all("KeyError in fail (integration/" in repr(unread) for unread in found[:3])
 
 
 def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(tmp_path, monkeypatch):

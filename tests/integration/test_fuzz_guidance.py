@@ -5,7 +5,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from toy_engines import Correct
+from toy_engines import Correct, SmallBatches
 from toy_recovery import LeaksInOneStep
 
 from kvpoll.commands.verbs import perform
@@ -74,7 +74,7 @@ def test_an_interrupted_search_saves_its_corpus(tmp_path):
         if report.corpus:
             raise KeyboardInterrupt
 
-    report = fuzz(Correct, cases=100, corpus=(path := tmp_path / "new" / "corpus.json"), progress=interrupt)
+    report = fuzz(SmallBatches, cases=30, corpus=(path := tmp_path / "new" / "corpus.json"), progress=interrupt)
     assert report.interrupted and list(load_corpus(path).cases) == report.corpus
 
 

@@ -10,14 +10,15 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
-import pytest
 import requests
 import zmq
 import zmq.asyncio
 from aiohttp import web
 
 from kvpoll.testing.fuzzing.system import messages
+from kvpoll.testing.fuzzing.system.forks import Child
 from kvpoll.testing.fuzzing.system.namespace import isolated
 from kvpoll.testing.fuzzing.virtual import patches, private
 from kvpoll.testing.fuzzing.virtual.kernel import Kernel
@@ -115,16 +116,24 @@ def on_kernel(story):
     return list(isolated(run))
 
 
-@pytest.mark.parametrize("program", [threads, streams, http, pipelines, replies])
-def test_a_program_gives_the_same_results_as_on_the_operating_system(program):
-    def story(kernel):
+def test_programs_give_the_same_results_as_on_the_operating_system():
+    programs = (threads, streams, http, pipelines, replies)
+
+    def results_of(program, kernel, _requests):
         results = []
         kernel.start("P0", lambda: results.extend(program()))
         for _ in range(100):
             kernel.advance(0.01)
-        return results + kernel["P0"].errors
+        yield results + kernel["P0"].errors
 
-    assert on_kernel(story) == list(isolated(program))
+    def story(kernel):
+        # Installing the patches takes longer than a program, so each program gets a fork of the patched process.
+        for program in programs:
+            child = Child(partial(results_of, program, kernel))
+            yield program.__name__, child.receive()
+            child.close()
+
+    assert dict(on_kernel(story)) == {program.__name__: list(isolated(program)) for program in programs}
 
 
 def test_a_process_has_its_own_globals_and_obeys_pauses_message_faults_and_kills():

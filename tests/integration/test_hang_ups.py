@@ -4,8 +4,9 @@ A plane may miss whose connection a first message came on, so each test starts w
 """
 
 import pytest
-from endpoint_rank import ALL, LAYOUT, LIMIT_S, published, served, start_rank, until
+from endpoint_rank import ALL, LAYOUT, LIMIT_S, published, served, start_rank
 from support.endpoint_stage import PROTOCOL, REFERENCE
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 

@@ -1,7 +1,6 @@
 """``support.processes`` bounds its waits, explains its failures and leaves nothing running."""
 
 import signal
-from pathlib import Path
 
 import pytest
 from support import processes
@@ -28,13 +27,6 @@ time.sleep(600)
 """
 
 
-def is_gone(pid):
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
-    except (FileNotFoundError, ProcessLookupError):
-        return True
-
-
 def test_a_command_gets_its_arguments_folder_variables_and_input(tmp_path, forked):
     options = {"cwd": tmp_path, "variables": {"GIVEN": 1, "HOME": None}, "forked": forked}
     done = processes.run(processes.python("-c", ECHO, 7), input="x" * 200_000, status=1, **options)
@@ -52,6 +44,11 @@ def test_an_unexpected_end_shows_the_output(forked):
             process.finish()
 
 
+def test_standard_error_can_join_the_output(forked):
+    done = processes.run(processes.kvpoll("nonsense"), status=2, merge_stderr=True, forked=forked)
+    assert done.stdout.startswith("kvpoll: unknown subcommand") and done.stderr == ""
+
+
 def test_waits_are_bounded_and_all_children_end(forked):
     with processes.Process(processes.python("-c", FAMILY), forked=forked) as process:
         children = [int(process.read_line()), int(process.read_line())]
@@ -60,4 +57,4 @@ def test_waits_are_bounded_and_all_children_end(forked):
             with pytest.raises(TimeoutError, match=f"(?s)still running.*{children[0]}"):
                 wait(limit_s=0.001)
     assert process.poll() == -signal.SIGKILL
-    until(lambda: all(map(is_gone, children)), "the children have ended")
+    until(lambda: all(map(processes.has_ended, children)), "the children have ended")

@@ -3,12 +3,11 @@
 import json
 import os
 import re
-import subprocess
-import sys
 import tempfile
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll.cli import main
 
@@ -37,10 +36,8 @@ def python_alone(*words, cwd, **environment):
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
     with tempfile.TemporaryDirectory(prefix="ray") as short:  # the path of a Unix socket has at most 107 bytes
         settings = inherited | {"HOME": short, "RAY_TMPDIR": short, "RAY_USAGE_STATS_ENABLED": "0", **environment}
-        command = [*ALONE, sys.executable, "-P", *words]
-        done = subprocess.run(command, cwd=cwd, env=settings, capture_output=True, text=True, timeout=600)
-    assert done.returncode == 0, done.stderr
-    return done.stdout
+        command = [*ALONE, *processes.python(*words)]
+        return processes.run(command, cwd=cwd, env=settings, variables=processes.WITH_SUPPORT, limit_s=600).stdout
 
 
 @pytest.mark.slow

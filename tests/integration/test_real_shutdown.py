@@ -7,15 +7,15 @@ import multiprocessing
 import os
 import signal
 import socket
-import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from real_cluster import LIMIT_S, Play, descendants, listening, process_state
+from real_cluster import Play, listening, process_state
+from support import processes
+from support.waiting import until
 
 from kvpoll.spec.source import BadInput
 
@@ -52,24 +52,18 @@ class Footprint:
         endpoints = [member.endpoint for member in members if member.endpoint] + [launcher.plane.endpoint]
         self.ports = {int(endpoint.rpartition(":")[2]) for endpoint in endpoints}
         self.ports |= {server.port for server in launcher.servers}
-        assert self.pids <= descendants(os.getpid())
+        assert self.pids <= set(processes.descendants(os.getpid()))
         assert self.ports <= listening()
         assert shared_files(self.pids) == set(), "a name in /dev/shm outlives a killed process"
 
     def assert_ended(self) -> None:
         """No process runs, within a generous time: the kernel needs a moment to take them apart."""
-        end_s = time.monotonic() + LIMIT_S
-        while any(process_state(pid) not in (None, "Z") for pid in self.pids):
-            assert time.monotonic() < end_s, {pid: process_state(pid) for pid in self.pids}
-            time.sleep(0.02)
+        until(lambda: all(map(processes.has_ended, self.pids)), lambda: {pid: process_state(pid) for pid in self.pids})
 
     def assert_gone(self) -> None:
         """No process runs, and no port of theirs is open."""
         self.assert_ended()
-        end_s = time.monotonic() + LIMIT_S
-        while self.ports & listening():
-            assert time.monotonic() < end_s, self.ports & listening()
-            time.sleep(0.02)
+        until(lambda: not self.ports & listening(), lambda: self.ports & listening())
 
 
 def test_an_exception_in_the_middle_leaves_nothing(tmp_path: Path) -> None:
@@ -111,21 +105,20 @@ play.past(1e6)
 @pytest.mark.slow
 def test_the_launcher_itself_is_killed(tmp_path: Path) -> None:
     """SIGKILL leaves it no moment to clean up: the kernel ends its processes, even one that stands still."""
-    command = [sys.executable, "-P", "-c", DOOMED, str(tmp_path)]
-    environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, stdin=subprocess.DEVNULL, env=environment) as doomed:
-        assert doomed.stdout is not None
-        said = json.loads(doomed.stdout.readline())
-        assert doomed.stdout.readline() == b"halted\n"
+    variables = {"PYTHONPATH": os.pathsep.join(sys.path)}
+    with processes.Process(processes.python("-c", DOOMED, tmp_path), variables=variables) as doomed:
+        said = json.loads(doomed.read_line())
+        assert doomed.read_line() == "halted"
         footprint = Footprint.__new__(Footprint)
         footprint.pids, footprint.ports = set(said["pids"]), set(said["ports"])
-        assert footprint.pids <= descendants(os.getpid())
+        assert footprint.pids <= set(processes.descendants(os.getpid()))
         assert footprint.ports <= listening()
         assert shared_files(footprint.pids) == set()
         doomed.kill()
-    footprint.assert_gone()
+        footprint.assert_gone()
 
 
+@pytest.mark.slow
 def test_the_process_that_forks_the_ranks_is_killed(tmp_path: Path) -> None:
     """Its children go with it, and the launcher says so instead of waiting; the next life is forked by a new one."""
     with Play(tmp_path) as play:

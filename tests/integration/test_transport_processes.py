@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import os
-import signal
-import subprocess
-import sys
 import textwrap
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import msgspec
 import pytest
+from support import processes
+from support.waiting import until
 
 from kvpoll.runtime.transports.shm import Hello, ShmTransport, allocate, as_array
 
@@ -59,24 +57,15 @@ def owner() -> Iterator[Owner]:
 
 
 def test_a_forked_child_of_a_killed_writer_hides_nothing_and_holds_no_pool(owner: Owner) -> None:
-    writer = subprocess.Popen(
-        [sys.executable, "-P", "-c", textwrap.dedent(WRITER), owner.descriptor.hex()], stdout=subprocess.PIPE
-    )
-    child = None
-    try:
-        assert writer.stdout is not None
-        word, pools, child = writer.stdout.readline().split()
-        assert word == b"child" and int(pools) == 1, "the child maps its own pool, and nothing of the owner's"
+    with processes.Process(
+        processes.python("-c", textwrap.dedent(WRITER), owner.descriptor.hex()), forked=True
+    ) as writer:
+        word, pools, child = writer.read_line().split()
+        assert word == "child" and int(pools) == 1, "the child maps its own pool, and nothing of the owner's"
         assert not as_array(owner.pool).any()
         writer.kill()
-        writer.wait(30)
-        assert _within_limit(lambda: owner.deaths == [("prefill0", 1)]), "seen although the child lives"
-        os.kill(int(child), 0)
-    finally:
-        writer.kill()
-        writer.wait(30)
-        if child is not None:
-            os.kill(int(child), signal.SIGKILL)
+        until(lambda: owner.deaths == [("prefill0", 1)], "the death is seen although the child lives")
+        assert not processes.has_ended(int(child))
 
 
 STRANGER = """
@@ -95,19 +84,7 @@ def test_another_user_is_refused_even_with_the_secret(owner: Owner) -> None:
     listener = owner.transport._listener
     assert listener is not None
     hello = msgspec.msgpack.encode(Hello("prefill0", 1, listener.secret))
-    told = subprocess.run(
-        [sys.executable, "-P", "-c", textwrap.dedent(STRANGER), listener.address.replace("\0", "@"), hello.hex()],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
+    address = listener.address.replace("\0", "@")
+    told = processes.run(processes.python("-c", textwrap.dedent(STRANGER), address, hello.hex()))
     answer, files = told.stdout.split()
     assert msgspec.msgpack.decode(bytes.fromhex(answer)) == ["the process belongs to another user", 0] and files == "0"
-
-
-def _within_limit(holds: Callable[[], bool]) -> bool:
-    until_s = time.monotonic() + 30
-    while not holds() and time.monotonic() < until_s:
-        time.sleep(0.01)
-    return bool(holds())

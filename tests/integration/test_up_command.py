@@ -2,84 +2,34 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import pty
 import re
 import signal
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import IO
 
 import pytest
+from support import processes
+from support.waiting import until
 
 pytest.importorskip("aiohttp")
 pytest.importorskip("zmq")
 
 from kvpoll.cli import main
 
-KVPOLL = (sys.executable, "-P", "-m", "kvpoll")
-LIMIT_S = 120.0
 
-
-def descendants(pid: int) -> set[int]:
-    """Pids of every process below this one."""
-    parents: dict[int, int] = {}
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        with contextlib.suppress(OSError):
-            parents[int(stat.parent.name)] = int(stat.read_text().rpartition(")")[2].split()[1])
-    found, frontier = set[int](), {pid}
-    while frontier:
-        frontier = {child for child, parent in parents.items() if parent in frontier} - found
-        found |= frontier
-    return found
-
-
-def lives(pid: int) -> bool:
-    """Is there such a process, and is it no zombie?"""
-    try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
-
-
-def until(true: Callable[[], bool], what: str) -> None:
-    """Wait for something that must come."""
-    end_s = time.monotonic() + LIMIT_S
-    while not true():
-        assert time.monotonic() < end_s, f"waited in vain for {what}"
-        time.sleep(0.02)
-
-
-@contextlib.contextmanager
-def started(*words: str, stdout: int | IO[bytes] = subprocess.PIPE) -> Iterator[subprocess.Popen[bytes]]:
-    """A command that is running; it is killed if the test leaves it behind."""
-    process = subprocess.Popen([*KVPOLL, *words], stdout=stdout, stderr=subprocess.PIPE, stdin=subprocess.DEVNULL)
-    try:
-        yield process
-    finally:
-        process.kill()
-        process.communicate()
-
-
-def ended(process: subprocess.Popen[bytes]) -> tuple[str, str]:
-    """Its output, when it is over."""
-    out, err = process.communicate(timeout=LIMIT_S)
-    return (out or b"").decode(), err.decode()
+def up(*words: str) -> list[str]:
+    return processes.kvpoll("up", *words)
 
 
 @pytest.mark.slow
 def test_decode0_is_killed_and_the_cluster_keeps_its_word(tmp_path: Path) -> None:
     trace = tmp_path / "up.jsonl"
     deeds = ("--kill", "decode0", "--at", "1", "--for", "1", "--stop", "prefill1", "--at", "1", "--for", "1")
-    with started("up", *deeds, "--minutes", "0.1", "--record", str(trace), "--json") as process:
-        out, err = ended(process)
-    assert process.returncode == 0, (out, err)
-    told = json.loads(out)
+    told = json.loads(
+        processes.run(up(*deeds, "--minutes", "0.1", "--record", str(trace), "--json"), forked=True).stdout
+    )
     assert told["verdict"] == "holds" and [fault["fired"] for fault in told["faults"]] == [True, True]
     assert told["succeeded"] + sum(told["failed_by_first_cause"].values()) == told["requests"]
     assert told["failed_by_first_cause"] and told["succeeded"] >= 5
@@ -88,17 +38,14 @@ def test_decode0_is_killed_and_the_cluster_keeps_its_word(tmp_path: Path) -> Non
 
 @pytest.mark.slow
 def test_ctrl_c_ends_the_load_and_the_verdict_still_comes() -> None:
-    with started("up", "--minutes", "5") as process:
-        assert process.stdout is not None
-        told = iter(process.stdout.readline, b"")
-        assert any(re.search(rb" [1-9]\d* ok", line) for line in told), "requests are answered"
-        below = descendants(process.pid)
+    with processes.Process(up("--minutes", "5"), forked=True) as process:
+        process.read_until(lambda line: re.search(r" [1-9]\d* ok", line))
+        below = processes.descendants(process.pid)
         process.send_signal(signal.SIGINT)
-        out, err = ended(process)
-    assert process.returncode == 0, (out, err)
+        out = process.finish().stdout
+        until(lambda: all(map(processes.has_ended, below)), "the end of every process")
     assert "load stopped" in out and "holds: no invariant broke" in out
     assert out.splitlines()[-1] == "kvpoll up two-pairs --profile reference --minutes 5 --seed 0"
-    until(lambda: not any(map(lives, below)), "the end of every process")
 
 
 def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everything_at_once() -> None:
@@ -106,8 +53,9 @@ def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everythin
     ours, theirs = pty.openpty()
     shown = ""
     deed = ("--stop", "decode0", "--at", "2", "--for", "500", "--minutes", "5")
-    with started("up", *deed, stdout=theirs) as process:
-        os.close(theirs)
+    with os.fdopen(theirs, "wb") as terminal:
+        process = processes.Process(up(*deed), terminal=terminal, forked=True)
+    with process:
         killed, below, signals = False, set[int](), 0
         while True:
             try:
@@ -120,13 +68,13 @@ def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everythin
                 killed = True
             if signals < bool(re.search(r"D1 +\d+ +1 +up ", shown)) + ("load stopped" in shown):
                 signals += 1
-                below |= descendants(process.pid)
+                below.update(processes.descendants(process.pid))
                 process.send_signal(signal.SIGINT)
         os.close(ours)
-        _, err = ended(process)
-    assert killed and process.returncode == 130 and err == "", shown[-3000:]
-    assert "D1 ended with status -9" in shown and "interrupted after" in shown
-    until(lambda: not any(map(lives, below)), "the end of every process")
+        done = process.finish(status=None)
+        assert killed and done.returncode == 130 and done.stderr == "", shown[-3000:]
+        assert "D1 ended with status -9" in shown and "interrupted after" in shown
+        until(lambda: all(map(processes.has_ended, below)), "the end of every process")
 
 
 @pytest.mark.slow

@@ -97,6 +97,12 @@ class Correct(EngineCluster):
         return {"D0": {"pages": len(self.holders)}}
 
 
+class SmallBatches(Correct):
+    """Has no mistake. A short search has several batches."""
+
+    batch = 3
+
+
 class Restarts(Correct):
     """Has no mistake."""
 

@@ -11,7 +11,6 @@ import multiprocessing
 import os
 import random
 import re
-import time
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -23,6 +22,7 @@ import numpy as np
 import pytest
 import zmq
 from hostile import damaged, deliver, whole
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 from kvpoll.runtime.control import messages, plane
@@ -192,13 +192,6 @@ def post(port: int, letters: list[bytes]) -> None:
         push.connect(f"tcp://127.0.0.1:{port}")
         for letter in letters:
             push.send(letter)
-
-
-def until(holds: Callable[[], bool]) -> None:
-    """Wait for something that must happen."""
-    end_s = time.monotonic() + LIMIT_S
-    while not holds():
-        assert time.monotonic() < end_s
 
 
 def is_whole(letter: bytes) -> bool:

@@ -14,12 +14,11 @@ import importlib.util
 import json
 import os
 import sys
-import time
-from collections.abc import Callable
 from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
 
 from kvpoll.staging.harness.ports import free_port
+from support.waiting import until
 
 os.environ |= {"SGLANG_HOST_IP": "127.0.0.1", "SGLANG_ENABLE_FAILED_SESSION_PROBE": "0", "CUDA_VISIBLE_DEVICES": ""}
 
@@ -68,15 +67,6 @@ from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers 
 from sglang.srt.runtime_context import get_context, get_device, get_parallel  # noqa: E402
 
 LAYERS, PAGES, PAGE_BYTES, SLOTS = 1, 16, 64, 8
-
-
-def until(holds: Callable[[], bool], what: str, limit_s: float = 10.0) -> None:
-    """Wait for something that must happen. Raises TimeoutError."""
-    end = time.monotonic() + limit_s
-    while not holds():
-        if time.monotonic() > end:
-            raise TimeoutError(what)
-        time.sleep(0.002)
 
 
 def tell(candidate: str, seen: dict[str, Any]) -> NoReturn:

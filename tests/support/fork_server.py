@@ -4,12 +4,13 @@ The copy has its own streams, environment, folder and process group. It ends as 
 ``atexit`` functions. It differs from a new interpreter in three ways:
 
 - ``PRELOAD`` is imported already, so it cannot show what a program imports, or hide a module from kvpoll.
-- Python has read its own variables, such as the locale and the hash seed. Only ``PYTHONPATH`` still has an effect, and
-  it cannot replace kvpoll with another release.
+- Python has read its own variables. Only ``STARTUP_VARIABLES`` and ``PYTHONPATH`` have an effect, and the latter cannot
+  replace kvpoll with another release.
 - It is not a child of the test's process.
 
-Each test process starts its server on first use. The server forks a monitor for each command, and the monitor forks
-the command and reports its id and exit status. When the test process ends, however it ends, so do all of them.
+A test process starts a server on first use, which costs more than one new interpreter. It has one for each combination
+of ``STARTUP_VARIABLES``. The server forks a monitor for each command, and the monitor forks the command and reports its
+id and exit status. When the test process ends, however it ends, so do all of them.
 """
 
 import atexit
@@ -35,11 +36,17 @@ PRELOAD = [
     "kvpoll.runtime.endpoint",
     "kvpoll.runtime.transports.shm",
     "kvpoll.runtime.transports.tcp",
+    "kvpoll.staging.cluster.preload",
 ]
+
+STARTUP_VARIABLES = ("LC_ALL", "PYTHONUTF8", "PYTHONCOERCECLOCALE", "PYTHONHASHSEED")
 
 PR_SET_PDEATHSIG = 1
 START_LIMIT_S = 120.0
 MESSAGE_BYTES = 1 << 20
+
+_ENVIRONMENT = dict(os.environ)
+"""The server's variables, from before any test. The first test that forks must not pass its own on to all later ones."""
 
 
 class Child:
@@ -50,10 +57,13 @@ class Child:
             raise ValueError(f"only a script, -c or -m after processes.python() can be forked, not {command}")
         self._status = None
         self._monitor, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        request = {"arguments": command[2:], "environment": env, "folder": str(Path(cwd or ".").resolve())}
+        # The server may decode the arguments with another locale.
+        arguments = [os.fsencode(word).hex() for word in command[2:]]
+        request = {"arguments": arguments, "environment": env, "folder": str(Path(cwd or ".").resolve())}
+        startup = tuple((name, env[name]) for name in STARTUP_VARIABLES if name in env)
         with far_end:
             files = [file.fileno() for file in (far_end, stdin, stdout, stderr)]
-            socket.send_fds(_server(os.getpid()), [json.dumps(request).encode()], files)
+            socket.send_fds(_server(os.getpid(), startup), [json.dumps(request).encode()], files)
         self._monitor.settimeout(START_LIMIT_S)
         self.pid = int(self._monitor.recv(MESSAGE_BYTES))
         self._monitor.setblocking(False)
@@ -67,11 +77,10 @@ class Child:
 
 
 @functools.cache
-def _server(owner_pid):
+def _server(owner_pid, startup):
     """Start the server of a test process, and return the connection to it. A fork of that process gets another."""
     connection, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    # The first test that forks must not pass its PYTHONPATH on to all later ones.
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+    environment = {name: value for name, value in _ENVIRONMENT.items() if name not in STARTUP_VARIABLES} | dict(startup)
     with far_end:
         command = [sys.executable, "-P", __file__]
         server = subprocess.Popen(command, stdin=far_end, stdout=subprocess.DEVNULL, env=environment, process_group=0)
@@ -79,8 +88,9 @@ def _server(owner_pid):
     @atexit.register
     def stop():
         if os.getpid() == owner_pid:
-            server.kill()
-            server.wait()
+            # Unlike close(), this reaches the server even if a fork of this process still has the socket.
+            connection.shutdown(socket.SHUT_RDWR)
+            server.wait(START_LIMIT_S)
             connection.close()
 
     return connection
@@ -92,11 +102,12 @@ def _serve():
         importlib.import_module(name)
     # Otherwise each copy would visit, and so copy, all of these objects when it collects garbage.
     gc.freeze()
-    # The kernel then reaps the monitors.
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     connection = socket.socket(fileno=os.dup(0))
     while True:
         message, files, _, _ = socket.recv_fds(connection, MESSAGE_BYTES, 4)
+        with contextlib.suppress(ChildProcessError):
+            while os.waitpid(-1, os.WNOHANG)[0]:
+                pass
         if not message:
             os._exit(0)
         if os.fork() == 0:
@@ -110,7 +121,6 @@ def _serve():
 def _fork_and_monitor(report, *streams):
     """Fork, and return in the new process. This process reports the new one's id and exit status, and ends."""
     _end_with_parent()
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     pid = os.fork()
     if pid == 0:
         _end_with_parent()
@@ -136,13 +146,15 @@ def _end_with_parent():
 
 def _run(arguments, environment, folder):
     """Do what ``python -P`` does with the arguments."""
+    arguments = [os.fsdecode(bytes.fromhex(word)) for word in arguments]
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
     sys.path[:0] = [str(Path(path).resolve()) for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path]
     sys.orig_argv = [sys.executable, "-P", *arguments]
-    # The server's standard output was /dev/null, and Python remembers that it could seek in it.
-    sys.stdout = sys.__stdout__ = os.fdopen(1, "w", encoding="utf-8", errors=sys.stdout.errors, closefd=False)
+    # Python remembers whether it could seek in the server's streams, and whether they were terminals.
+    sys.stdout = sys.__stdout__ = _reopened(sys.stdout, buffering=-1)
+    sys.stderr = sys.__stderr__ = _reopened(sys.stderr, buffering=1)
     if arguments[0] == "-c":
         sys.argv = ["-c", *arguments[2:]]
         main = sys.modules["__main__"] = types.ModuleType("__main__")
@@ -153,6 +165,10 @@ def _run(arguments, environment, folder):
     else:
         sys.argv = arguments
         runpy.run_path(arguments[0], run_name="__main__")
+
+
+def _reopened(stream, buffering):
+    return os.fdopen(stream.fileno(), "w", buffering, stream.encoding, stream.errors, closefd=False)
 
 
 if __name__ == "__main__":

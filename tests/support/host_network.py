@@ -6,7 +6,6 @@ Everything lives in a user namespace of its own, so it needs no privilege and re
 import os
 import shutil
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -14,27 +13,26 @@ from pathlib import Path
 import kvpoll
 from kvpoll.runtime.control.plane import CONNECT_LIMIT_MS, RECONNECT_MAX_MS
 from kvpoll.staging.harness.worker import Place, Worker
+from support import processes
 from support.host_engine import HostEngine
 
 LIMIT_S = 60.0
 HOLD = ("sh", "-c", "echo; exec cat")
-PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
 
 
 class Namespace:
     """A network namespace that lasts until ``close``."""
 
     def __init__(self, *command):
-        self.holder = subprocess.Popen([*command, *HOLD], **PIPES)
-        assert self.holder.stdout.readline(), "no network namespace can be made here"
+        self.holder = processes.Process([*command, *HOLD])
+        self.holder.read_line()
         self.enter = ["nsenter", "--preserve-credentials", "-U", "-n", "-t", str(self.holder.pid)]
 
     def sh(self, script):
         subprocess.run([*self.enter, "sh", "-ec", script], check=True)
 
     def close(self):
-        self.holder.kill()
-        self.holder.communicate()
+        self.holder.close()
 
 
 class Host(Namespace):
@@ -70,16 +68,8 @@ class Host(Namespace):
 
     def run(self, *arguments):
         """Run the command line on this host."""
-        command = [*self.enter, sys.executable, "-P", "-m", "kvpoll", *arguments]
-        return subprocess.run(
-            command,
-            env=self.environment,
-            cwd=self.network.folder,
-            capture_output=True,
-            text=True,
-            timeout=LIMIT_S,
-            check=False,
-        )
+        command = [*self.enter, *processes.kvpoll(*arguments)]
+        return processes.run(command, status=None, limit_s=LIMIT_S, env=self.environment, cwd=self.network.folder)
 
     def kill(self):
         self.worker.kill()

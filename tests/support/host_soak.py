@@ -7,6 +7,7 @@ and aux row free. Nobody calls ``declare_dead``.
 """
 
 import argparse
+import functools
 import itertools
 import json
 import random
@@ -15,6 +16,7 @@ import time
 from collections import Counter
 from typing import NamedTuple
 
+from support import waiting
 from support.host_network import LIMIT_S, Network
 
 QUICK = {
@@ -26,7 +28,6 @@ QUICK = {
 
 FAULTS = [(side, kind) for kind in ("kill", "stop", "cut") for side in ("prefill", "decode")]
 WINDOW, PROBES, LONG = 24, 24, 400
-PAUSE_S = 0.005
 
 
 class Pace(NamedTuple):
@@ -40,13 +41,8 @@ class Pace(NamedTuple):
     start_s: float = 2
 
 
-def until(holds, what, limit_s=LIMIT_S):
-    """Wait for something that must happen, and return it."""
-    end_s = time.monotonic() + limit_s
-    while not (found := holds()):
-        assert time.monotonic() < end_s, what() if callable(what) else what
-        time.sleep(PAUSE_S)
-    return found
+until = functools.partial(waiting.until, limit_s=LIMIT_S)
+"""Waits between hosts get a longer limit, because they also run in an emulated guest."""
 
 
 def settled(*hosts):

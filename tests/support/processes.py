@@ -24,7 +24,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from support import fork_server
+from support import fork_server, waiting
 
 LIMIT_S = 120.0
 """Only a failing test waits this long, so the limit leaves room for a busy machine."""
@@ -66,11 +66,12 @@ class Process:
     command: the words, each of which may be a path or a number.
     variables: changes to this process's environment. The value None removes a variable.
     env: the whole environment, instead of this process's.
+    terminal: a file, such as one end of a pseudo-terminal, that gets standard output instead of the pipe.
     merge_stderr: sends standard error to standard output.
     forked: runs a command of ``python`` or ``kvpoll`` in a copy of the fork server.
     """
 
-    def __init__(self, command, *, variables=None, env=None, cwd=None, merge_stderr=False, forked=False):
+    def __init__(self, command, *, variables=None, env=None, cwd=None, terminal=None, merge_stderr=False, forked=False):
         self.command = [word if isinstance(word, bytes) else str(word) for word in command]
         environment = {**(os.environ if env is None else env), **(variables or {})}
         environment = {name: str(value) for name, value in environment.items() if value is not None}
@@ -81,6 +82,7 @@ class Process:
         with contextlib.ExitStack() as files, contextlib.ExitStack() as child_files:
             stdin, self._stdin = _pipe(child_files, files)
             self._stdout, stdout = _pipe(files, child_files)
+            stdout = terminal or stdout
             self._stderr = files.enter_context(tempfile.TemporaryFile("a+b", buffering=0))
             streams = {"stdin": stdin, "stdout": stdout, "stderr": stdout if merge_stderr else self._stderr}
             if forked:
@@ -127,6 +129,13 @@ class Process:
         self._bytes_returned = end + 1
         return _text(line)
 
+    def read_until(self, is_wanted, limit_s=LIMIT_S):
+        """Return the next line for which ``is_wanted(line)`` is true. Raises EOFError or TimeoutError."""
+        deadline_s = time.monotonic() + limit_s
+        while not is_wanted(line := self.read_line(deadline_s - time.monotonic())):
+            pass
+        return line
+
     def write_line(self, line="", limit_s=LIMIT_S):
         """Send a line to standard input. Raises BrokenPipeError or TimeoutError."""
         self._send(f"{line}\n", time.monotonic() + limit_s)
@@ -136,6 +145,15 @@ class Process:
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
+
+    def pause(self, limit_s=LIMIT_S):
+        """Send SIGSTOP, and wait until every thread has stopped. They keep running until one of them has seen it."""
+        self.send_signal(signal.SIGSTOP)
+        waiting.until(lambda: _thread_states(self.pid) <= set("TtZX"), f"process {self.pid} stops", limit_s)
+
+    def resume(self):
+        """Send SIGCONT."""
+        self.send_signal(signal.SIGCONT)
 
     def terminate(self):
         """Send SIGTERM to the process alone."""
@@ -236,6 +254,21 @@ def descendants(pid):
                 for child in map(int, (thread / "children").read_text().split()):
                     found += [child, *descendants(child)]
     return found
+
+
+def has_ended(pid):
+    """Return whether all threads of a process have ended, even if its parent has not noticed that yet."""
+    return _thread_states(pid) <= set("ZX")
+
+
+def _thread_states(pid):
+    """Return the kernel's letters for the states of a process's threads."""
+    states = set()
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+        for thread in list(Path(f"/proc/{pid}/task").iterdir()):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                states.add(_text((thread / "stat").read_bytes()).rpartition(")")[2].split()[0])
+    return states
 
 
 def _pipe(reader_owner, writer_owner):

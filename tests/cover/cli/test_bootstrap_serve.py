@@ -6,54 +6,35 @@ import json
 import os
 import re
 import signal
-import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 import requests
+from support import processes
 from support.bootstrap_stage import WAIT_S, rank, server
 
 from kvpoll.commands import verbs
 from kvpoll.commands.screen import BAD_INPUT
 
-RUN = "import sys; from kvpoll.commands import verbs; verbs.VERBS['serve'] = 'serve'; sys.exit(verbs.perform(sys.argv[1:]))"
-"""The command line with the verb in it, whether or not it is in the list of verbs yet."""
-
-
-@pytest.fixture(autouse=True)
-def _registered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(verbs.VERBS, "serve", "serve")
-
 
 @contextmanager
-def serving(*options: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+def serving(*options: str) -> Iterator[tuple[processes.Process, str]]:
     """The running command and the first line that it printed."""
-    process = subprocess.Popen(
-        [sys.executable, "-P", "-c", RUN, "serve", "--port", "0", *options],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        assert process.stdout is not None
-        yield process, process.stdout.readline()
-    finally:
-        process.kill()
-        process.communicate(timeout=WAIT_S)
+    with processes.Process(processes.kvpoll("serve", "--port", "0", *options), forked=True) as process:
+        yield process, process.read_line()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_it_says_where_it_listens_and_ends_when_told(number: int) -> None:
     with serving() as (process, line):
-        found = re.fullmatch(r"bootstrap server at (http://127\.0\.0\.1:\d+), profile reference, epoch \d+\n", line)
+        found = re.fullmatch(r"bootstrap server at (http://127\.0\.0\.1:\d+), profile reference, epoch \d+", line)
         assert found, line
         assert requests.get(f"{found[1]}/health", timeout=WAIT_S).text == "OK"
         process.send_signal(number)
-        out, err = process.communicate(timeout=WAIT_S)
-        assert (process.returncode, out, err) == (0, "", "")
+        done = process.finish()
+        assert (done.stdout, done.stderr) == ("", "")
 
 
 def test_options_reach_the_server(tmp_path: Path) -> None:
@@ -73,7 +54,7 @@ def test_options_reach_the_server(tmp_path: Path) -> None:
 
 def test_a_server_that_takes_ranks_from_anyone_says_so() -> None:
     with serving("--host", "0.0.0.0", "--open") as (_, line):
-        assert line.endswith("; registration is not authenticated\n")
+        assert line.endswith("; registration is not authenticated")
 
 
 def test_a_taken_port_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
@@ -107,8 +88,8 @@ def test_bad_input_is_one_line(options: tuple[str, ...], told: str, capsys: pyte
 def test_without_aiohttp_it_says_what_to_install() -> None:
     """In a process of its own: importing the package a second time would break other tests."""
     program = "import sys; sys.modules['aiohttp'] = None; from kvpoll.cli import main; sys.exit(main(['serve']))"
-    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True, timeout=60)
-    assert (done.returncode, done.stderr) == (
-        BAD_INPUT,
-        "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll[sim]'\n",
+    done = processes.run(processes.python("-c", program), status=BAD_INPUT)
+    assert (
+        done.stderr
+        == "kvpoll: `kvpoll serve` needs aiohttp, which is not installed: pip install '/path/to/kvpoll[sim]'\n"
     )

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shlex
 import signal
-import subprocess
-import sys
-import time
 import tomllib
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support import processes
+from support.waiting import until
 
 import kvpoll
 from kvpoll.cli import main
@@ -27,7 +25,6 @@ from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.trace import read_trace
 
 HOUSE = Path(__file__).resolve().parents[3]
-KVPOLL = (sys.executable, "-P", "-m", "kvpoll")
 SHORT = ("--minutes", "0.1")
 
 SMALL = """\
@@ -110,12 +107,12 @@ def test_the_version_is_the_one_in_pyproject(capsys: pytest.CaptureFixture[str])
 
 def test_embedding_the_machine_costs_no_simulator_and_no_command_line() -> None:
     code = "import sys, kvpoll.statemachine; print({'simpy', 'rich', 'argparse'} & set(sys.modules))"
-    assert subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True).stdout == "set()\n"
+    assert processes.run(processes.python("-c", code)).stdout == "set()\n"
 
 
 def test_python_m_kvpoll_is_the_command() -> None:
-    told = subprocess.run([*KVPOLL, "run", "happy"], capture_output=True, text=True)
-    assert (told.returncode, told.stderr) == (0, "")
+    told = processes.run(processes.kvpoll("run", "happy"))
+    assert told.stderr == ""
     assert told.stdout.splitlines()[-1] == "kvpoll run happy --profile reference --seed 0"
 
 
@@ -141,9 +138,8 @@ sys.exit(main(sys.argv[1:]))
     ],
 )
 def test_what_an_embedding_engine_installs_is_enough_for_its_verbs(words: str, status: int, said: str) -> None:
-    command = [sys.executable, "-P", "-c", BARE, *words.split()]
-    told = subprocess.run(command, capture_output=True, text=True)
-    assert told.returncode == status and said in told.stdout + told.stderr and "Traceback" not in told.stderr
+    told = processes.run(processes.python("-c", BARE, *words.split()), status=status)
+    assert said in told.stdout + told.stderr and "Traceback" not in told.stderr
 
 
 # --- list -------------------------------------------------------------------------------------------
@@ -281,8 +277,8 @@ def test_the_last_line_repeats_the_run(tell: Any) -> None:
 
 def test_a_seed_repeats_byte_for_byte_in_another_process() -> None:
     for hash_seed in ("1", "2"):
-        words = [*KVPOLL, "run", "--minutes", "0.05", "--seed", "7", "--record", f"{hash_seed}.jsonl"]
-        subprocess.run(words, env={**os.environ, "PYTHONHASHSEED": hash_seed}, check=True, capture_output=True)
+        command = processes.kvpoll("run", "--minutes", "0.05", "--seed", "7", "--record", f"{hash_seed}.jsonl")
+        processes.run(command, variables={"PYTHONHASHSEED": hash_seed})
     first, second = Path("1.jsonl").read_bytes(), Path("2.jsonl").read_bytes()
     assert first.count(b"\n") > 1000 and first == second
 
@@ -346,13 +342,13 @@ def test_replay_says_that_the_scenario_has_changed(tell: Any) -> None:
 
 
 def test_ctrl_c_in_one_run_leaves_a_readable_trace() -> None:
-    words = [*KVPOLL, "run", "--record", "main.jsonl"]
-    process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     path = Path("main.jsonl")
-    wait_until(lambda: path.exists() and path.stat().st_size > 100_000, process)
-    process.send_signal(signal.SIGINT)
-    out, err = process.communicate(timeout=30)
-    assert (process.returncode, err) == (130, "")
+    with processes.Process(processes.kvpoll("run", "--record", path), forked=True) as process:
+        until(lambda: path.exists() and path.stat().st_size > 100_000, process.describe)
+        process.send_signal(signal.SIGINT)
+        done = process.finish(status=130)
+    assert done.stderr == ""
+    out = done.stdout
     assert "interrupted after " in out and out.splitlines()[-1] == "kvpoll run main --profile reference --seed 0"
     with path.open() as file:
         header, events = read_trace(file, "main.jsonl")
@@ -369,18 +365,8 @@ def test_ctrl_c_while_the_simulator_is_still_loading_is_no_traceback() -> None:
         "from kvpoll.cli import main\n"
         "sys.exit(main(['run']))\n"
     )
-    told = subprocess.run([sys.executable, "-P", "-c", code], capture_output=True, text=True)
+    told = processes.run(processes.python("-c", code), status=None)
     assert (told.returncode, told.stdout, told.stderr) == (130, "", "kvpoll: interrupted\n")
-
-
-def wait_until(true: Any, process: subprocess.Popen[str]) -> None:
-    for _ in range(1500):
-        if true():
-            return
-        assert process.poll() is None, process.communicate()
-        time.sleep(0.02)
-    process.kill()
-    pytest.fail("nothing was written in 30 s")
 
 
 # --- bad input: one line with place, cause and mend, status 2 ---------------------------------------
@@ -534,8 +520,7 @@ def test_a_defect_is_one_line_and_its_details_wait_for_kvpoll_debug(tell: Any, m
 
 
 def test_a_reader_that_leaves_early_is_no_error() -> None:
-    words = " ".join(shlex.quote(word) for word in KVPOLL)
-    told = subprocess.run(f"{words} list | head -1", shell=True, capture_output=True, text=True)
+    told = processes.run(["sh", "-c", f"{shlex.join(processes.kvpoll('list'))} | head -1"])
     assert (told.stdout, told.stderr) == ("SCENARIOS\n", "")
 
 

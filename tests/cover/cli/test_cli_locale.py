@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll.cli import main
 from kvpoll.sim.inputs.scenario import find
 
 ASCII = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
 TITLE = "Zoë 预填充"
-PROGRAM = ("-m", "kvpoll")
-LIBRARY = ("-c", "import sys; from kvpoll.cli import main; sys.exit(main(sys.argv[1:]))")
+PROGRAM = "program"
+LIBRARY = "library"
+RESTARTED = "restarted"
+"""The program after it has restarted itself in UTF-8 mode, which it does before it reads its arguments."""
+CALLS_MAIN = "import sys; from kvpoll.cli import main; sys.exit(main(sys.argv[1:]))"
 BUG = "--profile before-sglang-24772"
 
 
@@ -29,15 +30,20 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     Path("mine.toml").write_text(f'title = "{TITLE}"\n', encoding="utf-8")
 
 
-def run(line: str, how: tuple[str, ...] = PROGRAM, **more: str) -> tuple[int, bytes, bytes]:
-    command = [sys.executable, "-P", *how, *line.split()]
-    done = subprocess.run(command, env={**os.environ, **ASCII, **more}, capture_output=True, timeout=300)
-    return done.returncode, done.stdout, done.stderr
+def run(line: str, how: str = RESTARTED, **more: str) -> tuple[int, bytes, bytes]:
+    words = line.split()
+    command = processes.python("-c", CALLS_MAIN, *words) if how == LIBRARY else processes.kvpoll(*words)
+    variables = ASCII | more | ({"PYTHONUTF8": "1"} if how == RESTARTED else {})
+    done = processes.run(command, status=None, variables=variables, forked=how == RESTARTED)
+    return done.returncode, done.stdout.encode(errors="surrogateescape"), done.stderr.encode(errors="surrogateescape")
 
 
-@pytest.mark.parametrize("line", ["run é.toml", f"reproduce é.toml {BUG}", "list defects --defect mine.toml"])
-def test_a_title_is_printed(line: str) -> None:
-    status, out, err = run(line)
+@pytest.mark.parametrize(
+    ("line", "how"),
+    [("run é.toml", RESTARTED), (f"reproduce é.toml {BUG}", RESTARTED), ("list defects --defect mine.toml", PROGRAM)],
+)
+def test_a_title_is_printed(line: str, how: str) -> None:
+    status, out, err = run(line, how)
     assert (status, err) == (0, b"") and TITLE.encode() in out
 
 
@@ -47,7 +53,7 @@ def test_a_program_that_calls_main_gets_escapes_and_paths_that_can_be_pasted(ter
     assert status == 0 and rb"Zo\xeb \u9884" in out and "kvpoll run 'é.toml'".encode() in out
 
 
-@pytest.mark.parametrize("how", [PROGRAM, pytest.param(LIBRARY, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("how", [RESTARTED, pytest.param(LIBRARY, marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     ("line", "status"),
     [
@@ -55,7 +61,7 @@ def test_a_program_that_calls_main_gets_escapes_and_paths_that_can_be_pasted(ter
         ("explore ü.toml --profile reference+abort-undoes-success --out ö", 1),
     ],
 )
-def test_a_written_scenario_can_be_read_back(how: tuple[str, ...], line: str, status: int) -> None:
+def test_a_written_scenario_can_be_read_back(how: str, line: str, status: int) -> None:
     assert run(line, how)[::2] == (status, b"")
     assert main(["run", str(next(Path("ö").iterdir()))]) == 1
 
@@ -71,7 +77,7 @@ def test_a_path_inside_a_scenario_is_found() -> None:
     request = {"timestamp": 0, "input_length": 600, "output_length": 5, "hash_ids": [0, 1]}
     Path("é.jsonl").write_text(json.dumps(request) + "\n")
     Path("load.toml").write_text('title = "x"\n[workload]\nkind = "mooncake"\npath = "é.jsonl"\n', encoding="utf-8")
-    assert run("run load.toml")[::2] == (0, b"")
+    assert run("run load.toml", PROGRAM)[::2] == (0, b"")
 
 
 def test_a_program_that_calls_main_is_told_how_to_open_such_a_path() -> None:
@@ -82,5 +88,5 @@ def test_a_program_that_calls_main_is_told_how_to_open_such_a_path() -> None:
 
 @pytest.mark.parametrize("line", ["é", "list é", "doctor é", "up --kill é", "serve --token-file é", "bench é"])
 def test_a_bad_argument_is_quoted_as_it_was_typed(line: str) -> None:
-    status, _, err = run(line)
+    status, _, err = run(line, PROGRAM if line == "é" else RESTARTED)
     assert (status, err.count(b"\n")) == (2, 1) and "é".encode() in err

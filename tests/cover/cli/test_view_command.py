@@ -5,14 +5,12 @@ import gzip
 import json
 import re
 import shlex
-import subprocess
-import sys
 from collections import Counter
 from pathlib import Path
 
 import pytest
 from perfetto.protos.perfetto.trace.perfetto_trace_pb2 import Trace, TrackEvent
-from support import sglang_lines
+from support import processes, sglang_lines
 
 from kvpoll.cli import main
 from kvpoll.judge.excerpt import Excerpt
@@ -140,10 +138,10 @@ def test_a_failing_command_prints_a_view_command_that_shows_the_violation(words,
 
 def test_the_page_needs_no_matplotlib():
     program = "import sys; sys.modules['matplotlib'] = None; from kvpoll.cli import main; sys.exit(main(sys.argv[1:]))"
-    command = [sys.executable, "-P", "-c", program, "view", "happy"]
-    assert subprocess.run(command, check=False).returncode == 0
-    figure = subprocess.run([*command, "--out", "a.png"], capture_output=True, text=True, check=False)
-    assert figure.returncode == 2 and "kvpoll[reports]" in figure.stderr
+    command = processes.python("-c", program, "view", "happy")
+    processes.run(command)
+    figure = processes.run([*command, "--out", "a.png"], status=2)
+    assert "kvpoll[reports]" in figure.stderr
 
 
 def test_a_trace_of_an_instrumented_sglang_shows_the_steps_that_explain_it():

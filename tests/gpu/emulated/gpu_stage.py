@@ -4,7 +4,8 @@ import numpy as np
 import torch
 from support.emulated_cuda.memory import backing
 from support.emulated_cuda.streams import model_running
-from support.endpoint_stage import LIMIT_S, Stage, until
+from support.endpoint_stage import LIMIT_S, Stage
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll, KVPool, Layout
 from kvpoll.runtime.pools.pool import bytes_of, zeros

@@ -9,8 +9,9 @@ import pytest
 from gpu_stage import LAYOUT, hand_over, pool_on
 from support.emulated_cuda.memory import allocation_at, bus_address
 from support.emulated_cuda.streams import GPUS, current_gpu
-from support.endpoint_stage import LIMIT_S, SOON, Stage, until
+from support.endpoint_stage import LIMIT_S, SOON, Stage
 from support.nixl_double import OPTIONS, Library
+from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Settings
 from kvpoll.runtime.pools.plan import Copier

@@ -12,7 +12,8 @@ import pytest
 import torch
 from support.emulated_cuda.memory import backing
 from support.emulated_cuda.streams import GPUS
-from support.transport_stage import LIMIT_S, eventually
+from support.transport_stage import LIMIT_S
+from support.waiting import until
 
 from kvpoll.runtime.transports.cuda_ipc import CudaIpcPeer, CudaIpcTransport
 from kvpoll.runtime.transports.interface import DONE, PENDING, Copies, Progress, Region, Tag, TransportError
@@ -62,7 +63,7 @@ class Pair:
         return self.writer.transport.poll(handle)
 
     def becomes(self, handle: int, wanted: Progress) -> None:
-        eventually(lambda: self.poll(handle) == wanted)
+        until(lambda: self.poll(handle) == wanted)
 
 
 def ranges(*rows: tuple[int, int, int]) -> Copies:
@@ -101,7 +102,7 @@ def test_a_write_is_pending_until_its_event_and_a_launched_copy_goes_on(pair: Pa
     """Aborted is not drained: bytes that were launched land, and only then are the pages free."""
     pair.device.running.clear()
     handle = pair.post()
-    eventually(lambda: pair.device.events == 1)
+    until(lambda: pair.device.events == 1)
     assert pair.poll(handle) == PENDING
     pair.writer.transport.abort(handle)
     assert pair.poll(handle) == Progress("failed", False, "aborted by its user")
@@ -116,19 +117,19 @@ def test_only_what_was_published_is_copied(pair: Pair) -> None:
     assert (pair.poll(bad).drained, "range 1 of the target" in str(pair.poll(bad).reason)) == (True, True)
     pair.owner.transport.accept(ROOM, lambda target, nbytes: bool((target >= NBYTES).all()))
     stray = pair.post()
-    eventually(lambda: pair.poll(stray).state == "failed")
+    until(lambda: pair.poll(stray).state == "failed")
     assert pair.device.events == 0
 
 
 def test_a_revocation_waits_for_the_copy_under_way_and_then_nothing_is_copied(pair: Pair) -> None:
     pair.device.running.clear()
     running = pair.post()
-    eventually(lambda: pair.device.events == 1)
+    until(lambda: pair.device.events == 1)
     assert pair.owner.transport.revoke(OTHER) is True
     revoking = threading.Thread(target=pair.owner.transport.revoke, args=(ROOM,))
     revoking.start()
     assert pair.owner.transport._receiver is not None
-    eventually(lambda: ROOM not in pair.owner.transport._receiver.accepted)
+    until(lambda: ROOM not in pair.owner.transport._receiver.accepted)
     assert revoking.is_alive()
     pair.device.running.set()
     revoking.join(LIMIT_S)
@@ -146,7 +147,7 @@ def test_memory_that_the_owner_cannot_map_fails_the_write_with_the_reason(pair: 
         torch.UntypedStorage, "_new_shared_cuda", lambda index, handle, *rest: open_shared(index, handle + b"?", *rest)
     )
     handle = pair.post()
-    eventually(lambda: pair.poll(handle).drained)
+    until(lambda: pair.poll(handle).drained)
     assert "the peer's memory cannot be mapped" in str(pair.poll(handle).reason)
 
 
@@ -162,7 +163,7 @@ def test_nothing_is_left_open() -> None:
     pair.writer.close()
     pair.owner.close()
     del pair
-    assert eventually(lambda: open_files() <= before)
+    until(lambda: open_files() <= before)
 
 
 def test_memory_that_cannot_be_shared_is_refused(monkeypatch) -> None:

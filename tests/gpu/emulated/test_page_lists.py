@@ -8,7 +8,7 @@ import msgspec
 import numpy as np
 import pytest
 from gpu_stage import pool_on
-from support.endpoint_stage import until
+from support.waiting import until
 
 from kvpoll.runtime import Layout
 from kvpoll.runtime.pools.plan import Copier
