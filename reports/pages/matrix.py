@@ -7,7 +7,6 @@ it is recorded.
 
 from __future__ import annotations
 
-import ast
 import functools
 import gc
 import hashlib
@@ -157,6 +156,7 @@ def perform(task: Task, states: int = STATES) -> dict[str, Any]:
         "broken": {name: each.depth for name, each in explored.broken.items() if name not in dreamt},
         "not_played": dreamt,
         "unjudged": dict(explored.unjudged),
+        "unfired": sorted(explored.unfired),
     }
 
 
@@ -185,7 +185,7 @@ def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
     """
     protocol, path = load(), folder / "matrix.json"
     digests = profile_digests(protocol)
-    matrix: dict[str, Any] = {"code": _code(), "protocol": protocol_digest(), "spec": digests}
+    matrix: dict[str, Any] = {"code": _code(), "spec": digests}
     matrix |= {"seconds": 0, "jobs": jobs, "left": 0, "found": []}
     former = json.loads(path.read_text(encoding="utf-8")) if path.exists() else {}
     if former.get("code") == matrix["code"]:
@@ -206,25 +206,6 @@ def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
             path.write_text(json.dumps(matrix, indent=1) + "\n", encoding="utf-8")
             print(f"\r{count} of {len(todo)}, {seconds} s", end="", file=sys.stderr, flush=True)
     return matrix
-
-
-def protocol_digest(folders: Iterable[Path] = ()) -> str:
-    """A digest of the code of the state machines and the invariants, or of ``folders``.
-
-    Docstrings, imports, comment lines and line wrapping do not change it. ``profile_digests`` covers the tables.
-    """
-    digest = hashlib.sha256()
-    for folder in folders or (Path(statemachine.__file__).parent, Path(spec.__file__).with_name("invariants")):
-        for path in sorted(folder.rglob("*.py")):
-            lines = path.read_text(encoding="utf-8").splitlines()
-            for node in ast.walk(ast.parse("\n".join(lines))):
-                is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
-                if isinstance(node, ast.stmt) and (is_docstring or isinstance(node, ast.Import | ast.ImportFrom)):
-                    for number in range(node.lineno - 1, node.end_lineno or node.lineno):
-                        lines[number] = ""
-            code = "".join(line for line in lines if not line.lstrip().startswith("#"))
-            digest.update("".join(code.split()).encode())
-    return digest.hexdigest()[:12]
 
 
 def _code() -> str:

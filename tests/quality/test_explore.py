@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from support.markers import quick
 
 from kvpoll.sim.explorer.counterexample import write
 from kvpoll.sim.explorer.explore import Explored, Limits, explore
@@ -21,15 +22,11 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput, Source
 
 PROTOCOL = load()
-QUICK = (
-    "one-room-small", "notices", "shared-room-small", "two-rooms-small", "peer-restart-small", "dp-plain-replicas",
-    "drain", "prefill-first", "false-suspicion", "write-unsettled",
-)  # fmt: skip
 BROKEN = (("one-room-small", "before-sglang-24772"), ("shared-room-small", "sglang-0.5.23"))
 BROKEN_GROUP = ("tp-small", "sglang-0.5.23+set-up-overwrites-failed")
 """Both ranks ask the bootstrap server: an order has to say whose request is answered."""
 
-STATES_MAX = {BROKEN_GROUP[0]: 6_000, "stale-resume": 1_500_000}
+STATES_MAX = {BROKEN_GROUP[0]: 6_000}
 
 
 @functools.lru_cache(maxsize=2)
@@ -38,18 +35,7 @@ def explored(name: str, profile: str = "reference") -> Explored:
     return explore(load_scenario(find(name), PROTOCOL), PROTOCOL, PROTOCOL.profile(profile), limits)
 
 
-@pytest.mark.parametrize(
-    "name", [*QUICK, *(pytest.param(name, marks=pytest.mark.slow) for name in ("any-call", "stale-resume"))]
-)
-def test_the_reference_holds_in_every_order(name: str) -> None:
-    found = explored(name)
-    assert not found.stopped and {name: each.text for name, each in found.broken.items()} == {}
-    assert set(found.unfired) <= {"clock_offset"}, "a fault that never strikes"
-    has_no_failure = name == "dp-plain-replicas"
-    assert ("L2" in found.unjudged) == has_no_failure
-    assert found.unjudged.keys() <= {"L2", "S2", "S7", "L3", "L4", "L5", "L6", "L7", "L10", "L11", "R2", "R3"}
-
-
+@pytest.mark.slow
 def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() -> None:
     """Prefill never said so: where decode failed after that, the client waited for ever (L1) for a leg that was over.
 
@@ -147,10 +133,7 @@ probes = 0
     return Verdict(found.states, found.stopped, set(found.broken))
 
 
-@pytest.mark.parametrize(
-    "reduction",
-    [pytest.param(each, marks=[pytest.mark.slow] * (each == "statuses")) for each in sorted(ALL - OF_PROOFS)],
-)
+@pytest.mark.parametrize("reduction", quick(sorted(ALL - OF_PROOFS), "answered", "retired", "silent", "unheeded"))
 def test_a_reduction_leaves_states_out_and_changes_no_verdict(reduction: str) -> None:
     """Running it found an order that no clock allows: the last token before the first."""
     shape = LARGER_WITHOUT[reduction]

@@ -1,4 +1,8 @@
-"""The committed matrix speaks of the protocol as it is."""
+"""The committed matrix describes the protocol as it is.
+
+The whole matrix takes an hour. So a digest checks the tables, and a few cells, computed again, check the code: an edit
+that changes no behaviour leaves their state counts and verdicts as they are.
+"""
 
 from __future__ import annotations
 
@@ -8,33 +12,93 @@ from pathlib import Path
 import pytest
 
 from kvpoll.reports.pages import matrix
-from kvpoll.sim.explorer.explore import Limits, explore
-from kvpoll.sim.inputs.scenario import find, load_scenario
+from kvpoll.reports.pages.matrix import Task
+from kvpoll.sim.campaigns.mutants import MUTANTS, made
+from kvpoll.sim.inputs.scenario import names_available
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 
-COMMITTED = json.loads(Path(matrix.__file__).parent.with_name("matrix.json").read_text(encoding="utf-8"))
+REPORTS = Path(matrix.__file__).parents[1]
+COMMITTED = json.loads((REPORTS / "matrix.json").read_text(encoding="utf-8"))
+RESULTS = {matrix.task_of(each): each for each in COMMITTED["found"]}
+
+QUICK_CELLS = [
+    Task("explored", "one-room-small", "reference"),
+    Task("explored", "shared-room-small", "reference"),
+    Task("explored", "two-rooms-small", "reference"),
+    Task("explored", "dp-plain-replicas", "reference"),
+    Task("explored", "peer-restart-small", "reference"),
+    Task("explored", "drain", "reference"),
+    Task("explored", "notices", "reference"),
+    Task("explored", "write-unsettled", "reference", transport="nixl"),
+    Task("explored", "chunks", "reference", adapter="vllm"),
+    Task("explored", "shared-room-small", "reference", adapter="sglang"),
+    Task("explored", "lost-message", "reference", adapter="sglang"),
+    Task("explored", "one-room-small", "sglang-0.5.23"),
+    Task("explored", "shared-room-small", "sglang-0.5.23"),
+    Task("run", "sglang-24772", "before-sglang-24772"),
+    Task("run", "sglang-26912", "before-sglang-27028"),
+]
+SLOW_CELLS = [
+    Task("explored", "prefill-first", "reference"),
+    Task("explored", "false-suspicion", "reference"),
+    Task("explored", "write-unsettled", "reference"),
+    Task("explored", "next-attempt", "reference"),
+    Task("explored", "tp-small", "reference"),
+    Task("explored", "decode-pipeline", "reference"),
+    Task("explored", "clock-tombstones", "reference"),
+    Task("explored", "any-call", "reference"),
+    Task("explored", "stale-resume", "reference"),
+]
+
+
+def counts_and_verdicts(result):
+    """The parts of a cell that only a change of behaviour changes. Its time and its wording are left out."""
+    compared = {key: result.get(key) for key in ("states", "whole", "broken", "not_played", "judged")}
+    compared["unjudged"] = sorted(result.get("unjudged", ()))
+    return compared
+
+
+@pytest.mark.parametrize(
+    "task",
+    [*QUICK_CELLS, *(pytest.param(task, marks=pytest.mark.slow) for task in SLOW_CELLS)],
+    ids=lambda task: " ".join(filter(None, task)),
+)
+def test_a_cell_has_its_committed_counts_and_verdicts(task):
+    result = matrix.perform(task)
+    remedy = "the behaviour has changed; if that is intended, run make matrix"
+    assert counts_and_verdicts(result) == counts_and_verdicts(RESULTS[task]), remedy
+    if task.how == "explored" and task.profile == "reference" and not task.adapter:
+        assert set(result["unfired"]) <= {"clock_offset"}, "a fault that never strikes"
+
+
+def test_a_change_of_the_code_that_leaves_the_tables_alone_changes_a_cell():
+    task = Task("explored", "dp-plain-replicas", "reference")
+    [mutant] = [each for each in MUTANTS if each.says == "a finished transfer keeps its source pages"]
+    with made(mutant):
+        assert counts_and_verdicts(matrix.perform(task)) != counts_and_verdicts(RESULTS[task])
 
 
 def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> None:
-    protocol = load()
-    assert COMMITTED["spec"] == matrix.profile_digests(protocol), "the tables have changed: run make matrix"
-    assert COMMITTED["protocol"] == matrix.protocol_digest(), "the protocol's code has changed: run make matrix"
+    assert COMMITTED["spec"] == matrix.profile_digests(load()), "the tables have changed: run make matrix"
     assert not COMMITTED["left"]
+    missing = [name for name in names_available("small") if Task("explored", name, "reference") not in RESULTS]
+    assert not missing, "the matrix lacks these scenarios: run make matrix"
     of_reference = [each for each in COMMITTED["found"] if each["profile"] == "reference" and not each["transport"]]
-    assert len(of_reference) > 10 and not any(each["broken"] for each in of_reference)
+    assert not any(each["broken"] for each in of_reference)
     assert not [each for each in COMMITTED["found"] if each.get("not_played")], "every counterexample replays"
-    assert matrix.page(COMMITTED) == Path(matrix.__file__).parent.with_name("matrix.md").read_text(encoding="utf-8")
+    assert matrix.page(COMMITTED) == (REPORTS / "matrix.md").read_text(encoding="utf-8")
 
 
-def test_the_digest_of_the_protocol_follows_its_code_and_not_its_docstrings(tmp_path: Path) -> None:
-    def digest(text: str) -> str:
-        (tmp_path / "sender.py").write_text(text, encoding="utf-8")
-        return matrix.protocol_digest([tmp_path])
-
-    plain = digest("def f(x):\n    return x > 1\n")
-    assert digest('import os\ndef f(x):\n    """Why."""\n    # because\n    return x > 1\n') == plain
-    assert digest("def f(x):\n    return x >= 1\n") != plain
+def test_the_reference_is_explored_to_the_end_and_checked_for_every_invariant_that_applies():
+    may_not_apply = {"L2", "S2", "S7", "L3", "L4", "L5", "L6", "L7", "L10", "L11", "R2", "R3"}
+    names = ["one-room-small", "notices", "shared-room-small", "two-rooms-small", "peer-restart-small", "drain"]
+    names += ["dp-plain-replicas", "prefill-first", "false-suspicion", "write-unsettled", "any-call", "stale-resume"]
+    for name in names:
+        result = RESULTS[Task("explored", name, "reference")]
+        has_no_failure = name == "dp-plain-replicas"
+        assert result["whole"] and result["unjudged"].keys() <= may_not_apply, name
+        assert ("L2" in result["unjudged"]) == has_no_failure, name
 
 
 def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> None:
@@ -53,15 +117,6 @@ def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() 
         assert not having or set(defect.breaks) <= broken, defect.name
 
 
-@pytest.mark.parametrize(("name", "is_whole"), [("shared-room-small", False), ("one-room-small", True)])
-def test_the_monitors_of_today_find_what_the_matrix_says(name: str, is_whole: bool) -> None:
-    """A monitor that has gone blind changes no table."""
-    protocol, label = load(), "sglang-0.5.23"
-    (said,) = [each for each in COMMITTED["found"] if (each["scenario"], each["profile"]) == (name, label)]
-    found = explore(load_scenario(find(name), protocol), protocol, protocol.profile(label), Limits(matrix.STATES))
-    assert said["whole"] == is_whole and set(found.broken) == set(said["broken"])
-
-
 def test_every_scenario_has_a_task_for_each_adapter_and_equal_settings_are_explored_once() -> None:
     todo = matrix.tasks(["late-write", "notices"], ["reference"])
     for adapter in ADAPTERS:
@@ -75,7 +130,7 @@ def test_every_scenario_has_a_task_for_each_adapter_and_equal_settings_are_explo
 
 def test_the_page_shows_each_adapter() -> None:
     todo = [matrix.Task("explored", "one-room-small", "reference", adapter=name) for name in ("", *ADAPTERS)]
-    found = [matrix.perform(task) for task in (*todo, matrix.Task("run", "sglang-24772", "reference", adapter="vllm"))]
+    found = [RESULTS[task] for task in (*todo, matrix.Task("run", "sglang-24772", "reference", adapter="vllm"))]
     page = matrix.page({"spec": {"reference": ""}, "found": found, "seconds": 1, "jobs": 1, "left": 0})
     assert len({each["states"] for each in found[:3]}) == 3
     assert "| | reference | as vLLM | as SGLang |" in page
