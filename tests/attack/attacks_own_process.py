@@ -1,4 +1,4 @@
-"""What an engine's own process and machine do to an endpoint: full disks, signals, closing, and how it is installed."""
+"""What an engine's own process and machine do to an endpoint: full disks, signals and closing."""
 
 import asyncio
 import contextlib
@@ -7,12 +7,9 @@ import os
 import resource
 import signal
 import socket
-import subprocess
-import sys
 import tempfile
 import threading
 import time
-import zipfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -116,23 +113,6 @@ def d09_no_advertise_for_endpoints():
     assert decode.host.plane.endpoint.startswith("tcp://127.0.0.9:")
     stage.connect(stage.control_port(decode), "127.0.0.10")
     request(new_prefill(**both), decode, 1)
-
-
-def d10_wheel_without_symlinks():
-    """A checkout in which git wrote symbolic links as files built a wheel with 61 of 306 files, and no error."""
-
-    def built(links):
-        clone, house = Path(tempfile.mkdtemp()), Path(__file__).resolve().parents[2]
-        subprocess.run(["git", "clone", "-qc", f"core.symlinks={links}", house, clone], check=True)
-        assert (clone / "src/kvpoll/runtime").is_symlink() == links
-        subprocess.run(
-            [sys.executable, "-m", "pip", "wheel", "-q", "--no-deps", "--no-build-isolation", "-w", clone, clone],
-            check=True,
-        )
-        return set(zipfile.ZipFile(next(clone.glob("*.whl"))).namelist())
-
-    whole, without = built(True), built(False)
-    assert "kvpoll/runtime/api/endpoint.py" in whole and without == whole, f"{len(without)} of {len(whole)} files"
 
 
 def d13_close_races_with_admit():

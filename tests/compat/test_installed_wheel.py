@@ -3,57 +3,32 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
-import subprocess
 import sys
 import sysconfig
 from pathlib import Path
 
 import pytest
 from snapshot import ATTRIBUTES
+from support import processes
+from support.wheel import wheel
 
 CHECKOUT = Path(__file__).resolve().parents[2]
-SOURCES = (
-    "pyproject.toml",
-    "setup.py",
-    "README.md",
-    "LICENSE",
-    "src",
-    "spec",
-    "statemachine",
-    "sim",
-    "runtime",
-    "reports",
-)
 
 
 def run(*words: str | Path, cwd: Path, status: int = 0) -> str:
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    done = subprocess.run(words, cwd=cwd, env=environment, capture_output=True, text=True, timeout=600)
-    assert done.returncode == status, done.stdout + done.stderr
-    return done.stdout
+    return processes.run(words, cwd=cwd, status=status, variables={"PYTHONPATH": None}, limit_s=600).stdout
 
 
 @pytest.fixture(scope="module")
 def venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
     tmp_path = tmp_path_factory.mktemp("installed")
-    source, venv = tmp_path / "source", tmp_path / "venv"
-    generated = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
-    source.mkdir()
-    for path in (CHECKOUT / name for name in SOURCES):
-        if path.is_dir():
-            shutil.copytree(path, source / path.name, symlinks=True, ignore=generated)
-        else:
-            shutil.copy(path, source)
-    pip, offline = (sys.executable, "-m", "pip", "--disable-pip-version-check"), ("--no-deps", "--no-index")
-    run(*pip, "wheel", *offline, "--no-build-isolation", source, cwd=tmp_path)
-    shutil.rmtree(source)
-
+    venv = tmp_path / "venv"
     run(sys.executable, "-m", "venv", "--without-pip", venv, cwd=tmp_path)
     python = venv / "bin" / "python"
-    run(*pip, "--python", python, "install", *offline, "--no-compile", *tmp_path.glob("kvpoll-*.whl"), cwd=tmp_path)
+    pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", python)
+    run(*pip, "install", "--no-deps", "--no-index", "--no-compile", wheel(), cwd=tmp_path)
     # Dependencies come from this environment. Its own .pth files are not processed, so the checkout stays invisible.
     [packages] = venv.glob("lib/*/site-packages")
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"), encoding="utf-8")

@@ -1,9 +1,9 @@
 """Installs the wheel into conda-forge's Pythons, which are built against an old C library, and uses it there.
 
-    python tests/pythons/check_pythons.py [--keep DIR] [VERSION ...]
+    PYTHONPATH=tests python tests/pythons/check_pythons.py [--keep DIR] [VERSION ...]
 
-Needs only the standard library, a C compiler, and micromamba, mamba or conda. The oldest supported Python builds the
-one wheel that all versions install.
+Needs setuptools, a C compiler, and micromamba, mamba or conda. All versions install the same wheel, which this Python
+builds for the stable ABI.
 """
 
 from __future__ import annotations
@@ -19,20 +19,10 @@ import time
 from pathlib import Path
 from typing import Any
 
+from support.wheel import wheel as built_wheel
+
 VERSIONS = ("3.11", "3.12", "3.13", "3.14")
 ROOT = Path(__file__).resolve().parents[2]
-SOURCES = (
-    "pyproject.toml",
-    "setup.py",
-    "README.md",
-    "LICENSE",
-    "spec",
-    "statemachine",
-    "sim",
-    "runtime",
-    "reports",
-    "src",
-)
 SCENARIO = "decode-aborts"
 TOY_ENGINE = f"{ROOT}/tests/integration/toy_recovery.py:LeaksInOneStep"
 SEALED = 7
@@ -74,21 +64,6 @@ def create(conda: str, version: str, folder: Path) -> Path:
     return python
 
 
-def build(python: Path, folder: Path) -> Path:
-    """Build the wheel from a copy of the checkout, so that no earlier build gets into it."""
-    copy = folder / "checkout"
-    copy.mkdir()
-    for name in SOURCES:
-        if (ROOT / name).is_dir():
-            leave = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
-            shutil.copytree(ROOT / name, copy / name, symlinks=True, ignore=leave)
-        else:
-            shutil.copy(ROOT / name, copy)
-    run(python, "-m", "pip", "wheel", "-q", "--no-deps", "--wheel-dir", folder, copy, cwd=folder)
-    [wheel] = folder.glob("kvpoll-*.whl")
-    return wheel
-
-
 def check(python: Path, wheel: Path, folder: Path) -> None:
     """Install the wheel and use it. Raises Failed."""
     pip, kvpoll = (python, "-m", "pip", "-q"), python.with_name("kvpoll")
@@ -127,10 +102,7 @@ def main() -> int:
         folder = Path(name)
         environments = (arguments.keep or folder).resolve()
         environments.mkdir(parents=True, exist_ok=True)
-        try:
-            wheel = build(create(conda, VERSIONS[0], environments), folder)
-        except Failed as error:
-            sys.exit(f"the wheel cannot be built: {error}")
+        wheel = built_wheel()
         for version in arguments.versions:
             began_s = time.monotonic()
             try:

@@ -1,4 +1,4 @@
-"""The repository's own conventions that no linter checks: size limits, names, links, and what the wheel contains.
+"""The repository's own conventions that no linter checks: size limits, names and links.
 
 Each rule is a function that returns a list of complaints. It is applied to the repository, which must give none, and to a
 bad example, which must give the expected one.
@@ -9,16 +9,11 @@ from __future__ import annotations
 import ast
 import functools
 import re
-import shutil
-import subprocess
-import sys
-import zipfile
 from collections.abc import Callable, Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path, PurePosixPath
 from urllib.parse import unquote
 
-import grimp
 import pytest
 
 from kvpoll.sim.simulator.collector import collecting_rarely
@@ -40,9 +35,18 @@ def python_files(*folders: str) -> list[PurePosixPath]:
 
 
 @functools.cache
-def nodes(text: str) -> list[ast.AST]:
-    """Every node of a file, the module first. Several rules look at every file."""
-    return list(ast.walk(ast.parse(text)))
+def statements(text: str) -> list[ast.AST]:
+    """A file's module and all of its statements. Several rules look at every file, and few need its expressions."""
+    found: list[ast.AST] = [ast.parse(text)]
+    for node in found:
+        for block in ("body", "orelse", "handlers", "finalbody", "cases"):
+            found += getattr(node, block, ())
+    return found
+
+
+def nodes(text: str) -> Iterator[ast.AST]:
+    """Every node of a file."""
+    return ast.walk(statements(text)[0])
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -50,7 +54,7 @@ def _forget_nodes() -> Iterator[None]:
     """The garbage collector would look through a million nodes, here and in every later test."""
     with collecting_rarely():
         yield
-        nodes.cache_clear()
+        statements.cache_clear()
 
 
 SOURCES = python_files(*PACKAGES, "src/kvpoll")
@@ -70,7 +74,9 @@ def module_of(path: PurePosixPath) -> str:
 def imports(path: PurePosixPath, text: str) -> Iterator[tuple[int, str]]:
     """(line, dotted name) of everything a file imports; relative and importlib imports are spelled out."""
     package = module_of(path) if path.name == "__init__.py" else module_of(path).rpartition(".")[0]
-    for node in nodes(text):
+    imports_by_call = "import_module" in text or "__import__" in text
+    searched = nodes(text) if imports_by_call else statements(text)
+    for node in searched:
         match node:
             case ast.Import(names=names):
                 yield from ((node.lineno, name.name) for name in names)
@@ -99,7 +105,7 @@ def call_name(node: ast.Call) -> str:
 def long_functions(path: PurePosixPath, text: str) -> list[str]:
     """Functions longer than a screen, by name, with their length."""
     complaints = []
-    for node in nodes(text):
+    for node in statements(text):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
             if lines > FUNCTION_LINES_MAX:
@@ -159,9 +165,9 @@ def checks_something(node: ast.AST) -> bool:
 
 def toothless_tests(path: PurePosixPath, text: str) -> list[str]:
     """Test files and tests that assert nothing, themselves or through a function of the same file."""
-    if not checks_something(nodes(text)[0]):
+    if not checks_something(statements(text)[0]):
         return [f"{path}: asserts nothing"]
-    functions = [node for node in nodes(text) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    functions = [node for node in statements(text) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
     checkers = {function.name for function in functions if checks_something(function)}
     return [
         f"{path}:{function.lineno}: {function.name} asserts nothing"
@@ -365,80 +371,3 @@ def test_a_broken_link_is_named(tmp_path: Path) -> None:
     page.write_text(bad, encoding="utf-8")
     gone = ["gone.md#x", "gone.png", "gone.txt", "../gone.svg"]
     assert broken_links(tmp_path, page) == [f"docs/page.md: links to {x}, which does not exist" for x in gone]
-
-
-# --- the wheel ------------------------------------------------------------------------------------
-
-
-BUILD = """
-import sys, tarfile
-from os import chdir
-from setuptools import build_meta
-_, out, by = sys.argv
-if by == "sdist":
-    with tarfile.open(f"{out}/{build_meta.build_sdist(out)}") as archive:
-        archive.extractall(out)
-        chdir(f"{out}/{archive.getnames()[0]}")
-build_meta.build_wheel(out)
-"""
-
-
-@pytest.fixture(scope="module")
-def wheel_names(tmp_path_factory: pytest.TempPathFactory) -> set[str]:
-    """Files of a wheel."""
-    return built(tmp_path_factory, "wheel", has_links=True)
-
-
-def built(tmp_path_factory: pytest.TempPathFactory, by: str, has_links: bool) -> set[str]:
-    """Files of a wheel built from a copy: building in place leaves build/, whose old files hide new gaps.
-
-    by: "wheel", or "sdist" for one that is built from a source distribution. has_links: whether git could make symbolic
-    links there; else it has written where they lead to.
-    """
-    copy, out = tmp_path_factory.mktemp("checkout") / "kvpoll", tmp_path_factory.mktemp("wheel")
-    copy.mkdir()
-    for name in ("pyproject.toml", "setup.py", "README.md", "LICENSE"):
-        shutil.copy(ROOT / name, copy)
-    leave = shutil.ignore_patterns("__pycache__", "*.egg-info", "*.so")
-    for folder in (*PACKAGES, "src"):
-        shutil.copytree(ROOT / folder, copy / folder, symlinks=True, ignore=leave)
-    for package in PACKAGES if not has_links else ():
-        link = copy / "src" / "kvpoll" / package
-        link.unlink()
-        link.write_text(f"../../{package}", encoding="utf-8")
-    command = [sys.executable, "-P", "-c", BUILD, str(out), by]
-    told = subprocess.run(command, cwd=copy, capture_output=True, text=True, check=False)
-    assert told.returncode == 0, told.stdout + told.stderr
-    [wheel] = out.glob("kvpoll-*.whl")
-    return set(zipfile.ZipFile(wheel).namelist())
-
-
-def packaged(path: Path) -> str:
-    """Where a file of the repository lies in the wheel."""
-    inside = path.relative_to(ROOT)
-    return (inside.relative_to("src") if inside.parts[0] == "src" else Path("kvpoll") / inside).as_posix()
-
-
-def test_the_wheel_holds_every_module_and_data_file_but_the_doc_tools(wheel_names: set[str]) -> None:
-    """setuptools must follow the package links, and every folder with code needs an __init__.py."""
-    tools = {"kvpoll.commands.picture", "kvpoll.commands.reference", "kvpoll.reports.viewer.screenshot"}
-    tools |= {f"kvpoll.reports.pages.{name}" for name in ("day", "defect_pages", "engines", "race_list")}
-    absent = {packaged(ROOT / path) for path in SOURCES} - wheel_names
-    assert absent == {name.replace(".", "/") + ".py" for name in tools}
-    graph = grimp.build_graph("kvpoll", cache_dir=None)
-    assert {user for name in tools for user in graph.find_modules_that_directly_import(name)} <= tools
-    assert "kvpoll/statemachine/__init__.py" in wheel_names
-    assert "kvpoll/py.typed" in wheel_names
-    suffixes = {".toml", ".tla", ".cfg"}
-    data = {packaged(path) for name in ("spec", "sim") for path in (ROOT / name).rglob("*") if path.suffix in suffixes}
-    assert data - wheel_names == set()
-    assert {name for name in wheel_names if not name.startswith(("kvpoll/", "kvpoll-"))} == set()
-    assert any(name.endswith("/licenses/LICENSE") for name in wheel_names)
-
-
-@pytest.mark.slow
-def test_a_source_distribution_of_a_checkout_without_symbolic_links_builds_the_same_wheel(
-    wheel_names: set[str], tmp_path_factory: pytest.TempPathFactory
-) -> None:
-    """It had 37 of 282 files, and nobody was told."""
-    assert built(tmp_path_factory, "sdist", has_links=False) == wheel_names
