@@ -15,10 +15,10 @@ from unittest import mock
 
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available, parse_scenario
 from kvpoll.sim.schedulers.router import Router
-from kvpoll.sim.simulator.run import Outcome, Run
+from kvpoll.sim.simulator.run import Enough, Outcome, Run
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import Source
-from kvpoll.spec.trace import Violated
+from kvpoll.spec.trace import Stream, Violated
 from kvpoll.statemachine.agreement import FAILED
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.prefill.sender import Sender
@@ -637,6 +637,17 @@ def run(name: str) -> Outcome:
 
 
 def caught_by(mutant: Mutant) -> Violated | None:
-    """The violation of the mutant's invariant, or None if the mutant survives."""
-    with made(mutant):
-        return run.__wrapped__(mutant.scenario).violations.get(mutant.invariant)
+    """The first violation of the mutant's invariant, at which the run ends, or None if the mutant survives."""
+
+    def stop_at_violation(violated: Violated) -> None:
+        if violated.invariant == mutant.invariant:
+            found.append(violated)
+            raise Enough
+
+    def listen(stream: Stream) -> None:
+        stream.subscribe(Violated, stop_at_violation)
+
+    found: list[Violated] = []
+    with made(mutant), contextlib.suppress(Enough):
+        Run(load(), scenario(mutant.scenario), load().profile("reference"), listen=listen)()
+    return found[0] if found else None

@@ -1,7 +1,7 @@
 """Pins a release: its own code writes the files and the interface snapshot that later versions are tested against.
 
     mkdir /tmp/release && git archive COMMIT | tar -x -C /tmp/release
-    PYTHONPATH=/tmp/release/src .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
+    PYTHONPATH=/tmp/release/src:tests .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
 
 Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that the examples
 of the README and of docs/library.md do not use. Likewise, put files of known findings and corpora into COMMIT/files,

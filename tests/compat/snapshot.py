@@ -16,17 +16,17 @@ import io
 import json
 import pkgutil
 import re
-import signal
-import subprocess
-import sys
 import tomllib
 from collections.abc import Iterator
 from importlib import import_module
+from importlib.machinery import SourceFileLoader
 from pathlib import Path
+from types import CodeType
 from typing import Any, is_typeddict
 from unittest import mock
 
 import requests
+from support import processes
 
 import kvpoll
 from kvpoll.cli import main
@@ -250,12 +250,8 @@ def json_keys() -> Json:
     for name, line in COMMANDS.items():
         status, printed = run_json(*line.split())
         found[name] = {"keys": sorted(set(_paths(printed)))} | ({} if name == "doctor" else {"status": status})
-    command = [sys.executable, "-P", "-m", "kvpoll", "serve", "--port", "0", "--json"]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as server:
-        try:
-            found["serve"] = {"keys": sorted(_paths(json.loads(server.stdout.readline())))}
-        finally:
-            server.send_signal(signal.SIGTERM)
+    with processes.Process(processes.kvpoll("serve", "--port", 0, "--json")) as server:
+        found["serve"] = {"keys": sorted(_paths(json.loads(server.read_line())))}
     return found
 
 
@@ -340,9 +336,15 @@ def failure_causes() -> list[str]:
 def _strings() -> set[str]:
     """Every string literal in the package."""
     folders = [Path(kvpoll.__path__[0], each.name) for each in pkgutil.iter_modules(kvpoll.__path__) if each.ispkg]
-    trees = (ast.parse(path.read_bytes()) for folder in folders for path in folder.rglob("*.py"))
-    constants = (node.value for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant))
-    return {value for value in constants if isinstance(value, str)}
+    paths = [path for folder in folders for path in folder.rglob("*.py")]
+    # Python has cached the compiled modules, which are much quicker to read than their source is to parse.
+    constants = [SourceFileLoader(path.stem, str(path)).get_code(path.stem) for path in paths]
+    for constant in constants:
+        if isinstance(constant, CodeType):
+            constants += constant.co_consts
+        elif isinstance(constant, tuple | frozenset):
+            constants += constant
+    return {constant for constant in constants if isinstance(constant, str)}
 
 
 # --- running endpoints and the bootstrap server ---------------------------------------------------

@@ -5,8 +5,6 @@ import json
 import shlex
 import shutil
 import sqlite3
-import subprocess
-import sys
 import tomllib
 import urllib.request
 from http.client import HTTPConnection
@@ -15,6 +13,8 @@ from pathlib import Path
 
 import pytest
 from snapshot import run_json
+from support import processes
+from support.waiting import until
 
 import kvpoll
 from kvpoll import sim
@@ -227,43 +227,29 @@ def test_what_needed_the_hand_written_models_names_its_replacement(line, replace
 
 
 def test_serve_enforces_the_limits_of_its_flags():
-    line = [
-        sys.executable,
-        "-P",
-        "-m",
-        "kvpoll",
-        "serve",
-        "--port",
-        "0",
-        "--json",
-        "--max-query-rooms",
-        "2",
-        "--max-body-bytes",
-        "99",
-    ]
-    with subprocess.Popen(line, stdout=subprocess.PIPE) as server:
-        try:
-            connection, statuses = HTTPConnection("127.0.0.1", json.loads(server.stdout.readline())["port"]), []
-            for rooms in ([1, 2], [1, 2, 3], [10**17] * 9):
-                connection.request("POST", "/query_dp_ranks", json.dumps({"bootstrap_rooms": rooms}))
-                answer = connection.getresponse()
-                statuses.append((answer.status, b"99 bytes" in answer.read()))
-        finally:
-            server.terminate()
+    command = processes.kvpoll("serve", "--port", 0, "--json", "--max-query-rooms", 2, "--max-body-bytes", 99)
+    statuses = []
+    with processes.Process(command, forked=True) as server:
+        connection = HTTPConnection("127.0.0.1", json.loads(server.read_line())["port"])
+        for rooms in ([1, 2], [1, 2, 3], [10**17] * 9):
+            connection.request("POST", "/query_dp_ranks", json.dumps({"bootstrap_rooms": rooms}))
+            answer = connection.getresponse()
+            statuses.append((answer.status, b"99 bytes" in answer.read()))
     assert statuses == [(200, False), (413, False), (413, True)]
 
 
 @pytest.mark.slow
 def test_up_with_the_released_flags_serves_metrics_and_draws_its_table():
     line = "up --prefill 1 --decode 1 --tp-decode 2 --requests 6 --rate 3 --kill decode0 --at 1 --no-restart --metrics 0 --picture up.svg --json"
-    with subprocess.Popen(
-        [sys.executable, "-P", "-m", "kvpoll", *line.split()], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    ) as up:
-        url, metrics = up.stderr.readline().split()[-1], ""
-        while "sglang:num_decode_transfer_queue_reqs" not in metrics:
-            with pytest.raises(subprocess.TimeoutExpired):
-                up.wait(0.2)
-            metrics = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url).read().decode()
-        printed = json.loads(up.communicate(timeout=300)[0])
+    with processes.Process(processes.kvpoll(*line.split())) as up:
+        until(lambda: "\n" in up.stderr, up.describe)
+        url = up.stderr.splitlines()[0].split()[-1]
+
+        def metrics_with_queues():
+            text = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url).read().decode()
+            return text if "sglang:num_decode_transfer_queue_reqs" in text else None
+
+        metrics = until(metrics_with_queues, up.describe, limit_s=120)
+        printed = json.loads(up.finish(status=None, limit_s=300).stdout)
     assert 'kvpoll_process_up{node="D0/tp1"}' in metrics and "down" in Path("up.svg").read_text()
     assert (printed["verdict"], printed["requests"], printed["faults"][0]["for_s"]) == ("holds", 8, None)

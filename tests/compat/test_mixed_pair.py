@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import json
-import os
-import subprocess
-import sys
 from contextlib import ExitStack
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 from release_source import unpacked
+from support import processes
 
 import kvpoll
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, Settings
@@ -58,28 +56,24 @@ def test_requests_succeed_and_fail_alike_on_both_sides(released: Path, old: str,
         pytest.skip("needs NIXL and Mooncake: make engines")
     message, protocol = loss.removeprefix("until "), load()
     transport, _, mapped = transport.partition(" ")
-    environment = os.environ | ({"UCX_TLS": "tcp,sm"} if mapped else {})  # where two of today would read
+    environment = {"UCX_TLS": "tcp,sm"} if mapped else {}  # where two of today would read
     with ExitStack() as stack:
         server = stack.enter_context(BootstrapServer(protocol, protocol.profile("reference"), port=0))
         ranks = {}
         for role in ROLES:
-            command = [sys.executable, "-P", RANK, role, server.address, transport]
-            ranks[role] = rank = subprocess.Popen(
-                [*command, loss if RECEIVERS.get(message) == role else "none"],
-                text=True,
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                env=environment | ({"PYTHONPATH": str(released)} if role == old else {}),
-            )
-            stack.enter_context(rank)
-            stack.callback(rank.kill)
+            own_loss = loss if RECEIVERS.get(message) == role else "none"
+            command = processes.python(RANK, role, server.address, transport, own_loss)
+            variables = environment | ({"PYTHONPATH": released} if role == old else {})
+            # UCX reads its variables when it is loaded, so only kvpoll's own transports can start in a fork.
+            is_forked = role != old and transport in ("tcp", "shm")
+            ranks[role] = stack.enter_context(processes.Process(command, variables=variables, forked=is_forked))
         for role, rank in ranks.items():
-            assert json.loads(rank.stdout.readline()).startswith(str(released)) == (role == old)
+            assert json.loads(rank.read_line()).startswith(str(released)) == (role == old)
 
         for number, (poll, failure) in enumerate([("Success", None), ("Failed", "prefill_abort"), ("Success", None)]):
             for rank in ranks.values():
-                print(file=rank.stdin, flush=True)
-            found = {role: json.loads(rank.stdout.readline()) for role, rank in ranks.items()}
+                rank.write_line()
+            found = {role: json.loads(rank.read_line()) for role, rank in ranks.items()}
             for each in found.values():
                 assert (each["poll"], each["failure"], each["is_free"], each["defects"]) == (poll, failure, True, [])
             assert found["decode"]["seconds"] < 10, "a loss is repaired by a heartbeat, not by a timeout"
@@ -95,20 +89,11 @@ def test_a_refusal_by_an_older_prefill_names_both_releases(released: Path, versi
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
         DecodeEndpoint(Settings(layout)) as decode,
     ):
-        command = [sys.executable, "-P", RANK, "prefill", server.address, "shm", "none"]
-        with subprocess.Popen(
-            command,
-            text=True,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env=os.environ | {"PYTHONPATH": str(released)},
-        ) as prefill:
-            try:
-                print(file=prefill.stdin, flush=True)
-                transfer = decode.admit(7, server.address)
-                transfer.wait(KVPoll.WaitingForInput, timeout_s=30)
-                transfer.publish([1, 2])
-                assert transfer.wait(timeout_s=30) == KVPoll.Failed
-            finally:
-                prefill.kill()
+        command = processes.python(RANK, "prefill", server.address, "shm", "none")
+        with processes.Process(command, variables={"PYTHONPATH": released}) as prefill:
+            prefill.write_line()
+            transfer = decode.admit(7, server.address)
+            transfer.wait(KVPoll.WaitingForInput, timeout_s=30)
+            transfer.publish([1, 2])
+            assert transfer.wait(timeout_s=30) == KVPoll.Failed
         assert transfer.failure.endswith(f"(prefill runs kvpoll {version}, decode {kvpoll.__version__})")

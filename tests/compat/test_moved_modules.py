@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import pickle
-import subprocess
-import sys
 from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll.moved import MODULES
 
@@ -59,7 +58,7 @@ from kvpoll.commands.staging import *
 print(kvpoll.runtime.cluster.child.Child.__module__, config.__name__, prepare.__module__, plan_of.__module__)
 print(Staging is staging.Staging, incident.Result.__module__)
 """
-    done = subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True)
+    done = processes.run(processes.python("-c", program))
     expected = "staging.cluster.child staging.cluster.config sim.campaigns.plan commands.plan True staging.incident"
     assert (done.stdout.replace("kvpoll.", "").split(), done.stderr) == (expected.split(), "")
 
@@ -68,7 +67,7 @@ print(Staging is staging.Staging, incident.Result.__module__)
     "old", ["runtime.cluster.child", "engines.servers.server", "commands.incident", "commands.staging"]
 )
 def test_python_m_runs_an_old_path(old: str) -> None:
-    done = subprocess.run([sys.executable, "-P", "-m", f"kvpoll.{old}"], capture_output=True, text=True)
+    done = processes.run(processes.python("-m", f"kvpoll.{old}"), forked=True)
     assert (done.returncode, done.stderr) == (0, "")
 
 

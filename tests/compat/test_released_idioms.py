@@ -1,13 +1,11 @@
 """What each release's manual told a program to do still works, also when the request fails."""
 
 import json
-import os
-import subprocess
-import sys
 
 import idioms
 import pytest
 from release_source import unpacked
+from support import processes
 
 from kvpoll.runtime.api.callbacks import warn_of_changed_callback
 from kvpoll.spec.source import BadInput
@@ -46,7 +44,7 @@ def test_an_unknown_release_in_the_variable_is_refused(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", DOCUMENTED)
 def test_the_idioms_were_right_in_their_own_release(commit, tmp_path):
-    environment = os.environ | {"PYTHONPATH": str(unpacked(commit, tmp_path) / "src")}
-    command = [sys.executable, idioms.__file__, "blocking", "awaiting", DOCUMENTED[commit]]
-    found = json.loads(subprocess.check_output(command, env=environment, timeout=300))
+    release = {"PYTHONPATH": unpacked(commit, tmp_path) / "src"}
+    command = processes.python(idioms.__file__, "blocking", "awaiting", DOCUMENTED[commit])
+    found = json.loads(processes.run(command, variables=release, limit_s=300).stdout)
     assert {count for counts in found.values() for count in counts.values()} == {1}, found

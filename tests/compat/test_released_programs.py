@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from snapshot import run_json
+from support import processes
 
 from kvpoll.runtime import BootstrapServer
 from kvpoll.spec.protocol import load
@@ -78,11 +77,7 @@ HOOKS = {
 
 
 def python(*words: str | Path, cwd: Path, **environment: str) -> str:
-    done = subprocess.run(
-        [sys.executable, *words], cwd=cwd, env=os.environ | environment, capture_output=True, text=True, timeout=600
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout
+    return processes.run(processes.python(*words), cwd=cwd, variables=environment, limit_s=600, forked=True).stdout
 
 
 @pytest.mark.parametrize(

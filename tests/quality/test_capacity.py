@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
+from support.markers import quick
 
 from kvpoll.sim.inputs.scenario import parse_scenario
 from kvpoll.sim.inputs.workload import Arrival
@@ -47,7 +48,7 @@ def bursts(rng: random.Random, longest: int) -> list[Arrival]:
     return found
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", quick(range(20), *range(8)))
 def test_what_fits_is_served(seed: int) -> None:
     rng, protocol = random.Random(seed), load()
     scenario = parse_scenario(Source("drawn.toml", cluster(rng)), protocol, "drawn")

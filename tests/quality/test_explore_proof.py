@@ -6,6 +6,7 @@ import functools
 import math
 
 import pytest
+from support.markers import quick
 from unreduced import PROTOCOL, compared, scenario_of
 
 from kvpoll.sim.campaigns.mutants import MUTANTS, made
@@ -39,6 +40,7 @@ def test_both_searches_visit_the_same_graph(cluster: str) -> None:
     assert (deep.unjudged, deep.unfired) == (broad.unjudged, broad.unfired)
 
 
+@pytest.mark.slow
 def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.MonkeyPatch) -> None:
     fast = proof("a pair", ALL - OF_PROOFS)
     monkeypatch.setattr(native, "compiled", None)
@@ -48,7 +50,7 @@ def test_without_a_compiler_the_same_graph_is_visited(monkeypatch: pytest.Monkey
     assert (plain.states, plain.edges, plain.holds) == (fast.states, fast.edges, True)
 
 
-@pytest.mark.parametrize("reduction", sorted(OF_PROOFS))
+@pytest.mark.parametrize("reduction", quick(sorted(OF_PROOFS), "causes"))
 def test_a_reduction_of_proofs_leaves_states_out(reduction: str) -> None:
     cluster = "a stage aborts" if reduction == "relays" else "a pair"
     reduced, whole = proof(cluster), explored(cluster, DEEP, ALL - {reduction})
@@ -56,6 +58,7 @@ def test_a_reduction_of_proofs_leaves_states_out(reduction: str) -> None:
     assert reduced.marks == whole.marks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("says", ["messages do not say why", "a failed write keeps its aux row for ever"])
 def test_a_proof_fails_for_a_mutant_wherever_the_plain_search_does(says: str) -> None:
     with made(next(each for each in MUTANTS if each.says == says)):
@@ -86,7 +89,7 @@ def test_a_proof_stops_at_its_limits_and_when_it_is_asked_to() -> None:
     assert found.stopped == "interrupted" and "did not end" in found.unjudged["L1"]
 
 
-@pytest.mark.parametrize("cause", sorted(INTERCHANGEABLE))
+@pytest.mark.parametrize("cause", quick(sorted(INTERCHANGEABLE), "client_left"))
 def test_no_decision_tells_the_causes_apart_that_proofs_merge(cause: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Whichever of them stands for all, the same graph is visited."""
     merged = proof("a pair")

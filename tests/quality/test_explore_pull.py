@@ -3,6 +3,7 @@
 import tomllib
 
 import pytest
+from support.markers import quick
 
 from kvpoll import sim
 from kvpoll.sim.inputs.scenario import find
@@ -22,11 +23,12 @@ def with_faults(**budget):
     return tomllib.loads(find("pull-faults").read_text(encoding="utf-8")) | {"faults": {"total": 1, **budget}}
 
 
-@pytest.mark.parametrize("name", sim.names_available("pull"))
+@pytest.mark.parametrize("name", quick(sim.names_available("pull"), "pull-lease"))
 def test_the_reference_decisions_hold_in_every_interleaving(name, tmp_path):
     assert broken(name, tmp_path, profile="reference", values=PULL) == set()
 
 
+@pytest.mark.slow
 def test_vllm_reads_recycled_blocks_after_three_lost_heartbeats(tmp_path):
     assert broken("pull-lease", tmp_path) == {"S1", "S5"}
 

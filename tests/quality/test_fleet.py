@@ -1,6 +1,7 @@
 """Deep queues in the simulator: its index changes no run, slices harm none, and a fleet holds."""
 
 import pytest
+from support.markers import quick
 
 from kvpoll import sim
 from kvpoll.sim.schedulers import deep_queues
@@ -8,7 +9,7 @@ from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.statemachine.ranks import timers
 
 SHAPES = [({}, {}), ({"tp": 2}, {"tp": 2}), ({"tp": 2, "pp": 2}, {}), ({"dp": 2, "pp": 2}, {"pp": 2})]
-CASES = pytest.mark.parametrize(("seed", "adapter"), [(seed, each) for seed in range(4) for each in ("sglang", "vllm")])
+CASES = [(seed, adapter) for seed in range(len(SHAPES)) for adapter in ("sglang", "vllm")]
 
 
 def overloaded(seed, adapter, **options):
@@ -22,7 +23,7 @@ def overloaded(seed, adapter, **options):
 
 
 @pytest.mark.slow
-@CASES
+@pytest.mark.parametrize(("seed", "adapter"), CASES)
 def test_the_index_of_deep_queues_changes_no_event(monkeypatch, seed, adapter):
     plain, indexed, used = [], [], []
     with monkeypatch.context() as patch:
@@ -35,7 +36,7 @@ def test_the_index_of_deep_queues_changes_no_event(monkeypatch, seed, adapter):
     assert used and next((pair for pair in zip(plain, indexed, strict=True) if pair[0] != pair[1]), None) is None
 
 
-@CASES
+@pytest.mark.parametrize(("seed", "adapter"), quick(CASES, (0, "vllm"), (1, "sglang"), (3, "sglang")))
 def test_other_events_may_come_between_the_slices_of_a_mass_event(monkeypatch, seed, adapter):
     next_slice, postponed = timers.Timers._next_slice, []
     monkeypatch.setattr(timers, "SLICE", 1)

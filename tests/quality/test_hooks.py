@@ -5,11 +5,10 @@ import inspect
 import json
 import re
 import shlex
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll import sim
 from kvpoll.cli import main
@@ -99,8 +98,8 @@ def test_pytest_runs_each_expectation_with_the_hooks_that_it_lists():
     Path("pytest.ini").write_text(f"[pytest]\nkvpoll_scenarios = *.toml\nkvpoll_hooks = {CODE}\n", encoding="utf-8")
     for name in ("mooncake-4228.toml", "trtllm-18819.toml"):
         Path(name).write_bytes((EXAMPLES / name).read_bytes())
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "kvpoll.testing.plugin"]
-    printed = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False).stdout
+    command = processes.python("-m", "pytest", "-q", "-p", "kvpoll.testing.plugin")
+    printed = processes.run(command, status=1, forked=True).stdout
     assert "1 failed, 3 passed" in printed and re.search("needs the Python class TrustsAuxRow.*kvpoll_hooks", printed)
 
 

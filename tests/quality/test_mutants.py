@@ -18,7 +18,13 @@ def table() -> Iterator[list[str]]:
     print("", *lines, sep="\n")
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=[f"{mutant.invariant}: {mutant.says}" for mutant in MUTANTS])
+def as_case(mutant: Mutant):
+    """One mutant needs thousands of requests. Its invariant has a second mutant, which is quick."""
+    is_slow = mutant.says == "aborted rooms keep their quota"
+    return pytest.param(mutant, id=f"{mutant.invariant}: {mutant.says}", marks=[pytest.mark.slow] if is_slow else [])
+
+
+@pytest.mark.parametrize("mutant", [as_case(mutant) for mutant in MUTANTS])
 def test_a_mutant_is_caught(mutant: Mutant, table: list[str]) -> None:
     sound = run(mutant.scenario)
     assert (sound.violations, sound.unfired) == ({}, [])

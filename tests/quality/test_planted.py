@@ -115,7 +115,14 @@ def missed(invariant, hooks, setting, adapter, seeds):
     return [run.seed for run in runs if invariant not in run.violations or run.violations[invariant].pair[0] != ROOM]
 
 
-@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 20), marks=pytest.mark.slow)], ids=["first", "more"])
+SEEDS = [
+    pytest.param(range(1), id="first"),
+    pytest.param(range(1, 4), id="more", marks=pytest.mark.slow),
+    pytest.param(range(4, 20), id="many", marks=[pytest.mark.slow, pytest.mark.long]),
+]
+
+
+@pytest.mark.parametrize("seeds", SEEDS)
 @pytest.mark.parametrize("adapter", ADAPTERS)
 @pytest.mark.parametrize("setting", SETTINGS)
 def test_each_planted_bug_is_reported_on_every_seed(setting, adapter, seeds):

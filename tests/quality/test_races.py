@@ -9,24 +9,25 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import os
 import random
-import subprocess
-import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
+from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
+from support import processes
+from support.markers import quick
 
+from kvpoll.judge import Trace, judge
 from kvpoll.reports.drawing.races import FIGURES
 from kvpoll.sim.inputs.faults import draw_faults
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario, names_available
 from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.simulator.run import Outcome, Run
 from kvpoll.spec import trace
-from kvpoll.spec.protocol import load
+from kvpoll.spec.protocol import Profile, load
 from kvpoll.spec.trace import Pair
 
 PROTOCOL = load()
@@ -120,9 +121,21 @@ def play_changed(scenario: Scenario, said: Expectation, **fields: Any) -> Played
 # ------------------------------------------------------------------------------- what the scenario files say
 
 
-@pytest.mark.parametrize("name, said", SAID, ids=[f"{name}: {said.profile.name}" for name, said in SAID])
-def test_a_race_is_exactly_what_its_file_says_whether_watched_or_not(name: str, said: Expectation) -> None:
-    outcome, events = play(name, said.profile.name)
+BUSY = {"storm", "unheard-request", "sglang-34572"}
+"""These scenarios have so many events that their runs take seconds."""
+
+
+def as_case(name: str, said: Expectation) -> Any:
+    return pytest.param(name, said, id=f"{name}: {said.profile.name}", marks=[pytest.mark.slow] if name in BUSY else [])
+
+
+@pytest.mark.parametrize("name, said", [as_case(name, said) for name, said in SAID])
+def test_a_race_is_exactly_what_its_file_says_whether_watched_or_not(
+    name: str, said: Expectation, tmp_path: Path
+) -> None:
+    path = tmp_path / "trace.jsonl"
+    with path.open("w", encoding="utf-8") as file:
+        outcome, events = play_changed(SCENARIOS[name], said, trace=file)
     assert sorted(outcome.violations) == sorted(said.violates)
     assert set(said.shows) <= set(outcome.violations)
     assert [mark for mark in said.marks if not outcome.marks.get(mark)] == []
@@ -134,6 +147,22 @@ def test_a_race_is_exactly_what_its_file_says_whether_watched_or_not(name: str, 
     unwatched = Run(PROTOCOL, SCENARIOS[name], said.profile)()
     for seen in ("violations", "counts", "marks", "causes", "ttft_s", "events"):
         assert getattr(unwatched, seen) == getattr(outcome, seen), seen
+    if name in names_available():
+        assert_the_judge_agrees(path, said.profile, outcome)
+
+
+def assert_the_judge_agrees(path: Path, profile: Profile, outcome: Outcome) -> None:
+    """The trace is explained by its own profile, with the same violations. The reference explains no defect."""
+    verdict = judge(Trace(str(path)), PROTOCOL, profile)
+    assert verdict.first is None, verdict.first
+    assert verdict.lines == path.read_text(encoding="utf-8").count("\n")
+    assert verdict.counts == outcome.counts
+    judged_at = {name: broken.violated.t for name, broken in verdict.broken.items()}
+    assert judged_at == {name: violated.t for name, violated in outcome.violations.items()}
+    reference = PROTOCOL.profile("reference")
+    if profile != reference:
+        is_explained_by_reference = judge(Trace(str(path)), PROTOCOL, reference).first is None
+        assert is_explained_by_reference == profile.name.startswith("reference"), "dp_lookup is no rule of a room"
 
 
 def test_every_race_that_is_drawn_is_one_that_its_file_speaks_of() -> None:
@@ -517,7 +546,7 @@ def minute(profile: str, seed: int) -> Outcome:
     return Run(PROTOCOL, scenario, PROTOCOL.profile(profile), seed, faults=faults)()
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", quick([0, 1], 1))
 def test_reference_holds_under_one_fault_of_every_kind(seed: int) -> None:
     outcome = minute("reference", seed)
     assert outcome.violations == {}
@@ -526,7 +555,7 @@ def test_reference_holds_under_one_fault_of_every_kind(seed: int) -> None:
     assert len(outcome.faults) - len(outcome.unfired) >= 20
 
 
-@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("seed", quick([0, 1], 1))
 def test_the_same_faults_break_what_sglang_ships(seed: int) -> None:
     """The invariants are not blind: on the same seeds they see safety violations of today's protocol."""
     outcome = minute("sglang-0.5.23", seed)
@@ -560,15 +589,15 @@ def digest(name: str, label: str, seed: int = 0) -> str:
     return found
 
 
-@pytest.mark.parametrize("name, label", REPEATED)
+@pytest.mark.parametrize("name, label", quick(REPEATED, *REPEATED[1:]))
 def test_a_repeat_is_byte_identical(name: str, label: str) -> None:
     assert digest(name, label) == digest(name, label) != digest(name, label, seed=1)
 
 
-@pytest.mark.parametrize("hash_seed", ["1", "4242"])
+@pytest.mark.parametrize("hash_seed", quick(["1", "4242"], "1"))
 def test_a_fresh_process_with_other_hashes_writes_the_same_bytes(hash_seed: str) -> None:
     name, label = REPEATED[0]
-    command = [sys.executable, "-P", "-c", IN_A_FRESH_PROCESS, name, label]
-    environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True)
+    done = processes.run(
+        processes.python("-c", IN_A_FRESH_PROCESS, name, label), variables={"PYTHONHASHSEED": hash_seed}
+    )
     assert done.stdout.strip() == digest(name, label)

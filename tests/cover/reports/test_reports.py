@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import io
 import math
-import subprocess
-import sys
 from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
@@ -13,6 +11,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support import processes
 
 from kvpoll.reports import (
     Panel,
@@ -626,7 +625,7 @@ def test_a_target_that_cannot_be_written_is_named_before_anything_is_drawn(
 
 def test_without_matplotlib_only_drawing_fails_and_says_what_to_install() -> None:
     code = "import sys; sys.modules['matplotlib'] = None; import kvpoll.reports as r; print('read'); r.draw"
-    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+    ran = processes.run(processes.python("-c", code), status=None)
     assert ran.stdout == "read\n" and "pip install '/path/to/kvpoll[reports]'" in ran.stderr.splitlines()[-1]
 
 

@@ -8,12 +8,11 @@ from __future__ import annotations
 import ast
 import json
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support import processes
 
 from kvpoll.engines import options
 from kvpoll.reports.pages.invariant_names import named
@@ -97,8 +96,8 @@ def test_the_python_examples_run(page: str, tmp_path: Path) -> None:
     assert examples
     with BootstrapServer(load(), load().profile("reference"), port=0) as server:
         for example in examples:
-            command = [sys.executable, "-P", "-c", example.replace("127.0.0.1:8998", server.address)]
-            ran = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120, check=False)
+            command = processes.python("-c", example.replace("127.0.0.1:8998", server.address))
+            ran = processes.run(command, cwd=tmp_path, status=None, forked=True)
             assert ran.returncode == 0, ran.stderr
 
 
@@ -118,7 +117,7 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
 
 SERVING = [f"{each} time {what}" for what in ("to first token", "between tokens") for each in ("median", "p99")]
 HEADLINES = (
-    *(f"{pair}: {each}" for pair in ("vLLM over NIXL", "SGLang over Mooncake") for each in (*SERVING, "throughput")),
+    *(f"SGLang over Mooncake: {each}" for each in (*SERVING, "throughput")),
     "1P1D, 3,600 s, every invariant judged",
     "every order of a pair of ranks, 4 profiles, 4 invariants",
     "kvpoll beside SGLang, 32 at once",

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
-import subprocess
-import sys
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from support import processes
 from support.endpoint_stage import LIMIT_S, Stage, until
 from support.snippets import ROOT, snippets
 
@@ -57,7 +56,7 @@ def test_the_snippet_of_the_reference_runs() -> None:
 def test_the_snippet_for_a_transport_passes(tmp_path: Path) -> None:
     [code] = snippets("docs/transports.md")
     (tmp_path / "test_mine.py").write_text(code, encoding="utf-8")
-    done = subprocess.run([sys.executable, "-P", "-m", "pytest", "-q"], cwd=tmp_path, capture_output=True, text=True)
+    done = processes.run(processes.python("-m", "pytest", "-q"), cwd=tmp_path, status=None)
     assert done.returncode == 0, done.stdout
 
 

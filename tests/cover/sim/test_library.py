@@ -1,15 +1,14 @@
 """``kvpoll.sim`` and ``kvpoll.testing`` as a user's own repository sees them."""
 
 import json
-import os
 import re
 import shlex
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
+from support import processes
 
 from kvpoll import sim
 from kvpoll.cli import main
@@ -140,7 +139,7 @@ def test_the_functions_survive_the_import_of_the_modules_of_the_same_names():
     program = (
         "import kvpoll.sim.run, kvpoll.sim.shrink; print(kvpoll.sim.run('happy').holds, kvpoll.sim.run.Run.__name__)"
     )
-    assert subprocess.run([sys.executable, "-P", "-c", program], capture_output=True, text=True).stdout == "True Run\n"
+    assert processes.run(processes.python("-c", program)).stdout == "True Run\n"
 
 
 @pytest.mark.slow
@@ -158,7 +157,7 @@ def test_a_users_repository_with_the_manuals_examples_and_the_plugin(capsys):
 
     def run_pytest(*words):
         command = [sys.executable, "-P", "-m", "pytest", "-q", "-rA", "-p", "no:cacheprovider", *words]
-        return subprocess.run(command, capture_output=True, text=True, env=os.environ | {"COLUMNS": "200"}).stdout
+        return processes.run(command, variables={"COLUMNS": 200}, status=None, forked=True).stdout
 
     out = run_pytest()
     assert sorted(re.findall(r"^FAILED (\S+)", out, re.MULTILINE)) == [

@@ -9,8 +9,6 @@ import os
 import shlex
 import shutil
 import signal
-import subprocess
-import sys
 import threading
 import weakref
 from concurrent.futures import ProcessPoolExecutor
@@ -18,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support import processes
 
 from kvpoll.cli import main
 from kvpoll.commands.plan import Plan, Prepared, prepare, simulator_digest
@@ -135,20 +134,13 @@ def test_a_kind_of_fault_is_judged_by_the_seeds_with_and_without_it() -> None:
 
 
 def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
-    words = [
-        sys.executable,
-        "-P",
-        "-m",
-        "kvpoll",
-        *["run", "--minutes", "0.05", "--store", "s.jsonl", "--jobs", "2", "--seeds"],
-    ]
-    pipe = subprocess.PIPE
-    process = subprocess.Popen([*words, "300"], stdout=pipe, stderr=pipe, text=True, start_new_session=True)
-    assert process.stdout is not None
-    seen = [process.stdout.readline() for _ in range(3)]
-    os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the workers too
-    out, err = process.communicate(timeout=30)
-    assert (process.returncode, err) == (130, "")
+    words = processes.kvpoll("run", "--minutes", "0.05", "--store", "s.jsonl", "--jobs", "2", "--seeds")
+    with processes.Process([*words, "300"], forked=True) as process:
+        seen = [process.read_line() for _ in range(3)]
+        os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the workers too
+        ended = process.finish(status=130)
+    out = ended.stdout
+    assert ended.stderr == ""
     done = stored("s.jsonl")
     assert 3 <= len(done) < 300
     told = {" ".join(line.split()[:2]) for line in [*seen, *out.splitlines()] if line.startswith("seed ")}
@@ -158,7 +150,7 @@ def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
     assert out.splitlines()[-2:] == [f"interrupted after {len(done)} of 300 seeds; to resume:", line]
 
     wanted = max(record["seed"] for record in done) + 2
-    again = subprocess.run([*words, str(wanted)], capture_output=True, text=True)
+    again = processes.run([*words, wanted], forked=True)
     assert (again.returncode, again.stderr) == (0, "")
     assert stored("s.jsonl")[: len(done)] == done
     assert sorted(record["seed"] for record in stored("s.jsonl")) == [*range(wanted)]

@@ -297,7 +297,7 @@ they are queued in another order on each decode rank (sglang#21299).
 
 @pytest.mark.parametrize(
     "name, label, invariant, story",
-    [pytest.param(*race, marks=[pytest.mark.slow] * (race[0] == "sglang-26912")) for race in RACES],
+    [pytest.param(*race, marks=[pytest.mark.slow] * (race[0] in ("sglang-26912", "sglang-21299"))) for race in RACES],
     ids=[f"{race[0]} {race[2]}" for race in RACES],
 )
 def test_a_known_race_is_told_in_few_steps(name: str, label: str, invariant: str, story: int) -> None:

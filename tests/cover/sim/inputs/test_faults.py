@@ -35,6 +35,7 @@ kind = "poisson"
 rate_per_s = 6
 input_tokens = 12000
 output_tokens = 40
+until_s = 5
 [timing]
 hostile_s = 12
 """
@@ -48,7 +49,7 @@ STRENGTHS = {
     "slow_s": 1.5, "share": 0.5, "after_s": 0.2, "delay_s": 0.2, "peer": '"D0"', "late_s": 3.0, "factor": 3.0,
     "offset_s": 400.0,
 }  # fmt: skip
-BEGINS_S, LASTS_S = 3.0, 5.0
+BEGINS_S, LASTS_S = 0.5, 4.0
 
 
 def fault_text(kind: faults.Kind, **more: Any) -> str:
@@ -417,7 +418,9 @@ def ttft_s(run: Played) -> float:
 
 def free_write_s(run: Played) -> float:
     """How long the largest writes took that waited for no other, of those that were posted from second 3 to 8."""
-    posted = {e.write: e for e in run.of(trace.WritePosted, node="P0/dp0/pp0/tp0") if 3.0 <= e.t < 8.0}
+    posted = {
+        e.write: e for e in run.of(trace.WritePosted, node="P0/dp0/pp0/tp0") if BEGINS_S <= e.t < BEGINS_S + LASTS_S
+    }
     largest = max(len(event.target_pages) for event in posted.values())
     return float(
         min(
@@ -450,7 +453,11 @@ SEEN: dict[str, Callable[[Played], bool]] = {
     "write_fail": lambda run: "transfer_error" in run.outcome.causes,
     "write_partial": lambda run: "transfer_error" in run.outcome.causes,
     "rank_crash": lambda run: "engine_crashed" in run.outcome.causes,
-    "pause": lambda run: not [event for event in run.of(trace.Delivered, node="P0/dp0/pp0/tp0") if 3.0 < event.t < 8.0],
+    "pause": lambda run: (
+        not [
+            event for event in run.of(trace.Delivered, node="P0/dp0/pp0/tp0") if BEGINS_S < event.t < BEGINS_S + LASTS_S
+        ]
+    ),
 }
 
 

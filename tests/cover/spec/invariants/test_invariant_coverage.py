@@ -38,7 +38,6 @@ def test_the_declared_exemptions_are_those_of_the_monitors() -> None:
         assert [each for each in (*scope.exempts, *scope.relaxes) if f'"{each}"' not in source] == []
         assert coverage[name].exempted.keys() <= {*scope.exempts, *scopes()[scope.like or name].exempts}
         assert coverage[name].relaxed.keys() <= scope.relaxes.keys()
-        assert coverage[name].checked >= 0
 
 
 def test_a_tally_counts_on_in_bounded_memory() -> None:
