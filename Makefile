@@ -11,7 +11,7 @@ WORKERS ?= 4
 # pointing pip at the index of CPU builds, or set TORCH= to leave torch out and skip its tests.
 TORCH ?= torch==2.13.0
 ARGS ?=
-# The pytest markers that `make test` selects. `make test-slow` and `make engines` run all other tests.
+# The pytest markers that `make test` selects. `make test-slow`, `test-long` and `engines` run all other tests.
 MARKERS ?= not engines and not slow
 OF ?= test
 DELAY_S ?= 0.1
@@ -30,12 +30,14 @@ PYTEST = $(RUN) pytest -n $(WORKERS) --dist worksteal
 # Some container images set this. Each of the hundreds of processes that the tests start would recompile kvpoll.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo example test test-slow test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants scripted generated reductions tlc clean site
+.PHONY: help demo example test test-slow test-long check-release test-pythons lint format bench attack soak delays threads differential figures docs matrix mutants scripted generated reductions tlc clean site
 
 help::
 	@echo 'Develop:'
 	@echo '  make test             lint, type checks and the quick tests (ARGS="-k lease" selects, WORKERS=2)'
 	@echo '  make test-slow        the slow tests that make test leaves out (same ARGS and WORKERS)'
+	@echo '  make test-long        the searches over many seeds, which CI leaves out'
+	@echo '  make check-release    every suite that CI leaves out, in parts; it resumes (ARGS="attack long" selects, ARGS=--help)'
 	@echo '  make lint             ruff check, ruff format --check, import-linter, mypy --strict'
 	@echo '  make format           apply the fixes and formatting of ruff'
 	@echo '  make docs matrix      regenerate the manual and the matrix after a change to the protocol'
@@ -118,7 +120,7 @@ soak: $(FULL_STAMP)
 
 delays: $(FULL_STAMP)
 	@$(CC) -O2 -U_FORTIFY_SOURCE -shared -fPIC tests/soak/delays.c -o $(VENV)/delays.so -lm
-	@DELAY_S=$(DELAY_S) LD_PRELOAD='$(abspath $(VENV)/delays.so)' $(MAKE) --no-print-directory $(OF) MARKERS='not engines'
+	@DELAY_S=$(DELAY_S) LD_PRELOAD='$(abspath $(VENV)/delays.so)' $(MAKE) --no-print-directory $(OF) MARKERS='not engines and not long'
 
 THREAD_SEEDS ?= 0:500
 threads: $(FULL_STAMP)
@@ -140,6 +142,7 @@ docs: $(FULL_STAMP)
 	@$(RUN) kvpoll.commands.reference docs/commands.md
 	@$(RUN) kvpoll.reports.pages.race_list docs/races.md
 	@$(RUN) kvpoll.reports.pages.defect_pages docs
+	@$(VENV_PYTHON) tests/release/check_release.py --table
 
 matrix: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.pages.matrix reports $(ARGS)
@@ -160,8 +163,8 @@ reductions: $(FULL_STAMP)
 tlc: $(FULL_STAMP)
 	@$(RUN) kvpoll.reports.model_checking.tlc $(ARGS)
 
-test-pythons:
-	@'$(PYTHON)' tests/pythons/check_pythons.py $(PYTHONS)
+test-pythons: $(FULL_STAMP)
+	@PYTHONPATH=tests $(VENV_PYTHON) -P tests/pythons/check_pythons.py $(PYTHONS)
 
 SITE := .venv-site
 $(SITE)/.installed: Makefile
@@ -198,7 +201,13 @@ test: $(FULL_STAMP)
 	wait $$! || { cat $(VENV)/lint.log; exit 1; }; exit $$status
 
 test-slow: $(FULL_STAMP)
-	@$(PYTEST) -m 'slow and not engines' $(ARGS)
+	@$(PYTEST) -m 'slow and not long and not engines' $(ARGS)
+
+test-long: $(FULL_STAMP)
+	@$(PYTEST) -m 'slow and long and not engines' $(ARGS)
+
+check-release:
+	@'$(PYTHON)' tests/release/check_release.py $(ARGS)
 
 lint: $(FULL_STAMP)
 	@$(CHECKS)

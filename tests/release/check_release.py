@@ -1,0 +1,194 @@
+"""Runs every suite that CI leaves out, one part after the other, and records each result in reports/release.md.
+
+A part that has passed on the same code is skipped, so the command resumes after a failure or an interruption.
+The exit status is 0 if every selected part has passed or lacks its hardware, 1 if one has failed, and 2 for bad input.
+"""
+
+import argparse
+import difflib
+import os
+import shlex
+import shutil
+import subprocess
+import sys
+import time
+import tomllib
+from pathlib import Path
+from typing import NamedTuple
+
+PARTS = Path("tests/release/parts.toml")
+TABLE = Path("reports/release.md")
+LOGS = Path("out/release")
+
+PASSED = "passed"
+FAILED = "failed"
+
+INTRODUCTION = """\
+# Release checks
+
+`make check-release` runs [these parts](../tests/release/parts.toml), which hold every suite that CI leaves out, and
+writes this table. Each row is the last run of its part. The minutes include any installation that the part needed.
+
+| Part | Result | Commit | Minutes |
+|---|---|---|--:|
+"""
+
+
+class BadInput(Exception):
+    """The command cannot start. The message gives the cause and the remedy."""
+
+
+class Part(NamedTuple):
+    """One call of make. needs: a program that only a machine with the right hardware has, or ""."""
+
+    name: str
+    make: list[str]
+    needs: str
+
+
+class Row(NamedTuple):
+    """The last run of a part, as the table shows it."""
+
+    result: str = "not run"
+    commit: str = "-"
+    minutes: str = "-"
+
+
+def read_parts(root):
+    """Return the parts by name, in the order in which they run."""
+    listed = tomllib.loads((root / PARTS).read_text(encoding="utf-8"))
+    needs = listed.get("needs", {})
+    return {name: Part(name, shlex.split(line), needs.get(name, "")) for name, line in listed["parts"].items()}
+
+
+def read_rows(root):
+    """Return the rows of the table by the name of their part."""
+    if not (root / TABLE).exists():
+        return {}
+    rows = {}
+    for number, line in enumerate((root / TABLE).read_text(encoding="utf-8").splitlines(), 1):
+        if line.startswith("| `"):
+            name, *cells = (cell.strip(" `") for cell in line.strip().strip("|").split("|"))
+            if len(cells) != len(Row._fields):
+                raise BadInput(f"{TABLE}:{number}: this row is damaged; restore the file from git, or delete the row")
+            rows[name] = Row(*cells)
+    return rows
+
+
+def table(parts, rows):
+    """Return the text of the table, with a row for every part."""
+    lines = [f"| `{name}` | {' | '.join(rows.get(name, Row()))} |\n" for name in parts]
+    return INTRODUCTION + "".join(lines)
+
+
+def git(root, *words):
+    """Return the output of a git command, or None if it has failed."""
+    done = subprocess.run(["git", "-C", root, *words], capture_output=True, text=True, check=False)
+    return done.stdout if done.returncode == 0 else None
+
+
+def is_code(path):
+    """Whether a change of this file calls for a new run. The parts themselves write pages and reports."""
+    is_report = path.startswith("reports/") and not path.endswith((".py", ".toml", ".html", ".css", ".js"))
+    return not (is_report or path.endswith(".md"))
+
+
+def code_changed_since(root, commit):
+    """Return the files of code that differ from a commit, or None if the checkout does not have that commit."""
+    changed = git(root, "diff", "--name-only", "-z", f"{commit}^{{commit}}", "--")
+    if changed is None:
+        return None
+    untracked = git(root, "ls-files", "--others", "--exclude-standard", "-z")
+    return [path for path in (changed + untracked).split("\0") if path and is_code(path)]
+
+
+def current_commit(root):
+    """Return the commit whose code the checkout holds. Raises BadInput if there is none."""
+    commit = git(root, "rev-parse", "--short=8", "HEAD")
+    if commit is None:
+        raise BadInput(f"{root} is no git checkout, so a result would have no commit; run this in a clone")
+    if changed := code_changed_since(root, "HEAD"):
+        more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
+        raise BadInput(
+            f"the code has uncommitted changes ({changed[0]}{more}); commit them, because a result names its commit"
+        )
+    return commit.strip()
+
+
+def is_done(root, row):
+    """Whether a part has passed on the code that the checkout holds now."""
+    return row.result == PASSED and code_changed_since(root, row.commit) == []
+
+
+def run(root, part):
+    """Run a part, with its output on the terminal and in its log. Returns its new row."""
+    commit = current_commit(root)
+    log = root / LOGS / f"{part.name}.log"
+    log.parent.mkdir(parents=True, exist_ok=True)
+    # Make would pass the ARGS of `make check-release` on to the part, through these variables.
+    environment = {name: value for name, value in os.environ.items() if name not in ("ARGS", "MAKEFLAGS")}
+    command = f"{shlex.join(['make', '--no-print-directory', *part.make])} 2>&1 | tee {shlex.quote(str(log))}"
+    began_s = time.monotonic()
+    done = subprocess.run(["bash", "-o", "pipefail", "-c", command], cwd=root, env=environment, check=False)
+    minutes = (time.monotonic() - began_s) / 60
+    return Row(result=PASSED if done.returncode == 0 else FAILED, commit=commit, minutes=f"{minutes:.1f}")
+
+
+def select(parts, names):
+    """Return the named parts, or all of them. Raises BadInput for an unknown name."""
+    for name in names:
+        if name not in parts:
+            nearest = difflib.get_close_matches(name, parts, n=1, cutoff=0)[0]
+            raise BadInput(f"there is no part {name!r}; the nearest is {nearest!r}, and {PARTS} lists them all")
+    return [part for part in parts.values() if not names or part.name in names]
+
+
+def check(root, names, again):
+    """Run the selected parts that are not done, and print a summary. Returns the names of those that have failed."""
+    parts = read_parts(root)
+    selected = select(parts, names)
+    rows = read_rows(root)
+    current_commit(root)
+    failed = []
+    for number, part in enumerate(selected, 1):
+        heading = f"[{number}/{len(selected)}] {part.name}"
+        row = rows.get(part.name, Row())
+        if not again and is_done(root, row):
+            print(f"{heading}: has passed on this code, at {row.commit}", flush=True)
+        elif part.needs and not shutil.which(part.needs):
+            print(f"{heading}: not run, because this machine has no {part.needs}", flush=True)
+        else:
+            print(f"{heading}: make {shlex.join(part.make)}", flush=True)
+            row = rows[part.name] = run(root, part)
+            (root / TABLE).write_text(table(parts, rows), encoding="utf-8")
+            print(f"{heading}: {row.result} in {row.minutes} minutes", flush=True)
+            if row.result == FAILED:
+                failed.append(part.name)
+    left = [name for name in parts if not is_done(root, rows.get(name, Row()))]
+    print(f"{len(parts) - len(left)} of {len(parts)} parts have passed on this code. {TABLE} has the results.")
+    for name in failed:
+        print(f"{name} has failed; see {LOGS / name}.log")
+    return failed
+
+
+def main(root, arguments):
+    parser = argparse.ArgumentParser("make check-release ARGS=", description=__doc__)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"run only these parts of {PARTS}")
+    parser.add_argument("--again", action="store_true", help="also run the parts that have passed on this code")
+    parser.add_argument("--table", action="store_true", help="run nothing; only fit the table to the list of parts")
+    given = parser.parse_args(arguments)
+    try:
+        if given.table:
+            (root / TABLE).write_text(table(read_parts(root), read_rows(root)), encoding="utf-8")
+            return 0
+        return 1 if check(root, given.parts, given.again) else 0
+    except BadInput as error:
+        print(f"check-release: {error}", file=sys.stderr)
+        return 2
+    except KeyboardInterrupt:
+        print("\ninterrupted; the same command resumes with this part", file=sys.stderr)
+        return 130
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path.cwd(), sys.argv[1:]))

@@ -1,0 +1,127 @@
+"""The runner of `make check-release`, on a small repository whose parts only write down that they ran."""
+
+import os
+import signal
+
+import check_release
+import pytest
+from support import processes
+from support.waiting import until
+
+MAKEFILE = f"""\
+check-release:
+\t@{processes.python()[0]} {check_release.__file__} $(ARGS)
+first gpu:
+\t@echo $@ $(ARGS) >>ran
+second:
+\t@echo $@ >>ran; echo 'its last words'; test ! -e broken && echo new >reports/second.json
+slow:
+\t@echo $@ >>ran; test ! -e stuck || sleep 100
+"""
+
+PARTS = """\
+[parts]
+first = "first ARGS='two words'"
+second = "second"
+gpu = "gpu"
+slow = "slow"
+
+[needs]
+gpu = "no-such-program"
+"""
+
+
+class Checkout:
+    def __init__(self, root):
+        self.root = root
+        (root / "tests" / "release").mkdir(parents=True)
+        (root / "reports").mkdir()
+        (root / check_release.PARTS).write_text(PARTS)
+        (root / "Makefile").write_text(MAKEFILE)
+        (root / ".gitignore").write_text("ran\nout\nbroken\nstuck\n")
+        self.git("init", "-q")
+        self.commit()
+
+    def git(self, *words):
+        identity = ("-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
+        return processes.run(["git", *identity, *words], cwd=self.root).stdout.strip()
+
+    def commit(self):
+        self.git("add", "-A")
+        self.git("commit", "-qm", "change")
+        return self.git("rev-parse", "--short=8", "HEAD")
+
+    def check(self, *arguments, status=0):
+        """Run the command, and return what its parts wrote down."""
+        (self.root / "ran").write_text("")
+        assert check_release.main(self.root, arguments) == status
+        return self.ran()
+
+    def ran(self):
+        return (self.root / "ran").read_text().splitlines()
+
+    def results(self):
+        return {name: row.result for name, row in check_release.read_rows(self.root).items()}
+
+
+@pytest.fixture
+def checkout(tmp_path):
+    return Checkout(tmp_path)
+
+
+def test_a_failure_is_recorded_does_not_stop_the_other_parts_and_is_all_that_runs_again(checkout, capfd):
+    (checkout.root / "broken").touch()
+    assert checkout.check(status=1) == ["first two words", "second", "slow"]
+    assert checkout.results() == {"first": "passed", "second": "failed", "gpu": "not run", "slow": "passed"}
+    assert "its last words" in (checkout.root / "out/release/second.log").read_text()
+    printed = capfd.readouterr().out
+    assert "second has failed; see out/release/second.log" in printed
+    assert "gpu: not run, because this machine has no no-such-program" in printed
+
+    (checkout.root / "broken").unlink()
+    assert checkout.check() == ["second"]
+    assert checkout.check("slow", "--again") == ["slow"]
+
+
+def test_a_new_commit_repeats_the_parts_only_if_it_changes_code(checkout):
+    checkout.check()
+    (checkout.root / "README.md").write_text("A page.")
+    checkout.commit()
+    assert checkout.check() == []
+
+    (checkout.root / "reports" / "page.py").write_text("print()")
+    commit = checkout.commit()
+    assert checkout.check("first") == ["first two words"]
+    rows = check_release.read_rows(checkout.root)
+    assert rows["first"].commit == commit != rows["second"].commit
+
+
+def test_a_result_of_a_commit_that_the_clone_lacks_does_not_count(checkout):
+    checkout.check()
+    table = checkout.root / check_release.TABLE
+    table.write_text(table.read_text().replace(checkout.git("rev-parse", "--short=8", "HEAD"), "0123abcd", 1))
+    assert checkout.check() == ["first two words"]
+
+
+def test_ctrl_c_keeps_the_finished_parts_and_records_no_failure(checkout):
+    (checkout.root / "stuck").touch()
+    (checkout.root / "ran").touch()
+    with processes.Process(["make", "check-release", "ARGS=second slow"], cwd=checkout.root) as make:
+        until(lambda: "slow" in checkout.ran(), make.describe)
+        os.killpg(make.pid, signal.SIGINT)
+        assert "the same command resumes" in make.finish(status=None).stderr
+    assert checkout.results() == {"first": "not run", "second": "passed", "gpu": "not run", "slow": "not run"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "file", "text", "problem"),
+    [
+        (["frist"], "ran", "", "there is no part 'frist'; the nearest is 'first'"),
+        ([], "new.py", "", "uncommitted changes (new.py); commit them"),
+        ([], "reports/release.md", "| `first` | passed |\n", "reports/release.md:1: this row is damaged"),
+    ],
+)
+def test_bad_input_is_refused_before_any_part_runs(checkout, capfd, arguments, file, text, problem):
+    (checkout.root / file).write_text(text)
+    assert checkout.check(*arguments, status=2) == []
+    assert problem in capfd.readouterr().err
