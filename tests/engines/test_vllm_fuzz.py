@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 import vllm.model_executor.models.llama
 import vllm.v1.engine.core  # noqa: F401  (each search is forked from here, and so need not import these)
+from packaging.version import Version
 
+from kvpoll.engines.vllm import releases
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
@@ -58,10 +60,14 @@ def test_kvpoll_reads_exactly_in_the_cases_with_that_option(ours: dict[Any, Any]
 
 
 def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
-    """NixlConnector's lease ends after 30 s. No other request has to reuse the blocks."""
+    """NixlConnector's lease ends after 30 s. No other request has to reuse the blocks.
+
+    From vLLM 0.36 on, prefill sends the end of the lease to decode, which then declines the late read.
+    """
+    late_read = [] if Version(releases.version()).release >= (0, 36) else ["S5"]
     cases = [Case(steps=(Request(late="decode", late_s=late_s),)) for late_s in (20, 45)]
     cases.append(Case(steps=(Fault("transfer_block", "decode", 8), Request())))
-    assert [each.broken for each in replay_all(RECIPE, cases)] == [[], ["S5"], ["L6"]]
+    assert [each.broken for each in replay_all(RECIPE, cases)] == [[], late_read, ["L6"]]
 
 
 def test_blocks_whose_answer_the_proxy_has_discarded_may_wait_for_their_timeout(ours: dict[Any, Any]) -> None:
