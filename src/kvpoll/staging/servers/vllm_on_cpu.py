@@ -21,6 +21,7 @@ def install(arguments: Sequence[str]) -> None:
     """Patch vLLM in this process, for a server with this command line."""
     # Even with --enforce-eager, vLLM compiles its sampling helpers with a C++ compiler, which takes minutes.
     import_module("torch").compiler.set_stance(force_backend="eager")
+    _inspect_models_in_this_process()
     config = Path(arguments[arguments.index("--model") + 1]) / "config.json"
     if config.exists() and json.loads(config.read_text(encoding="utf-8"))["model_type"] == "qwen3_5_text":
         _register_qwen3_5()
@@ -44,8 +45,14 @@ def import_text_model(module: str) -> ModuleType:
             del sys.modules[name]
 
 
+def _inspect_models_in_this_process() -> None:
+    """To leave CUDA untouched, vLLM inspects a new kind of model in another interpreter, which doubles the startup."""
+    registry: Any = import_module("vllm.model_executor.models.registry")
+    registry._run_in_subprocess = lambda inspect: inspect()
+
+
 def _register_qwen3_5() -> None:
-    """vLLM would inspect the model in a new process, where it cannot be imported."""
+    """vLLM cannot import this model by itself, because it needs torchvision."""
     from vllm import ModelRegistry
 
     for module, name in (("qwen3_5", "Qwen3_5ForCausalLM"), ("qwen3_5_mtp", "Qwen3_5MTP")):
