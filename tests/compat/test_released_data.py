@@ -15,6 +15,7 @@ import msgspec
 import pytest
 from kvpoll.testing.fuzzing.causes import add_known, read_known
 from kvpoll.testing.fuzzing.finding import read_case
+from release_source import LAST_COMMIT
 from snapshot import run_json
 
 from kvpoll.spec.protocol import load
@@ -25,16 +26,23 @@ Json = dict[str, Any]
 MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))
 
 
-def each(kind: str, prefix: str = "") -> pytest.MarkDecorator:
-    """Parametrize `case` with the manifests' entries of one kind, whose file name has this prefix."""
-    cases = {
-        f"{path.parent.name}/{'+'.join(entry.get('files') or [entry['file']])}": (path.parent, entry)
-        for path in MANIFESTS
-        for entry in json.loads(path.read_text(encoding="utf-8")).get(kind, ())
-    }
-    chosen = [pytest.param(case, id=name) for name, case in cases.items() if f"/{prefix}" in name]
-    assert chosen
-    return pytest.mark.parametrize("case", chosen, indirect=True)
+def each(kind: str, prefix: str = "", is_slow: bool = False) -> pytest.MarkDecorator:
+    """Parametrize `case` with the manifests' entries of one kind, whose file name has this prefix.
+
+    An entry that several releases share, with the same files, is one case. With ``is_slow``, only the last release's
+    cases are quick ones.
+    """
+    cases = {}
+    for release in (path.parent for path in MANIFESTS):
+        for entry in json.loads((release / "manifest.json").read_text(encoding="utf-8")).get(kind, ()):
+            names = entry.get("files") or [entry["file"]]
+            if names[0].startswith(prefix):
+                contents = [(release / "files" / name).read_bytes() for name in names]
+                marks = [pytest.mark.slow] if is_slow and release.name != LAST_COMMIT else []
+                label = f"{release.name}/{'+'.join(names)}"
+                cases.setdefault(repr((entry, contents)), pytest.param((release, entry), id=label, marks=marks))
+    assert cases
+    return pytest.mark.parametrize("case", list(cases.values()), indirect=True)
 
 
 @pytest.fixture
@@ -101,7 +109,7 @@ def test_replay_repeats_a_trace_or_shows_where_it_differs(case: Json) -> None:
     assert Path(name).read_text(encoding="utf-8") == before
 
 
-@each("traces", "simulator-breaks")
+@each("traces", "simulator-breaks", is_slow=True)
 def test_a_trace_with_a_violation_can_be_shrunk(case: Json) -> None:
     status, printed = run_json("shrink", *case["files"], "--invariant", "S3", "--out", "smaller.toml")
     assert status in (0, 1) and printed["invariant"] == "S3"
@@ -152,7 +160,7 @@ def test_a_corpus_is_read_whole_and_survives_being_saved(case: Json) -> None:
 
 
 @each("stores")
-@pytest.mark.parametrize("simulator", ["as released", "unknown"])
+@pytest.mark.parametrize("simulator", ["as released", pytest.param("unknown", marks=pytest.mark.slow)])
 def test_a_seed_store_resumes_and_keeps_every_result(case: Json, simulator: str) -> None:
     """Old results are either reused, or listed under `earlier` with their header while their seeds run again."""
     store, (header, *stored) = Path(case["file"]), records(case["file"])
