@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from typing import Any
 
@@ -33,7 +34,12 @@ hostile_s = 100
 SCENARIO = scenario(WIDE)
 NODES = {"R", "P0", "P1", "D0", "D1", "B0", "B1"}
 NODES |= {*rank_names("P", SCENARIO.topology.prefill), *rank_names("D", SCENARIO.topology.decode)}
-DRAWS = [draw_swarm(seed, SCENARIO) for seed in range(400)]
+
+
+@functools.cache
+def draws():
+    """Drawing takes a second, which every worker would spend if it were done on import."""
+    return [draw_swarm(seed, SCENARIO) for seed in range(400)]
 
 
 def of_kind(draw: Swarm, kind: str) -> list[Fault]:
@@ -44,19 +50,19 @@ def of_kind(draw: Swarm, kind: str) -> list[Fault]:
 
 
 def test_a_seed_always_draws_the_same_and_another_seed_something_else() -> None:
-    assert draw_swarm(7, SCENARIO) == DRAWS[7] != DRAWS[8]
+    assert draw_swarm(7, SCENARIO) == draws()[7] != draws()[8]
     assert draw_swarm(-7, SCENARIO) != draw_swarm(7, SCENARIO)
 
 
 def test_some_seeds_have_few_kinds_and_some_have_many() -> None:
-    sizes = [len(draw.picks) for draw in DRAWS]
+    sizes = [len(draw.picks) for draw in draws()]
     assert min(sizes) >= 1
     few, many = sum(size <= 5 for size in sizes), sum(size >= 20 for size in sizes)
     assert few > 40 and many > 40
 
 
 def test_every_kind_is_in_about_as_often_as_it_is_out() -> None:
-    present = Counter(pick.kind for draw in DRAWS for pick in draw.picks)
+    present = Counter(pick.kind for draw in draws() for pick in draw.picks)
     assert present.keys() == kinds().keys() - {"engine_call"}, "which needs the direct scheduler"
     assert all(120 < number < 280 for number in present.values())
 
@@ -64,7 +70,7 @@ def test_every_kind_is_in_about_as_often_as_it_is_out() -> None:
 def test_two_kinds_are_often_seen_without_each_other() -> None:
     """The point of it: what one kind hides shows where it is missing."""
     for one, other in (("rank_crash", "write_late"), ("partition", "room_reuse")):
-        seen = Counter(tuple(bool(of_kind(draw, kind)) for kind in (one, other)) for draw in DRAWS)
+        seen = Counter(tuple(bool(of_kind(draw, kind)) for kind in (one, other)) for draw in draws())
         assert min(seen[pair] for pair in ((True, False), (False, True), (True, True), (False, False))) > 20
 
 
@@ -72,8 +78,8 @@ def test_a_kind_that_leaves_the_vocabulary_changes_no_draw_of_the_others(monkeyp
     rest = {name: kind for name, kind in kinds().items() if name != "abort_storm"}
     monkeypatch.setattr("kvpoll.sim.inputs.faults.kinds", lambda: rest)
     for seed in range(50):
-        if len(DRAWS[seed].picks) > 1:
-            faults = tuple(fault for fault in DRAWS[seed].faults if fault.kind.name != "abort_storm")
+        if len(draws()[seed].picks) > 1:
+            faults = tuple(fault for fault in draws()[seed].faults if fault.kind.name != "abort_storm")
             assert draw_swarm(seed, SCENARIO).faults == faults
 
 
@@ -81,13 +87,13 @@ def test_a_kind_that_leaves_the_vocabulary_changes_no_draw_of_the_others(monkeyp
 
 
 def test_each_pick_is_that_many_faults_with_names_of_their_own() -> None:
-    for draw in DRAWS:
+    for draw in draws():
         assert Counter(fault.kind.name for fault in draw.faults) == {pick.kind: pick.number for pick in draw.picks}
         assert len({fault.id for fault in draw.faults}) == len(draw.faults)
         assert all(fault.kind is kinds()[fault.kind.name] for fault in draw.faults)
-    numbers = Counter(pick.number for draw in DRAWS for pick in draw.picks)
+    numbers = Counter(pick.number for draw in draws() for pick in draw.picks)
     assert numbers.keys() == set(NUMBERS) and numbers[1] > numbers[2] > numbers[3] > 100
-    assert {pick.number for draw in DRAWS for pick in draw.picks if pick.kind == "bootstrap_late"} == {1}
+    assert {pick.number for draw in draws() for pick in draw.picks if pick.kind == "bootstrap_late"} == {1}
 
 
 @given(st.integers())
@@ -104,7 +110,7 @@ def test_every_value_is_in_the_range_that_its_kind_declares(seed: int) -> None:
 
 def test_a_strength_is_a_third_of_each_range() -> None:
     seen: dict[tuple[str, str], list[Any]] = {}
-    for draw in DRAWS:
+    for draw in draws():
         for pick in draw.picks:
             faults = of_kind(draw, pick.kind)
             values = {"abort_storm": "share", "allocation_failure": "count", "clock_offset": "offset_s"}
@@ -130,7 +136,7 @@ def test_a_strength_is_a_third_of_each_range() -> None:
 
 
 def test_moments_are_drawn_from_their_whole_range() -> None:
-    weak = [of_kind(draw, "client_abort") for draw in DRAWS if Pick("client_abort", 1, "weak") in draw.picks]
+    weak = [of_kind(draw, "client_abort") for draw in draws() if Pick("client_abort", 1, "weak") in draw.picks]
     after = [fault.parameters["after_s"] for faults in weak for fault in faults]
     assert min(after) < 0.2 and max(after) > 0.8 and "after_s" in MOMENTS
 
