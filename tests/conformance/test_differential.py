@@ -10,6 +10,7 @@ from differential import SETTINGS, compare, generate
 
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.transfer import KVPoll, Transfer
+from kvpoll.staging import real_run
 from kvpoll.staging.cluster import launcher, process
 
 EPISODES = {
@@ -22,7 +23,8 @@ EPISODES = {
 @pytest.mark.parametrize(
     "settings", [pytest.param(each, marks=[pytest.mark.slow] * (each != "reference")) for each in SETTINGS]
 )
-def test_requests_end_as_in_the_simulator(settings: str) -> None:
+def test_requests_end_as_in_the_simulator(settings: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(real_run, "REST_SPEED", real_run.SPEED_MAX)  # it applies once every request has ended
     found = compare(generate(SETTINGS.index(settings), EPISODES[settings]), settings)
     assert found.differences == []
     results = {value for key, value in found.compared.items() if key.endswith("result")}
@@ -67,5 +69,8 @@ def test_it_notices_a_wrong_runtime(
     monkeypatch: pytest.MonkeyPatch, spoil: Any, episodes: list[str], difference: str
 ) -> None:
     monkeypatch.setattr(launcher, "run_engine", partial(run_wrong_engine, spoil))
-    monkeypatch.setattr("differential.SPEEDS", (20.0,))
+    monkeypatch.setattr("differential.SPEEDS", (10.0,))
+    # Each difference shows long before the adapter's timeouts of many minutes.
+    monkeypatch.setattr(real_run, "quiet_time_s", lambda timing, protocol, profile: timing.quiet_s)
+    monkeypatch.setattr(real_run, "expiry_s", lambda profile: 0.0)
     assert difference in "\n".join(compare(generate(1, episodes), "sglang").differences)

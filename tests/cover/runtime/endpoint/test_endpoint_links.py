@@ -87,7 +87,9 @@ def test_a_prefill_that_is_known_by_two_names_is_alive_by_both() -> None:
             target.publish([2 * number, 2 * number + 1])
             assert source.wait(KVPoll.WaitingForInput, timeout_s=30) == KVPoll.WaitingForInput, source.failure
             waiting.append((source, target))
-        clock.advance_until(lambda: answers.count("Pong") >= 2 * LOST, "heartbeats")
+        silent_max = stage.decode.profile.number("heartbeat_max_silent")
+        clock.advance((silent_max + 2) * SOON["heartbeat_interval_s"])
+        assert answers.count("Pong") >= 2 * LOST
         for source, target in waiting:
             source.send([0, 1], last=True)
             assert target.wait(timeout_s=30) == KVPoll.Success, target.failure
