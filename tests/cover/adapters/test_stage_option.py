@@ -16,8 +16,9 @@ from kvpoll.runtime import DecodeEndpoint, Settings, Sizes
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.spec.source import BadInput
+from kvpoll.staging.cluster.child import PRELOAD
 from kvpoll.staging.cluster.config import LAUNCHER
-from kvpoll.staging.servers.server import Server
+from kvpoll.staging.servers.server import IMPORTER, Server
 
 START_LIMIT_S = 120
 
@@ -43,6 +44,8 @@ def serve(arguments: list[str]) -> None:
 
 
 def test_a_launched_server_reports_to_the_launcher(tmp_path: Path) -> None:
+    # A process has one fork server. If this test starts it empty, every later ``Child`` imports kvpoll by itself.
+    IMPORTER.set_forkserver_preload(PRELOAD)
     with (
         closing(ControlPlane(LAUNCHER, 1, secret=own_secret())) as launcher,
         closing(FakeServer("decode", tmp_path)) as server,

@@ -33,12 +33,17 @@ from kvpoll.spec.source import BadInput
 Tensors = dict[str, torch.Tensor]
 
 
-def tensors(seed: int) -> Tensors:
+def tensors(seed: int, count: int) -> Tensors:
     draw = torch.Generator().manual_seed(seed)
-    return {f"layers.{layer}.mlp": torch.rand(64, 64, generator=draw).bfloat16() for layer in range(300)}
+    return {f"layers.{layer}.mlp": torch.rand(64, 64, generator=draw).bfloat16() for layer in range(count)}
 
 
-OLD, NEW = tensors(1), tensors(2)
+OLD = tensors(1, 12)
+NEW = tensors(2, 12)
+
+# These have more tensors than ``identity.SAMPLED``, which is all that a checkpoint's identity covers.
+MANY_OLD = tensors(1, 300)
+MANY_NEW = tensors(2, 300)
 
 
 def save(folder: Path, found: Tensors) -> str:
@@ -54,12 +59,12 @@ def save(folder: Path, found: Tensors) -> str:
 
 @pytest.fixture(scope="module")
 def old(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return save(tmp_path_factory.mktemp("weights") / "old", OLD)
+    return save(tmp_path_factory.mktemp("weights") / "old", MANY_OLD)
 
 
 @pytest.fixture(scope="module")
 def new(tmp_path_factory: pytest.TempPathFactory) -> str:
-    return save(tmp_path_factory.mktemp("weights") / "new", NEW)
+    return save(tmp_path_factory.mktemp("weights") / "new", MANY_NEW)
 
 
 class Model:
@@ -120,7 +125,7 @@ def problem(prefill: Weights, decode: Weights, mark: int | None = None) -> str:
 
 def test_equal_weights_match_whatever_way_they_came(caplog: pytest.LogCaptureFixture) -> None:
     in_parts = start(OLD)
-    for names in (list(NEW)[100:], list(NEW)[99::-1]):
+    for names in (list(NEW)[4:], list(NEW)[3::-1]):
         load(in_parts, {name: NEW[name] for name in names})
     repackaged = {f"model.{name}": each.float() for name, each in NEW.items()}
     sides = [start(NEW), start(repackaged), load(start(OLD), NEW), load(start(OLD), repackaged), in_parts]
@@ -145,10 +150,10 @@ def test_tensors_that_the_model_does_not_use_make_no_difference(caplog: pytest.L
 
 
 def test_a_rank_counts_the_layers_and_experts_of_other_ranks() -> None:
-    found = OLD | {f"layers.7.mlp.experts.{number}.up": NEW[f"layers.{number}.mlp"] for number in range(2)}
+    found = MANY_OLD | {f"layers.7.mlp.experts.{number}.up": MANY_NEW[f"layers.{number}.mlp"] for number in range(2)}
     stage = start(found, skips=r"layers\.\d\d|experts\.1")
     assert problem(stage, start(found)) == ""
-    load(stage, {"layers.7.mlp.experts.1.up": OLD["layers.0.mlp"], "layers.77.mlp": OLD["layers.0.mlp"]})
+    load(stage, {"layers.7.mlp.experts.1.up": MANY_OLD["layers.0.mlp"], "layers.77.mlp": MANY_OLD["layers.0.mlp"]})
     assert "they differ in: experts, other layers;" in problem(stage, start(found))
 
 
@@ -198,13 +203,13 @@ def test_tensors_in_another_form_are_not_compared_and_replace_the_earlier_ones(
 
 @pytest.mark.parametrize("place", [(0, 0), (-1, -1)])
 def test_one_changed_tensor_of_many_is_seen_even_under_the_same_version(place: tuple[int, int]) -> None:
-    changed = {"layers.7.mlp": OLD["layers.7.mlp"].clone()}
+    changed = {"layers.7.mlp": MANY_OLD["layers.7.mlp"].clone()}
     changed["layers.7.mlp"][place] += 1
-    prefill = load(start(OLD), changed, "v2")
-    assert "load the same weights" in problem(prefill, load(start(OLD), OLD, "v2"))
-    assert problem(prefill, start(OLD | changed)) == ""
-    swapped = {"layers.7.mlp": OLD["layers.8.mlp"], "layers.8.mlp": OLD["layers.7.mlp"]}
-    assert "load the same weights" in problem(start(OLD | swapped), start(OLD))
+    prefill = load(start(MANY_OLD), changed, "v2")
+    assert "load the same weights" in problem(prefill, load(start(MANY_OLD), MANY_OLD, "v2"))
+    assert problem(prefill, start(MANY_OLD | changed)) == ""
+    swapped = {"layers.7.mlp": MANY_OLD["layers.8.mlp"], "layers.8.mlp": MANY_OLD["layers.7.mlp"]}
+    assert "load the same weights" in problem(start(MANY_OLD | swapped), start(MANY_OLD))
 
 
 def test_an_update_during_a_request_fails_it_unless_nothing_has_changed() -> None:
@@ -377,11 +382,11 @@ def released() -> Any:
 def test_a_peer_of_0_4_0_is_served_in_either_role(caplog: pytest.LogCaptureFixture) -> None:
     release = modules_of("69f41d4e", "checkpoints", "tensors", "stamps")
     loaded = release["tensors"].Loaded.of(model := Model(), torch.bfloat16, 300)
-    model.load_weights(OLD.items())
-    older, own = release["stamps"].Weights({}, loaded), start(OLD, left=network())
+    model.load_weights(MANY_OLD.items())
+    older, own = release["stamps"].Weights({}, loaded), start(MANY_OLD, left=network())
     assert problem(older, own) == problem(own, older) == "" == caplog.text
     assert problem(older, unseen := start({}, left=network())) == problem(unseen, older) == ""
-    assert "they differ in" in problem(older, load(own, NEW)) and "they differ in" in problem(own, older)
+    assert "they differ in" in problem(older, load(own, MANY_NEW)) and "they differ in" in problem(own, older)
     kinds = torch.bfloat16, torch.float16, torch.float32, torch.float8_e4m3fn, torch.int32
     whole = torch.rand(99, 101) * 9
     for tensor in (whole, whole.T, whole[:, 3], whole[0, 0], whole[:0], whole[:20], whole * torch.nan):
@@ -392,15 +397,22 @@ def test_a_peer_of_0_4_0_is_served_in_either_role(caplog: pytest.LogCaptureFixtu
 def test_the_class_of_0_3_0s_manual_decides_as_it_did(released: Any, old: str, new: str, tmp_path: Path) -> None:
     def story(module: Any) -> list[Any]:
         weights, peers, model = module.Weights({}, old), [released.Weights({}, each) for each in (old, new)], Model()
-        bad, told = {"layers.0.mlp": OLD["layers.0.mlp"] * torch.inf}, []
+        bad, told = {"layers.0.mlp": MANY_OLD["layers.0.mlp"] * torch.inf}, []
         from_files = {"checkpoint": (old, None, None)}
-        for found, fields in (({}, {"is_refused": True}), (NEW, {}), (bad, {}), ({}, from_files), ({}, {}), (OLD, {})):
+        for found, fields in (
+            ({}, {"is_refused": True}),
+            (MANY_NEW, {}),
+            (bad, {}),
+            ({}, from_files),
+            ({}, {}),
+            (MANY_OLD, {}),
+        ):
             mark = weights.mark
             with suppress(ValueError), weights.update(model) as update:
                 model.load_weights(found.items())
                 vars(update).update(fields)
             told += [(problem(weights, peer), problem(peer, weights), problem(weights, peer, mark)) for peer in peers]
-        adapters = module.adapter_weights(old), module.adapter_weights("", OLD), module.adapter_weights(new), ""
+        adapters = module.adapter_weights(old), module.adapter_weights("", MANY_OLD), module.adapter_weights(new), ""
         with pytest.raises(BadInput, match="no weights found"):
             module.Weights({}, str(tmp_path))
         return [*told, *(weights.problem(weights.stamp(None, adapters[0]).data, each) for each in adapters)]
@@ -414,26 +426,27 @@ def test_a_peer_of_0_3_0_is_served_in_either_role(released: Any, new: str, packa
         found = own.problem(older.stamp(None, theirs).data, ours), older.problem(own.stamp(None, ours).data, theirs)
         return [each or "" for each in found]
 
-    offered = OLD | {"mtp.unused": NEW["layers.0.mlp"]}
+    offered = MANY_OLD | {"mtp.unused": MANY_NEW["layers.0.mlp"]}
     path = save(tmp_path / "old", offered)
     if packaging == "unlisted":
         shutil.copy(
-            f"{save(tmp_path / 'other', {'original': OLD['layers.0.mlp']})}/model.safetensors", f"{path}/b.safetensors"
+            f"{save(tmp_path / 'other', {'original': MANY_OLD['layers.0.mlp']})}/model.safetensors",
+            f"{path}/b.safetensors",
         )
     elif packaging == "bin":
         Path(path, "model.safetensors").rename(f"{path}/pytorch_model.bin")
     own, older = start(offered, path=path), released.Weights({}, path)
-    own.draft, older.draft = start(NEW, path=new), released.Weights({}, new)
-    assert problems(own, older) == problems(own, older, adapter(NEW, 0), released.adapter_weights(new)) == ["", ""]
+    own.draft, older.draft = start(MANY_NEW, path=new), released.Weights({}, new)
+    assert problems(own, older) == problems(own, older, adapter(MANY_NEW, 0), released.adapter_weights(new)) == ["", ""]
     assert all(
-        "adapter differs" in each for each in problems(own, older, adapter(OLD, 0), released.adapter_weights(new))
+        "adapter differs" in each for each in problems(own, older, adapter(MANY_OLD, 0), released.adapter_weights(new))
     )
     assert all("load the same weights" in each for each in problems(own, released.Weights({}, new)))
-    assert all("weights of the model differs" in each for each in problems(load(own, NEW), older))
+    assert all("weights of the model differs" in each for each in problems(load(own, MANY_NEW), older))
     with older.update(model := Model()):
-        model.load_weights(NEW.items())
+        model.load_weights(MANY_NEW.items())
     assert problems(own, older) == ["", ""]
-    assert all(problems(start(OLD, path=new), released.Weights({}, new))), "the files have changed since the load"
+    assert all(problems(start(MANY_OLD, path=new), released.Weights({}, new))), "the files have changed since the load"
 
 
 def layout(path: str, is_stamped: bool = True) -> dict[str, Any]:
@@ -454,23 +467,23 @@ def transferred(stage: Stage, prefill: Weights | None, decode: Weights | None) -
 
 
 def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(old: str, new: str) -> None:
-    prefill, decode = start(NEW, path=new), start(OLD, path=old)
+    prefill, decode = start(MANY_NEW, path=new), start(MANY_OLD, path=old)
     with Stage(prefill=layout(new), decode=layout(old)) as stage:
         assert "weights of the model differs" in transferred(stage, prefill, decode)
         prefill.named("\N{SNOWMAN}" * 500)
-        assert transferred(stage, prefill, load(decode, NEW)) == ""
+        assert transferred(stage, prefill, load(decode, MANY_NEW)) == ""
         with pytest.raises(TransferError, match="a stamp"):
             stage.ready()[0].send([0, 1], last=True)
 
 
 @pytest.mark.parametrize("older", ["prefill", "decode"])
 def test_a_peer_without_stamps_is_served_until_an_update(old: str, older: str) -> None:
-    own = start(OLD, path=old)
+    own = start(MANY_OLD, path=old)
     sides = (None, own) if older == "prefill" else (own, None)
     with Stage(prefill=layout(old, older != "prefill"), decode=layout(old, older != "decode")) as stage:
         assert transferred(stage, *sides) == ""
-        load(own, NEW)
+        load(own, MANY_NEW)
         found = transferred(stage, *sides)
         assert f"{older} runs kvpoll 0.2.0 or older" in found and f"runs {RELEASE}" in found
-        load(own, OLD)
+        load(own, MANY_OLD)
         assert transferred(stage, *sides) == ""
