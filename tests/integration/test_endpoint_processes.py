@@ -9,6 +9,7 @@ from __future__ import annotations
 import signal
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -65,6 +66,12 @@ def struck(child: Worker, decode: DecodeEndpoint, server: BootstrapServer, room:
     return transfer
 
 
+def let_pass(clock: ManualClock, duration_s: float) -> None:
+    """Advance the clock no faster than the wall clock, on which the other process runs."""
+    time.sleep(duration_s)
+    clock.advance(duration_s)
+
+
 @pytest.mark.parametrize("end", [signal.SIGCONT, signal.SIGKILL])
 def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
     server: BootstrapServer, end: signal.Signals
@@ -72,12 +79,6 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
     """shm: the writer itself puts the bytes there, so nothing but its word, or its death, gives the pages back."""
     child = start_rank("prefill", server.address, options=SLOW, numbers=PATIENT)
     settings = Settings(LAYOUT, name="D", numbers=NUMBERS, monitored=True)
-
-    def let_pass(duration_s: float) -> None:
-        """The writer's process runs on the wall clock, so decode's clock must not outrun it."""
-        time.sleep(duration_s)
-        clock.advance(duration_s)
-
     try:
         with ManualClock() as clock, DecodeEndpoint(settings) as decode:
             transfer = struck(child, decode, server, 1)
@@ -91,13 +92,13 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
             assert f'kvpoll_pages_quarantined{{node="D"}} {PAGES}.0' in decode.metrics.text().decode()
             assert not decode.drain(0.1)
             child.signal(end)
-            until(lambda: transfer.pages_free, "the proof", pause=let_pass)
+            until(lambda: transfer.pages_free, "the proof", pause=partial(let_pass, clock))
             fill(decode.pool, ALL, UNTOUCHED)
             if end == signal.SIGCONT:
                 ended = child.call("end", 1)
                 assert ended["free"] and ended["poll"] == KVPoll.Failed
             assert count(decode.pool, ALL, UNTOUCHED) == PAGES * LAYOUT.page_bytes * 2, "no byte came after that"
-            until(lambda: transfer.is_over, "its end", pause=let_pass)
+            until(lambda: transfer.is_over, "its end", pause=partial(let_pass, clock))
             assert decode.health()["quarantined_pages"] == 0 and decode.violations == []
     finally:
         child.kill()
@@ -204,7 +205,7 @@ def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer
     first = start_rank("prefill", own_address, options=SLOW, numbers=PATIENT)
     server.host = "localhost"
     try:
-        numbers = {**NUMBERS, "heartbeat_interval_s": 1.0}
+        numbers = {**NUMBERS, "heartbeat_interval_s": 1.0, "heartbeat_max_silent": 5}
         with DecodeEndpoint(Settings(LAYOUT, name="D", numbers=numbers, monitored=True)) as decode:
             transfer = struck(first, decode, server, 1)
             former = decode.host.true_epoch(server.address)
@@ -237,16 +238,19 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(server: Boo
     try:
         options = {"fence": False} if transport == "nixl" else {}
         settings = Settings(LAYOUT, name="D", transport=transport, options=options, numbers=NUMBERS, monitored=True)
-        with DecodeEndpoint(settings) as decode:
+        with ManualClock() as clock, DecodeEndpoint(settings) as decode:
             decode.host.path_to = lambda peer, epoch: DataPath(can_offer=False, can_ask=False)
             child.call("admit", 1)
             transfer = published(decode, server, 1)
             child.pause()
-            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed and transfer.failure == "prefill_lost"
+            clock.advance_until(lambda: transfer.poll() == KVPoll.Failed, "the end of the silence")
+            assert transfer.failure == "prefill_lost"
             transfer.release()
-            assert not transfer.wait_pages_free(1.5), "it may wake up, and write"
+            clock.advance(1.5)
+            assert not transfer.pages_free, "it may wake up, and write"
             child.kill()
-            assert transfer.wait_pages_free(LIMIT_S) and decode.violations == []
+            until(lambda: transfer.pages_free, "the proof of its exit", pause=partial(let_pass, clock))
+            assert decode.violations == []
     finally:
         child.kill()
 

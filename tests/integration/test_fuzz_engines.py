@@ -8,6 +8,8 @@ import re
 
 import pytest
 import toy_engines
+from small_process import fuzz_in_small_process
+from support import processes
 
 from kvpoll.commands.verbs import perform
 from kvpoll.spec import trace
@@ -20,6 +22,12 @@ from kvpoll.testing.fuzzing.generation.generator import generate
 
 def command(name, tmp_path, *words):
     return perform(["fuzz", f"{toy_engines.__file__}:{name}", "--out", str(tmp_path / "out"), *map(str, words)])
+
+
+def long_search(name, tmp_path, *words, status):
+    """Run the command in a process that is cheaper to fork than the test's, and return its output."""
+    words = "fuzz", f"{toy_engines.__file__}:{name}", "--out", tmp_path / "out", *words
+    return processes.run(processes.kvpoll(*words), status=status, limit_s=600, forked=True).stdout
 
 
 def test_a_correct_engine_has_no_finding_and_jobs_share_the_cases():
@@ -43,7 +51,7 @@ def test_a_correct_engine_has_no_finding_and_jobs_share_the_cases():
     ],
 )
 def test_one_mistake_is_one_finding_with_its_source_line(tmp_path, capsys, name, broken, needs, shown):
-    (finding,) = fuzz(getattr(toy_engines, name), cases=60).findings
+    (finding,) = fuzz_in_small_process(getattr(toy_engines, name), cases=60).findings
     assert broken in finding.broken and finding.is_shrunk and re.search(shown, repr(finding))
     assert needs in (None, ingredients(finding.case) - {"transfer_slow"})  # that only widens the race
     finding.save(path := tmp_path / "finding.jsonl")
@@ -53,9 +61,8 @@ def test_one_mistake_is_one_finding_with_its_source_line(tmp_path, capsys, name,
 
 
 @pytest.mark.slow
-def test_other_ways_to_one_mistake_are_saved_as_variants_of_its_finding(tmp_path, capsys):
-    assert command("KeepsRecords", tmp_path, "--cases", 60, "--json") == 1
-    (finding,) = json.loads(capsys.readouterr().out)["findings"]
+def test_other_ways_to_one_mistake_are_saved_as_variants_of_its_finding(tmp_path):
+    (finding,) = json.loads(long_search("KeepsRecords", tmp_path, "--cases", 60, "--json", status=1))["findings"]
     runs = list(replay_all(toy_engines.KeepsRecords, [each["file"] for each in (finding, *finding["variants"])]))
     assert all(each.broken == ["R1"] for each in runs)
     assert {"decode abort", "transfer_fail"} <= {name for each in runs for name in ingredients(each.case)}
@@ -85,14 +92,12 @@ def test_a_case_repeats_event_for_event_whatever_ran_before():
 
 
 @pytest.mark.slow
-def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_happened(tmp_path, capsys):
+def test_only_a_finding_that_is_not_known_fails_the_run_and_its_page_shows_what_happened(tmp_path):
     known = ["--cases", 60, "--known", path := tmp_path / "known.json"]
-    assert command("Leaks", tmp_path, *known, "--update-known") == 0
+    long_search("Leaks", tmp_path, *known, "--update-known", status=0)
     path.write_text(path.read_text().replace('"needs"', '"note": "für später", "needs"'), encoding="utf-16")
-    assert command("Leaks", tmp_path, *known, "--seed", 1) == 0
-    capsys.readouterr()
-    assert command("LeaksAndFreesEarly", tmp_path, *known, "--json") == 1
-    report = json.loads(capsys.readouterr().out)
+    long_search("Leaks", tmp_path, *known, "--seed", 1, status=0)
+    report = json.loads(long_search("LeaksAndFreesEarly", tmp_path, *known, "--json", status=1))
     assert report["known"] > 0 and [each["violations"][0]["invariant"] for each in report["findings"]] == ["S1"]
     page = tmp_path / "page.html"
     assert perform(["view", report["findings"][0]["file"], "--out", str(page)]) == 0

@@ -13,8 +13,10 @@ from pathlib import Path
 
 import pytest
 import toy_engines
+from small_process import fuzz_in_small_process
 from support import processes
 from support.waiting import until
+from toy_engines import HasOption, KeepsRecordsOfAborts, RefusesOption
 
 from kvpoll.commands.verbs import perform
 from kvpoll.testing import fuzz, replay
@@ -33,11 +35,6 @@ class AlwaysKeepsRecords(toy_engines.KeepsRecords):
         super().free(page, "any")
 
 
-class KeepsRecordsOfAborts(toy_engines.KeepsRecords):
-    def free(self, page, cause):
-        super().free(page, cause if cause == "aborted" else None)
-
-
 def test_an_entry_fits_other_faults_but_not_the_same_leak_without_any():
     (failed,), (aborted,) = (each.causes for each in replay_all(toy_engines.KeepsRecords, [FAILED, ABORTED]))
     (plain,) = replay(AlwaysKeepsRecords, Case(steps=(Request(),))).causes
@@ -47,31 +44,25 @@ def test_an_entry_fits_other_faults_but_not_the_same_leak_without_any():
 @pytest.mark.slow
 def test_no_entry_excuses_a_case_that_used_to_hold(tmp_path):
     add_known(path := tmp_path / "known.json", [])
-    first = fuzz(KeepsRecordsOfAborts, cases=40, known=path)
+    first = fuzz_in_small_process(KeepsRecordsOfAborts, cases=40, known=path)
     add_known(path, first.findings[0].causes, first.outcomes)
-    again = fuzz(KeepsRecordsOfAborts, cases=40, known=path)
+    again = fuzz_in_small_process(KeepsRecordsOfAborts, cases=40, known=path)
     assert not again.findings and list(again.matched.values()) == [again.known] != [0]
-    (finding,) = fuzz(toy_engines.KeepsRecords, cases=40, known=path).findings
+    (finding,) = fuzz_in_small_process(toy_engines.KeepsRecords, cases=40, known=path).findings
     assert finding.held_before and not replay(KeepsRecordsOfAborts, finding.case).broken
 
 
 @pytest.mark.slow
 def test_a_deployment_that_used_to_start_must_still_start(tmp_path):
-    class Flexible(toy_engines.Correct):
-        options = (("window",),)
-
-    class Regressed(Flexible):
-        def start(self, node):
-            assert not self.case.setup.options
-            return super().start(node)
-
     add_known(path := tmp_path / "known.json", [])
-    assert (never_started := fuzz(Regressed, cases=30, known=path)).refused and not never_started.findings
-    add_known(path, [], fuzz(Flexible, cases=30, known=path).outcomes)
-    (finding,) = (second := fuzz(Regressed, cases=30, known=path)).findings
+    assert (
+        never_started := fuzz_in_small_process(RefusesOption, cases=30, known=path)
+    ).refused and not never_started.findings
+    add_known(path, [], fuzz_in_small_process(HasOption, cases=30, known=path).outcomes)
+    (finding,) = (second := fuzz_in_small_process(RefusesOption, cases=30, known=path)).findings
     assert finding.held_before and "no longer starts: AssertionError in start" in report(finding, "")
     add_known(path, finding.causes, second.outcomes)
-    assert not fuzz(Regressed, cases=30, known=path).findings
+    assert not fuzz_in_small_process(RefusesOption, cases=30, known=path).findings
 
 
 @pytest.mark.parametrize(("depth", "status", "text"), [(0, 130, "findings from"), (2, 2, "ended with status -15")])

@@ -5,6 +5,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
+from small_process import fuzz_in_small_process
 from toy_engines import Correct, SmallBatches
 from toy_recovery import LeaksInOneStep
 
@@ -23,7 +24,7 @@ FAILS = Fault("transfer_fail", "decode", 0.0), Request()
 
 @pytest.mark.slow
 def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch(tmp_path):
-    (finding,) = fuzz(LeaksInOneStep, cases=400, corpus=tmp_path / "corpus.json", until=bool).findings
+    (finding,) = fuzz_in_small_process(LeaksInOneStep, cases=400, corpus=tmp_path / "corpus.json", until=bool).findings
     assert finding.broken == ["R1"] and {"transfer_fail", "decode abort"} <= ingredients(finding.case)
 
 
@@ -32,7 +33,7 @@ def test_a_seed_repeats_with_any_jobs_and_only_a_corpus_makes_cases_depend_on_co
     (known := tmp_path / "known.json").touch()
 
     def ran(**more):
-        return fuzz(Correct, cases=60, known=known, **more).outcomes
+        return fuzz_in_small_process(Correct, cases=60, known=known, **more).outcomes
 
     guided = ran(corpus=tmp_path / "one")
     assert guided == ran(corpus=tmp_path / "three", jobs=3) != ran() == ran(coverage=False)

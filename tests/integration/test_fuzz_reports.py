@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 import toy_engines
+from support import processes
 
-from kvpoll.commands.verbs import perform
 from kvpoll.testing import replay
 from kvpoll.testing.fuzzing.case import Case, Fault, Request
 from kvpoll.testing.fuzzing.findings.markdown import report
@@ -17,13 +17,13 @@ from kvpoll.testing.fuzzing.system.namespace import isolated
 
 
 @pytest.mark.slow
-def test_a_symptom_that_needs_an_earlier_violation_joins_its_report(tmp_path, capsys):
+def test_a_symptom_that_needs_an_earlier_violation_joins_its_report(tmp_path):
     words = ["fuzz", f"{toy_engines.__file__}:ReportsEarly", "--cases=60", "--seed=1", f"--out={tmp_path}"]
-    assert perform(words) == 1
+    printed = processes.run(processes.kvpoll(*words), status=1, limit_s=600, forked=True).stdout
     (path,) = tmp_path.glob("*.md")
     first, _, others = path.read_text().partition("## Other symptoms")
     assert "reporting a load that has not ended in decode (toy.py) on decode after an abort" in first.partition("\n")[0]
-    assert "KV memory that has been freed" in others and "it also breaks S1" in capsys.readouterr().out
+    assert "KV memory that has been freed" in others and "it also breaks S1" in printed
 
 
 def _as_vllm(engine, *steps):

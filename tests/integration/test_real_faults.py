@@ -17,6 +17,7 @@ requests = [{{ at_s = 1.0, input_tokens = 4000, output_tokens = 16 }}, {{ at_s =
 hostile_s = 20
 real_speed = 5
 probes = 2
+quiet_s = 160
 [[fault]]
 kind = "{kind}"
 target = "P0"
@@ -26,8 +27,11 @@ profile = "{profile}"
 marks = ["fault:{kind}"]
 causes = [{cause}]
 """
-PROFILE = "reference+heartbeat_max_silent=2"
-"""A silent peer is lost within the 11 s of the partition."""
+PROFILE = (
+    "reference+admission_timeout_s=30,announced_timeout_s=70,bootstrap_timeout_s=60,heartbeat_max_silent=2,"
+    "tombstone_timeout_s=80,waiting_timeout_s=60"
+)
+"""A silent peer is lost within the 11 s of the partition, and everything expires within the short ``quiet_s``."""
 
 AT_COMPUTED = 'trigger = { event = "Computed", node = "P0" }'
 

@@ -174,6 +174,23 @@ class KeepsRecords(Correct):
         return {"D0": {"failure_records": self.records}}
 
 
+class KeepsRecordsOfAborts(KeepsRecords):
+    def free(self, page, cause):
+        super().free(page, cause if cause == "aborted" else None)
+
+
+class HasOption(Correct):
+    """Has no mistake."""
+
+    options = (("window",),)
+
+
+class RefusesOption(HasOption):
+    def start(self, node):
+        assert not self.case.setup.options
+        return super().start(node)
+
+
 class RaisesInCallback(Correct):
     def failed(self, error):
         future = Future()
