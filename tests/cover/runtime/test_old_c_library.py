@@ -26,7 +26,8 @@ def python(*arguments, **variables):
     return processes.run(processes.python(*arguments), variables=variables, status=None)
 
 
-@pytest.mark.parametrize(("transport", "seals"), [pytest.param("tcp", [], marks=pytest.mark.slow), ("shm", [7])])
+@pytest.mark.slow
+@pytest.mark.parametrize(("transport", "seals"), [("tcp", []), ("shm", [7])])
 def test_a_transfer_works_without_the_newer_names(transport: str, seals: list[int], tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(HIDE)
     path = os.pathsep.join(filter(None, (str(tmp_path), os.environ.get("PYTHONPATH"))))

@@ -67,7 +67,14 @@ def test_requests_succeed_although_prefill_has_forgotten_the_digests(sent):
         assert sum(are_whole(stage, sent)) == 2
 
 
-@pytest.mark.parametrize("ending", ["success", "abort by decode", "abort by prefill", "decode first"])
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "success",
+        "abort by decode",
+        *(pytest.param(each, marks=pytest.mark.slow) for each in ("abort by prefill", "decode first")),
+    ],
+)
 def test_a_finished_request_leaves_nothing_for_the_garbage_collector(ending, small_heap):
     def tracked_after(count):
         for _ in range(count):

@@ -11,17 +11,16 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.endpoint_stage import LIMIT_S, Stage
 
+from cover.runtime.quick_and_slow import given_quick_and_slow
 from kvpoll.runtime import BadInput, KVPoll, KVPool, Layout
 from kvpoll.runtime.pools.plan import Copier
 
 torch = pytest.importorskip("torch")
 
 CANONICAL = ("layers", "kv", "pages", "tokens", "heads", "dim")
-SEEDED = settings(max_examples=150, deadline=None, derandomize=True, database=None)
 P, T, H, D = 6, 16, 4, 8
 BASE = Layout((0,), P, T, H, D, "float32")
 
@@ -93,8 +92,7 @@ def layout_of(sizes: dict[str, int], rank: int, tp: int, **more) -> Layout:
     return Layout(range(sizes["layers"]), dtype="float32", tp_rank=rank, tp_size=tp, **given | more)
 
 
-@SEEDED
-@given(cases(), st.permutations(["tokens", "heads"]), st.data())
+@given_quick_and_slow(cases(), st.permutations(["tokens", "heads"]), st.data(), examples=150)
 def test_named_axes_in_any_order_give_numpys_values(case, inner, data) -> None:
     orders = [[*data.draw(st.permutations(CANONICAL[:3])), *inner, "dim"] for _ in range(2)]
     shown, padding = data.draw(st.permutations(CANONICAL)), data.draw(st.integers(0, 1))
@@ -109,8 +107,9 @@ def test_named_axes_in_any_order_give_numpys_values(case, inner, data) -> None:
     assert np.array_equal(*transferred(adopt, *case))
 
 
-@SEEDED
-@given(cases(), st.permutations(CANONICAL), st.sampled_from(["mha", "kv"]), st.integers(1, 3))
+@given_quick_and_slow(
+    cases(), st.permutations(CANONICAL), st.sampled_from(["mha", "kv"]), st.integers(1, 3), examples=150
+)
 def test_any_memory_order_is_read_right_or_refused_and_a_suggestion_is_accepted(case, order, kind, dim) -> None:
     def adopt(side, values, rank, tp):
         view, layout = stored(values, order), layout_of(case[0], rank, tp, kind=kind, head_dim=dim)
@@ -129,14 +128,14 @@ def test_any_memory_order_is_read_right_or_refused_and_a_suggestion_is_accepted(
         np.testing.assert_array_equal(*found)
 
 
-@SEEDED
-@given(
+@given_quick_and_slow(
     # [tokens, pages, ...] has the shape of [batch, tokens, ...], so only names tell them apart.
     st.permutations(["kv", "pages", "tokens", "heads"]).filter(lambda each: each.index("pages") < each.index("tokens")),
     st.sampled_from(["NHD", "HND"]),
     st.sampled_from([(1, 1), (2, 2), (1, 2), (2, 1)]),
     st.booleans(),
     st.booleans(),
+    examples=150,
 )
 def test_without_names_exactly_the_transfers_that_would_be_wrong_fail(outer, order, tps, is_joint, is_all) -> None:
     """All sizes differ. The reference is the same memory adopted as flat bytes, which is how 0.3.0 read it."""

@@ -9,10 +9,10 @@ from unittest.mock import patch
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
+from cover.runtime.quick_and_slow import given_quick_and_slow
 from kvpoll.runtime.pools import plan as plan_module
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import FEW_RANGES, Copier, share
@@ -118,8 +118,9 @@ def apply(plan: Copies, source: NDArray[np.int32], target: NDArray[np.int32], to
         touched[end : end + nbytes] += 1
 
 
-@settings(max_examples=120)
-@given(models(), st.integers(1, 4), st.randoms(use_true_random=True), st.sampled_from([0, FEW_RANGES]))
+@given_quick_and_slow(
+    models(), st.integers(1, 4), st.randoms(use_true_random=True), st.sampled_from([0, FEW_RANGES]), examples=120
+)
 def test_all_ranks_together_fill_exactly_the_pages_that_were_named(
     model: Model, length: int, random: object, few: int
 ) -> None:

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from support.endpoint_stage import LIMIT_S, Stage
 from support.waiting import until
 
+from cover.runtime.quick_and_slow import given_quick_and_slow
 from kvpoll.runtime import KVPoll, Layout
 from kvpoll.runtime.pools import plan
 from kvpoll.runtime.pools.plan import Copier
@@ -96,7 +97,7 @@ def test_parts_move_the_same_bytes_as_the_listed_ranges(source, target, ours, th
     assert covers == [True, False]
 
 
-@given(layouts(), st.sets(st.integers(0, 5)), st.integers(0, 1))
+@given_quick_and_slow(layouts(), st.sets(st.integers(0, 5)), st.integers(0, 1), examples=100)
 def test_exactly_the_published_bytes_may_be_written(layout, pages, row):
     allowed = {
         start + page * layout.page_stride + n
