@@ -11,8 +11,9 @@ from typing import Any
 
 import pytest
 from support import processes
-from support.endpoint_stage import LIMIT_S, Stage, until
+from support.endpoint_stage import LIMIT_S, Stage
 from support.snippets import ROOT, snippets
+from support.waiting import until
 
 from kvpoll.runtime import RankGroup
 

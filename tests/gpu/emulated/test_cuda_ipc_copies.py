@@ -12,8 +12,7 @@ import pytest
 import torch
 from support.emulated_cuda.memory import backing
 from support.emulated_cuda.streams import GPUS
-from support.transport_stage import LIMIT_S
-from support.waiting import until
+from support.waiting import LIMIT_S, until
 
 from kvpoll.runtime.transports.cuda_ipc import CudaIpcPeer, CudaIpcTransport
 from kvpoll.runtime.transports.interface import DONE, PENDING, Copies, Progress, Region, Tag, TransportError
