@@ -22,7 +22,7 @@ from support.waiting import until
 from kvpoll.engines.vllm import releases
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.harness.ports import free_port
-from kvpoll.staging.servers.model import ROUNDING, make, shortfall
+from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import START_S, Launch, Refused, running
 from kvpoll.staging.servers.vllm import VLLM, VLLMPair
 
@@ -52,8 +52,10 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
 def test_a_mamba_model_serves_on_a_cpu_that_reports_amx(tmp_path: Path) -> None:
     """There vLLM 0.31 would choose a convolution that has no float32."""
     make(tmp_path / "model", **MODELS["granite"])
-    tokens = claimed_amx.generate("vllm", tmp_path / "model", tmp_path, BEGIN)
-    assert shortfall(tmp_path / "model", BEGIN, tokens) < ROUNDING
+    with running(VLLM("usual", tmp_path / "model", tmp_path, {}, [])) as usual:
+        wanted = asyncio.run(usual.complete(BEGIN, claimed_amx.COUNT))["choices"][0]["token_ids"]
+    assert len(set(wanted)) > 2, "a model that repeats itself proves nothing"
+    assert claimed_amx.generate("vllm", tmp_path / "model", tmp_path, BEGIN) == wanted
 
 
 def test_a_server_is_ready_unless_it_refuses_requests(model: Path, tmp_path: Path) -> None:

@@ -107,7 +107,7 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(answered, pair, prompt(pair.LONGEST, 4), COUNT, rid="leaves")
         until(pair.decode.held, "decode has memory for the request", ANSWER_S)
-        asyncio.run(pair.abort("decode", "leaves"))
+        administer(pair.decode, "abort_request", rid="leaves")
         assert isinstance(answer.result(), str)
     assert is_free(pair.decode, 5) and is_free(pair.prefill)
 
