@@ -183,7 +183,11 @@ class Server:
             arguments = ["-P", "-c", code, *arguments]
             more = ()
         self.process = IMPORTER.Process(target=_run, args=(main, self.log, arguments, environment, more))
-        self.process.start()
+        try:
+            self.process.start()
+        except (EOFError, ConnectionError) as error:
+            cause = "importing the engine has failed, and the traceback is on standard error"
+            raise RuntimeError(f"{self.name} did not start: {cause}") from error
         self.pid = self.process.pid or 0
 
     def has_ended(self) -> bool:
