@@ -89,6 +89,7 @@ def test_a_kind_that_is_not_here_says_why(monkeypatch: pytest.MonkeyPatch) -> No
         transfers.measured("nixl", "4 KiB")
 
 
+@pytest.mark.slow
 def test_the_command_measures_handshakes_and_keeps_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -191,6 +192,7 @@ def test_bad_input_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     )
 
 
+@pytest.mark.slow
 def test_a_long_prompt_is_measured_only_if_every_byte_is_right() -> None:
     case = long_prompts.Case(tokens=256, page_tokens=16, split=2, layers=3)
     assert long_prompts.measured("kvpoll", case).keys() == {"s", "stall_ms", "mib"}

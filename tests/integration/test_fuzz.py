@@ -73,12 +73,12 @@ class Fixed(Toy):
     attempts = 100
 
 
-def test_a_planted_bug_is_found_shrunk_saved_and_replayed(tmp_path, capsys):
-    (finding,) = fuzz(Toy, budget_s=600, until=lambda finding: True).findings
+def test_a_planted_bug_is_found_shrunk_saved_and_replayed(fuzzer, tmp_path, capsys):
+    (finding,) = fuzzer.fuzz(Toy, budget_s=600, until=bool).findings
     assert (finding.broken, finding.case) == (["L4"], LATE)
     path = tmp_path / "finding.jsonl"
     finding.save(path)
-    assert replay(Toy, path).broken == ["L4"] and replay(Fixed, path).broken == []
+    assert fuzzer.replay(Toy, path).broken == ["L4"] and fuzzer.replay(Fixed, path).broken == []
     assert perform(["validate", str(path), "--json"]) == 1
     assert [each["invariant"] for each in json.loads(capsys.readouterr().out)["violations"]] == ["L4"]
     assert perform(["view", str(path), "--out", str(tmp_path / "page.html")]) == 0
@@ -110,9 +110,9 @@ def test_an_exception_in_a_rank_is_a_violation():
     assert (violated.invariant, violated.node) == ("S10", "D0") and "AttributeError" in violated.text
 
 
-def test_a_crash_of_a_prefill_rank_restarts_its_engine_and_bootstrap_server():
+def test_a_crash_of_a_prefill_rank_restarts_its_engine_and_bootstrap_server(fuzzer):
     case = Case(Topology(Engine(tp=2)), (Fault("crash", "prefill", 8, rank=1),))
-    events = [each for each in replay(Fixed, case).events if isinstance(each, trace.NodeStarted) and each.epoch]
+    events = [each for each in fuzzer.replay(Fixed, case).events if isinstance(each, trace.NodeStarted) and each.epoch]
     assert [(each.t, each.node) for each in events] == [(8, "B0"), (8, "P0/tp0"), (8, "P0/tp1")]
 
 

@@ -13,13 +13,12 @@ from pathlib import Path
 
 import pytest
 import toy_engines
-from small_process import fuzz_in_small_process
 from support import processes
 from support.waiting import until
 from toy_engines import HasOption, KeepsRecordsOfAborts, RefusesOption
 
 from kvpoll.commands.verbs import perform
-from kvpoll.testing import fuzz, replay
+from kvpoll.testing import replay
 from kvpoll.testing.fuzzing.api import replay_all
 from kvpoll.testing.fuzzing.case import Abort, Case, Fault, Request, Wait
 from kvpoll.testing.fuzzing.findings.causes import Cause
@@ -30,39 +29,32 @@ FAILED = Case(steps=(Fault("transfer_fail", "decode", 0), Request()))
 ABORTED = Case(steps=(Request(), Wait(until="decode"), Abort("decode")))
 
 
-class AlwaysKeepsRecords(toy_engines.KeepsRecords):
-    def free(self, page, cause):
-        super().free(page, "any")
-
-
-def test_an_entry_fits_other_faults_but_not_the_same_leak_without_any():
-    (failed,), (aborted,) = (each.causes for each in replay_all(toy_engines.KeepsRecords, [FAILED, ABORTED]))
-    (plain,) = replay(AlwaysKeepsRecords, Case(steps=(Request(),))).causes
+def test_an_entry_fits_other_faults_but_not_the_same_leak_without_any(fuzzer):
+    (failed,), (aborted,) = (each.causes for each in fuzzer.replay_all(toy_engines.KeepsRecords, [FAILED, ABORTED]))
+    (plain,) = fuzzer.replay(toy_engines.AlwaysKeepsRecords, Case(steps=(Request(),))).causes
     assert (failed.matches(aborted), aborted.matches(failed), failed.matches(plain)) == (True, True, False)
 
 
 @pytest.mark.slow
-def test_no_entry_excuses_a_case_that_used_to_hold(tmp_path):
+def test_no_entry_excuses_a_case_that_used_to_hold(fuzzer, tmp_path):
     add_known(path := tmp_path / "known.json", [])
-    first = fuzz_in_small_process(KeepsRecordsOfAborts, cases=40, known=path)
+    first = fuzzer.fuzz(KeepsRecordsOfAborts, cases=40, known=path)
     add_known(path, first.findings[0].causes, first.outcomes)
-    again = fuzz_in_small_process(KeepsRecordsOfAborts, cases=40, known=path)
+    again = fuzzer.fuzz(KeepsRecordsOfAborts, cases=40, known=path)
     assert not again.findings and list(again.matched.values()) == [again.known] != [0]
-    (finding,) = fuzz_in_small_process(toy_engines.KeepsRecords, cases=40, known=path).findings
-    assert finding.held_before and not replay(KeepsRecordsOfAborts, finding.case).broken
+    (finding,) = fuzzer.fuzz(toy_engines.KeepsRecords, cases=40, known=path).findings
+    assert finding.held_before and not fuzzer.replay(KeepsRecordsOfAborts, finding.case).broken
 
 
 @pytest.mark.slow
-def test_a_deployment_that_used_to_start_must_still_start(tmp_path):
+def test_a_deployment_that_used_to_start_must_still_start(fuzzer, tmp_path):
     add_known(path := tmp_path / "known.json", [])
-    assert (
-        never_started := fuzz_in_small_process(RefusesOption, cases=30, known=path)
-    ).refused and not never_started.findings
-    add_known(path, [], fuzz_in_small_process(HasOption, cases=30, known=path).outcomes)
-    (finding,) = (second := fuzz_in_small_process(RefusesOption, cases=30, known=path)).findings
+    assert (never_started := fuzzer.fuzz(RefusesOption, cases=30, known=path)).refused and not never_started.findings
+    add_known(path, [], fuzzer.fuzz(HasOption, cases=30, known=path).outcomes)
+    (finding,) = (second := fuzzer.fuzz(RefusesOption, cases=30, known=path)).findings
     assert finding.held_before and "no longer starts: AssertionError in start" in report(finding, "")
     add_known(path, finding.causes, second.outcomes)
-    assert not fuzz_in_small_process(RefusesOption, cases=30, known=path).findings
+    assert not fuzzer.fuzz(RefusesOption, cases=30, known=path).findings
 
 
 @pytest.mark.parametrize(("depth", "status", "text"), [(0, 130, "findings from"), (2, 2, "ended with status -15")])
@@ -74,7 +66,7 @@ def test_sigterm_to_the_command_or_a_worker_is_no_internal_error(tmp_path, depth
         assert text in command.finish(status=status).stdout
 
 
-def test_an_entry_of_the_first_format_still_applies_and_its_matches_are_printed(tmp_path, capsys):
+def test_an_entry_of_the_first_format_still_applies_and_its_matches_are_printed(fuzzer, tmp_path):
     entry = {
         "invariant": "R1",
         "symptom": "D:\xa0failure_records ",
@@ -83,12 +75,13 @@ def test_an_entry_of_the_first_format_still_applies_and_its_matches_are_printed(
     }
     (path := tmp_path / "known.json").write_text(json.dumps({"kvpoll_known": 1, "known": [entry]}))
     words = f"{toy_engines.__file__}:KeepsRecords", "--cases", "12", "--known", str(path), "--out", str(tmp_path)
-    assert perform(["fuzz", *words]) == 0
-    assert re.search(r"[1-9]\d*  R1 .*D:\sfailure_records", capsys.readouterr().out)
+    status, out = fuzzer.command(*words)
+    assert status == 0
+    assert re.search(r"[1-9]\d*  R1 .*D:\sfailure_records", out)
 
 
-def test_wrong_kv_in_a_warm_up_case_is_reported():
-    (finding,) = fuzz(type("FailsFirst", (toy_engines.FailsOnce,), {"tokens_min": 0}), cases=1).findings
+def test_wrong_kv_in_a_warm_up_case_is_reported(fuzzer):
+    (finding,) = fuzzer.fuzz(toy_engines.FailsFirst, cases=1).findings
     assert (finding.broken, finding.is_repeatable) == (["S5"], False)
 
 
@@ -151,8 +144,8 @@ def test_an_exception_is_reported_only_if_nobody_reads_it():
     assert all("KeyError in fail (integration/" in repr(unread) for unread in found[:3])
 
 
-def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(tmp_path, monkeypatch):
-    text = report(replay(toy_engines.Raises, FAILED), f"{toy_engines.__file__}:Raises")
+def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(fuzzer, tmp_path, monkeypatch):
+    text = report(fuzzer.replay(toy_engines.Raises, FAILED), f"{toy_engines.__file__}:Raises")
     assert re.search(r'File "toy_engines.py", line \d+, in free\n +assert cause is None', text)
     (_, case, _, name), (_, *words) = map(shlex.split, text.splitlines()[-3:-1])
     monkeypatch.chdir(tmp_path)

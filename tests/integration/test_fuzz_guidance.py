@@ -5,7 +5,6 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-from small_process import fuzz_in_small_process
 from toy_engines import Correct, SmallBatches
 from toy_recovery import LeaksInOneStep
 
@@ -23,28 +22,29 @@ FAILS = Fault("transfer_fail", "decode", 0.0), Request()
 
 
 @pytest.mark.slow
-def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch(tmp_path):
-    (finding,) = fuzz_in_small_process(LeaksInOneStep, cases=400, corpus=tmp_path / "corpus.json", until=bool).findings
+def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch(fuzzer, tmp_path):
+    (finding,) = fuzzer.fuzz(LeaksInOneStep, cases=400, corpus=tmp_path / "corpus.json", until=bool).findings
     assert finding.broken == ["R1"] and {"transfer_fail", "decode abort"} <= ingredients(finding.case)
 
 
 @pytest.mark.slow
-def test_a_seed_repeats_with_any_jobs_and_only_a_corpus_makes_cases_depend_on_coverage(tmp_path):
+def test_a_seed_repeats_with_any_jobs_and_only_a_corpus_makes_cases_depend_on_coverage(fuzzer, tmp_path):
     (known := tmp_path / "known.json").touch()
 
     def ran(**more):
-        return fuzz_in_small_process(Correct, cases=60, known=known, **more).outcomes
+        return fuzzer.fuzz(Correct, cases=60, known=known, **more).outcomes
 
     guided = ran(corpus=tmp_path / "one")
     assert guided == ran(corpus=tmp_path / "three", jobs=3) != ran() == ran(coverage=False)
     assert (tmp_path / "one").read_text() == (tmp_path / "three").read_text() and not any(guided.values())
 
 
-def test_the_summary_lists_what_never_ran_and_a_stored_case_runs_first(tmp_path, capsys):
+def test_the_summary_lists_what_never_ran_and_a_stored_case_runs_first(fuzzer, tmp_path):
     def never_ran(case):
         save_corpus(path := tmp_path / "corpus.json", LeaksInOneStep.title, [case])
-        assert perform(["fuzz", NAME, "--cases", "1", "--corpus", str(path), "--out", str(tmp_path)]) == 0
-        return capsys.readouterr().out.partition("toy_recovery.py\n")[2].partition("toy 1.0")[0].split()
+        status, out = fuzzer.command(NAME, "--cases", 1, "--corpus", path, "--out", tmp_path)
+        assert status == 0
+        return out.partition("toy_recovery.py\n")[2].partition("toy 1.0")[0].split()
 
     assert "recompute" in never_ran(Case(steps=(Request(),)))
     assert never_ran(Case(steps=FAILS)) == ["LeaksInOneStep.held:", "unused", "LeaksInOneStep:", "shut_down"]
@@ -59,23 +59,24 @@ def test_unused_modules_of_a_package_are_listed_after_the_connector(tmp_path):
     assert list(coverage.never_ran().items()) == [("connector.py", ["save"]), ("admin.py", ["load", "save"])]
 
 
-def test_a_corpus_loses_only_cases_that_have_run_and_add_nothing(tmp_path):
+def test_a_corpus_loses_only_cases_that_have_run_and_add_nothing(fuzzer, tmp_path):
     redundant, useful = Case(steps=(Abort("decode"), Wait(1), *FAILS)), Case(steps=FAILS)
     unsupported, late = Case(setup=Setup(options=("of_a_later_release",))), Case(setup=Setup(slots=3))
     save_corpus(path := tmp_path / "corpus.json", Correct.title, [redundant, useful, unsupported, late])
     path.write_text(path.read_text(), encoding="utf-16", newline="\r\n")
-    fuzz(Correct, cases=2, corpus=path)
+    fuzzer.fuzz(Correct, cases=2, corpus=path)
     with pytest.raises(BadInput, match="give each its own file"):
-        fuzz(LeaksInOneStep, cases=1, corpus=path)
+        fuzzer.fuzz(LeaksInOneStep, cases=1, corpus=path)
     assert load_corpus(path).cases == (unsupported, late, useful)
 
 
-def test_an_interrupted_search_saves_its_corpus(tmp_path):
-    def interrupt(report):
-        if report.corpus:
-            raise KeyboardInterrupt
+def interrupt(report):
+    if report.corpus:
+        raise KeyboardInterrupt
 
-    report = fuzz(SmallBatches, cases=30, corpus=(path := tmp_path / "new" / "corpus.json"), progress=interrupt)
+
+def test_an_interrupted_search_saves_its_corpus(fuzzer, tmp_path):
+    report = fuzzer.fuzz(SmallBatches, cases=30, corpus=(path := tmp_path / "new" / "corpus.json"), progress=interrupt)
     assert report.interrupted and list(load_corpus(path).cases) == report.corpus
 
 

@@ -8,26 +8,25 @@ import subprocess
 
 import pytest
 import toy_engines
-from support import processes
 
-from kvpoll.testing import replay
 from kvpoll.testing.fuzzing.case import Case, Fault, Request
 from kvpoll.testing.fuzzing.findings.markdown import report
 from kvpoll.testing.fuzzing.system.namespace import isolated
 
 
 @pytest.mark.slow
-def test_a_symptom_that_needs_an_earlier_violation_joins_its_report(tmp_path):
-    words = ["fuzz", f"{toy_engines.__file__}:ReportsEarly", "--cases=60", "--seed=1", f"--out={tmp_path}"]
-    printed = processes.run(processes.kvpoll(*words), status=1, limit_s=600, forked=True).stdout
+def test_a_symptom_that_needs_an_earlier_violation_joins_its_report(fuzzer, tmp_path):
+    words = [f"{toy_engines.__file__}:ReportsEarly", "--cases=60", "--seed=1", f"--out={tmp_path}"]
+    status, printed = fuzzer.command(*words)
+    assert status == 1
     (path,) = tmp_path.glob("*.md")
     first, _, others = path.read_text().partition("## Other symptoms")
     assert "reporting a load that has not ended in decode (toy.py) on decode after an abort" in first.partition("\n")[0]
     assert "KV memory that has been freed" in others and "it also breaks S1" in printed
 
 
-def _as_vllm(engine, *steps):
-    found = replay(engine, Case(steps=steps))
+def _as_vllm(fuzzer, engine, *steps):
+    found = fuzzer.replay(engine, Case(steps=steps))
     found.evidence.commands["decode"] = ["vllm", "serve"]
     return report(found, "")
 
@@ -56,9 +55,14 @@ def _outcomes(commands):
 @pytest.mark.parametrize(
     ("kind", "outcomes"), [("transfer_slow", ["waits", "arrives"]), ("transfer_fail", ["fails"] * 2)]
 )
-def test_the_commands_for_a_fault_of_a_transfer_have_that_effect_on_tcp(kind, outcomes):
+def test_the_commands_for_a_fault_of_a_transfer_have_that_effect_on_tcp(fuzzer, kind, outcomes):
     text = _as_vllm(
-        toy_engines.Leaks, Fault(kind, "decode", 0.1), Request(1), Fault("transfer_fail", "decode", 0), Request(2)
+        fuzzer,
+        toy_engines.Leaks,
+        Fault(kind, "decode", 0.1),
+        Request(1),
+        Fault("transfer_fail", "decode", 0),
+        Request(2),
     )
     commands = re.findall(r"`(nft [^`]+)`", text)[:2]
     assert list(isolated(lambda: _outcomes(commands))) == outcomes

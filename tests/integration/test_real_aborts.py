@@ -87,6 +87,7 @@ def test_an_abort_storm_over_two_engines_of_each_side(tmp_path: Path) -> None:
     assert 5 < answers.count(False) < 60
 
 
+@pytest.mark.slow
 def test_one_pipeline_stage_gives_up_a_request(tmp_path: Path) -> None:
     """sglang#26912, #34572: whichever of four stages fails it, every stage drops it, and the pipeline goes on."""
     prefill = EngineShape(sizes=Sizes(pp=4), kv_pages=64, rows=16)

@@ -174,6 +174,11 @@ class KeepsRecords(Correct):
         return {"D0": {"failure_records": self.records}}
 
 
+class AlwaysKeepsRecords(KeepsRecords):
+    def free(self, page, cause):
+        super().free(page, "any")
+
+
 class KeepsRecordsOfAborts(KeepsRecords):
     def free(self, page, cause):
         super().free(page, cause if cause == "aborted" else None)
@@ -221,3 +226,7 @@ class FailsOnce(Correct):
         if len(kv) >= self.tokens_min and not self.has_failed[0]:
             self.has_failed[0], kv[0] = 1, 0
         super().forward(job, kv)
+
+
+class FailsFirst(FailsOnce):
+    tokens_min = 0

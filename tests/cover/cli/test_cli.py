@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import signal
@@ -19,6 +20,7 @@ import kvpoll
 from kvpoll.cli import main
 from kvpoll.commands import demo
 from kvpoll.commands.verdict import percentile
+from kvpoll.sim.campaigns.plan import MAIN, Plan
 from kvpoll.sim.inputs.faults import kinds, table
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.spec.invariants import INVARIANTS
@@ -128,7 +130,7 @@ sys.exit(main(sys.argv[1:]))
 @pytest.mark.parametrize(
     ("words", "status", "said"),
     [
-        ("doctor shm", 0, "the named transports work"),
+        pytest.param("doctor shm", 0, "the named transports work", marks=pytest.mark.slow),
         ("list numbers profiles defects decisions invariants --set request_timeout_s=3601", 0, "3601"),
         (
             "run happy",
@@ -520,8 +522,11 @@ def test_a_defect_is_one_line_and_its_details_wait_for_kvpoll_debug(tell: Any, m
 
 
 def test_a_reader_that_leaves_early_is_no_error() -> None:
-    told = processes.run(["sh", "-c", f"{shlex.join(processes.kvpoll('list'))} | head -1"])
-    assert (told.stdout, told.stderr) == ("SCENARIOS\n", "")
+    reader, writer = os.pipe()
+    os.close(reader)
+    with os.fdopen(writer, "wb") as abandoned:
+        told = processes.run(processes.kvpoll("list"), status=130, terminal=abandoned, forked=True)
+    assert told.stderr == ""
 
 
 def test_a_narrow_terminal_gets_the_seed_lines_below_the_table(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -549,7 +554,14 @@ def test_seed_lines_stay_whole_beside_a_progress_bar(tell: Any, monkeypatch: pyt
 
 
 @pytest.mark.slow
-def test_demo_shows_the_races_and_a_run(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("adapter_minutes", [0.2, pytest.param(None, marks=pytest.mark.long)], ids=["short", "whole"])
+def test_demo_shows_the_races_and_a_run(
+    tell: Any, monkeypatch: pytest.MonkeyPatch, adapter_minutes: float | None
+) -> None:
+    def plan(name: str, *more: Any, **named: Any) -> Plan:
+        return Plan(name, *more, **named, minutes=adapter_minutes if name == MAIN else None)
+
+    monkeypatch.setattr(demo, "Plan", plan)
     monkeypatch.setattr(demo, "RUN", ("run", "--minutes", "0.2"))
     told = tell("demo", "--verbose")
     assert (told.status, told.err) == (0, "")
