@@ -162,7 +162,7 @@ def test_nothing_is_left_open() -> None:
     pair.writer.close()
     pair.owner.close()
     del pair
-    until(lambda: open_files() <= before)
+    assert until(lambda: open_files() <= before)
 
 
 def test_memory_that_cannot_be_shared_is_refused(monkeypatch) -> None:
