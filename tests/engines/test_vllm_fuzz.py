@@ -88,6 +88,7 @@ def test_a_short_search_finds_nothing_in_kvpoll() -> None:
     assert report.loaded > 36
 
 
+@pytest.mark.long
 def test_a_planted_bug_is_found_in_a_connector_from_the_working_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,7 +2,6 @@
 
 import shutil
 
-import pytest
 from support.snippets import ROOT, snippets
 
 CONNECTOR = """
@@ -14,7 +13,6 @@ class MyConnector(KvpollConnector):
 """
 
 
-@pytest.mark.ci
 def test_the_snippet_runs(tmp_path, monkeypatch):
     [code] = snippets("docs/fuzz.md", "py")
     monkeypatch.chdir(tmp_path)
