@@ -113,7 +113,7 @@ bench: $(FULL_STAMP)
 
 # One attack listens on all interfaces: see ALONE.
 attack: $(FULL_STAMP)
-	@$(ALONE) $(VENV_PYTHON) tests/attack/attack.py $(ARGS)
+	@PYTHONPATH='$(abspath tests)' $(ALONE) $(VENV_PYTHON) tests/attack/attack.py $(ARGS)
 
 soak: $(FULL_STAMP)
 	@$(VENV_PYTHON) tests/soak/soak.py $(ARGS)

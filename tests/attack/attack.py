@@ -7,16 +7,14 @@ wrong once. It asserts that the attack took place, and that it did no harm. Exit
 import contextlib
 import faulthandler
 import importlib
-import os
 import re
-import signal
-import subprocess
 import sys
 import tempfile
 import time
 from pathlib import Path
 
 from attack_stage import AT_END
+from support import processes
 
 LIMIT_S = 180
 MODULES = [importlib.import_module(path.stem) for path in Path(__file__).parent.glob("attacks_*.py")]
@@ -27,25 +25,17 @@ def holds(name: str) -> bool:
     """Run one, with a secret and temporary files of its own, and say how it went. None of its processes outlives it."""
     begun_s = time.monotonic()
     with tempfile.TemporaryDirectory() as folder:
-        process = subprocess.Popen(  # into a pipe, since some attacks let no file grow
-            [sys.executable, __file__, "--here", name],
-            env=os.environ | {"XDG_STATE_HOME": folder, "TMPDIR": folder},
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            process_group=0,
-        )
-        try:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.communicate(timeout=LIMIT_S)
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-        said, _ = process.communicate()
-    print(f"{'FAILED' if process.returncode else 'ok':6} {time.monotonic() - begun_s:5.1f} s  {name}", flush=True)
-    if process.returncode:
-        print(said[-6000:], flush=True)
-    return not process.returncode
+        command = [sys.executable, __file__, "--here", name]
+        variables = {"XDG_STATE_HOME": folder, "TMPDIR": folder}
+        # Errors go into the pipe too, since some attacks let no file grow.
+        with processes.Process(command, variables=variables, merge_stderr=True) as process:
+            with contextlib.suppress(TimeoutError):
+                process.wait(LIMIT_S)
+            has_held = process.poll() == 0
+    print(f"{'ok' if has_held else 'FAILED':6} {time.monotonic() - begun_s:5.1f} s  {name}", flush=True)
+    if not has_held:
+        print(process.stdout[-6000:], flush=True)
+    return has_held
 
 
 def main(wanted: list[str]) -> int:

@@ -2,9 +2,9 @@
 
 import contextlib
 import socket
-import time
 
 import numpy as np
+from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 from kvpoll.spec.protocol import load
@@ -17,13 +17,6 @@ LARGE = Layout((0, 1), pages=64, page_tokens=16, heads=8, head_dim=64, rows=8)
 SOON = {"heartbeat_interval_s": 0.2, "heartbeat_max_failure": 10}
 WAIT_S = 20.0
 AT_END = contextlib.ExitStack()
-
-
-def until(holds, what, limit_s=WAIT_S):
-    end_s = time.monotonic() + limit_s
-    while not holds():
-        assert time.monotonic() < end_s, f"not within {limit_s:g} s: {what}"
-        time.sleep(0.002)
 
 
 def new_server(port=0, **given):

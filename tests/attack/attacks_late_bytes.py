@@ -10,7 +10,8 @@ from dataclasses import replace
 
 import attack_stage as stage
 import numpy as np
-from attack_stage import AT_END, LARGE, WAIT_S, fill, holding, new_decode, new_prefill, reaches, ready, until
+from attack_stage import AT_END, LARGE, WAIT_S, fill, holding, new_decode, new_prefill, reaches, ready
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll
 from kvpoll.runtime.transports import make

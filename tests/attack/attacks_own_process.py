@@ -14,7 +14,8 @@ from dataclasses import replace
 from pathlib import Path
 
 import attack_stage as stage
-from attack_stage import SMALL, SOON, new_decode, new_prefill, reaches, request, until
+from attack_stage import SMALL, SOON, new_decode, new_prefill, reaches, request
+from support.waiting import until
 
 from kvpoll.runtime import DecodeTransfer, KVPoll, Layout
 from kvpoll.runtime.control.plane import ControlPlane

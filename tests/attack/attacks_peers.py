@@ -9,7 +9,8 @@ from pathlib import Path
 from unittest import mock
 
 import attack_stage as stage
-from attack_stage import SMALL, SOON, WAIT_S, metric, new_decode, new_prefill, new_server, reaches, request, until
+from attack_stage import SMALL, SOON, WAIT_S, metric, new_decode, new_prefill, new_server, reaches, request
+from support.waiting import until
 
 from kvpoll.runtime import KVPoll, Sizes
 from kvpoll.runtime.control.messages import Abort, Pong

@@ -7,15 +7,15 @@ import resource
 import select
 import signal
 import struct
-import subprocess
-import sys
 from pathlib import Path
 
 import attack_stage as stage
 import msgspec
 import numpy as np
 import zmq
-from attack_stage import AT_END, REFERENCE, SMALL, WAIT_S, connect, new_decode, new_prefill, new_server, ready, until
+from attack_stage import AT_END, REFERENCE, SMALL, WAIT_S, connect, new_decode, new_prefill, new_server, ready
+from support import processes
+from support.waiting import until
 
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask
 from kvpoll.runtime.control import messages
@@ -102,10 +102,9 @@ def d24_unlisted_rank_stays_unlisted():
 
 def d27_idle_connections_silence_server():
     """`kvpoll serve` answered nobody while as many idle connections were open as it may have files."""
-    server = subprocess.Popen([sys.executable, "-Pm", "kvpoll", "serve", "--port=0", "--json"], stdout=subprocess.PIPE)
-    AT_END.callback(server.kill)
+    server = AT_END.enter_context(processes.Process(processes.kvpoll("serve", "--port=0", "--json")))
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (256, 256))
-    port = json.loads(server.stdout.read1())["port"]
+    port = json.loads(server.read_line())["port"]
     idle = [connect(port) for _ in range(256)]
     until(lambda: status_of(f"127.0.0.1:{port}", "health") == 200, "the server answers")
     stage.request(new_prefill(f"127.0.0.1:{port}"), new_decode(), 1)

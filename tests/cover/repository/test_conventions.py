@@ -148,6 +148,27 @@ def unwatched_threads(path: PurePosixPath, text: str) -> list[str]:
     return [f"{path}:{line}: use kvpoll.runtime.system.threads.Thread" for line in lines]
 
 
+# --- rule: tests start processes and wait in one way ----------------------------------------------
+
+OWN_HELPER = re.compile(r"subprocess\.Popen\(|^def (?:_?until|eventually|wait_until)\(", re.MULTILINE)
+MAY_HAVE_OWN_HELPERS = {
+    "tests/support/": "It holds the helpers.",
+    "tests/bench/": "`kvpoll bench` runs it without tests/ on the path.",
+    "tests/pythons/byte_transfer.py": "It runs where only the wheel is installed.",
+    "tests/conformance/test_stand_ins.py": "It runs on the fuzzer's virtual clock and sockets.",
+    "tests/cover/staging/test_servers.py": "It needs children that nothing but the code under test ends.",
+}
+
+
+def own_helpers(path: PurePosixPath, text: str) -> list[str]:
+    """Places that start a process or define a wait without the shared helpers, which bound waits and clean up."""
+    is_of_a_release = "programs" in path.parts
+    if is_of_a_release or str(path).startswith(tuple(MAY_HAVE_OWN_HELPERS)):
+        return []
+    lines = [text.count("\n", 0, found.start()) + 1 for found in OWN_HELPER.finditer(text)]
+    return [f"{path}:{line}: use support.processes or support.waiting" for line in lines]
+
+
 # --- rule: every test can fail --------------------------------------------------------------------
 
 CHECKING_CALLS = {"raises", "warns", "fail", "RaisesGroup"}
@@ -276,6 +297,10 @@ def test_the_runtime_starts_threads_in_one_way_only() -> None:
     assert_none(complaints_of(unwatched_threads, python_files("runtime")))
 
 
+def test_tests_start_processes_and_wait_through_the_shared_helpers() -> None:
+    assert_none(complaints_of(own_helpers, TESTS))
+
+
 def test_every_test_can_fail() -> None:
     assert_none(complaints_of(toothless_tests, TEST_FILES))
 
@@ -302,6 +327,13 @@ def test_an_unwatched_thread_is_named(text: str) -> None:
     path = PurePosixPath("runtime/a.py")
     assert unwatched_threads(path, text) == ["runtime/a.py:1: use kvpoll.runtime.system.threads.Thread"]
     assert unwatched_threads(path, "threads.Thread('name', f)") == []
+
+
+@pytest.mark.parametrize("text", ["subprocess." + "Popen(command)", "def until(holds): ..."])
+def test_an_own_helper_is_named(text: str) -> None:
+    complaint = "tests/a.py:2: use support.processes or support.waiting"
+    assert own_helpers(PurePosixPath("tests/a.py"), f"import subprocess\n{text}") == [complaint]
+    assert own_helpers(PurePosixPath("tests/support/a.py"), text) == []
 
 
 def test_a_long_file_is_named_with_its_length() -> None:
