@@ -46,7 +46,7 @@ def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() ->
     assert explored("refused-write", profile).broken.keys() == {"L2"}
 
 
-@pytest.mark.parametrize(("name", "profile"), [*BROKEN, BROKEN_GROUP])
+@pytest.mark.parametrize(("name", "profile"), quick([*BROKEN, BROKEN_GROUP], BROKEN[0]))
 def test_every_counterexample_breaks_the_same_invariant_in_the_simulator(name: str, profile: str) -> None:
     found = explored(name, profile)
     assert len(found.broken) > 4
@@ -82,7 +82,7 @@ def first_file(name: str, profile: str) -> Explored:
     return explore(parse_scenario(Source("here.toml", text), PROTOCOL, "here"), PROTOCOL, PROTOCOL.profile(profile))
 
 
-@pytest.mark.parametrize("name", FIRST_FILES)
+@pytest.mark.parametrize("name", quick(FIRST_FILES, *list(FIRST_FILES)[:4]))
 def test_whatever_lists_its_requests_can_be_explored_and_the_reference_holds(name: str) -> None:
     """Without faults the probes never came; and an entry was forgotten before it was asked for."""
     found = first_file(name, "reference")
@@ -133,7 +133,7 @@ probes = 0
     return Verdict(found.states, found.stopped, set(found.broken))
 
 
-@pytest.mark.parametrize("reduction", quick(sorted(ALL - OF_PROOFS), "answered", "retired", "silent", "unheeded"))
+@pytest.mark.parametrize("reduction", quick(sorted(ALL - OF_PROOFS), "retired", "silent"))
 def test_a_reduction_leaves_states_out_and_changes_no_verdict(reduction: str) -> None:
     """Running it found an order that no clock allows: the last token before the first."""
     shape = LARGER_WITHOUT[reduction]
@@ -143,6 +143,7 @@ def test_a_reduction_leaves_states_out_and_changes_no_verdict(reduction: str) ->
         assert profile != "reference" or (reduced.states < whole.states and not reduced.broken)
 
 
+@pytest.mark.slow
 def test_a_decode_rank_that_refuses_late_writes_needs_no_proof_unless_it_lies(monkeypatch: pytest.MonkeyPatch) -> None:
     """The fence was neither explored nor simulated: both hosts said that they cannot refuse."""
     scenario, reference = load_scenario(find("refused-write"), PROTOCOL), PROTOCOL.profile("reference")

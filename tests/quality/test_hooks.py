@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from support import processes
+from support.markers import quick
 
 from kvpoll import sim
 from kvpoll.cli import main
@@ -272,7 +273,10 @@ def usual_trace(name):
 DECODE_PREEMPTS = (hooks.DecodeHooks, "preempt")
 
 
-@pytest.mark.parametrize(("part", "name"), [(part, name) for part in PARTS for name in steps_of(part)])
+STEPS = [(part, name) for part in PARTS for name in steps_of(part)]
+
+
+@pytest.mark.parametrize(("part", "name"), quick(STEPS, *STEPS[::4]))
 def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
     bundled = "sglang-31473" if name == "give_way" else None
     scenario = bundled or EVERY_STEP

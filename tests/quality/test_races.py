@@ -121,7 +121,7 @@ def play_changed(scenario: Scenario, said: Expectation, **fields: Any) -> Played
 # ------------------------------------------------------------------------------- what the scenario files say
 
 
-BUSY = {"storm", "unheard-request", "sglang-34572"}
+BUSY = {"storm", "unheard-request", "sglang-21299", "sglang-34572"}
 """These scenarios have so many events that their runs take seconds."""
 
 

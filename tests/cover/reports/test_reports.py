@@ -560,6 +560,7 @@ def test_a_race_is_drawn_before_and_mended_with_its_gauge(tmp_path: Path, race: 
     assert height - size_of(without)[1] == round(134 / 72 * 150)
 
 
+@pytest.mark.slow
 def test_the_same_trace_gives_the_same_bytes(tmp_path: Path) -> None:
     panels = [Panel("Before", "", late_write().done())]
     for suffix in (".png", ".svg"):

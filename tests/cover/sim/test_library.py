@@ -7,8 +7,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from hypothesis import given, settings
 from support import processes
+from support.quick_and_slow import given_quick_and_slow
 
 from kvpoll import sim
 from kvpoll.cli import main
@@ -129,8 +129,7 @@ def test_mistakes_are_named():
         sim.run("happy", invariants=[S1])
 
 
-@settings(max_examples=25)
-@given(strategies.scenarios(topology=strategies.topologies(max_engines=2, max_tp=4)))
+@given_quick_and_slow(strategies.scenarios(topology=strategies.topologies(max_engines=2, max_tp=4)), examples=25)
 def test_every_generated_scenario_runs_all_its_requests(scenario):
     assert sim.run(scenario).outcome.requests >= len(scenario["workload"]["requests"]) + 4
 

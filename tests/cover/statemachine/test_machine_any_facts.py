@@ -146,10 +146,11 @@ PROPERTIES: list[tuple[str, Property]] = [
 
 
 @pytest.mark.parametrize(("role", "holds"), PROPERTIES, ids=[f"{role}-{held.__name__}" for role, held in PROPERTIES])
-def test_under_the_reference_no_sequence_of_facts_breaks_it(role: str, holds: Property) -> None:
+@pytest.mark.parametrize("examples", [60, pytest.param(300, marks=pytest.mark.slow)])
+def test_under_the_reference_no_sequence_of_facts_breaks_it(role: str, holds: Property, examples: int) -> None:
     machine: RoomMachine = getattr(REFERENCE, role)
 
-    @settings(max_examples=300, suppress_health_check=list(HealthCheck))
+    @settings(max_examples=examples, suppress_health_check=list(HealthCheck))
     @given(courses(role))
     def check(course: list[tuple[str, Any]]) -> None:
         assert holds(list(run(machine, course)))

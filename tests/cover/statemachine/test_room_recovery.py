@@ -7,6 +7,7 @@ from itertools import product
 from typing import NamedTuple
 
 import pytest
+from support.markers import quick
 from support.sim_stage import Stage, shape
 
 from kvpoll import sim
@@ -81,8 +82,7 @@ def test_after_attempts_that_both_sides_have_ended_a_retry_is_served_however_lat
     assert [each for each, room in histories(ON_BOTH, length) if not room.is_served(retry) or room.cancelled] == []
 
 
-@pytest.mark.parametrize("skew_s", [-0.5, 0.5])
-@pytest.mark.parametrize("replica", [0, 1])
+@pytest.mark.parametrize(("skew_s", "replica"), quick([(-0.5, 0), (-0.5, 1), (0.5, 0), (0.5, 1)], (-0.5, 0), (0.5, 1)))
 def test_after_attempts_that_reached_one_side_a_retry_is_served_if_its_legs_are_close(skew_s, replica):
     retry = Try(skew_s=skew_s, replica=replica)
     assert [each for each, room in histories([Try(), *ON_ONE], 2) if not room.is_served(retry)] == []

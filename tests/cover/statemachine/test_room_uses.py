@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.quick_and_slow import given_quick_and_slow
 from support.sim_stage import Stage
 
 from kvpoll.spec.trace import Committed
@@ -74,15 +73,12 @@ SOON = st.sampled_from([0.0001, 0.0005, 0.003, 0.02, 0.3])
 TRIES = st.builds(Try, st.dictionaries(st.sampled_from("PD"), SOON, min_size=1), SOON)
 
 
-@pytest.mark.parametrize("examples", [50, pytest.param(300, marks=pytest.mark.slow)])
-def test_each_use_is_written_for_itself_and_the_next_one_is_served(examples: int) -> None:
-    @given(st.lists(TRIES, max_size=4), SOON, SOON)
-    @settings(max_examples=examples)
-    def check(tries: list[Try], first_s: float, second_s: float) -> None:
-        router = Router([*tries, Try({}, LONG_S), Try({"P": first_s, "D": second_s}, LONG_S)])
-        assert all(ours == theirs for ours, theirs in router.written), router.written
-        served = [router.asked["D"][event.incarnation.attempt] for event in router.of(Committed)]
-        assert {(number, number) for number in served} <= router.written
-        assert served[-1] == len(tries) + 1
-
-    check()
+@given_quick_and_slow(st.lists(TRIES, max_size=4), SOON, SOON, examples=300)
+def test_each_use_is_written_for_itself_and_the_next_one_is_served(
+    tries: list[Try], first_s: float, second_s: float
+) -> None:
+    router = Router([*tries, Try({}, LONG_S), Try({"P": first_s, "D": second_s}, LONG_S)])
+    assert all(ours == theirs for ours, theirs in router.written), router.written
+    served = [router.asked["D"][event.incarnation.attempt] for event in router.of(Committed)]
+    assert {(number, number) for number in served} <= router.written
+    assert served[-1] == len(tries) + 1

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 from hypothesis import strategies as st
 from support.endpoint_stage import LIMIT_S, Stage
+from support.quick_and_slow import given_quick_and_slow
 
-from cover.runtime.quick_and_slow import given_quick_and_slow
 from kvpoll.runtime import BadInput, KVPoll, KVPool, Layout
 from kvpoll.runtime.pools.plan import Copier
 

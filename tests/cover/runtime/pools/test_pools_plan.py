@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from hypothesis import strategies as st
 from numpy.typing import NDArray
+from support.quick_and_slow import given_quick_and_slow
 
-from cover.runtime.quick_and_slow import given_quick_and_slow
 from kvpoll.runtime.pools import plan as plan_module
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.plan import FEW_RANGES, Copier, share

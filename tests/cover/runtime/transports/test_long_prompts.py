@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.endpoint_stage import LIMIT_S, Stage
+from support.quick_and_slow import given_quick_and_slow
 from support.waiting import until
 
-from cover.runtime.quick_and_slow import given_quick_and_slow
 from kvpoll.runtime import KVPoll, Layout
 from kvpoll.runtime.pools import plan
 from kvpoll.runtime.pools.plan import Copier

@@ -16,6 +16,7 @@ from unittest import mock
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.quick_and_slow import given_quick_and_slow
 from support.sim_stage import PROTOCOL, Stage
 
 from kvpoll.cli import main
@@ -180,8 +181,7 @@ def runs(draw: st.DrawFn) -> Run:
     return Run(PROTOCOL, scenario, PROTOCOL.profile(f"sglang-0.5.23{changes}"), seed)
 
 
-@settings(deadline=None, max_examples=60)
-@given(runs())
+@given_quick_and_slow(runs(), examples=60)
 def test_the_text_of_a_run_read_again_is_the_run(run: Run) -> None:
     document = document_of(run)
     text = write(document, ["where it comes from " * 20, "  a line to paste"])
@@ -297,7 +297,7 @@ they are queued in another order on each decode rank (sglang#21299).
 
 @pytest.mark.parametrize(
     "name, label, invariant, story",
-    [pytest.param(*race, marks=[pytest.mark.slow] * (race[0] in ("sglang-26912", "sglang-21299"))) for race in RACES],
+    [pytest.param(*race, marks=[pytest.mark.slow] * (race[2] not in ("S3", "L4"))) for race in RACES],
     ids=[f"{race[0]} {race[2]}" for race in RACES],
 )
 def test_a_known_race_is_told_in_few_steps(name: str, label: str, invariant: str, story: int) -> None:
@@ -348,6 +348,7 @@ def test_the_written_scenario_replays_as_it_expects(tell: Any) -> None:
     assert (status, "all 2 runs exactly as expected" in out) == (0, True)
 
 
+@pytest.mark.slow
 def test_a_line_and_a_trace_are_shrunk_like_the_run_itself(tell: Any) -> None:
     line = shlex.join(["kvpoll", "run", *BEFORE])
     tell("run", *BEFORE, "--record", "trace.jsonl")

@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 import numpy as np
 import numpy.typing as npt
 import pytest
-from hypothesis import given, settings
 from hypothesis import strategies as st
+from support.quick_and_slow import given_quick_and_slow
 
 from kvpoll.sim.explorer.liveness import FairGraph, Flags, Graph, Lasso, Step
 
@@ -372,8 +372,7 @@ def judge(question: Question) -> int | None:
     return min(best, default=None)
 
 
-@settings(max_examples=400, deadline=None)
-@given(questions())
+@given_quick_and_slow(questions(), examples=400)
 def test_it_agrees_with_a_judge_that_tries_every_set_of_states(question: Question) -> None:
     graph, size = question.graph, question.graph.states
     premise, goal = flags(size, *question.premise), flags(size, *question.goal)

@@ -13,8 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
+from support.quick_and_slow import given_quick_and_slow
 from support.sim_stage import PROTOCOL
 
 from kvpoll.sim.inputs import scenario
@@ -622,8 +623,7 @@ def judge(text: str) -> None:
         assert all(arrival.t >= 0 for arrival in read.workload(random.Random(0), 1.0))
 
 
-@settings(max_examples=500)
-@given(edited())
+@given_quick_and_slow(edited(), examples=500)
 def test_no_edit_of_a_scenario_ends_in_a_traceback(data: dict[str, Any]) -> None:
     judge(written(data))
 

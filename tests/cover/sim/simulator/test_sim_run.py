@@ -7,6 +7,7 @@ import itertools
 from typing import Any
 
 import pytest
+from support.markers import quick
 from support.sim_stage import PROTOCOL, Played, scenario
 
 from kvpoll.sim.inputs.scenario import find, load_scenario
@@ -27,7 +28,7 @@ SHAPES = [
 ]
 
 
-@pytest.mark.parametrize("prefill_tp, decode_tp, pp, cp, mla", SHAPES)
+@pytest.mark.parametrize("prefill_tp, decode_tp, pp, cp, mla", quick(SHAPES, *SHAPES[::3]))
 def test_every_topology_serves(prefill_tp: int, decode_tp: int, pp: int, cp: int, mla: bool) -> None:
     """Chunks, destinations, answers and dummies fit together whatever the sizes: nothing fails without a fault."""
     run = Played(f"""
