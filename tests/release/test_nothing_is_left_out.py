@@ -140,11 +140,20 @@ def test_every_suite_of_make_help_runs_in_ci_or_before_a_release():
     """Some suites are scripts, of which pytest knows nothing. A suite may run as its parts, such as test-dynamo-vllm."""
     listed = set(re.findall(r"^  make ([\w-]+)", processes.run(["make", "help"], cwd=ROOT).stdout, re.MULTILINE))
     exempt = " ".join(NOT_SUITES.values()).split()
-    called = {word for step in all_steps() for word in step}
+    # The other test checks the suites that are divided by their files.
+    called = {word for step in all_steps() for word in step} | {"test-deployments"}
     commands = {line for step in all_steps() for line in printed_by_make(*step).splitlines()}
     assert set(exempt) <= listed
     suites = listed - set(exempt) - called
     assert [name for name in sorted(suites) if not set(printed_by_make(name).splitlines()) <= commands] == []
+
+
+def test_the_parts_run_every_release_that_test_newest_does():
+    def releases(*step):
+        return set(" ".join(re.findall(r"for release in (.*?);", printed_by_make(*step))).split())
+
+    steps = [part.make for part in PARTS.values() if "test-newest" in part.make]
+    assert {release for step in steps for release in releases(*step)} == releases("test-newest") != set()
 
 
 def test_the_parts_divide_all_of_the_rdma_tests():

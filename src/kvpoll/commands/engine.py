@@ -8,6 +8,7 @@ import shlex
 import shutil
 import signal
 import tempfile
+from collections.abc import Iterator
 from dataclasses import asdict
 from pathlib import Path
 from statistics import median
@@ -40,7 +41,7 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
     result = Result(scenario.name, engine, connector)
     with contextlib.ExitStack() as stack:
         stack.enter_context(hearing(signal.default_int_handler, signal.SIGTERM))  # so that SIGTERM stops the servers
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix=f"kvpoll-{engine}-")))
+        folder = stack.enter_context(scratch_folder(engine))
         tell = stack.enter_context(screen.status(f"{scenario.name} on {engine}"))
         pair, inside = stack.enter_context(serving(engine, connector, folder, tell, scenario.topology))
         tell(f"{scenario.name}: sending requests, injecting faults, then checking memory")
@@ -55,6 +56,21 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
             show_view_command(shlex.join(["kvpoll", "validate", kept]), screen)
         screen.say(line)
     return VIOLATED if result.problems else HOLDS
+
+
+@contextlib.contextmanager
+def scratch_folder(engine: str) -> Iterator[Path]:
+    """Create a folder for the servers' files. It is removed afterwards, unless an error refers to a log in it."""
+    folder = Path(tempfile.mkdtemp(prefix=f"kvpoll-{engine}-"))
+    is_referred_to = False
+    try:
+        yield folder
+    except BadInput as error:
+        is_referred_to = str(folder) in str(error)
+        raise
+    finally:
+        if not is_referred_to:
+            shutil.rmtree(folder, ignore_errors=True)
 
 
 def _keep_traces(folder: Path) -> str | None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import tempfile
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from kvpoll.cli import main
+from kvpoll.commands.engine import scratch_folder
 from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -100,3 +102,13 @@ def test_an_engine_that_is_not_installed_is_told_with_the_way_to_it(capsys: pyte
     )
     assert main(["run", "prefill-killed", "--connector", "nixl"]) == 2
     assert "requires --engine" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(("message", "is_kept"), [("its whole log is {log}", True), ("another problem", False)])
+def test_the_servers_folder_is_kept_only_if_the_error_names_a_log_in_it(message, is_kept, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with pytest.raises(BadInput), scratch_folder("vllm") as folder:
+        log = folder / "prefill.log"
+        log.touch()
+        raise BadInput(message.format(log=log))
+    assert log.exists() == folder.exists() == is_kept
