@@ -5,8 +5,8 @@
 # with its .venv reinstalls itself, and does not run the code it was copied from.
 
 PYTHON ?= python3
-# More workers than cores, because many tests wait for real processes.
-WORKERS ?= 4
+# One more worker than a small machine has cores, because some tests wait for real processes.
+WORKERS ?= 3
 # Installed first, so that no other package picks the version. Without a GPU, avoid gigabytes of CUDA packages by
 # pointing pip at the index of CPU builds, or set TORCH= to leave torch out and skip its tests.
 TORCH ?= torch==2.13.0

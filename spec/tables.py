@@ -6,6 +6,7 @@ cells: (poll, fact), (lease, fact) and, for the rows of pairs, (poll, lease).
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -45,6 +46,17 @@ class Role:
     stale: Mapping[str, Actions]
     cells: Cells
     optional: tuple[str, ...] = ()
+
+    @functools.cached_property
+    def guard_names(self) -> frozenset[str]:
+        """The guards that its rows name, whether negated or not."""
+        guards = (guard for rows in self.cells.values() for row in rows for guard in row.guards)
+        return frozenset(guard.removeprefix("not ") for guard in guards)
+
+    @functools.cached_property
+    def update_names(self) -> frozenset[str]:
+        """The updates that its rows name."""
+        return frozenset(update for rows in self.cells.values() for row in rows for update in row.updates)
 
     def rows(self, state: str, heard: str) -> tuple[Row, ...]:
         """The reachable rows of a cell: up to and including the first one without guards."""

@@ -381,6 +381,9 @@ def _argument(words: tuple[str, ...], detail: Any) -> Any:
 
 
 def _check_names(role: Role) -> None:
+    # Every rank builds its machines, so the rows are searched only to name the one that is wrong.
+    if role.guard_names <= GUARDS.keys() and role.update_names <= UPDATES.keys():
+        return
     for rows in role.cells.values():
         for row in rows:
             guards = [guard.removeprefix("not ") for guard in row.guards]

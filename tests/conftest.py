@@ -8,7 +8,7 @@ from hypothesis import HealthCheck, settings
 
 os.environ.setdefault("MPLBACKEND", "Agg")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin whenever a process imports numpy
-gc.set_threshold(20_000)  # imports and simulations make many objects and few cycles
+gc.set_threshold(100_000)  # imports and simulations make many objects and few cycles
 
 # A shell that starts the tests in the background has them ignore Ctrl-C, and what they start inherits that.
 signal.signal(signal.SIGINT, signal.default_int_handler)

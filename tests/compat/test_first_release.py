@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from snapshot import run_json
 from support import processes
+from support.markers import quick
 from support.waiting import until
 
 import kvpoll
@@ -90,7 +91,10 @@ def test_every_released_rule_has_every_released_value():
                     assert RULES[rule][value] in [each.name for each in profile.defects]
 
 
-@pytest.mark.parametrize("model", sorted(path.name for path in (RELEASE / "files" / "models").iterdir()))
+MODELS = sorted(path.name for path in (RELEASE / "files" / "models").iterdir())
+
+
+@pytest.mark.parametrize("model", quick(MODELS, *MODELS[::4]))
 def test_a_model_converts_to_a_scenario_that_is_explored(model):
     [command] = run_json("convert", f"models/{model}")[1].values()
     assert command == f"kvpoll explore ./converted/{model}"

@@ -35,17 +35,13 @@ def test_a_released_path_imports_and_has_its_public_names(old: str) -> None:
     module = import_module(old)
     assert [name for name in PUBLIC_NAMES.get(old, ()) if not hasattr(module, name)] == []
     assert not hasattr(module, "no_such_name")
+    if old in MODULES:
+        assert module is import_module(MODULES[old]) and module.__spec__.name == MODULES[old]
 
 
 @pytest.mark.parametrize("old", sorted(NEED_AN_ENGINE))
 def test_a_module_that_needs_an_engine_is_found(old: str) -> None:
     assert find_spec(old) is not None and find_spec(MODULES[old]) is not None
-
-
-@pytest.mark.parametrize("old", sorted(MODULES.keys() - NEED_AN_ENGINE))
-def test_the_old_and_the_new_path_are_one_module(old: str) -> None:
-    module = import_module(old)
-    assert module is import_module(MODULES[old]) and module.__spec__.name == MODULES[old]
 
 
 def test_every_form_of_import_works_in_a_fresh_process() -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from snapshot import PARTS, breaks, describe
+from support.markers import quick
 
 RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/interface.json"))
 
@@ -17,7 +18,7 @@ def test_the_pinned_releases_are_found() -> None:
     assert pinned >= {"fe572e7", "64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269"}
 
 
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize("part", quick(PARTS, *PARTS.keys() - {"json_keys"}))
 def test_nothing_released_is_gone_or_changed(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     today, found = PARTS[part](), []

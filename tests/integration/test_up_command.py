@@ -48,6 +48,7 @@ def test_ctrl_c_ends_the_load_and_the_verdict_still_comes() -> None:
     assert out.splitlines()[-1] == "kvpoll up two-pairs --profile reference --minutes 5 --seed 0"
 
 
+@pytest.mark.slow
 def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everything_at_once() -> None:
     """What was killed by hand comes back, though another rank stands still."""
     ours, theirs = pty.openpty()

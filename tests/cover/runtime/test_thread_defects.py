@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, REFERENCE, SOON, Stage, over
 from support.manual_clock import ManualClock
+from support.markers import quick
 from support.waiting import until
 
 from kvpoll.runtime import DecodeEndpoint, KVPoll, Layout, Settings
@@ -214,7 +215,7 @@ WRITES = {
 }
 
 
-@pytest.mark.parametrize("error", ERRORS)
+@pytest.mark.parametrize("error", quick(ERRORS, ERRORS[0]))
 @pytest.mark.parametrize("place", WRITES)
 def test_an_exception_in_a_transport_fails_one_request(fault: Fault, place: str, error: type[BaseException]) -> None:
     transport, owner, name, thread, side = WRITES[place]
