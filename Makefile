@@ -200,6 +200,9 @@ test: $(FULL_STAMP)
 	echo '+ make lint, and pytest -n $(WORKERS) -m "$(MARKERS)" $(ARGS)'; $(PYTEST) -m '$(MARKERS)' $(ARGS); status=$$?; \
 	wait $$! || { cat $(VENV)/lint.log; exit 1; }; exit $$status
 
+# These suites wait for real processes much more than the quick one does.
+test-slow engines: WORKERS = 4
+
 test-slow: $(FULL_STAMP)
 	@$(PYTEST) -m 'slow and not long and not engines' $(ARGS)
 

@@ -8,7 +8,7 @@ import pytest
 from release_source import unpacked
 
 from kvpoll import sim
-from kvpoll.sim.inputs.scenario import SCENARIOS, load_scenario
+from kvpoll.sim.inputs.scenario import SCENARIOS, find, load_scenario, names_available
 from kvpoll.sim.inputs.scenario_text import read
 from kvpoll.sim.outcomes.results import deviations
 from kvpoll.sim.outcomes.run_document import document_of
@@ -38,11 +38,15 @@ def surprises(path: Path) -> list[str]:
 
 @pytest.mark.slow
 def test_every_bundled_scenario_of_a_release_meets_its_expectations(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """A file that several releases share runs once, and one that is still bundled runs in ``quality/``."""
     distinct = {}
     for commit in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269"):
         paths = sorted((unpacked(commit, tmp_path_factory.mktemp("release")) / "sim" / "scenarios").rglob("*.toml"))
         assert len(paths) > 120
         distinct |= {path.read_bytes(): path for path in paths}
+    for name in (*names_available(), *names_available("engines"), *names_available("field")):
+        if name != "main":
+            distinct.pop(find(name).read_bytes(), None)
     assert [each for path in distinct.values() for each in surprises(path)] == []
 
 

@@ -60,6 +60,7 @@ def pair():
         yield Pair(network)
 
 
+@pytest.mark.ci
 @TRANSPORTS
 def test_the_guide_works_and_doctor_names_what_does_not(pair, transport):
     pair.start(transport)
@@ -113,6 +114,7 @@ def test_after_a_link_cut_the_next_request_succeeds_and_every_page_is_back(pair,
     settled(pair.prefill, pair.decode)
 
 
+@pytest.mark.ci
 @TRANSPORTS
 def test_a_paused_writer_is_fenced_and_places_nothing_when_it_resumes(pair, transport):
     pair.start(transport, numbers=QUICK, monitored=True)

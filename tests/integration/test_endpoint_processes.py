@@ -43,7 +43,7 @@ HERE = Path(__file__).parent
 SLOW = {"bytes_per_s": 4 << 20}
 PATIENT = {**NUMBERS, "heartbeat_interval_s": 3.0}
 """For a writer that is to be stopped in the middle: it must not give decode up before, when this process waits for a core."""
-NIXL = pytest.param("nixl", marks=pytest.mark.engines)
+NIXL = pytest.param("nixl", marks=[pytest.mark.engines, pytest.mark.ci])
 
 
 @pytest.fixture

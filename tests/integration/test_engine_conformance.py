@@ -18,6 +18,7 @@ LIMIT_S = 400.0
 
 
 @pytest.mark.engines
+@pytest.mark.ci
 @pytest.mark.parametrize("name", ["Mooncake", "Nixl"])
 def test_the_real_engine_conforms(name: str) -> None:
     with Stage(

@@ -22,6 +22,7 @@ FAILS = Fault("transfer_fail", "decode", 0.0), Request()
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_an_abort_is_aimed_at_the_step_that_reaches_a_rare_branch(fuzzer, tmp_path):
     (finding,) = fuzzer.fuzz(LeaksInOneStep, cases=400, corpus=tmp_path / "corpus.json", until=bool).findings
     assert finding.broken == ["R1"] and {"transfer_fail", "decode abort"} <= ingredients(finding.case)

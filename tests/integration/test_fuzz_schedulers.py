@@ -75,6 +75,7 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(played,
     assert having("Surveyed", "node", "tables") == [("P0/pp0", []), ("P0/pp1", []), ("D0", [])]
 
 
+@pytest.mark.ci
 def test_a_short_search_of_kvpoll_finds_nothing(played):
     report = played(partial(fuzz, "kvpoll", cases=32, seed=1))
     assert (report.findings, report.refused, report.cases, report.loaded) == ([], {}, 32, 32)

@@ -41,6 +41,7 @@ def python_alone(*words, cwd, **environment):
 
 
 @pytest.mark.slow
+@pytest.mark.long
 def test_two_nodes_give_the_local_results_although_a_worker_and_a_node_are_killed(tmp_path):
     program = Path(__file__).with_name("ray_cluster.py")
     found = json.loads(python_alone(program, cwd=tmp_path, RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0").splitlines()[-1])

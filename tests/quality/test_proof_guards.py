@@ -7,7 +7,7 @@ from support.proof_model import SAFE, SETUPS, marks_of
 from kvpoll.statemachine.decode.path_proofs import Proof, next_step
 
 
-@pytest.mark.parametrize("faults", [1, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("faults", [1, pytest.param(2, marks=[pytest.mark.slow, pytest.mark.long])])
 @pytest.mark.parametrize("name", SETUPS)
 def test_the_unchanged_code_holds_and_takes_the_expected_paths(name, faults):
     unread = name in ("no link", "never unmapped", "no answer", "no fallback")

@@ -54,7 +54,6 @@ class OverRdma(TransportConformance):
         yield
         switch("limit", 0)
 
-    @pytest.mark.ci
     def test_pages_arrive_byte_by_byte_and_nothing_else_changes(self) -> None:
         before = packets()
         super().test_pages_arrive_byte_by_byte_and_nothing_else_changes()

@@ -12,7 +12,6 @@ import pytest
 from fabric import NEEDS_SWITCH, PACKET_BYTES_MAX, packets, switch
 from rdma_hosts import NUMBERS, WHOLE, Engine, Group, RdmaNetwork
 from support.host_soak import settled, until
-from support.markers import in_ci
 
 LONG = 300
 PAGE_BYTES = Engine.layout.kv_bytes // Engine.layout.pages
@@ -136,8 +135,7 @@ def test_a_paused_writer_is_fenced(pair: Pair) -> None:
 
 
 @NEEDS_SWITCH
-@pytest.mark.ci
-@pytest.mark.parametrize("shared_pair", in_ci(PATHS, "nixl", "mooncake-reads"), indirect=True)
+@pytest.mark.parametrize("shared_pair", PATHS, indirect=True)
 def test_decode_aborts_a_write_that_goes_on(pair: Pair) -> None:
     room = pair.in_the_middle_of_a_write(mbit=2)  # or it can end before a busy guest has aborted it
     pair.decode.limit(0.3)
