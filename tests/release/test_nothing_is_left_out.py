@@ -66,7 +66,7 @@ class Command(NamedTuple):
 def all_steps():
     """The arguments of each call of make, in .ci/run and in the parts."""
     lines = (ROOT / ".ci" / "run").read_text(encoding="utf-8").splitlines()
-    calls = [shlex.split(line, comments=True) for line in lines if line.lstrip().startswith("run ")]
+    calls = [shlex.split(line.removesuffix("&"), comments=True) for line in lines if line.lstrip().startswith("run ")]
     return [words[1:] for words in calls] + [part.make for part in PARTS.values()]
 
 
