@@ -161,7 +161,7 @@ def check(root, names, again):
             print(f"{heading}: make {shlex.join(part.make)}", flush=True)
             row = rows[part.name] = run(root, part)
             (root / TABLE).write_text(table(parts, rows), encoding="utf-8")
-            print(f"{heading}: {row.result} in {row.minutes} minutes", flush=True)
+            print(f"\n{heading}: {row.result} in {row.minutes} minutes", flush=True)
             if row.result == FAILED:
                 failed.append(part.name)
     left = [name for name in parts if not is_done(root, rows.get(name, Row()))]
