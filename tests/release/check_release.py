@@ -55,10 +55,25 @@ class Row(NamedTuple):
 
 
 def read_parts(root):
-    """Return the parts by name, in the order in which they run."""
-    listed = tomllib.loads((root / PARTS).read_text(encoding="utf-8"))
+    """Return the parts by name, in the order in which they run. Raises BadInput."""
+    remedy = 'give each part as name = "arguments of make", below [parts]'
+    try:
+        listed = tomllib.loads((root / PARTS).read_text(encoding="utf-8-sig"))
+    except (OSError, ValueError) as error:
+        raise BadInput(f"{PARTS}: {error}; {remedy}") from None
+    if not listed.get("parts"):
+        raise BadInput(f"{PARTS} lists no part; {remedy}")
     needs = listed.get("needs", {})
-    return {name: Part(name, shlex.split(line), needs.get(name, "")) for name, line in listed["parts"].items()}
+    parts = {}
+    for name, line in listed["parts"].items():
+        if not isinstance(line, str):
+            raise BadInput(f"{PARTS}: the part {name} is no string; {remedy}")
+        try:
+            arguments = shlex.split(line)
+        except ValueError:
+            raise BadInput(f"{PARTS}: the part {name} has an unclosed quote; close it") from None
+        parts[name] = Part(name=name, make=arguments, needs=needs.get(name, ""))
+    return parts
 
 
 def read_rows(root):

@@ -119,6 +119,10 @@ def test_ctrl_c_keeps_the_finished_parts_and_records_no_failure(checkout):
         (["frist"], "ran", "", "there is no part 'frist'; the nearest is 'first'"),
         ([], "new.py", "", "uncommitted changes (new.py); commit them"),
         ([], "reports/release.md", "| `first` | passed |\n", "reports/release.md:1: this row is damaged"),
+        ([], "tests/release/parts.toml", "oops", "parts.toml: Expected '='"),
+        ([], "tests/release/parts.toml", "", "parts.toml lists no part"),
+        ([], "tests/release/parts.toml", "[parts]\nfirst = 1", "the part first is no string"),
+        ([], "tests/release/parts.toml", "[parts]\nfirst = 'first ARGS=\"a'", "has an unclosed quote"),
     ],
 )
 def test_bad_input_is_refused_before_any_part_runs(checkout, capfd, arguments, file, text, problem):
