@@ -45,7 +45,7 @@ from kvpoll.runtime.system.addresses import Address, is_loopback, listen, parse_
 from kvpoll.runtime.system.forks import keep_port_from_children
 from kvpoll.runtime.system.logs import is_due
 from kvpoll.runtime.system.own_host import next_epoch, own_token
-from kvpoll.spec.protocol import Profile, Protocol
+from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, load
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, NodeStopped
 from kvpoll.statemachine.machine import Machine
@@ -116,7 +116,7 @@ def _note(loop: asyncio.AbstractEventLoop, about: dict[str, Any]) -> None:
 class BootstrapServer:
     """The bootstrap server of one prefill engine, in its own thread. Use ``start`` and ``close``, or a ``with`` block.
 
-    * protocol, profile: usually ``load()`` and its profile "reference".
+    * protocol, profile: by default ``load()``, and the protocol's profile "reference".
     * host, port: where to listen. Port 0 picks a free one, which the attribute ``port`` has after ``start``.
     * token: writes (PUT and DELETE /route, POST /register_dp_rank) need ``Authorization: Bearer <token>``. On loopback
       it defaults to a token that the same user's ranks send automatically.
@@ -133,8 +133,8 @@ class BootstrapServer:
 
     def __init__(
         self,
-        protocol: Protocol,
-        profile: Profile,
+        protocol: Protocol | None = None,
+        profile: Profile | None = None,
         host: str = "127.0.0.1",
         port: int = PORT,
         token: str | None = None,
@@ -158,6 +158,8 @@ class BootstrapServer:
             )
         if token is not None and not (token.isascii() and token.isprintable() and token and " " not in token):
             raise BadInput("the token must be printable ASCII without spaces, and not empty")
+        protocol = protocol or load()
+        profile = profile or protocol.profile(REFERENCE)
         self.profile = profile
         self.host = host
         self.port = port

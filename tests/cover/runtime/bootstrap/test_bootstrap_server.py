@@ -543,3 +543,9 @@ def test_connections_that_say_nothing_do_not_silence_the_server() -> None:
         silent[0].settimeout(WAIT_S)
         assert silent[0].recv(1) == b"", "the first one made room"
         assert ask(target, "GET", "/health").status_code == 200
+
+
+def test_a_server_needs_no_protocol_or_profile() -> None:
+    with BootstrapServer(port=0) as target:
+        assert target.profile.name == "reference"
+        assert ask(target, "GET", "/health").text == "OK"
