@@ -5,6 +5,7 @@ src/kvpoll has a symbolic link to each room. Git writes a link as a small file w
 taken from where they really are.
 """
 
+import sysconfig
 from pathlib import Path
 
 from setuptools import Extension, find_packages, setup
@@ -46,10 +47,17 @@ extensions = [
     )
     for source in ("runtime/transports/plans/_memcpy.c", "sim/explorer/_freezer.c", "sim/explorer/_search.c")
 ]
+options = {"bdist_wheel": {"py_limited_api": "cp311"}}
+
+# The extensions rely on the GIL and on the stable ABI. Free-threaded Python has neither, so it gets the fallbacks.
+if sysconfig.get_config_var("Py_GIL_DISABLED"):
+    extensions = []
+    options = {}
+
 setup(
     packages=packages,
     package_dir=folders,
     ext_modules=extensions,
     cmdclass={"build_py": BuildWithoutDocTools},
-    options={"bdist_wheel": {"py_limited_api": "cp311"}},
+    options=options,
 )

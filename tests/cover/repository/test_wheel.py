@@ -1,5 +1,7 @@
 """What the wheel contains. ``compat/test_installed_wheel.py`` installs and uses it."""
 
+import runpy
+import sysconfig
 import tarfile
 import zipfile
 from pathlib import Path
@@ -70,3 +72,13 @@ def test_a_checkout_without_symbolic_links_and_its_source_distribution_build_the
     expected = {name for name in names_in_wheel() if name.startswith("kvpoll/")}
     assert built_files(checkout) == expected
     assert built_files(tmp_path / sdist.name.removesuffix(".tar.gz")) == expected
+
+
+@pytest.mark.parametrize("is_free_threaded", [False, True])
+def test_only_a_python_with_the_gil_builds_for_the_stable_abi(monkeypatch, is_free_threaded):
+    given = {}
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr("setuptools.setup", given.update)
+    monkeypatch.setitem(sysconfig.get_config_vars(), "Py_GIL_DISABLED", int(is_free_threaded))
+    runpy.run_path("setup.py")
+    assert bool(given["ext_modules"]) == bool(given["options"]) == (not is_free_threaded)
