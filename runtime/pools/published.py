@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -13,6 +13,9 @@ from kvpoll.runtime.pools.page_list import breaks_of
 from kvpoll.runtime.transports.interface import Offsets
 from kvpoll.runtime.transports.plans.compact import Lattice
 from kvpoll.runtime.transports.plans.ranges import Integers
+
+_BEFORE_ALL_PAGES: Final = np.array([-2], np.int64)
+"""A run of no real page, so that the search for the run at or before a page always finds one."""
 
 
 class _Band(NamedTuple):
@@ -59,7 +62,9 @@ class Published:
             begin, end = np.searchsorted(pages, np.array([first, first + group.pages], np.int32))
             own = pages[begin:end]
             is_edge = np.concatenate([[True], breaks_of(own), [True]])[: len(own) + 1]
-            firsts, lasts = (np.append(-2, own[each] - first) for each in (is_edge[:-1], is_edge[1:]))  # never empty
+            # These numbers are multiplied by a stride, which would overflow int32 at 2 GiB.
+            firsts = np.concatenate([_BEFORE_ALL_PAGES, own[is_edge[:-1]] - first], dtype=np.int64)
+            lasts = np.concatenate([_BEFORE_ALL_PAGES, own[is_edge[1:]] - first], dtype=np.int64)
             found.append((firsts, lasts + 1))
         return found
 

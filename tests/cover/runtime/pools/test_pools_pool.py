@@ -320,3 +320,15 @@ def test_a_cuda_pool_holds_the_same_bytes() -> None:
     assert b"".join(bytes(to_host(bytes_of(region))) for region in pool.regions()) == expected_bytes(pool.layout)
     assert pool.get(3, "k", 4).tolist() == [15] * LAYOUT.page_bytes
     assert pool.tensors()[Plane(3, "k")].device.type == "cuda"
+
+
+def test_a_page_beyond_2_gib_is_published_whichever_type_numpy_appends_in(monkeypatch):
+    """NumPy 2.6 announces that a Python integer will no longer widen the result of ``np.append``."""
+    append = np.append
+    monkeypatch.setattr(np, "append", lambda head, tail: append(head, tail).astype(np.result_type(head, tail)))
+    layout = Layout((0,), pages=1 << 18, page_tokens=16, heads=4, head_dim=128, rows=1)
+    last = layout.pages - 1
+    allows = Published(layout, pages=[last], row=0)
+    nbytes = np.array([layout.page_bytes])
+    assert allows(np.array([last * layout.page_stride]), nbytes)
+    assert not allows(np.array([(last - 1) * layout.page_stride]), nbytes)
