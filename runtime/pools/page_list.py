@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from operator import index
+from functools import partial
+from operator import add, index
 from typing import Any, Final, overload
 
 import numpy as np
@@ -106,7 +107,7 @@ def shifted(pages: Pages, first: int) -> Pages:
     """The pages of a cache group that begins at ``first``, as the pool numbers them."""
     if not first:
         return pages
-    return PageList(pages.array + first) if type(pages) is PageList else tuple([first + page for page in pages])
+    return PageList(pages.array + first) if type(pages) is PageList else tuple(map(partial(add, first), pages))
 
 
 def are_below(pages: Pages, count: int) -> bool:
@@ -134,7 +135,8 @@ def are_distinct(pages: Pages) -> bool:
         firsts = lasts = np.sort(array)
     else:
         breaks = np.flatnonzero(is_break)
-        firsts, lasts = np.sort(array[np.append(breaks + 1, 0)]), np.sort(array[np.append(breaks, -1)])
+        firsts = np.sort(np.concatenate([array[:1], array[breaks + 1]]))
+        lasts = np.sort(np.concatenate([array[breaks], array[-1:]]))
     return bool((firsts[1:] > lasts[:-1]).all())
 
 
@@ -159,9 +161,7 @@ class PageMask:
         if type(pages) is PageList:
             self._array[pages.array] = value
         elif pages != NO_PAGES:
-            marks = self._bytes
-            for page in pages:
-                marks[page] = value
+            self._array.put(pages, value)
 
     def difference_update(self, pages: Pages) -> None:
         """Remove pages."""

@@ -180,9 +180,9 @@ def _listed(side: str, pages: Pages, count: int) -> list[int]:
         numbers = [*map(index, pages.tolist() if isinstance(pages, np.ndarray) and pages.dtype.kind != "b" else pages)]
     except TypeError:
         raise BadInput(f"pages: {side}'s page numbers must be a list of whole numbers") from None
-    for page in numbers:
-        if not 0 <= page < count:
-            raise BadInput(f"pages: {side}'s page {page} is outside its pool of {count} pages")
+    if numbers and not 0 <= min(numbers) <= max(numbers) < count:
+        outside = next(page for page in numbers if not 0 <= page < count)
+        raise BadInput(f"pages: {side}'s page {outside} is outside its pool of {count} pages")
     return numbers
 
 

@@ -1,12 +1,15 @@
 """Cuts the usual write, whole pages and an aux row, with what was computed for the peer's earlier writes.
 
 ``parts.Cutter`` handles every plan, in about a hundred calls of numpy. In a thread that has just woken up they take a
-millisecond, and several release the GIL. Here only the page numbers are looked at.
+millisecond, and several release the GIL. Here only the page numbers are looked at, with ``map`` and ``compress``: those
+keep the GIL, and run no bytecode for each page.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_right
+from itertools import compress, repeat
+from operator import add, mul, ne, or_, sub
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -20,7 +23,7 @@ from kvpoll.spec.bounded import put_newest
 
 PAGES_MAX: Final = 1024
 ROWS_MAX: Final = 2
-"""With more pages, or more listed ranges, numpy is faster than the loops here."""
+"""With more pages, or more listed ranges, numpy is faster than the iterators here."""
 
 INDEXED_MAX: Final = 4096
 """Up to this many pages in all planes, it is cheaper to name each by its index than to describe their runs."""
@@ -89,16 +92,20 @@ def _of_grid(grid: PackedGrid, own: Memory, theirs: Memory, ranges_max: int, byt
     to, of = zip(*pairs, strict=True)
     if min(to[0], *of) < 0 or max(of) >= here.pages or to[-1] >= there.pages:
         return None
-    adjacent = [at for at in range(1, count) if to[at] - to[at - 1] == 1]
-    joined = {at for at in adjacent if of[at] - of[at - 1] == 1} if source[2] == target[2] == nbytes else set()
-    runs = count - len(joined)
-    if is_worth_staging(nbytes, count * nbytes, runs, count - len(adjacent), here.on_device):
+    begins_target_run = _begins_run(to)
+    begins_run = [True] * count
+    are_pages_dense = source[2] == target[2] == nbytes
+    if are_pages_dense:
+        begins_run = list(map(or_, begins_target_run, _begins_run(of)))
+    runs = sum(begins_run)
+    plane_bytes = count * nbytes
+    if is_worth_staging(nbytes, plane_bytes, before=runs, after=sum(begins_target_run), on_device=here.on_device):
         return None
-    firsts = [at for at in range(count) if at not in joined]
-    lengths = np.array([(end - at) * nbytes for at, end in zip(firsts, [*firsts[1:], count], strict=True)])
+    edges = [*compress(range(0, plane_bytes, nbytes), begins_run), plane_bytes]
+    lengths = np.array(list(map(sub, edges[1:], edges)))
     ours = Lattice(here.addresses, np.array(of), source[2], here.slices)
     others = Lattice(there.addresses, np.array(to), target[2], there.slices)
-    starts = _starts(ours, of, firsts), _starts(others, to, firsts)
+    starts = _starts(ours, of, begins_run), _starts(others, to, begins_run)
     is_paged = 2 * runs >= count or count * len(here.addresses) <= INDEXED_MAX
     return [
         Part(
@@ -107,10 +114,17 @@ def _of_grid(grid: PackedGrid, own: Memory, theirs: Memory, ranges_max: int, byt
             lengths,
             paged=Paged(ours, others, nbytes, planes) if is_paged else None,
         )
-        for planes in spans(len(here.addresses), min(ranges_max // runs, bytes_max // (count * nbytes)))
+        for planes in spans(len(here.addresses), min(ranges_max // runs, bytes_max // plane_bytes))
     ]
 
 
-def _starts(lattice: Lattice, pages: tuple[int, ...], firsts: list[int]) -> Integers:
-    stride, within = lattice.stride, lattice.slices.item()
-    return np.array([pages[at] * stride + within for at in firsts])
+def _begins_run(pages: tuple[int, ...]) -> list[bool]:
+    """Return for each page whether it is the first of a run of consecutive pages."""
+    steps = map(sub, pages[1:], pages)
+    return [True, *map(ne, steps, repeat(1))]
+
+
+def _starts(lattice: Lattice, pages: tuple[int, ...], begins_run: list[bool]) -> Integers:
+    """Return the offset of each run within a plane."""
+    page_offsets = map(mul, compress(pages, begins_run), repeat(lattice.stride))
+    return np.array(list(map(add, page_offsets, repeat(lattice.slices.item()))))
