@@ -19,6 +19,7 @@ from kvpoll.runtime.pools.adoption import Axes, planes_in
 from kvpoll.runtime.pools.axes import partial_pages, run_of
 from kvpoll.runtime.pools.layout import ROW_BYTES, Layout, Plane
 from kvpoll.runtime.pools.side_stream import SideStream
+from kvpoll.runtime.transports.gpu.scatter import scatter_as_rows
 from kvpoll.runtime.transports.interface import Region
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec.source import BadInput
@@ -203,7 +204,12 @@ class KVPool:
             first += group.pages
             for plane in group.planes if len(own) else ():
                 table, new = self._planes[plane], self._like(to_host(other._planes[plane][own]))
-                table[own] = new if self.kind == "host" else new.to(table.device)
+                if self.kind == "host":
+                    table[own] = new
+                elif _torch().are_deterministic_algorithms_enabled():
+                    scatter_as_rows(table, pages=own, values=new.to(table.device))
+                else:
+                    table[own] = new.to(table.device)
         self._finish_copies()
 
     def beside_model(self) -> AbstractContextManager[None]:

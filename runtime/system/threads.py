@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
+from kvpoll.runtime.system import graph_capture
 from kvpoll.runtime.system.logs import is_due
 
 KINDS_MAX: Final = 100
@@ -167,6 +168,8 @@ class Thread(threading.Thread):
             try:
                 if self._prepare is not None:
                     self._prepare()
+                # Even with a pool on the host, an engine's events and callbacks call CUDA in our threads.
+                graph_capture.relax_this_thread()
                 super().run()
             except BaseException as error:
                 if not _has_recovered(recover, note(error)):

@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import ctypes
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
 import numpy as np
 
-from kvpoll.runtime.system import threads
+from kvpoll.runtime.system import graph_capture, threads
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.interface import Region, TransportError, one_line
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, split
@@ -199,12 +200,30 @@ def index_of(regions: Sequence[Region]) -> int | None:
 
 
 def selector(regions: Sequence[Region]) -> Callable[[], None] | None:
-    """A function that makes the GPU of these regions the calling thread's current one. None for host memory.
+    """Return the function that prepares a thread of ours for the GPU of these regions; None for host memory.
 
-    A new thread starts on GPU 0, and its first event query or library call would open a context there.
+    A new thread starts on GPU 0, and its first event query or library call would open a context there. It also starts
+    in a mode in which such a call would invalidate the engine's graph capture.
     """
     index = index_of(regions)
-    return None if index is None else partial(torch_with_cuda("CUDA memory").cuda.set_device, index)
+    if index is None:
+        return None
+    select_device = partial(torch_with_cuda("CUDA memory").cuda.set_device, index)
+
+    def prepare_thread() -> None:
+        select_device()
+        if not graph_capture.relax_this_thread():
+            _warn_of_capture_mode()
+
+    return prepare_thread
+
+
+@cache
+def _warn_of_capture_mode() -> None:
+    logging.getLogger("kvpoll.runtime").warning(
+        "kvpoll cannot relax the capture mode of its threads, so a transfer can invalidate a CUDA graph capture; "
+        'capture before serving, or with capture_error_mode="thread_local"'
+    )
 
 
 @contextmanager

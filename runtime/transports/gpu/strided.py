@@ -11,6 +11,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from kvpoll.runtime.transports.gpu.cuda_device import CudaDevice, Mapped, uploaded
+from kvpoll.runtime.transports.gpu.scatter import scatter_as_rows
 from kvpoll.runtime.transports.plans.compact import Staging
 from kvpoll.runtime.transports.plans.ranges import Integers
 
@@ -55,7 +56,9 @@ class StridedCopies:
         slots = _view(torch, buffer, (len(starts), len(pool.pages), *shape), within, word).unbind()
         for region, start, slot in zip(staging.regions.tolist(), starts, slots, strict=True):
             plane = self._plane(region, start, shape, strides, word)
-            if scatters:
+            if scatters and torch.are_deterministic_algorithms_enabled() and not plane.is_contiguous():
+                scatter_as_rows(plane, pages=pool.pages, values=slot)
+            elif scatters:
                 plane.index_copy_(0, index, slot)
             else:
                 torch.index_select(plane, 0, index, out=slot)

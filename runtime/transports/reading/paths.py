@@ -23,6 +23,7 @@ import numpy as np
 
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import advertised, listening_host
+from kvpoll.runtime.system.graph_capture import watch_captures
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.runtime.transports.agents.agent_peer import SCRATCH_BYTES, Agent
 from kvpoll.runtime.transports.agents.generations import AgentTransport
@@ -44,7 +45,7 @@ MACHINE: Final = "machine="
 KEPT: Final = "the GPU memory of a prefill that has died stays allocated until this decode restarts"
 
 STOP_LIMIT_S: Final = 90.0
-"""How long a fence waits for reading threads. Mooncake can block one for a minute."""
+"""How long a fence waits for reading threads, or for a graph capture. Mooncake can block a thread for a minute."""
 
 PORTS_TRIED: Final = 64
 PATHS_MAX: Final = 4096
@@ -222,6 +223,9 @@ class TwoPathTransport(AgentTransport):
         self.links = self._find_links(regions)
         if generation or not self.is_written_to:
             return body
+        if self.can_fence and index_of(regions) is not None:
+            # A fence must also know of the captures that have begun before it.
+            watch_captures(torch_with_cuda("CUDA memory").cuda.CUDAGraph)
         if self._may_read and self.pinned and (self.always_reads or self._mapper or self.on_device.any()):
             first, last = (each.strip() for each in self._port_range())
             allowed = range(int(first), int(last) + 1) if first.isdecimal() and last.isdecimal() else range(0)
@@ -284,8 +288,8 @@ class TwoPathTransport(AgentTransport):
 
         Neither library waits for the copies that it has queued on the GPU when it is destroyed, and their streams are
         private. So the whole device is awaited: before the peers' memory is unmapped, and after the last copy.
-        That would break a capture of CUDA graphs, so it is done only if a copy may be queued: after a read that has not
-        completed, or after writes over TCP.
+        That has to take turns with the engine's graph captures, so it is done only if a copy may be queued: after a
+        read that has not completed, or after writes over TCP.
         """
         peers = [] if self.reader is None else self.reader.end_peers(generation)
         until_s = clock.wall_s() + STOP_LIMIT_S
@@ -306,9 +310,11 @@ class TwoPathTransport(AgentTransport):
 
     def _await_device(self) -> None:
         if self._select_device is not None:
+            cuda = torch_with_cuda("CUDA memory").cuda
             try:
-                torch_with_cuda("CUDA memory").cuda.synchronize(index_of(self.regions))
-            except RuntimeError as error:
+                with watch_captures(cuda.CUDAGraph).excluded(limit_s=STOP_LIMIT_S):
+                    cuda.synchronize(index_of(self.regions))
+            except (RuntimeError, TimeoutError) as error:
                 raise TransportError(f"{self.name}: the GPU's copies cannot be awaited: {one_line(error)}") from None
 
     def _close(self) -> None:

@@ -1,5 +1,7 @@
 """Pools on emulated GPUs, and one request between them."""
 
+from contextlib import contextmanager
+
 import numpy as np
 import torch
 from support.emulated_cuda.memory import backing
@@ -15,6 +17,16 @@ LAYOUT = Layout((0, 1, 2), pages=2048, page_tokens=16, heads=2, head_dim=64, row
 """48 MiB: more than all bounce buffers together."""
 
 SMALL = Layout((0, 1, 2), pages=16, page_tokens=16, heads=2, head_dim=64, rows=4)
+
+
+@contextmanager
+def deterministic():
+    """Turn on torch's deterministic algorithms meanwhile."""
+    torch._C._set_deterministic_algorithms(True)  # the public function spends seconds on importing the compiler
+    try:
+        yield
+    finally:
+        torch._C._set_deterministic_algorithms(False)
 
 
 def pool_on(layout, index):

@@ -7,7 +7,7 @@ from dataclasses import replace
 import msgspec
 import numpy as np
 import pytest
-from gpu_stage import pool_on
+from gpu_stage import deterministic, pool_on
 from support.waiting import until
 
 from kvpoll.runtime import Layout
@@ -64,6 +64,13 @@ COPIERS = {
 def test_no_range_is_listed(monkeypatch, name, sizes):
     monkeypatch.delattr(Lattice, "within_plane")
     outcome, arrived, wanted = write(name, sizes)
+    assert outcome == DONE and np.array_equal(arrived, wanted)
+
+
+@pytest.mark.parametrize("name", ["tcp", "cuda_ipc"])
+def test_slices_are_scattered_in_place_under_deterministic_algorithms(name):
+    with deterministic():
+        outcome, arrived, wanted = write(name, sizes=(2, 1))
     assert outcome == DONE and np.array_equal(arrived, wanted)
 
 

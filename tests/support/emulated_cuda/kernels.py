@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch.utils import _pytree
 
+from support.emulated_cuda import graphs
 from support.emulated_cuda.memory import Allocation, backing
 from support.emulated_cuda.streams import GPUS, current_gpu, current_stream, index_of
 
@@ -18,6 +19,7 @@ aten = torch.ops.aten
 
 VIEWS = (aten.view.default, aten.as_strided.default, aten._reshape_alias.default, aten.unfold.default)
 TAKE_HOST_INDICES = (aten.index.Tensor_out, aten._index_put_impl_.default)
+SCATTERS = (aten.index_copy, aten.index_copy_, aten._index_put_impl_, aten.scatter, aten.scatter_)
 RETURN_TO_HOST = (aten._local_scalar_dense.default, aten.equal.default)
 
 _pinned: weakref.WeakSet[torch.UntypedStorage] = weakref.WeakSet()
@@ -41,12 +43,14 @@ def register() -> list[torch.library.Library]:
 
 def pin(tensor: torch.Tensor) -> torch.Tensor:
     """Mark a CPU tensor's memory as pinned, which takes a context."""
+    graphs.check_allocation("cudaHostAlloc")
     current_gpu().use()
     _pinned.add(tensor.untyped_storage())
     return tensor
 
 
 def _empty(size: Any, stride: Any = None, *, dtype: Any = None, device: Any = None, **ignored: Any) -> torch.Tensor:
+    graphs.check_allocation("cudaMalloc")
     dtype = dtype or torch.get_default_dtype()
     stride = stride or [math.prod(size[at + 1 :]) for at in range(len(size))]
     last = sum((count - 1) * step for count, step in zip(size, stride, strict=True)) if all(size) else 0
@@ -91,6 +95,9 @@ def _launch(operator: Any, *arguments: Any, **named: Any) -> Any:
         stream.synchronize()  # they are copied from pageable memory
     if len(devices) > 1:
         raise RuntimeError(f"{operator}: expected all tensors on the same device, found {sorted(map(str, devices))}")
+    is_sorting_scatter = operator.overloadpacket in SCATTERS and torch.are_deterministic_algorithms_enabled()
+    if is_sorting_scatter and not arguments[0].is_contiguous():  # see index_put_with_sort_kernel in torch
+        raise RuntimeError(f"{operator} would write back a copy of its whole target, and undo other streams' writes")
     # An input that is also ``out`` must stay one object, or the CPU's kernel would first copy all of it onto itself.
     operands = {id(each): backing(each) if each.is_cuda else each.clone() for each in tensors}
     on_host = _pytree.tree_map_only(torch.Tensor, lambda each: operands[id(each)], (arguments, named))

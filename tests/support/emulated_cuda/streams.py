@@ -13,6 +13,8 @@ from typing import Any
 
 import torch
 
+from support.emulated_cuda import graphs
+
 QUERIES_UNTIL_DONE = 3
 
 
@@ -79,6 +81,7 @@ class Stream:
             self.finished += 1
 
     def synchronize(self) -> None:
+        graphs.check("cudaStreamSynchronize")
         self.finish(self.launched)
 
     def record_event(self) -> Event:
@@ -103,12 +106,14 @@ class Event:
         self._count, self._queries, self._reached_s = self._stream.launched, 0, time.perf_counter()
 
     def synchronize(self) -> None:
+        graphs.check("cudaEventSynchronize")
         current_gpu().use()
         if self._stream is not None:
             self._stream.finish(self._count)
             self._reached_s = time.perf_counter()
 
     def query(self) -> bool:
+        graphs.check("cudaEventQuery")
         current_gpu().use()
         if self._stream is None:
             return True
@@ -153,6 +158,7 @@ class Gpu:
         return self
 
     def synchronize(self) -> None:
+        graphs.check("cudaDeviceSynchronize", in_every_mode=True)
         for each in filter(None, [each() for each in self.streams]):
             each.synchronize()
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from support.emulated_cuda import kernels, streams
+from support.emulated_cuda import graphs, kernels, streams
 from support.emulated_cuda.memory import UNINITIALIZED, Allocation, allocation_at
 from support.emulated_cuda.streams import GPUS, index_of
 
@@ -24,7 +24,9 @@ def install() -> object:
     """Give this process emulated GPUs, for the rest of its life. Import an engine before this."""
     torch.set_num_threads(1)
     _allow_device_guards()
+    ctypes.CDLL = _LibraryOrDriver
     vars(torch.cuda).update(
+        CUDAGraph=graphs.Graph,
         Event=streams.Event,
         Stream=streams.Stream,
         current_device=index_of,
@@ -32,6 +34,7 @@ def install() -> object:
         device=streams.device_selected,
         device_count=GPUS.__len__,
         get_device_properties=lambda device: SimpleNamespace(uuid=f"emulated-{index_of(device)}"),
+        graph=graphs.capturing,
         is_available=_is_available,
         set_device=streams.set_device,
         stream=streams.stream_selected,
@@ -46,6 +49,15 @@ def install() -> object:
     torch.as_tensor = _with_array_interface(torch.as_tensor)
     torch.empty, torch.ones, torch.zeros = map(_with_pinning, (torch.empty, torch.ones, torch.zeros))
     return kernels.register()
+
+
+class _LibraryOrDriver(ctypes.CDLL):
+    """``ctypes.CDLL`` in a process that seems to have loaded the CUDA driver."""
+
+    def __new__(cls, name: Any, mode: int = 0, *arguments: Any, **named: Any) -> Any:
+        if name == "libcuda.so.1" and mode & os.RTLD_NOLOAD:
+            return SimpleNamespace(cuThreadExchangeStreamCaptureMode=graphs.exchange_mode)
+        return super().__new__(cls)
 
 
 def _allow_device_guards() -> None:
