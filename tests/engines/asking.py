@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 from support.waiting import until
 
+from kvpoll.engines.vllm.snapshots import INTERVAL_S
 from kvpoll.staging.servers.server import Pair, Refused, Server, Tokens
 
 
@@ -32,10 +35,16 @@ def is_free(server: Server, limit_s: float = 60.0) -> bool:
     return server.held() == 0
 
 
+def settled_transfers(server: Server) -> Counter[str]:
+    """Return a server's transfers so far. Its /metrics lag by one interval, and do not show whether more is to come."""
+    time.sleep(1.5 * INTERVAL_S)
+    return server.transfers()
+
+
 @contextmanager
 def counting(server: Server, expected: dict[str, int], limit_s: float = 20.0) -> Iterator[None]:
     """Assert that exactly these transfers end on a server meanwhile, by cause. Right tokens can come from recomputation."""
-    before = server.transfers()
+    before = settled_transfers(server)
     yield
 
     def ended() -> dict[str, int]:

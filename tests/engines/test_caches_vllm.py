@@ -294,7 +294,7 @@ def test_a_transport_that_registers_memory_is_opened_again_after_sleep(
         after = [rank.connector.workers[0].endpoint for rank in engine.ranks]
         assert all(each.is_closed for each in before) and {each.epoch for each in after} == {before[0].epoch + 1}
         assert pair.hand_over(f"after-{at}", prompt(100, at)) and not wrong_layers(pair, f"after-{at}")
-    connector._stats_due_s = 0.0
+    connector._is_snapshot_due = True
     connector.get_kv_connector_stats()
     assert sum(call.args[0] for call in counter.labels().inc.call_args_list) == 3
 

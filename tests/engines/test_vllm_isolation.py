@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import requests
-from asking import alone, answered, is_free
+from asking import alone, answered, is_free, settled_transfers
 from deployments import MODELS
 from support.waiting import until
 from test_vllm_timeouts import ask_decode, fault, paused
@@ -75,7 +75,7 @@ def fleet(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFacto
 @pytest.fixture(autouse=True)
 def connected(fleet: Fleet) -> None:
     """Decode knows the sick prefill, so it publishes its blocks at once."""
-    before = fleet.decode.transfers()["ok"]
+    before = settled_transfers(fleet.decode)["ok"]
     until(
         lambda: answered(fleet, prompt(40, time.monotonic_ns()), 1) and fleet.decode.transfers()["ok"] > before,
         limit_s=60,

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import requests
-from asking import alone, answered, counting, is_free
+from asking import alone, answered, counting, is_free, settled_transfers
 from guides import commands
 from sidecar import NUMBERS, sidecar
 from support import processes
@@ -64,7 +64,7 @@ AFTER_THE_TRANSFER = ["prefill.release", "decode.progressed", "decode.snapshot",
 @pytest.mark.parametrize("fault", FAILING + AFTER_THE_TRANSFER)
 def test_an_exception_costs_one_transfer_at_most(pair: VLLMPair, fault: str) -> None:
     server, asked = getattr(pair, fault.partition(".")[0]), prompt(70, fault)
-    wanted, before = alone(pair, asked, COUNT), server.transfers()
+    wanted, before = alone(pair, asked, COUNT), settled_transfers(server)
     (pair.folder / fault).touch()
     assert answered(pair, asked, COUNT) == wanted
     assert is_free(pair.decode, 10)

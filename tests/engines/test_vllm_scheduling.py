@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import queue
 import re
 import threading
 import time
@@ -17,7 +18,8 @@ import vllm
 import vllm_cache_sets as sets
 from support.waiting import until
 from vllm.model_executor.layers.attention import Attention
-from vllm.v1.engine import FinishReason
+from vllm.v1.core.sched.interface import PauseState
+from vllm.v1.engine import EngineCoreRequestType, FinishReason
 from vllm.v1.request import RequestStatus
 from vllm_without_model import LIMIT_S, Engine
 
@@ -134,29 +136,50 @@ def transfers(engine: Engine) -> dict[str, float]:
     }
 
 
-def test_a_transfer_is_counted_at_once_and_gauges_are_taken_only_in_the_last_step(start, monkeypatch):
-    monkeypatch.setattr("kvpoll.engines.vllm.connector.STATS_S", 1e6)
+def recorded_snapshots(engine: Engine) -> list[Any]:
+    """Return a list to which every further snapshot of an engine's metrics is added."""
+    connector = own(engine.ranks[0])
+    report = connector.get_kv_connector_stats
+    snapshots = []
+
+    def record() -> Any:
+        stats = report()
+        if stats is not None:
+            snapshots.append(stats.data["samples"])
+        return stats
+
+    connector.get_kv_connector_stats = record
+    return snapshots
+
+
+def end_metrics_interval(engine: Engine) -> None:
+    """Fire the timer that wakes an engine for its metrics."""
+    engine.scheduler.connector.snapshots._timer.function()
+
+
+@pytest.mark.parametrize("ending", ["idle", "paused"])
+def test_requests_share_one_snapshot_for_which_an_idle_engine_steps(start, monkeypatch, ending):
+    monkeypatch.setattr("kvpoll.engines.vllm.snapshots.INTERVAL_S", 1e6)
     prefill, decode = start("prefill"), start("decode")
-    sent = {prefill: [], decode: []}
+    sent = {engine: recorded_snapshots(engine) for engine in (prefill, decode)}
+    for rid in "abc":
+        decode.add(rid, prompt(100, rid), computed(prefill, rid, prompt(100, rid)))
+        run(lambda: not prefill.scheduler.has_requests() and not decode.scheduler.has_requests())
+
     for engine, snapshots in sent.items():
-        connector = engine.ranks[0].connector
-        report = connector.get_kv_connector_stats
-        assert report(), "the first one is due"
-
-        def record(report=report, snapshots=snapshots):
-            if stats := report():
-                snapshots.append({name: value for _, name, _, _, value in stats.data["samples"]})
-            return stats
-
-        monkeypatch.setattr(connector, "get_kv_connector_stats", record)
-    decode.add("a", prompt(100), computed(prefill, "a", prompt(100)))
-    run(lambda: "a" in decode.ended)
-    assert sum(each["kvpoll_transfers"] for each in sent[decode]) == 1
-    run(lambda: not prefill.held and not decode.scheduler.has_requests())
-    for *earlier, last in sent.values():
-        assert earlier and not any("kvpoll_healthy" in each for each in earlier)
-        assert (sum(each["kvpoll_transfers"] for each in (*earlier, last)), last["kvpoll_healthy"]) == (1, 1)
-    assert sent[prefill][-1]["kvpoll_bytes_written"] > 0
+        assert len(snapshots) == 1, "only the engine's first step has taken one"
+        assert transfers(engine) == {"ok": 3}
+        if ending == "idle":
+            engine.core.input_queue = queue.Queue()
+            end_metrics_interval(engine)
+            assert engine.core.input_queue.get_nowait() == (EngineCoreRequestType.WAKEUP, None)
+        else:
+            engine.scheduler.set_pause_state(PauseState.PAUSED_ALL)
+        engine.step()
+        assert len(snapshots) == 2 and not engine.scheduler.has_requests()
+        last = {name: value for _, name, _, _, value in snapshots[-1]}
+        assert (last["kvpoll_transfers"], last["kvpoll_transfers_live"], last["kvpoll_healthy"]) == (3, 0, 1)
+        assert (last["kvpoll_bytes_written"] > 0) == (engine is prefill)
 
 
 @pytest.mark.parametrize("order", ["fcfs", "priority"])
@@ -336,15 +359,16 @@ def test_every_setting_of_the_built_in_connectors_is_translated_or_named(start: 
     assert connector.extra["numbers"]["bootstrap_timeout_s"] == 40
 
 
-def test_an_engine_reports_a_declined_request_before_it_goes_idle(start: Start) -> None:
+def test_the_last_snapshot_has_a_declined_request(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     """vLLM collects metrics only in a step. The endpoint's thread is slower here than all steps of the request."""
-    prefill, decode, asked, reported = start("prefill"), start("decode"), prompt(70, 1), []
-    connector = own(decode.ranks[0])
-    samples = connector._samples
+    monkeypatch.setattr("kvpoll.engines.vllm.snapshots.INTERVAL_S", 1e6)
+    prefill, decode, asked = start("prefill"), start("decode"), prompt(70, 1)
+    reported = recorded_snapshots(decode)
     decode.add("r", asked, computed(prefill, "r", asked), prompt_logprobs=1)
-    with mock.patch.object(connector, "_samples", lambda *which: reported.append(samples(*which)) or reported[-1]):
-        connector.receiver.endpoint.do(time.sleep, 0.3)
-        run(lambda: not decode.scheduler.has_requests(), decode)
+    own(decode.ranks[0]).receiver.endpoint.do(time.sleep, 0.3)
+    run(lambda: not decode.scheduler.has_requests(), decode)
+    end_metrics_interval(decode)
+    decode.step()
     assert sum(value for each in reported for *_, labels, value in each if labels.get("cause") == "declined") == 1
 
 

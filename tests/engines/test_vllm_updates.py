@@ -16,6 +16,7 @@ import vllm_models
 from asking import alone, answered, is_free
 from repackaging import repackaged
 from safetensors.torch import load_file, save_file
+from support.waiting import until
 
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Refused, Server, Tokens, prompt, running
@@ -135,7 +136,7 @@ def test_weights_that_were_written_unseen_are_left_to_the_version(pair: VLLMPair
         if each is pair.prefill:
             assert "prefill has replaced the weights that the other server still has" in refusal(pair)
     assert is_served(pair) and "serves without comparing the weights" in pair.decode.log.read_text()
-    assert "kvpoll_uncompared_weights_total{" in requests.get(f"{pair.decode.url}/metrics", timeout=60).text
+    until(lambda: "kvpoll_uncompared_weights_total{" in requests.get(f"{pair.decode.url}/metrics", timeout=60).text)
     post(pair.prefill, "update_weight_version", new_version="v2")
     assert "give both servers the same weight version" in refusal(pair)
     post(pair.decode, "update_weight_version", new_version="v2")

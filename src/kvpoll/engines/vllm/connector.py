@@ -29,7 +29,6 @@ import logging
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
@@ -67,6 +66,7 @@ from kvpoll.engines.vllm.offers import Offers, without_room
 from kvpoll.engines.vllm.patches import Owners
 from kvpoll.engines.vllm.pauses import Pause
 from kvpoll.engines.vllm.scheduler import Scheduler
+from kvpoll.engines.vllm.snapshots import SnapshotSchedule
 from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
 from kvpoll.runtime import BootstrapServer
 from kvpoll.runtime.bootstrap.server import PORT
@@ -85,9 +85,6 @@ health.join_route()
 plugin.register()  # for workers that are forked from this process, also if VLLM_PLUGINS leaves kvpoll out
 refusals.join_api()
 balancing.join_balancer()
-
-STATS_S: Final = 1.0
-"""Gauges go out at this interval, and in a step that may be the last. Counters also go out when a transfer ends."""
 
 IDLE_S: Final = 0.002
 """vLLM steps without work while blocks await a transfer. Such a step waits this long for news instead of spinning."""
@@ -140,7 +137,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self._is_asleep = False
         self._last_samples: Snapshot = []
         self.news = threading.Event()
-        self._stats_due_s, self._are_counters_due = 0.0, False
+        self.snapshots = SnapshotSchedule(self.scheduler, core)
+        self._is_snapshot_due = False
 
     def _read_options(self, role: KVConnectorRole) -> dict[str, Any]:
         """The options, completed from the settings of vLLM's own connectors. Raises BadInput."""
@@ -254,6 +252,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
                 self.orders.has_forward, self.orders.is_paused = False, self.scheduler.is_paused
             if self.pause.is_long:
                 self.loads.decline_queued()
+        with logged("planning a snapshot of the metrics"):
+            if self.orders.give_up:
+                self.snapshots.note_change()
+            self.orders.takes_snapshot = self.snapshots.plan_step()
         return self.orders.take()
 
     def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
@@ -262,6 +264,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained(_abandon_blocks)
     def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
+        self.snapshots.note_change()
         if self.loads.finish(request.request_id):
             return True, None
         return self.offers.finish(request, block_ids, self.bootstrap)
@@ -272,10 +275,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     @contained()
     def update_connector_output(self, connector_output: Any) -> None:
         self.loads.reported(connector_output)
+        has_report = connector_output.kv_connector_worker_meta is not None
+        if has_report or connector_output.finished_recving or connector_output.finished_sending:
+            self.snapshots.note_change()
 
     def has_pending_push_work(self) -> bool:
-        """Have an idle engine step while blocks are pinned or loads are to be declined: both need the workers."""
-        return self.loads.pins.has_work or (self.pause.is_long and bool(self.loads.queued()))
+        """Have an idle engine step for what needs the workers: pinned blocks, loads to decline, and metrics."""
+        has_loads_to_decline = self.pause.is_long and bool(self.loads.queued())
+        return self.loads.pins.has_work or has_loads_to_decline or self.snapshots.needs_step
 
     # -- in the worker
 
@@ -398,6 +405,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
         """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only after it."""
         super().bind_connector_metadata(connector_metadata)
+        self._is_snapshot_due |= connector_metadata.takes_snapshot
         if self.receiver is not None and not connector_metadata.is_paused:
             self.receiver.progressed()
         if self.sender is not None:
@@ -439,13 +447,10 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if is_idle_step and not any(done) and any(each.is_waiting for each in self.workers):
             self.news.wait(IDLE_S)
             done = self._finished(set())
-        self._are_counters_due |= bool(any(done) or finished_req_ids)
-        if (done[0] or finished_req_ids) and not any(each.is_waiting for each in self.workers):
-            self._stats_due_s = 0.0  # a loaded request or an open transfer would bring further steps
-        for worker in self.workers:  # metrics leave only in a step, and one without a pass may be the last
-            if worker.has_given_up and is_idle_step:
-                worker.catch_up()
-                self._stats_due_s = 0.0
+        if is_idle_step and self._is_snapshot_due:  # this snapshot may be the last, so it must miss no request
+            for worker in self.workers:
+                if worker.has_given_up:
+                    worker.catch_up()
         return done
 
     def _finished(self, ended: set[str]) -> tuple[set[str] | None, set[str] | None]:
@@ -474,21 +479,15 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained()
     def get_kv_connector_stats(self) -> Stats | None:
-        if not self.workers or self._is_asleep:
+        if not self._is_snapshot_due or not self.workers or self._is_asleep:
             return None
-        unpins = self.receiver is not None and self.receiver.loads.unpin
-        with_gauges = bool(unpins) or time.monotonic() >= self._stats_due_s
-        if not (with_gauges or self._are_counters_due):
-            return None
-        self._are_counters_due = False
-        if with_gauges:
-            self._stats_due_s = time.monotonic() + STATS_S
-        return Stats({"samples": self._samples(with_gauges)})
+        self._is_snapshot_due = False
+        return Stats({"samples": self._samples()})
 
-    def _samples(self, with_gauges: bool = True) -> Snapshot:
+    def _samples(self) -> Snapshot:
         """The endpoints' metrics. After sleep they follow the last ones of the closed endpoints."""
         endpoints = [each.endpoint for each in self.workers]
-        found = [sample for each in endpoints for sample in snapshot(each.metrics, each.node, with_gauges)]
+        found = [sample for each in endpoints for sample in snapshot(each.metrics, each.node)]
         last, self._last_samples = self._last_samples, []
         return last + found
 
@@ -504,6 +503,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @contained()
     def shutdown(self) -> None:
+        self.snapshots.cancel()
         if self.readiness is not None:
             self.readiness.close()
         self._close_workers()

@@ -11,7 +11,6 @@ import math
 import threading
 import time
 from collections.abc import Callable, Mapping
-from importlib import import_module
 from typing import Any, Final
 
 from kvpoll.engines.containment import logged
@@ -49,7 +48,7 @@ class Pause:
     def _begin(self) -> None:
         if self._timer is None:
             self._long_from_s = time.monotonic() + self._limit_s
-            self._timer = threading.Timer(min(self._limit_s, threading.TIMEOUT_MAX), self._wake)
+            self._timer = threading.Timer(min(self._limit_s, threading.TIMEOUT_MAX), releases.wake, [self._core])
             self._timer.daemon = True
             self._timer.start()
 
@@ -59,8 +58,3 @@ class Pause:
         was_long, self._long_from_s, self._timer = self.is_long, math.inf, None
         if was_long:
             self._resumed()
-
-    def _wake(self) -> None:
-        """Have the engine ask the connector for work again. An engine in the API server's process has no such queue."""
-        if (inputs := getattr(self._core, "input_queue", None)) is not None:
-            inputs.put_nowait((import_module("vllm.v1.engine").EngineCoreRequestType.WAKEUP, None))

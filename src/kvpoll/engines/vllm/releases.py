@@ -104,9 +104,13 @@ PAUSES: Final = Feature(
     "",
     {
         **_members("v1.core.sched.interface:SchedulerInterface", "pause_state set_pause_state"),
-        **_members("v1.engine:EngineCoreRequestType", "WAKEUP"),
         **_members("v1.core.sched.interface:PauseState", "UNPAUSED"),
     },
+)
+WAKING: Final = Feature(
+    "waking an idle engine, for its last metrics or during a long pause",
+    "",
+    _members("v1.engine:EngineCoreRequestType", "WAKEUP"),
 )
 BALANCING: Final = Feature(
     "keeping the samples of a call on one DP rank",
@@ -184,7 +188,7 @@ INTERNALS: Final = Internals(
     },
     features=(
         MEDIA, EMBEDDINGS, LORA, SHORTENING, STATES, SPECULATION, TENSOR_PARALLEL, CONTEXT_PARALLEL, REGISTERING,
-        PAUSES, BALANCING, DUPLICATES, INPUT_THREAD, HEALTH, METRICS,
+        PAUSES, WAKING, BALANCING, DUPLICATES, INPUT_THREAD, HEALTH, METRICS,
     ),
 )  # fmt: skip
 
@@ -322,6 +326,13 @@ def lora(request: Any) -> Any:
 def is_paused(scheduler: Any) -> bool:
     """Is this scheduler, if any, paused? No hook reports that."""
     return scheduler is not None and has(PAUSES) and scheduler.pause_state.name != "UNPAUSED"
+
+
+def wake(core: Any) -> None:
+    """Have an idle ``EngineCore`` ask the connector for work again. One in its client's process cannot be woken."""
+    inputs = getattr(core, "input_queue", None)
+    if inputs is not None and has(WAKING):
+        inputs.put_nowait((import_module("vllm.v1.engine").EngineCoreRequestType.WAKEUP, None))
 
 
 def has_draft_layers(speculation: Any) -> bool:

@@ -41,6 +41,7 @@ class Orders(KVConnectorMetadata):
 
     give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
     adapters: of the requests in ``admit`` and ``receive`` that have one. is_paused: only without a forward pass.
+    takes_snapshot: the workers report their metrics in this step.
     """
 
     admit: dict[str, int] = field(default_factory=dict)
@@ -54,6 +55,7 @@ class Orders(KVConnectorMetadata):
     adapters: dict[str, Adapter] = field(default_factory=dict)
     has_forward: bool = True
     is_paused: bool = False
+    takes_snapshot: bool = False
 
     def name_adapter(self, request: Any) -> None:
         """Give the workers a request's LoRA adapter, if it has one."""
