@@ -110,6 +110,9 @@ class Inbox:
 
     def check(self, own: Incarnation, destination: Destination, is_replaced: bool = False) -> None:
         """Fail a request at once, not after its KV is computed, if this rank cannot write to its destination."""
+        if own.epoch != self.rank.epoch:
+            # Decode meant this rank's predecessor, and may have sent only the digest of a layout which that one knew.
+            return
         if is_replaced:
             reason = f"{destination.node} epoch {destination.epoch} has ended; a restarted process needs a new epoch"
             self.rank.fail(own, "decode_lost", reason)
