@@ -11,6 +11,7 @@ import vllm.v1.engine.core  # noqa: F401  (each search is forked from here, and 
 from packaging.version import Version
 
 from kvpoll.engines.vllm import releases
+from kvpoll.engines.vllm.queued_kernels import QueuedKernels
 from kvpoll.spec import trace
 from kvpoll.spec.source import BadInput
 from kvpoll.testing import fuzz, replay
@@ -20,6 +21,7 @@ from kvpoll.testing.fuzzing.case import Case, Engine, Fault, Request, Retry, Set
 pytestmark = pytest.mark.ci
 
 PATHS = [(), ("reads",), ("mooncake",), ("mooncake", "reads")]
+DRAFTING = [("speculation",), ("speculation", "mamba"), ("speculation", "reads")]
 RECIPE = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cuda"}
 OFFLOADING = {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"cpu_bytes_to_use": 10**11}}
 MEMBERS = {"connectors": [OFFLOADING, {"kv_connector": "KvpollConnector"}]}
@@ -43,11 +45,18 @@ def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     assert [each.chunk for each in own if isinstance(each, trace.Computed) and each.node == "D0"] == [2]
 
 
+def reusing_blocks(options: tuple[str, ...]) -> Case:
+    """Return a case in which the second request waits for the blocks of the first."""
+    steps = Request(1, tokens=52, answer=5), Wait(until="transfer"), Request(2, tokens=78, answer=5)
+    return Case(steps=steps, setup=Setup(decode_pages=7, options=options))
+
+
 @pytest.fixture(scope="module")
 def ours() -> dict[Any, Any]:
     """The runs of kvpoll's connector, which share one warm-up."""
     steps = Fault("message_drop", "decode", 3), Request(), Wait(until="transfer"), Fault("crash", "prefill", 0)
     cases: dict[Any, Any] = {each: Case(steps=(Request(tokens=40),), setup=Setup(options=each)) for each in PATHS}
+    cases |= {options: reusing_blocks(options) for options in DRAFTING}
     cases["brief waits"] = Case(steps=steps, setup=Setup(options=("async_scheduling",)))
     cases["overtaken"] = Case(steps=(Request(), Retry("prefill")), setup=Setup(options=("priorities",)))
     cases["stuck write"] = Path(__file__).parents[2] / "reports/fuzz/kvpoll-slow-write.jsonl"
@@ -57,6 +66,17 @@ def ours() -> dict[Any, Any]:
 def test_kvpoll_reads_exactly_in_the_cases_with_that_option(ours: dict[Any, Any]) -> None:
     runs = [ours[each] for each in PATHS]
     assert [(each.broken, "reads from P0" in str(each.events)) for each in runs] == [([], False), ([], True)] * 2
+
+
+def test_a_finished_requests_drafter_overwrites_a_load_only_if_nobody_waits(
+    ours: dict[Any, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert [ours[options].broken for options in DRAFTING] == [[]] * len(DRAFTING)
+
+    monkeypatch.setattr(QueuedKernels, "plan_step", lambda self, step, loads: set())
+    vllm_waits = Version(releases.version()).release >= (0, 36)
+    for run in replay_all("KvpollConnector", [reusing_blocks(options) for options in DRAFTING]):
+        assert run.broken == ([] if vllm_waits else ["S5"])
 
 
 def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:

@@ -275,6 +275,33 @@ def test_decode_gets_the_kv_without_another_step_of_prefill(start: Start, caches
     assert transfers(prefill) == {"ok": 1}
 
 
+@pytest.mark.parametrize("caches", CACHES)
+def test_a_load_that_no_queued_kernel_can_reach_waits_for_no_event(start: Start, caches: str) -> None:
+    prefill, decode = start("prefill", caches), start("decode", caches)
+    record_event = own(decode.ranks[0]).receiver.event = mock.Mock(return_value=None)
+    for rid in "ab":
+        decode.add(rid, prompt(127, rid), computed(prefill, rid, prompt(127, rid)), max_tokens=3)
+        run(lambda: not decode.scheduler.requests)
+        assert is_served(decode, rid)
+    record_event.assert_not_called()
+
+
+def test_a_load_waits_for_the_zeroing_of_its_blocks(start: Start) -> None:
+    prefill, decode = start("prefill"), start("decode")
+    event = mock.Mock(**{"query.return_value": False})
+    own(decode.ranks[0]).receiver.event = lambda: event
+    with mock.patch.object(decode.scheduler, "_get_new_block_ids_to_zero", lambda: range(len(decode.pool.blocks))):
+        decode.add("aborted", prompt(100), {})
+        decode.core.abort_requests(["aborted"])
+        decode.step()  # it has no pass, so vLLM does not wait for its kernels
+    decode.add("r", prompt(100), computed(prefill, "r", prompt(100)))
+    run(lambda: event.query.call_count > 3 or "r" in decode.ended)
+    assert "r" not in decode.ended and not transfers(prefill)
+    event.query.return_value = True
+    run(lambda: "r" in decode.ended)
+    assert is_served(decode, "r")
+
+
 def test_blocks_are_not_read_before_the_device_has_written_them(start: Start) -> None:
     prefill, decode, event = start("prefill"), start("decode"), mock.Mock(**{"query.return_value": False})
     own(prefill.ranks[0]).sender.event = lambda: event

@@ -65,6 +65,7 @@ from kvpoll.engines.vllm.metrics import PromMetrics, Stats
 from kvpoll.engines.vllm.offers import Offers, without_room
 from kvpoll.engines.vllm.patches import Owners
 from kvpoll.engines.vllm.pauses import Pause
+from kvpoll.engines.vllm.queued_kernels import QueuedKernels
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.snapshots import SnapshotSchedule
 from kvpoll.engines.vllm.workers import DecodeWorker, Orders, PrefillWorker, Quarantine, logger
@@ -120,6 +121,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         shared = (vllm_config, kv_cache_config), self.orders, self.scheduler, RoomChoice()
         self.offers = Offers(*shared)
         self.loads = Loads(*shared, self.extra["numbers"]["admission_timeout_s"])
+        self.kernels = QueuedKernels(vllm_config, self.groups, self.scheduler)
         if core is not None:
             weights.follow_engine_core(core)
             prompts.digest_in_input_thread(core, self.kv_role, kinds.held_back(vllm_config, self.groups))
@@ -252,6 +254,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
                 self.orders.has_forward, self.orders.is_paused = False, self.scheduler.is_paused
             if self.pause.is_long:
                 self.loads.decline_queued()
+        if self.kv_role != "kv_producer":
+            self.orders.after_kernels = self.kernels.plan_step(scheduler_output, self.orders.receive)
         with logged("planning a snapshot of the metrics"):
             if self.orders.give_up:
                 self.snapshots.note_change()
@@ -319,7 +323,7 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self.sender = PrefillWorker(settings, caches, updates, self.news, self._event)
         if self.kv_role != "kv_producer":
             settings = options.settings(self._options(place, 1), caches.pool(), name=name, place=place)
-            self.receiver = DecodeWorker(settings, caches, updates, self.news)
+            self.receiver = DecodeWorker(settings, caches, updates, self.news, self._event)
             updates.weights.on_uncompared = self.receiver.endpoint.metrics.uncompared.update
             if settings.transport == "shm":
                 logger.warning("vLLM's KV memory cannot be shared, so it is written over tcp in place of shm")
@@ -406,6 +410,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only after it."""
         super().bind_connector_metadata(connector_metadata)
         self._is_snapshot_due |= connector_metadata.takes_snapshot
+        if self.receiver is not None and connector_metadata.receive:
+            self.receiver.before_forward(connector_metadata)
         if self.receiver is not None and not connector_metadata.is_paused:
             self.receiver.progressed()
         if self.sender is not None:

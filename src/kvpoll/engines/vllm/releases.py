@@ -343,6 +343,12 @@ def has_draft_layers(speculation: Any) -> bool:
     return speculation.method in DRAFT_METHODS or derived_from in DRAFT_METHODS
 
 
+def output_waits_for_drafter() -> bool:
+    """Return whether vLLM holds a step's output back until its drafter has run, as it does from 0.36 on."""
+    connectors = import_module("vllm.distributed.kv_transfer.kv_connector.v1.base")
+    return hasattr(connectors.KVConnectorBase_V1, "has_unordered_loads")
+
+
 def skips_loads(request: Any) -> bool:
     """Will decode's scheduler ignore a load for this request, as it does for ``prompt_logprobs``?"""
     if hasattr(request, "skip_reading_external_kv"):  # from 0.34 on

@@ -44,6 +44,11 @@ class Scheduler:
         """Is generation paused, as for an update of the weights?"""
         return releases.is_paused(self.own)
 
+    @property
+    def defers_freeing(self) -> bool:
+        """Whether vLLM keeps an ended request's blocks until its passes in flight have given their output."""
+        return bool(getattr(self.own, "defer_block_free", False))
+
     def refuse(self, rid: str, cause: str) -> None:
         """End a request with an error, whatever the failure policy. What it generates from now on is dropped."""
         if rid not in self.refused:

@@ -37,7 +37,8 @@ class Orders(KVConnectorMetadata):
 
     Decode. expect: room and bootstrap address of requests that have arrived. receive: blocks that decode lacks, and the
     digest. discard: requests that have ended during their load. They are reported as sent when that is over.
-    duplicates: acknowledges ``Quarantine.duplicates``.
+    duplicates: acknowledges ``Quarantine.duplicates``. after_kernels: the requests in ``receive`` whose blocks a queued
+    kernel may still access.
 
     give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
     adapters: of the requests in ``admit`` and ``receive`` that have one. is_paused: only without a forward pass.
@@ -49,6 +50,7 @@ class Orders(KVConnectorMetadata):
     send: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
     expect: dict[str, tuple[int, str]] = field(default_factory=dict)
     receive: dict[str, tuple[Blocks, bytes]] = field(default_factory=dict)
+    after_kernels: set[str] = field(default_factory=set)
     discard: set[str] = field(default_factory=set)
     duplicates: set[str] = field(default_factory=set)
     give_up: dict[str, tuple[int, str]] = field(default_factory=dict)
@@ -301,11 +303,17 @@ class DecodeWorker(Worker):
     the next report. discarding: see ``Orders.discard``. duplicates: loads whose room another engine has, and
     whether the scheduler has acknowledged that. Only then may such a load fail, because vLLM applies its failure policy
     before it passes a step's report on.
+
+    event: as in ``PrefillWorker``. publish_after: for each load, the event that its blocks wait for, or None.
     """
 
-    def __init__(self, settings: Settings, caches: Caches, updates: Updates, news: threading.Event) -> None:
+    def __init__(
+        self, settings: Settings, caches: Caches, updates: Updates, news: threading.Event, event: Callable[[], Any]
+    ) -> None:
         super().__init__(caches, updates, news)
         self.endpoint = DecodeEndpoint(settings)
+        self.event = event
+        self.publish_after: dict[str, Any] = {}
         self.loads: FailedLoads[Any, int] = FailedLoads()
         self.failed: set[str] = set()
         self.lost: set[int] = set()
@@ -316,6 +324,16 @@ class DecodeWorker(Worker):
     def is_waiting(self) -> bool:
         """Is a transfer open, or a block pinned?"""
         return bool(self.live or self.loads.pinned)
+
+    @contained()
+    def before_forward(self, orders: Orders) -> None:
+        """Record the event for a step's loads, behind the kernels of earlier steps and this one's zeroing and copies.
+
+        If this raises, the loads have no entry in ``publish_after``, and fail instead of starting too early.
+        """
+        event = self.event() if orders.after_kernels else None
+        for rid in orders.receive:
+            self.publish_after[rid] = event if rid in orders.after_kernels else None
 
     def carry_out(self, orders: Orders) -> None:
         if not (orders.expect or orders.receive or orders.discard or orders.duplicates):
@@ -332,14 +350,17 @@ class DecodeWorker(Worker):
             self._hand_over(rid)
 
     def _give(self, transfer: Any, blocks: Blocks, prompt: bytes) -> None:
-        transfer.publish(self.caches.pages(blocks), expect=prompt)
+        transfer.publish(self.caches.pages(blocks), expect=prompt, after=self.publish_after[transfer.rid])
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.awaited.keys():
             self._abort(CLIENT_LEFT, rid)
         if self.loads.pinned:
             self.loads.unpin_free(lambda transfer: transfer.pages_free)
-        return self._settled()
+        done = self._settled()
+        for rid in done:
+            self.publish_after.pop(rid, None)
+        return done
 
     def report(self) -> Quarantine | None:
         """Take the news for the scheduler, if there is any."""

@@ -121,6 +121,15 @@ class Layer:
         for span, index, expected in reads:
             span.read("KV in a window" if min(window, chunk) < tags.TOKENS_MAX else "KV", self.words[index], expected)
 
+    def write_last_tokens(self, spans: list[Span], memory: Memory) -> None:
+        """Write each request's last position again, as a drafter does. Only a block's next owner sees a change."""
+        for span in spans:
+            position = span.end - 1
+            column, offset = divmod(position, self.block_size)
+            part, token = divmod(offset, self.words.shape[3])
+            block = span.tables[self.group][column]
+            self.words[block, part, :, token] = (memory.tags(span.job)[position] + self.lanes)[:, None]
+
 
 class StateLayer(Layer):
     """A recurrent layer. The state after a token is in the block of that token."""
@@ -134,6 +143,11 @@ class StateLayer(Layer):
             if span.begin:
                 found = states[span.tables[self.group][(span.begin - 1) // self.block_size]]
                 span.read("state", found, memory.tags(span.job)[span.begin - 1] + self.lanes)
+        self.write_last_tokens(spans, memory)
+
+    def write_last_tokens(self, spans: list[Span], memory: Memory) -> None:
+        """Store each request's state, as a pass does, and as vLLM does again when it knows the accepted drafts."""
+        states = self.words[:, 0, 0, 0, : len(self.lanes)]
         for span in spans:
             block = span.tables[self.group][(span.end - 1) // self.block_size]
             states[block] = memory.tags(span.job)[span.end - 1] + self.lanes

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from importlib import import_module
 from typing import Final
 
 from kvpoll.testing.fuzzing.case import Topology
+from kvpoll.testing.fuzzing.libraries.device import current_stream
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options, kvpoll_paths
 from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, MODULE, NAME, Call, Config, Connector, Options, Proxy, Site
 from kvpoll.testing.fuzzing.vllm.shapes import has_any
@@ -146,6 +148,11 @@ class Kvpoll(_Transfer):
     def __init__(self, given: Config) -> None:
         super().__init__(given)
         self.options = {**self.options, "path": {each: {} for each in kvpoll_paths(self.extra)}}
+
+    def prepare(self) -> None:
+        """Have the connector record its events, which it would skip because the caches are in host memory."""
+        connector = import_module("kvpoll.engines.vllm.connector").KvpollConnector
+        connector._event = lambda self: current_stream().record_event()
 
     def configure(self, config: Config, site: Site) -> None:
         super().configure(config, site)

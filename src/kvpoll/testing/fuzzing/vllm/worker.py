@@ -50,7 +50,7 @@ class _AttentionMetadata(gaps.StandIn):
 class Worker:
     """The executor calls the public methods by name.
 
-    jobs: by request id. lags: a pass runs only when the host waits for it, as a GPU runs behind its host.
+    jobs: by request id. lags: a kernel runs only when the host waits for it, as a GPU runs behind its host.
     """
 
     def __init__(
@@ -139,7 +139,8 @@ class Worker:
         if hasattr(hooks, "handle_preemptions"):
             hooks.handle_preemptions(step)
         spans = self._spans(step)
-        stream.launch(partial(self._prepare_blocks, step))
+        prepares_blocks = bool(step.new_block_ids_to_zero or step.kv_cache_block_copies)
+        stream.launch(partial(self._prepare_blocks, step), lags=self._lags and prepares_blocks)
         if not spans:
             return hooks.no_forward(step)
         ids, count = list(self._sampled), step.total_num_scheduled_tokens
@@ -153,12 +154,28 @@ class Worker:
         places = {rid: at for at, rid in enumerate(ids)}
         output = _call(ModelRunnerOutput, ids, req_id_to_index=places, sampled_token_ids=[*self._sampled.values()])
         done, take = stream.record_event(), getattr(hooks, "transfer_results_taker", lambda: None)()
-        defers = "speculation" in self._options and hasattr(hooks, "finalize_step")
-        output.kv_connector_output = _call(hooks.post_forward, step.finished_req_ids, defer_finalize=defers)
-        if defers:
-            hooks.finalize_step()
+        output.kv_connector_output = self._finish_step(step, spans)
+        if "speculation" in self._options and getattr(hooks, "requires_step_completion", False):
+            done = stream.record_event()  # from 0.36 on, the output waits for the drafter
         self._outputs.append((output, done, take, spans))
         return None
+
+    def _finish_step(self, step: Any, spans: list[Span]) -> Any:
+        """Queue the drafter, if there is one, among the connector's last hooks. Returns the connector's output."""
+        hooks = self._hooks
+        if "speculation" not in self._options:
+            return hooks.post_forward(step.finished_req_ids)
+        if not hasattr(hooks, "finalize_step"):  # before 0.33
+            self._queue_drafter(spans)
+            return hooks.post_forward(step.finished_req_ids)
+        connector_output = hooks.post_forward(step.finished_req_ids, defer_finalize=True)
+        self._queue_drafter(spans)
+        hooks.finalize_step()
+        return connector_output
+
+    def _queue_drafter(self, spans: list[Span]) -> None:
+        for layer in self._layers.values():
+            current_stream().launch(partial(layer.write_last_tokens, spans, self._memory), lags=self._lags)
 
     def _run_layer(self, name: str, forward: Callable[[], None], attention: Any) -> None:
         layer = self._layers[name]
