@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
-from vllm.config import KVTransferConfig
+from vllm.config import KVTransferConfig, kv_transfer
 
 from kvpoll.engines.vllm import plugin
 from kvpoll.engines.vllm.connector import KVConnectorRole, KvpollConnector
@@ -40,3 +40,23 @@ def test_mooncake_registers_an_extensible_cache_by_dma_buf(is_extensible, given,
     with mock.patch.dict(os.environ, {"WITH_NVIDIA_PEERMEM": given} if given else {}):
         KvpollConnector._read_options(connector, KVConnectorRole.WORKER)
         assert os.environ.get("WITH_NVIDIA_PEERMEM") == value
+
+
+@pytest.mark.skipif(not hasattr(kv_transfer, "KVCacheAccess"), reason="this vLLM has no extensible cache")
+@pytest.mark.parametrize(
+    ("transport", "variables", "needs"),
+    [
+        ("mooncake", "", "REGISTERS"),
+        ("mooncake", "MC_INTRANODE_NVLINK", "REGISTERS LEGACY_IPC"),
+        ("mooncake", "MC_INTRANODE_NVLINK MC_FORCE_TCP", "REGISTERS"),
+        ("mooncake", "MC_FORCE_MNNVL", "REGISTERS EXPORTS_FABRIC"),
+        ("mooncake", "MC_FORCE_MNNVL MC_USE_NVLINK_IPC", "REGISTERS LEGACY_IPC"),
+        ("nixl", "MC_INTRANODE_NVLINK", "REGISTERS EXPORTS_FABRIC"),
+        ("tcp", "MC_INTRANODE_NVLINK", "IN_PROCESS"),
+    ],
+)
+def test_vllm_is_asked_for_a_cache_that_the_chosen_path_can_share(monkeypatch, transport, variables, needs):
+    for name in variables.split():
+        monkeypatch.setenv(name, "1")
+    expected = sum(kv_transfer.KVCacheAccess[name] for name in needs.split())
+    assert KvpollConnector.kv_cache_access(config_of(transport)) == expected

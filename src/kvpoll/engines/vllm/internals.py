@@ -6,6 +6,7 @@ A hook that vLLM has renamed would never be called, and nothing would report tha
 from __future__ import annotations
 
 import inspect
+import os
 from typing import Any, Final, TypeVar
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, SupportsHMA
@@ -99,4 +100,15 @@ def cache_access(transport: str) -> Any:
         return KVCacheAccess.IN_PROCESS
     if transport == "nixl":
         return KVCacheAccess.REGISTERS | KVCacheAccess.EXPORTS_FABRIC
-    return KVCacheAccess.REGISTERS if transport == "mooncake" else KVCacheAccess.LEGACY_IPC
+    if transport != "mooncake":
+        return KVCacheAccess.LEGACY_IPC
+
+    # Mooncake chooses its path by whether these variables exist, whatever their values.
+    within_node = "MC_INTRANODE_NVLINK" in os.environ
+    between_nodes = "MC_FORCE_MNNVL" in os.environ
+    if "MC_FORCE_TCP" in os.environ or not (within_node or between_nodes):
+        return KVCacheAccess.REGISTERS
+    if within_node or "MC_USE_NVLINK_IPC" in os.environ:
+        # Legacy CUDA IPC cannot share the extensible cache, which vLLM then turns off.
+        return KVCacheAccess.REGISTERS | KVCacheAccess.LEGACY_IPC
+    return KVCacheAccess.REGISTERS | KVCacheAccess.EXPORTS_FABRIC
