@@ -356,6 +356,35 @@ def test_no_sample_computes_the_prompt_on_decode(start: Start, caches: str, on_p
     assert all(is_served(decode, rid) for rid in decode.ended)
 
 
+@pytest.mark.parametrize(("caches", "loads"), [("full", 1), ("windows", 3)])
+def test_each_sample_is_compared_with_the_checksums_of_the_room_that_it_loads(
+    start: Start, caches: str, loads: int
+) -> None:
+    """On a GPU, the KV of equal prompts differs in its rounding. Here, a sample's checksums are its request id."""
+    prefill, decode, asked = start("prefill", caches), start("decode", caches), prompt(100)
+    if not hasattr(prefill.scheduler, "kv_checksum"):
+        pytest.skip("this vLLM has no KV checksums")
+    expected_by_room = {}
+
+    def add_checksums(request: Any, params: dict[str, Any]) -> None:
+        params["kv_checksums"] = request.request_id
+
+    def note_expected(request: Any, *tokens: int) -> None:
+        room = decode.scheduler.connector.loads.loads[request.request_id].room
+        expected_by_room[room] = request.kv_transfer_params["kv_checksums"]
+
+    prefill.scheduler.kv_checksum = mock.Mock(request_finished=add_checksums)
+    decode.scheduler.kv_checksum = mock.Mock(add_recv=note_expected)
+    for rid in "abc":
+        prefill.add(rid, asked, THERE, arrival_time=1.0)
+    sent_by_room = {offer.room: rid for rid, offer in prefill.scheduler.connector.offers.offers.items() if offer.room}
+    run(lambda: len(prefill.ended) == 3)
+    for rid in "xyz":
+        decode.add(rid, asked, prefill.ended["c"].kv_transfer_params, arrival_time=2.0)
+    run(lambda: len(decode.ended) == 3)
+    assert expected_by_room == sent_by_room and len(sent_by_room) == loads
+
+
 @pytest.mark.parametrize("caches", CACHES)
 @pytest.mark.parametrize(("length", "more"), [(100, 1), (128, 1), (127, 70)])
 def test_decode_may_have_more_tokens_than_prefill(start: Start, caches: str, length: int, more: int) -> None:

@@ -12,7 +12,7 @@ from enum import Enum, auto
 from typing import Any
 
 from kvpoll.engines.containment import contained
-from kvpoll.engines.vllm import kinds, params, prompts, releases
+from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.overtaking import Overtaking
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import Orders
@@ -100,6 +100,8 @@ class Loads:
             load.room, load.stage, load.complaint = room, Stage.CLAIMED, ""
             put_newest(self.families, room, family, KNOWN_MAX)
             self._orders.expect[rid] = room, asked.bootstrap
+            if room != asked.room:
+                checksums.select_further_room(request.kv_transfer_params, asked.more_rooms.index(room))
         if len(prompt) == asked.tokens + self._held_back + 1 and prompt[-1] == asked.early_token:
             why = "with this model prefill leaves the end of the prompt to decode, so its token does not continue it"
             self.refuse(rid, f"first_token_appended: {why}; have the proxy discard that token")

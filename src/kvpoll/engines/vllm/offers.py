@@ -12,11 +12,12 @@ vLLM gives all prompts and samples of one call the same arrival time, which make
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 from vllm.v1.request import RequestStatus
 
-from kvpoll.engines.vllm import kinds, params, prompts, releases
+from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import Orders
 from kvpoll.spec.bounded import put_newest
@@ -29,13 +30,20 @@ DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOP
 @dataclass
 class Family:
     """The samples of a call's first prompt. digest: of its KV. adapter: as that digest has it. rooms: of those
-    that have ended, for decode to fetch.
+    that have ended, for decode to fetch. room_checksums: vLLM's checksums of their KV, if it computes any.
     """
 
     digest: bytes
     adapter: str = ""
     rooms: list[int] = field(default_factory=list)
     early_token: int | None = None
+    room_checksums: dict[int, str] = field(default_factory=dict)
+
+    def exchange_checksums(self, response: dict[str, Any], own_room: int, named_rooms: list[int]) -> None:
+        """Keep the checksums in a sample's parameters for its own room, and give them those of the named rooms."""
+        if own_room:
+            self.room_checksums[own_room] = response.get(checksums.KEY, "")
+        checksums.describe_rooms(response, named_rooms, self.room_checksums)
 
 
 @dataclass
@@ -133,6 +141,8 @@ class Offers:
             told = params.for_decode(rooms[0], bootstrap)
             told |= params.of_prompt(offer.tokens, prompts.items(request), family.adapter)
             told |= params.of_samples(rooms[1:], family.early_token)
+            amend = partial(family.exchange_checksums, own_room=offer.room, named_rooms=rooms)
+            self._scheduler.amend_response(rid, amend)
         family.rooms = rooms
         return bool(self.abandon(rid)), told
 

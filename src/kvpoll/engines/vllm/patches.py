@@ -60,8 +60,9 @@ PATCHES: Final = Patches(
     Patch(
         ("Scheduler.update_from_output",),
         when="kvpoll",
-        why="A request whose inputs decode lacks must fail, whatever the failure policy.",
-        upstream="A way for a connector to end a request with an error",
+        why="A request whose inputs decode lacks must fail, whatever the failure policy. With n > 1, a response "
+        "would have the KV checksums of another sample than its room.",
+        upstream="A way for a connector to end a request with an error, and the checksums in request_finished",
     ),
     Patch(
         ("Scheduler._handle_failed_recving",),

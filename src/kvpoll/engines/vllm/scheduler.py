@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib import import_module
 from typing import Any, Final
 
@@ -26,12 +27,13 @@ class Scheduler:
 
     refused: the requests to end with an error in the next step, with their causes. changed: the attributes that
     ``pass_over`` has changed, with their own values. duplicates: requests whose load is about to fail because
-    another DP rank or server has their room.
+    another DP rank or server has their room. amendments: by request id, what ``amend_response`` was given.
     """
 
     def __init__(self, own: Any) -> None:
         self.own = own
         self.refused: dict[str, str] = {}
+        self.amendments: dict[str, Callable[[dict[str, Any]], None]] = {}
         self.changed: list[tuple[Any, str, Any]] = []
         if self.own is not None:
             PATCHES.around(own, "Scheduler.update_from_output", self._update_and_refuse)
@@ -55,15 +57,31 @@ class Scheduler:
             logger.error("%s has failed: %s", rid, cause)
             self.refused[rid] = cause
 
+    def amend_response(self, rid: str, amend: Callable[[dict[str, Any]], None]) -> None:
+        """Have the ``kv_transfer_params`` of a request that is ending changed, once vLLM has added its checksums."""
+        if getattr(self.own, "kv_checksum", None) is not None:
+            self.amendments[rid] = amend
+
+    def _amend_responses(self, outputs: dict[int, EngineCoreOutputs]) -> None:
+        amendments = self.amendments
+        self.amendments = {}
+        for of_client in outputs.values():
+            for output in of_client.outputs:
+                if output.request_id in amendments and output.kv_transfer_params:
+                    amendments[output.request_id](output.kv_transfer_params)
+
     def _update_and_refuse(self, update: Any, *arguments: Any, **more: Any) -> Any:
         """vLLM fails a request for a connector only after a load, and only under the policy "fail"."""
         causes, self.refused = self.refused, {}
         ended = self.own.finish_requests(causes, RequestStatus.FINISHED_ERROR) if causes else ()
         outputs = update(*arguments, **more)
+        if self.amendments:
+            with logged("passing on KV checksums"):
+                self._amend_responses(outputs)
         for request in ended:
             output = EngineCoreOutput(request.request_id, [], finish_reason=FinishReason.ERROR)
             outputs.setdefault(request.client_index, EngineCoreOutputs()).outputs.append(output)
-            if hasattr(output, "error"):  # from 0.36 on, the client gets the cause
+            if hasattr(output, "error"):  # from 0.33 on, the client gets the cause
                 with logged("describing an error"):
                     output.error = import_module("vllm.outputs").RequestError("kvpoll", causes[request.request_id])
         return outputs
@@ -102,8 +120,8 @@ class Scheduler:
     def unreserve(self, request: Any) -> None:
         """After a failed load vLLM frees the request's blocks, but starts no other load that would need them."""
         getattr(self.own, "_inflight_prefills", set()).discard(request)
-        getattr(self.own, "_unreserve_parked", lambda request: None)(request)  # from 0.36 on
+        getattr(self.own, "_unreserve_parked", lambda request: None)(request)  # from 0.34 on
 
     def forget_loads(self, rids: set[str]) -> None:
-        """From 0.36 on, vLLM counts aborted loads towards its limit until they are reported as received."""
+        """From 0.34 on, vLLM counts aborted loads towards its limit until they are reported as received."""
         getattr(self.own, "_aborted_kv_loads", set()).difference_update(rids)

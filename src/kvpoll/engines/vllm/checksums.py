@@ -1,0 +1,42 @@
+"""Keeps vLLM's KV checksums (``enable_kv_checksum``) with the room whose KV they describe.
+
+vLLM adds a sample's checksums to the ``kv_transfer_params`` that the connector has returned for it, and a response has
+the parameters of the sample that ends last. Those name the rooms of all samples, whose KV can differ in its rounding.
+So prefill gives the first room's checksums in vLLM's key, and those of ``more_room_ids`` in a key of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+KEY: Final = "kv_checksums"
+"""The key that vLLM fills on prefill, and reads on decode."""
+
+MORE_KEY: Final = "more_kv_checksums"
+"""The key with the checksums of the further rooms, in their order. A room without any has ""."""
+
+
+def describe_rooms(params: dict[str, Any], rooms: Sequence[int], by_room: Mapping[int, str]) -> None:
+    """Prefill: replace the checksums in a response's parameters by those of the rooms that it names."""
+    first, *further = (by_room.get(room, "") for room in rooms)
+    _set(params, first)
+    if any(further):
+        params[MORE_KEY] = further
+
+
+def select_further_room(params: dict[str, Any], index: int) -> None:
+    """Decode: have vLLM compare a sample's KV with the checksums of ``more_room_ids[index]``.
+
+    A prefill of kvpoll 0.5.0 does not give them. vLLM then compares with those that it has.
+    """
+    further = params.get(MORE_KEY)
+    if isinstance(further, list) and index < len(further):
+        _set(params, further[index])
+
+
+def _set(params: dict[str, Any], checksums: str) -> None:
+    if checksums:
+        params[KEY] = checksums
+    else:
+        params.pop(KEY, None)
