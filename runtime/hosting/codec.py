@@ -12,6 +12,7 @@ from kvpoll.runtime.control.messages import Envelope, pack_pages, shortened, unp
 from kvpoll.runtime.hosting.repeats import PEERS_MAX, Repeats
 from kvpoll.runtime.hosting.writes import Reach, Writes
 from kvpoll.runtime.pools.published import Published
+from kvpoll.runtime.system.log_escaping import escaped
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.trace import Pair
 from kvpoll.spec.vocabulary import Incarnation
@@ -67,7 +68,9 @@ class FailureReasons:
     def why(self, pair: Pair, cause: str) -> str:
         """Return "cause: reason", or just the cause if no reason is known."""
         reason = self._reasons.get(pair)
-        return shortened(cause if reason is None else f"{cause}: {reason}")
+        text = shortened(cause if reason is None else f"{cause}: {reason}")
+        # It may quote a client or a peer, and engines write it to loggers of their own.
+        return shortened(escaped(text))
 
     def explain(self, own: Incarnation, reason: str) -> None:
         """Keep the first reason given for a room's failure. "" forgets it, and a full table evicts the oldest."""

@@ -39,7 +39,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import IO, Any, Final
 
-from kvpoll.runtime.system import clock
+from kvpoll.runtime.system import clock, log_escaping
 from kvpoll.spec.vocabulary import DECLINED
 
 NAME: Final = "kvpoll.runtime"
@@ -60,6 +60,7 @@ AGAIN_S: Final = 600.0
 
 _log = logging.getLogger(NAME)
 _log.addHandler(logging.NullHandler())  # so that nothing is printed where nobody has configured logging
+log_escaping.install()
 
 
 def is_due(logged: dict[str, float], kind: str) -> bool:
