@@ -19,7 +19,7 @@ All tables are bounded, and so are ZeroMQ's queues for each connection. Every pl
 cluster's secret, so a process without it fails the handshake (CurveZMQ) in either direction, before its first frame. A
 plane without a secret accepts anyone, under any name. ZeroMQ resolves host names in its one I/O thread, where a slow
 name server delays every channel, so prefer to advertise IP addresses. A name is tried in both address families
-(``channel.FamilySearch``).
+(``channel.FamilySearch``). ``incoming.py`` limits the clients that have not passed the handshake.
 """
 
 from __future__ import annotations
@@ -33,11 +33,9 @@ import math
 import os
 import re
 import resource
-import struct
 import sys
 import threading
 from collections.abc import Callable
-from socket import AF_INET, SHUT_RDWR, SOCK_STREAM, fromfd
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -45,7 +43,8 @@ import zmq
 from msgspec.structs import replace
 from zmq.utils import z85
 
-from kvpoll.runtime.control.channel import FAILED, Channel, FamilySearch, unwatch, watch
+from kvpoll.runtime.control.channel import Channel, FamilySearch, unwatch, watch
+from kvpoll.runtime.control.incoming import IncomingConnections
 from kvpoll.runtime.control.messages import (
     ENDPOINT,
     MESSAGE_BYTES_MAX,
@@ -61,9 +60,10 @@ from kvpoll.runtime.control.messages import (
     encode,
 )
 from kvpoll.runtime.system import clock as runtime_clock
-from kvpoll.runtime.system import wakeups
+from kvpoll.runtime.system import threads, wakeups
 from kvpoll.runtime.system.forks import keep_port_from_children
 from kvpoll.runtime.system.logs import Moments, is_due
+from kvpoll.runtime.system.port_limits import BACKLOG, CONTROL
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.serials import Serials
@@ -87,10 +87,8 @@ RECONNECT_MAX_MS: Final = 1_000
 
 SENDERS_MAX: Final = 4096
 
-SILENT_MAX: Final = 256
-"""The most connections that have sent nothing yet. Beyond it the oldest is closed; a real peer reconnects."""
-
-CONNECTIONS_AT_ONCE: Final = 1024
+SILENT_MAX: Final = CONTROL.connections
+"""The most connections in their handshake. Beyond it an old one is closed; a real peer reconnects."""
 
 RECEIVE_LIMIT: Final = 32
 """Frames taken in one turn. ZeroMQ serves connections round-robin, so a flood delays the others by at most this."""
@@ -140,6 +138,7 @@ class ControlPlane:
     ``endpoint`` is the address that peers send to; it travels in every envelope. ``sent`` and ``received`` count
     messages, ``dropped`` counts by reason, ``missed`` counts what never arrived. ``wait`` calls ``on_hang_up``
     with the endpoint of a peer whose connection to this plane has closed; that is a hint, and may be missed.
+    ``defects`` records the unexpected exceptions of its thread, and of the rank's other threads.
     """
 
     def __init__(
@@ -166,6 +165,7 @@ class ControlPlane:
         _check(node, epoch, secret, host, port, advertise)
         self.node = node
         self.epoch = epoch
+        self.defects = threads.Defects(node)
         self.sent = 0
         self.received = 0
         self.missed = 0
@@ -185,26 +185,27 @@ class ControlPlane:
         self._retired: dict[str, int] = {}  # the last serial of closed channels; of those forgotten, the highest:
         self._serial_floor = 0
         self._monitors = itertools.count()
-        self._silent: dict[int, None] = {}  # files of connections, the oldest first
-        self._callers: dict[int, str] = {}  # files of the other connections, and each one's sender
         self.on_hang_up: Callable[[str], None] = lambda endpoint: None
         self._owner: int | None = None
         self._closed = False
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
-        self._context.set(zmq.MAX_SOCKETS, self._context.get(zmq.SOCKET_LIMIT))
-        try:
-            self._pull = self._listen(host, port)
-            self._strangers = self._watch_strangers()
-        except BaseException:
-            self._context.destroy(linger=0)
-            raise
-        bound = urlsplit(self._pull.getsockopt_string(zmq.LAST_ENDPOINT))
-        self._port = bound.port or 0
-        self._forget_port = keep_port_from_children(bound.hostname or "", self._port)
-        self.endpoint = _endpoint(advertise or host, self._port)
         self._is_woken = False
         wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._wake: _WakeFile | None = _WakeFile(wake)
+        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context.set(zmq.MAX_SOCKETS, self._context.get(zmq.SOCKET_LIMIT))
+        try:
+            self._pull = self._context.socket(zmq.PULL)
+            self._incoming = IncomingConnections(
+                self._pull, has_secret=secret is not None, connections_max=_handshakes_for_files
+            )
+            ip, self._port = self._listen(host, port)
+            self._incoming.start(self._port, self.defects)
+        except BaseException:
+            self._wake = None
+            self._context.destroy(linger=0)
+            raise
+        self._forget_port = keep_port_from_children(ip, self._port)
+        self.endpoint = _endpoint(advertise or host, self._port)
         self._poller = zmq.Poller()
         self._poller.register(wake, zmq.POLLIN)
         self._waits_for: list[ControlPlane] = []
@@ -212,33 +213,24 @@ class ControlPlane:
 
     # -- sockets
 
-    def _listen(self, host: str, port: int) -> zmq.Socket[bytes]:
-        pull = self._context.socket(zmq.PULL)
+    def _listen(self, host: str, port: int) -> tuple[str, int]:
+        """Bind the PULL socket, and return its IP address and port."""
+        pull = self._pull
         _settle(pull, self._keys)
         pull.setsockopt(zmq.CURVE_SERVER, self._keys is not None)
         pull.setsockopt(zmq.RCVHWM, self._queue_messages)
         pull.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)  # beyond it the connection is cut
-        pull.setsockopt(zmq.HANDSHAKE_IVL, 5_000)
+        pull.setsockopt(zmq.HANDSHAKE_IVL, int(1000 * CONTROL.request_s))
         pull.setsockopt(zmq.IPV6, ":" in host)
-        pull.setsockopt(zmq.BACKLOG, 1024)
+        pull.setsockopt(zmq.BACKLOG, BACKLOG)
         try:
             pull.bind(_endpoint(host, port or "*"))
         except zmq.ZMQError as error:
-            pull.close(linger=0)
             cause = zmq.strerror(error.errno or 0)
             fix = "choose another port, or 0 for any" if port else "give a host address of this machine"
             raise BadInput(f"{_endpoint(host, port)}: cannot listen here: {cause}; {fix}") from None
-        return pull
-
-    def _watch_strangers(self) -> zmq.Socket[bytes]:
-        """Monitor the incoming connections. The queue is unbounded, since a full one would block
-        ZeroMQ's I/O thread.
-        """
-        self._pull.monitor("inproc://strangers", FAILED | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
-        strangers = self._context.socket(zmq.PAIR)
-        strangers.setsockopt(zmq.RCVHWM, 0)
-        strangers.connect("inproc://strangers")
-        return strangers
+        bound = urlsplit(pull.getsockopt_string(zmq.LAST_ENDPOINT))
+        return bound.hostname or "", bound.port or 0
 
     def _channel(self, endpoint: str) -> Channel | str:
         """The channel to an endpoint, made if need be; or why there is none, as one of ``SENT_DROPS``."""
@@ -439,7 +431,7 @@ class ControlPlane:
             finally:
                 frames += 1
             if file is not None:
-                self._callers[file] = envelope.endpoint
+                self._incoming.name(file, envelope.endpoint)
             gap = self._gap(envelope, len(messages))
             if gap is None:
                 continue
@@ -461,12 +453,10 @@ class ControlPlane:
         """The next frame if there is one, and the file of its connection if that may be a new one."""
         if not self._pull.get(zmq.EVENTS):  # several times cheaper than zmq.Again
             return None, None
-        if not self._silent:
+        if not self._incoming.unnamed:
             return self._pull.recv(zmq.DONTWAIT), None
         frame = self._pull.recv(zmq.DONTWAIT, copy=False)
-        file = int(frame.get(zmq.SRCFD))
-        self._silent.pop(file, None)
-        return frame.bytes, file
+        return frame.bytes, int(frame.get(zmq.SRCFD))
 
     def _gap(self, envelope: Envelope, count: int) -> int | None:
         """How many messages are missing before these. None if they are misaddressed, from a replaced instance, or not
@@ -490,30 +480,14 @@ class ControlPlane:
         self.missed += gap
         return gap
 
-    def _look_at_connections(self) -> None:
-        """Handle accepted, closed and rejected connections, and bound the number of silent ones."""
-        for _ in range(CONNECTIONS_AT_ONCE):
-            if not self._strangers.poll(0):
-                break
-            about, where = self._strangers.recv_multipart()
-            event, file = struct.unpack("=HI", about)
-            if event & FAILED:
-                self.drop("stranger", where.decode())
-                continue
-            self._silent.pop(file, None)
-            if event == zmq.EVENT_ACCEPTED:
-                self._silent[file] = None
-                if len(self._silent) > min(SILENT_MAX, _channels_for_files()):
-                    self._cut(next(iter(self._silent)))
-            elif file in self._callers:
-                self.on_hang_up(self._callers.pop(file))
-
-    def _cut(self, file: int) -> None:
-        """Shut a connection down. It uses a duplicate descriptor, since ZeroMQ may close the number and reuse it."""
-        del self._silent[file]
-        with contextlib.suppress(OSError), fromfd(file, AF_INET, SOCK_STREAM) as connection:
-            if connection.getsockname()[1:2] == (self._port,):
-                connection.shutdown(SHUT_RDWR)
+    def _report_connections(self) -> None:
+        """Count the handshakes that have failed, and report the peers whose connection has ended."""
+        incoming = self._incoming
+        wakeups.clear(incoming.news_file)
+        for _ in range(incoming.rejected - self.dropped["stranger"]):
+            self.drop("stranger", self.endpoint)
+        while incoming.hang_ups:
+            self.on_hang_up(incoming.hang_ups.popleft())
 
     # -- waiting
 
@@ -521,7 +495,8 @@ class ControlPlane:
         """Make ``wait`` return for another plane's messages too. Both must belong to the same thread."""
         self._waits_for.append(plane)
         self._poller.register(plane._pull, zmq.POLLIN)
-        self._poller.register(plane._strangers, zmq.POLLIN)
+        self._poller.register(plane._incoming.file, zmq.POLLIN)
+        self._poller.register(plane._incoming.news_file, zmq.POLLIN)
 
     def wait(self, timeout_s: float) -> bool:
         """Sleep until a message arrives, ``wake`` is called, or the time is over. True unless the time was over."""
@@ -532,8 +507,10 @@ class ControlPlane:
         while True:
             ready = dict(self._poller.poll(max(0, math.ceil((end_s - runtime_clock.wall_s()) * 1000))))
             for plane in self._waits_for:
-                if ready.pop(plane._strangers, 0):
-                    plane._look_at_connections()
+                if ready.pop(plane._incoming.file, 0):
+                    plane._incoming.catch_up()
+                if ready.pop(plane._incoming.news_file, 0):
+                    plane._report_connections()
             for monitor in [each for each in ready if each in self._named]:
                 del ready[monitor]
                 self._observe(self._named[monitor], self._channels[self._named[monitor]])
@@ -577,8 +554,7 @@ class ControlPlane:
         for channel in self._channels.values():
             self._shut(channel, linger_ms)
         self._channels.clear()
-        self._pull.disable_monitor()
-        self._strangers.close(linger=0)
+        self._incoming.close()
         self._pull.close(linger=0)
         self._context.term()  # returns when the last socket has gone, and none stays longer than linger_ms
         self._forget_port()
@@ -601,6 +577,11 @@ def _channels_for_files() -> int:
     """How many channels this process may have."""
     files = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return sys.maxsize if files == resource.RLIM_INFINITY else files // FILES_A_PEER
+
+
+def _handshakes_for_files() -> int:
+    """Return how many connections may be in their handshake, so that they leave most file descriptors free."""
+    return min(SILENT_MAX, _channels_for_files())
 
 
 def _key_pair(secret: bytes) -> tuple[bytes, bytes]:

@@ -33,7 +33,8 @@ class Loop:
         self.plane = plane
         self.clock = (clock.now_s() if origin is None else origin, speed)  # other threads read it atomically
         self.stopped = False
-        self.defects = Defects(plane.node)
+        # The plane has a thread of its own. The stand-in on which a test cluster's engine sleeps has none.
+        self.defects: Defects = getattr(plane, "defects", None) or Defects(plane.node)
         self.failed = self.defects.counts
         self._due: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._order = itertools.count()

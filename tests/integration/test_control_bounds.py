@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 import resource
-import select
 import socket
 import time
 from collections.abc import Callable
@@ -24,9 +23,14 @@ from control_stage import (
     numbered,
     read,
 )
+from support.raw_clients import RawClients, has_ended
+from support.waiting import until
 
+from kvpoll.runtime.control import socket_calls
+from kvpoll.runtime.control.incoming import UNFINISHED_HELLOS_MAX
 from kvpoll.runtime.control.messages import MESSAGE_BYTES_MAX, Goodbye, Missed, Ping
 from kvpoll.runtime.control.plane import CLOSE_BOUND_S, SILENT_MAX, ControlPlane
+from kvpoll.runtime.system.port_limits import CONTROL
 
 planes = pytest.fixture(making_planes)
 strangers = pytest.fixture(making_strangers)
@@ -119,14 +123,6 @@ def test_there_are_as_many_channels_as_files_allow() -> None:
             assert plane.used_up == ["too_many_peers"]
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-
-
-def has_ended(connection: socket.socket) -> bool:
-    """Has the other end hung up, after whatever it said first?"""
-    while select.select([connection], [], [], 0)[0]:
-        if not connection.recv(64):
-            return True
-    return False
 
 
 def test_connections_that_say_nothing_make_room(planes: Any) -> None:
@@ -309,3 +305,57 @@ def test_a_stranger_cannot_leave_an_unfinished_message_in_memory(planes: Any) ->
         stranger.sendall(greeting + b"\x04" + bytes([len(ready)]) + ready)
         for _ in range(64):
             stranger.sendall(more_follows)
+
+
+# --- the handshake --------------------------------------------------------------------------------
+
+SECRET = b"of the cluster"
+CURVE_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0") + bytes(32)
+LONG_COMMAND = CURVE_GREETING + b"\x06" + (60 << 20).to_bytes(8, "big")
+
+
+def plane_with_timeout(planes: Any, monkeypatch: pytest.MonkeyPatch, request_s: float) -> tuple[ControlPlane, int]:
+    """Return a plane that gives a handshake this long, and its port."""
+    monkeypatch.setattr("kvpoll.runtime.control.plane.CONTROL", CONTROL._replace(request_s=request_s))
+    plane = planes(secret=SECRET)
+    return plane, int(plane.endpoint.rpartition(":")[2])
+
+
+@pytest.mark.parametrize("hides_libzmq", [False, True])
+def test_a_long_handshake_is_cut_while_the_loop_is_busy(
+    planes: Any, monkeypatch: pytest.MonkeyPatch, hides_libzmq: bool
+) -> None:
+    """ZeroMQ buffered 64 MiB for each client without the secret. Nothing here calls the plane."""
+    if hides_libzmq:
+        monkeypatch.setattr(socket_calls, "_ZMQ_RECV", None)
+    _, port = plane_with_timeout(planes, monkeypatch, request_s=3600)
+    with RawClients(port) as clients:
+        within = clients.connect(LONG_COMMAND.ljust(CONTROL.request_bytes))
+        beyond = clients.connect(LONG_COMMAND.ljust(CONTROL.request_bytes + 1))
+        until(lambda: has_ended(beyond), "the long handshake is cut")
+        assert not has_ended(within)
+
+
+def test_few_clients_may_announce_a_long_command(planes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, port = plane_with_timeout(planes, monkeypatch, request_s=3600)
+    with RawClients(port) as clients:
+        stalled = [clients.connect(LONG_COMMAND) for _ in range(UNFINISHED_HELLOS_MAX + 3)]
+        until(lambda: all(map(has_ended, stalled[:3])), "the oldest are cut")
+        assert not any(map(has_ended, stalled[3:]))
+
+
+def test_a_slow_handshake_is_cut(planes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, port = plane_with_timeout(planes, monkeypatch, request_s=0.1)
+    with RawClients(port) as clients:
+        slow = clients.connect(CURVE_GREETING)
+        assert until(lambda: has_ended(slow))
+
+
+def test_a_new_peer_sends_a_long_first_message_to_a_full_port(planes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    plane, port = plane_with_timeout(planes, monkeypatch, request_s=3600)
+    message = numbered(1, bytes(16 << 20))
+    with RawClients(port) as clients:
+        for _ in range(CONTROL.connections):
+            clients.connect(CURVE_GREETING)
+        planes("D0", secret=SECRET).send(plane.endpoint, "P0", 0, message)
+        assert bodies(until(plane.receive, "the message arrives", pause=plane.wait)) == [message]
