@@ -73,6 +73,18 @@ class DpTable:
                 self._file(key, self.filed.pop(asked[0]).entry, now_s)
             elif key not in self.filed and self._age_s(displaced, now_s) < DISPLACED_S:
                 self._file(key, self.filed.pop(displaced).entry, now_s)
+        return self._answer(key)
+
+    def peek(self, asked: Asked) -> int | None:
+        """The DP rank of a request, or None, for a replica that may not claim entries. It changes nothing.
+
+        Like SGLang's own clients, such a replica can get the entry of an earlier request with the same room.
+        """
+        room, _ = asked
+        key = self.key(asked)
+        return self._answer(key if key in self.filed else room)
+
+    def _answer(self, key: Hashable) -> int | None:
         known = self.filed.get(key)
         entry, orders = self._machine.step(known.entry if known else DpEntry(), "DpRankQueried")
         rank: int | None = entry.rank if orders else None

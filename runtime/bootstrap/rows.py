@@ -8,6 +8,7 @@ the parsed body, so a mistake there is a 500 with half of the request stored.)
 
 from __future__ import annotations
 
+import hashlib
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import msgspec
@@ -288,6 +289,11 @@ def read(form: type[S], data: Any) -> S:
         return msgspec.convert(dict(data), form, strict=False)
     except (msgspec.MsgspecError, RecursionError, ValueError) as error:
         raise Refused(400, "malformed", one_line(error)) from None
+
+
+def query_token(token: str) -> str:
+    """Derive the token with which a decode rank can claim DP entries, but cannot register or remove anything."""
+    return hashlib.blake2b(token.encode(), digest_size=32, person=b"kvpoll query").hexdigest()
 
 
 def one_line(text: object) -> str:

@@ -224,6 +224,10 @@ class DpEntries:
         """The stored DP rank of a request, or None."""
         return self._table.rank(asked, epoch, self._clock())
 
+    def peek(self, asked: Asked) -> int | None:
+        """The stored DP rank of a request, or None, without claiming its entry."""
+        return self._table.peek(asked)
+
     def expire(self) -> None:
         """Drop what is older than dp_entry_timeout_s."""
         self._table.expire(self._clock())

@@ -4,19 +4,22 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
 from kvpoll.runtime.bootstrap.client import Act, BootstrapClient, Caller
 from kvpoll.runtime.bootstrap.client import Reply as HttpReply
-from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology
+from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Topology, query_token
 from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control.plane import ControlPlane
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.pools.layout import Layout
+from kvpoll.runtime.system.addresses import is_loopback, parse_address
+from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile
+from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill.sender import Sender
@@ -105,7 +108,23 @@ class Lookups:
         self._server_watches: dict[str, ServerWatch] = {}
         self._profile = profile
         wall_profile = profile.with_values({"http_timeout_s": profile.number("http_timeout_s") / loop.speed})
-        self.caller = Caller(loop.post, lambda address: BootstrapClient(address, wall_profile, token))
+        self.caller = Caller(
+            loop.post, lambda address: BootstrapClient(address, wall_profile, token or self._default_token(address))
+        )
+
+    def _default_token(self, address: str) -> str | None:
+        """Return the token of a rank that was given none: on this host, one with which it can claim DP entries.
+
+        It is not the user's full token, because a request can name any port as its bootstrap server.
+        """
+        return self._own_query_token if is_loopback(parse_address(address).host) else None
+
+    @cached_property
+    def _own_query_token(self) -> str | None:
+        try:
+            return query_token(own_token())
+        except BadInput:  # Without a state folder, no server of this user has a default token either.
+            return None
 
     def start(self) -> None:
         """Register a prefill rank, and start the health checks of the bootstrap servers that are known."""

@@ -38,7 +38,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_profile(parser, "reference", "protocol variant to run (default: reference)")
     for name, says in LIMITS.items():
         default = Limits._field_defaults[name]
-        says += " (default: as many as fit into a request)" if default is None else f" (default: {default:,})"
+        says += " (default: 65,536, or 8,192 without the token)" if default is None else f" (default: {default:,})"
         parser.add_argument(
             f"--max-{name.replace('_', '-')}", metavar="N", type=counted, default=default, dest=name, help=says
         )

@@ -26,11 +26,13 @@ from support.bootstrap_stage import (
     route,
     server,
 )
+from support.raw_clients import has_ended
 from support.waiting import until
 
 from kvpoll.runtime.bootstrap import server as bootstrap
 from kvpoll.runtime.bootstrap.rows import Coordinate, Refused
-from kvpoll.runtime.bootstrap.server import IDLE_MAX, BootstrapServer, _http, _Seldom
+from kvpoll.runtime.bootstrap.server import BootstrapServer, _http, _Seldom
+from kvpoll.runtime.system.port_limits import BOOTSTRAP
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import NodeStarted, NodeStopped
 
@@ -490,11 +492,11 @@ def test_a_name_for_several_addresses_means_that_of_ipv4() -> None:
 def test_connections_that_have_asked_once_do_not_silence_the_server() -> None:
     """aiohttp keeps them for an hour."""
     with server() as target, ExitStack() as idle:
-        for _ in range(IDLE_MAX + 8):
+        for _ in range(BOOTSTRAP.connections + 8):
             connection = idle.enter_context(socket.create_connection(("127.0.0.1", target.port), WAIT_S))
             connection.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
             assert connection.recv(4096).startswith(b"HTTP/1.1 200")
-        assert target._idle and len(target._idle) <= IDLE_MAX
+        assert 0 < len(target._connections.unauthenticated) <= BOOTSTRAP.connections
         assert ask(target, "GET", "/health").status_code == 200
 
 
@@ -519,10 +521,11 @@ def test_without_files_it_says_one_line_and_goes_on_or_is_closed(
         resource.setrlimit(resource.RLIMIT_NOFILE, (free + 1, hard))  # enough for a client
         try:
             with socket.create_connection((target.host, target.port), WAIT_S) as client:
+                client.sendall(b"GET ")
                 until(lambda: caplog.records, "its saying so")
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
                 if goes_on:
-                    client.sendall(b"GET /health HTTP/1.0\r\n\r\n")
+                    client.sendall(b"/health HTTP/1.0\r\n\r\n")
                     assert b"200" in client.recv(64)
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
@@ -534,14 +537,16 @@ def test_without_files_it_says_one_line_and_goes_on_or_is_closed(
 
 def test_connections_that_say_nothing_do_not_silence_the_server() -> None:
     """Nothing ended them, and at the limit of open files no rank could register any more."""
-    held = threading.Event()  # they come while the server is busy, and are all accepted in one turn
+    held = threading.Event()  # they come while the server is busy
     with server() as target, ExitStack() as idle:
         assert target._loop is not None
         target._loop.call_soon_threadsafe(held.wait, WAIT_S)
-        silent = [idle.enter_context(socket.create_connection(("127.0.0.1", target.port))) for _ in range(IDLE_MAX + 8)]
+        silent = [
+            idle.enter_context(socket.create_connection(("127.0.0.1", target.port)))
+            for _ in range(BOOTSTRAP.connections + 8)
+        ]
         held.set()
-        silent[0].settimeout(WAIT_S)
-        assert silent[0].recv(1) == b"", "the first one made room"
+        until(lambda: sum(map(has_ended, silent)) == 8, "those beyond the limit make room")
         assert ask(target, "GET", "/health").status_code == 200
 
 
