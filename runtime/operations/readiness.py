@@ -41,6 +41,9 @@ FATAL_S: Final = 60.0
 POST_LIMIT_S: Final = 2.0
 BODY_BYTES_MAX: Final = 4096
 RANKS_MAX: Final = 65_536
+REQUESTS_PER_S: Final = 4096
+"""The board serves this many reports and probes, which is enough for a thousand ranks that are not ready."""
+
 READY, LIVE = "/ready", "/live"
 PROBES: Final = (READY, "/health", LIVE)
 
@@ -75,7 +78,7 @@ class Board:
         self._were_ready: set[int] = set()
         self._faults: dict[int, tuple[float, float, str]] = {}  # with the times of the first report and the last
         try:
-            server = MetricsServer(self._answer, *address, None)
+            server = MetricsServer(self._answer, *address, None, requests_per_s=REQUESTS_PER_S)
         except OSError as error:
             raise BadInput(f"ready_port: cannot listen on {address}: {error.strerror}; choose another port") from None
         self.port, self.close = server.port, server.close
@@ -117,7 +120,7 @@ class Board:
         try:
             length = min(max(0, int(request.get("CONTENT_LENGTH") or 0)), BODY_BYTES_MAX)
             report = msgspec.json.decode(request["wsgi.input"].read(length), type=_Report)
-        except (ValueError, msgspec.MsgspecError):
+        except (ValueError, msgspec.MsgspecError, RecursionError):
             return HTTPStatus.BAD_REQUEST
         if not hmac.compare_digest(request.get("HTTP_AUTHORIZATION", "").encode(), _bearer(self._token).encode()):
             return HTTPStatus.UNAUTHORIZED

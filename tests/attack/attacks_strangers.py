@@ -78,6 +78,7 @@ def d23_strangers_take_all_connections():
     prefill, decode = stage.pair(transport="tcp", secret=b"s")
     source, target = ready(prefill, decode, 1)
     idle = [connect(stage.tcp_port(decode.transport)) for _ in range(256)]
+    assert select.select(idle, [], [], 4)[0], "no idle connection had to make room"
     stage.finish(source, target)
     assert len(select.select(idle, [], [], 0)[0]) < 256, "the request was served only when all strangers had gone"
 
@@ -106,9 +107,9 @@ def d27_idle_connections_silence_server():
     resource.prlimit(server.pid, resource.RLIMIT_NOFILE, (256, 256))
     port = json.loads(server.read_line())["port"]
     idle = [connect(port) for _ in range(256)]
+    assert select.select(idle, [], [], 5)[0], "no idle connection had to make room"
     until(lambda: status_of(f"127.0.0.1:{port}", "health") == 200, "the server answers")
     stage.request(new_prefill(f"127.0.0.1:{port}"), new_decode(), 1)
-    assert select.select(idle, [], [], 0)[0], "no idle connection had to make room"
 
 
 def d28_open_bootstrap_undoes_secret():

@@ -38,7 +38,7 @@ class HostEngine(Engine):
         names = guide_settings(transport, settings.pop("nic", None)) | {"layout": self.layout}
         names["common"] |= settings | {"options": names["common"].get("options", {}) | settings.get("options", {})}
         code = from_guide(f"On the {side} host").replace("10.0.0.1:8998", self.bootstrap)
-        code = code.replace('"0.0.0.0", 8998', f'"0.0.0.0", {self.bootstrap.rpartition(":")[2]}')
+        code = code.replace("port=8998", f"port={self.bootstrap.rpartition(':')[2]}")
         exec(code.replace("0.0.0.0", names["common"]["host"]), names)
         self.names, self.ended = names, {}  # the names keep the guide's bootstrap server alive
         super().__init__(names[side], self._note, np.random.default_rng(0).permutation(self.layout.pages).tolist())

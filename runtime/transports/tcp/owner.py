@@ -28,9 +28,9 @@ import msgspec
 import numpy as np
 
 from kvpoll.runtime.system import clock, linux, threads
-from kvpoll.runtime.system.addresses import listen
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.system.forks import keep_from_children
+from kvpoll.runtime.system.port_limits import TCP, ConnectionLimit, client_host, listen_for_requests
 from kvpoll.runtime.transports.gpu.bounce import Bounces, is_strided
 from kvpoll.runtime.transports.interface import Allows, Copies, TransportError
 from kvpoll.runtime.transports.plans.compact import CompactCopies, Grid, place
@@ -140,10 +140,7 @@ def keep_alive(connection: socket.socket) -> None:
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, 4)
 
 
-_HELLO_LIMIT_S: Final = 5.0
 _RETIRE_LIMIT_S: Final = 2.0
-_STRANGERS_MAX: Final = 64
-"""The most connections without a hello. Beyond it the oldest is closed; a real writer sends its hello at once."""
 _BIN: Final = memoryview(bytearray(1 << 20))
 """All threads receive discarded bytes into this buffer, which is never read."""
 
@@ -174,11 +171,11 @@ class Receiver:
         self.writers: dict[Incarnation, set[str]] = {}
         self._lanes: dict[str, dict[Lane, Hello]] = {}  # by node
         self._open: set[Lane] = set()
-        self._unidentified: dict[Lane, None] = {}  # in the order in which they came
+        self._unidentified: ConnectionLimit[Lane] = ConnectionLimit(TCP.connections)
         self._placing: dict[Incarnation, set[Lane]] = {}
         self.closing = False
         try:
-            self._listener = keep_from_children(listen(host, port))
+            self._listener = keep_from_children(listen_for_requests(host, port, TCP))
         except OSError as error:
             raise TransportError(
                 f"tcp: cannot listen on {host} port {port}: {error.strerror or error}: name an address of this host "
@@ -198,12 +195,12 @@ class Receiver:
             undo.callback(connection.close)
             lane = self._lane(self, connection)
             undo.callback(self.left, lane)
+            host = client_host(connection)
             with self._lock:
                 self._open.add(lane)
-                self._unidentified[lane] = None
-                unidentified = list(self._unidentified)
-            if len(unidentified) > _STRANGERS_MAX:
-                unidentified[0].end(_RETIRE_LIMIT_S)
+                evicted = self._unidentified.add(lane, host)
+            if evicted is not None:
+                evicted.end(_RETIRE_LIMIT_S)
             lane.thread.start()
             undo.pop_all()
 
@@ -224,7 +221,7 @@ class Receiver:
             ):
                 return "another engine of this name and epoch is writing: give each a name, or an epoch, of its own"
             self._lanes.setdefault(hello.node, {})[lane] = hello
-            self._unidentified.pop(lane, None)
+            self._unidentified.discard(lane)
             lane.node, lane.epoch, lane.memory = hello.node, hello.epoch, hello.memory
         place = (hello.epoch, hello.connection)
         older = [
@@ -241,7 +238,7 @@ class Receiver:
         """A lane's thread has ended."""
         with self._lock:
             self._open.discard(lane)
-            self._unidentified.pop(lane, None)
+            self._unidentified.discard(lane)
             if self._lanes.get(lane.node, {}).pop(lane, None) is not None and not self._lanes[lane.node]:
                 del self._lanes[lane.node]
 
@@ -288,6 +285,7 @@ class Lane(ABC):
     """One connection of one writer, and its thread. node, epoch, memory: from the hello of an admitted writer."""
 
     form: type[Frame] = Frame
+    hello_bytes_max = MESSAGE_BYTES_MAX  # The hello describes the writer's memory if the owner fetches the bytes.
 
     def __init__(self, receiver: Receiver, connection: socket.socket) -> None:
         self._receiver = receiver
@@ -342,9 +340,8 @@ class Lane(ABC):
 
     def _greet(self) -> bool:
         """Receive the hello and answer it. True if the writer is admitted."""
-        try:
-            hello = self._hear(Hello, _HELLO_LIMIT_S)
-        except Invalid:  # not a writer, so no write is lost
+        hello = self._receive_hello()
+        if hello is None:  # not a writer, so no write is lost
             self._answer(MISHEARD)
             return False
         refusal = self._receiver.admit(self, hello)
@@ -352,6 +349,23 @@ class Lane(ABC):
             self._receiver.discards.add("not_admitted", hello.node, None, refusal)
         self._answer(refusal)
         return refusal is None
+
+    def _receive_hello(self) -> Hello | None:
+        """Receive the first message, or return None if it is not a hello. Raises TimeoutError."""
+        deadline_s = clock.wall_s() + TCP.request_s
+        length = int.from_bytes(self._take_before(4, deadline_s), "little")
+        if length > self.hello_bytes_max:
+            return None
+        return heard(self._take_before(length, deadline_s), Hello)
+
+    def _take_before(self, nbytes: int, deadline_s: float) -> bytes:
+        """Receive exactly ``nbytes``. Unlike in ``_take``, progress does not extend the time."""
+        buffer = memoryview(bytearray(nbytes))
+        missing = buffer
+        while missing:
+            left_s = max(0.0, deadline_s - clock.wall_s())
+            missing = missing[self._receive(missing, left_s) :]
+        return bytes(buffer)
 
     def _take_frame(self) -> None:
         frame = self._hear(self.form, None)
@@ -441,6 +455,8 @@ class Lane(ABC):
 
 class ReceivingLane(Lane):
     """Receives the bytes behind a frame into the pages. A frame is answered only when they are there, on a GPU too."""
+
+    hello_bytes_max = TCP.request_bytes
 
     def __init__(self, bounces: Bounces | None, receiver: Receiver, connection: socket.socket) -> None:
         super().__init__(receiver, connection)

@@ -135,7 +135,7 @@ def heard(message: bytes, kind: type[M]) -> M | None:
     """Decode a message of this type. Returns None for anything else."""
     try:
         return msgspec.msgpack.decode(message, type=kind)
-    except (msgspec.MsgspecError, ValueError):
+    except (msgspec.MsgspecError, ValueError, RecursionError):
         return None
 
 

@@ -23,6 +23,7 @@ from support.bootstrap_stage import Client, answering
 from support.endpoint_stage import LAYOUT, LIMIT_S, PROTOCOL, REFERENCE, SOON, Stage, over
 from support.manual_clock import ManualClock
 from support.memory_transport import Fabric, MemoryTransport
+from support.raw_clients import has_ended
 from support.waiting import until
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
@@ -301,7 +302,7 @@ def test_damaged_requests_for_metrics_write_no_traceback(capfd: pytest.CaptureFi
     with ExitStack() as stack:
         address = ("127.0.0.1", port)
         idle = [stack.enter_context(socket.create_connection(address, LIMIT_S)) for _ in range(CONNECTIONS_MAX + 1)]
-        assert idle[0].recv(1) == b""
+        until(lambda: sum(map(has_ended, idle)) == 1, "the one beyond the limit makes room")
     for damaged in (b"GET /metrics HTTP/1.0\r\n", b"\xff" * 70_000, b"GET"):
         with socket.create_connection(("127.0.0.1", port), timeout=LIMIT_S) as stranger:
             stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # a reset

@@ -17,10 +17,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.own_process import listening
+from support.raw_clients import RawClients, has_ended, trickle_until_ended
 from support.waiting import LIMIT_S, until
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
+from kvpoll.runtime.system.port_limits import TCP
 from kvpoll.runtime.transports.interface import DONE, Copies, Progress, Region, Tag, TransportError
 from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
@@ -143,14 +145,38 @@ def test_a_stranger_is_turned_away(owner: Owner, hello: bytes) -> None:
     assert owner.changed == 0 and serves(owner)
 
 
-def test_connections_that_say_nothing_keep_no_writer_out(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_that_say_nothing_keep_no_writer_out(owner: Owner) -> None:
     """256 of them, without any credential, took all places that an owner had for its prefill ranks."""
-    monkeypatch.setattr("kvpoll.runtime.transports.tcp.owner._STRANGERS_MAX", 4)
-    silent = [owner.knock() for _ in range(12)]
+    silent = [owner.knock() for _ in range(TCP.connections + 8)]
+    until(lambda: sum(map(has_ended, silent)) == 8, "those beyond the limit make room")
     assert serves(owner)
-    assert is_closed(silent[0])
     for raw in silent:
         raw.close()
+
+
+def test_writers_that_connect_at_once_do_not_evict_each_other(owner: Owner) -> None:
+    with RawClients(owner.body.port) as clients:
+        writers = [clients.connect() for _ in range(2 * TCP.connections)]
+        for number, raw in enumerate(writers):
+            longest_name = f"{number:0{descriptors.NODE_BYTES_MAX}}"
+            raw.sendall(wire.pack(descriptors.Hello(longest_name, 1, owner.cookie)))
+        assert {answer(raw) for raw in writers} == {wire.Answer(None)}
+
+
+def test_a_long_or_deeply_nested_hello_is_refused(owner: Owner) -> None:
+    too_long = (TCP.request_bytes + 1).to_bytes(4, "little")
+    fields = wire.pack(descriptors.Hello("prefill0", 1, b""))[5:]
+    nested = b"\x98" + fields + b"\x91" * 4000 + b"\0"
+    with RawClients(owner.body.port) as clients:
+        for hello in (too_long, len(nested).to_bytes(4, "little") + nested):
+            assert answer(clients.connect(hello)).refusal is not None
+
+
+def test_a_trickle_does_not_extend_the_time_for_a_hello(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(wire, "TCP", TCP._replace(request_s=0.1))
+    with owner.greeted() as writer, RawClients(owner.body.port) as clients:
+        trickle_until_ended(clients.connect(TCP.request_bytes.to_bytes(4, "little")))
+        assert not has_ended(writer)
 
 
 def test_a_wrong_cookie_is_refused(owner: Owner) -> None:
