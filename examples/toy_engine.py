@@ -6,13 +6,13 @@ Its "model" has KV that follows from the tokens, so decode can check every byte 
 token plus 1, plus 2, and so on. One request is given up by decode, to show what becomes of it.
 """
 
+import hashlib
 import multiprocessing
 from typing import Any
 
 import numpy as np
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings
-from kvpoll.spec.protocol import load
 
 LAYOUT = Layout(layers=(0, 1), pages=32, page_tokens=4, heads=2, head_dim=16, dtype="float16", rows=8)
 PROMPTS = {101: [3, 1, 4, 1, 5, 9, 2, 6], 102: [2, 7, 1, 8], 103: [1] * 12, 104: [9, 9, 9, 9]}
@@ -21,6 +21,11 @@ GIVEN_UP = 104
 
 def kv(tokens: list[int], layer: int, part: str) -> np.ndarray[Any, Any]:
     return np.random.default_rng([*tokens, layer, ord(part[0])]).integers(0, 256, LAYOUT.page_bytes, np.uint8)
+
+
+def digest(prompt: list[int]) -> bytes:
+    """Decode compares this with prefill's, so that it never takes the KV of another prompt."""
+    return hashlib.sha256(repr(prompt).encode()).digest()
 
 
 def pages_of(prompt: list[int]) -> list[list[int]]:
@@ -42,7 +47,7 @@ def prefill(address: str, told: Any) -> None:
                 for plane in LAYOUT.planes:
                     endpoint.pool.put(*plane, page, kv(tokens, *plane))
                 transfer.send([page])
-            transfer.send([], last=True, first_token=sum(prompt), prompt_tokens=len(prompt))
+            transfer.send([], last=True, first_token=sum(prompt), prompt_tokens=len(prompt), payload=digest(prompt))
             told.put(f"prefill {room}: {transfer.wait(timeout_s=30).name} ({transfer.failure or 'all sent'})")
             transfer.release()
             transfer.wait_pages_reusable(timeout_s=30)
@@ -55,7 +60,10 @@ def decode(address: str, told: Any) -> None:
             transfer, parts = endpoint.admit(room, address, attempt=0), pages_of(prompt)
             transfer.wait(KVPoll.WaitingForInput, timeout_s=30)
             pages = [8 * row + number for number in range(len(parts))]
-            transfer.abort("the client left") if room == GIVEN_UP else transfer.publish(pages)
+            if room == GIVEN_UP:
+                transfer.abort("the client left")
+            else:
+                transfer.publish(pages, expect=digest(prompt))
             transfer.wait(timeout_s=30)
             if (said := transfer.aux()) and said.first_token is not None:
                 transfer.commit()
@@ -69,7 +77,7 @@ def decode(address: str, told: Any) -> None:
 
 
 if __name__ == "__main__":
-    with BootstrapServer(load(), load().profile("reference"), port=0) as server:
+    with BootstrapServer(port=0) as server:
         told = (context := multiprocessing.get_context("spawn")).Queue()
         sides = [context.Process(target=side, args=(server.address, told)) for side in (prefill, decode)]
         for process in sides:

@@ -253,6 +253,7 @@ class Protocol:
             pulls=profile["transfer"] == "pull",
             engine_stall_s=profile.number("engine_stall_s"),
             heartbeat_s=profile.number("heartbeat_interval_s"),
+            failover_s=profile.number("failover_wait_s"),
         )
 
     def defect(self, name: str) -> Defect:

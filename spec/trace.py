@@ -90,6 +90,8 @@ class Event(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True, 
 class Admitted(Event, frozen=True):
     """The router accepted a request and dispatched it to these ranks (node names), which must all finish it.
 
+    A router that gives the decode leg to another replica reports the request again, with the new ranks.
+
     rid: the request id.
     writers: for each decode rank, the prefill ranks that must write to it; the first also fills its aux row. () if
         unknown.

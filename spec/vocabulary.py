@@ -57,6 +57,9 @@ REFUSALS: Final = (BAD_REQUEST, NOT_SERVED)
 DECLINED: Final = "declined"
 """The cause of a request that decode never started. It is not counted as a failure."""
 
+DRAINING: Final = "endpoint_draining"
+"""The cause of a request that comes during a drain."""
+
 MESSAGES: Final = (
     "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
     "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus", "Step", "Agreed",

@@ -6,6 +6,7 @@ published between two steps of the rank. So an engine never sees half a step, an
 
 from __future__ import annotations
 
+import logging
 import os
 import threading
 from collections.abc import Callable
@@ -32,17 +33,21 @@ from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.logs import Moments
 from kvpoll.spec.trace import Committed, Pair, Reserved
-from kvpoll.spec.vocabulary import ROOM_MAX, Incarnation, Poll
+from kvpoll.spec.vocabulary import DRAINING, ROOM_MAX, Incarnation, Poll
 from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.rank import DRAINING
 
 ATTEMPT_MAX: Final = 2**31 - 1
 
 STUCK_S: Final = 10.0
 """``health`` reports the endpoint's thread as broken after this long without an answer."""
+
+UNCHECKED_REUSE: Final = (
+    "this room was used before, and without an attempt number or a digest decode can get another request's KV; "
+    "pass attempt= to admit on both sides, or a digest of the prompt to send(payload=) and publish(expect=)"
+)
 
 POLLS: Final = {poll.name: poll for poll in KVPoll}
 
@@ -82,6 +87,7 @@ class RankClient:
         self._dropped: set[Pair] = set()
         self._overdue: threading.Event | None = None
         self._asked_s: float | None = None
+        self._has_warned_of_reuse = False
 
     # -- from any thread
 
@@ -120,6 +126,14 @@ class RankClient:
         """Log and count a request that has failed without a transfer, such as one that the engine cannot admit."""
         self.log("failed", pair, rid=rid, cause=cause)
         self.do(self.metrics.count_failure, cause, False)
+
+    def note_missing_digest(self, transfer: Transfer) -> None:
+        """Warn, once for each endpoint, if a transfer without a digest reuses a room and has no attempt number."""
+        _room, attempt = transfer.pending.pair
+        if attempt == 0 or transfer.is_counted or self._has_warned_of_reuse:
+            return
+        self._has_warned_of_reuse = True
+        self.log("room_reused", transfer.pending.pair, logging.WARNING, rid=transfer.rid, text=UNCHECKED_REUSE)
 
     def _catch_up(self, limit_s: float, then: Callable[[], None] = lambda: None) -> None:
         """Wait until the endpoint's thread has done what was posted, and has called ``then``.

@@ -66,6 +66,9 @@ class Owner(Protocol):
     def note_dropped(self, transfer: Transfer) -> None:
         """Record that nobody will release a transfer."""
 
+    def note_missing_digest(self, transfer: Transfer) -> None:
+        """Record that a transfer has no digest of its prompt."""
+
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Run a function in the endpoint's thread."""
 
@@ -577,6 +580,8 @@ class PrefillTransfer(Transfer):
             if not self._take("send", given, filler, work):
                 return False
             self._sent_last = last
+        if last and not payload and self._rank.config.pp == self._rank.config.sizes.pp - 1:
+            self.endpoint.note_missing_digest(self)
         aux = aux_row.Offer(row, bytes(optional_payload), stamp) if row and (optional_payload or stamp) else row
         self._order(self._rank.send, (*given, *filler) if filler else given, last, aux, work)
         return True
@@ -629,6 +634,8 @@ class DecodeTransfer(Transfer):
             if not self._take("publish", given, () if given else NO_PAGES, work):
                 return False
             self._is_published, self._expected = True, expected
+        if not expected:
+            self.endpoint.note_missing_digest(self)
         self._order(self._rank.publish, given or NO_PAGES, work)
         return True
 

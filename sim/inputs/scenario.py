@@ -232,6 +232,7 @@ def names_available(kind: str = "") -> list[str]:
     "field": further races from public reports.
     "clock": small scenarios that are explored with a clock.
     "pull": small scenarios for the pull protocol.
+    "pairing": what happens to a reused room without a digest of the prompt.
     "production": large topologies for campaigns.
     """
     return sorted(path.stem for path in (SCENARIOS / kind).glob("*.toml"))

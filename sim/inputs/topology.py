@@ -69,6 +69,9 @@ class Topology:
     groups: the model's cache groups beside its attention cache.
     numbers_messages: serials reveal every lost control message; without them only a broken connection does.
     avoids_draining: the router sends no request to an engine that drains. If false, the engine has to reject it.
+    fails_over: the router gives a decode leg that was declined, or rejected during a drain, to the next decode engine.
+    has_digest: engines without attempt numbers compare a digest of the prompt. If false, no engine does, and S5 checks
+        which request has computed the KV that decode commits.
     stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
 
     The guarantees of the transport, which ``TRANSPORTS`` has presets for:
@@ -109,6 +112,8 @@ class Topology:
     mapped: str = ""
     ends_reads: bool = True
     avoids_draining: bool = True
+    fails_over: bool = False
+    has_digest: bool = True
 
     def as_adapter(self, name: str) -> Topology:
         """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""
@@ -169,6 +174,8 @@ class Topology:
                 return f"group {group.name!r} is only on decode; with a prefill pipeline it must be optional"
         if self.mapped and not any(covers(self.mapped, rank) for rank in rank_names("P", self.prefill)):
             return f'mapped = {self.mapped!r} names no prefill rank; give "*", an engine such as "P0", or a rank'
+        if self.fails_over and self.decode.count < 2:
+            return "fails_over needs a second decode engine; set count = 2 in [topology.decode]"
         if self.scheduler == "direct" and any(shape.sizes[1:] != (1, 1, 1) for shape in (self.prefill, self.decode)):
             return 'scheduler = "direct" has no collectives; set pp, tp and cp to 1, or use scheduler = "batch"'
         return None

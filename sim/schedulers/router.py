@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Protocol
 
 from kvpoll.spec.trace import Admitted, GivenUp, Resulted
+from kvpoll.spec.vocabulary import DECLINED, DRAINING
 from kvpoll.statemachine.mapping import map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Host, Request, contacts, replica_names
@@ -23,7 +24,8 @@ class Fleet(Protocol):
     prefill, decode: what every engine of that side looks like. load_balance: how prefill's controller picks a DP rank,
     by room, least requests, or least tokens. follows_room: does it dispatch by room mod dp? mla: does every tensor rank
     of prefill hold the same KV? latency_s: how long it takes to learn that nobody listens. prefill_first: decode gets a
-    request when prefill has answered (vLLM), not at the same moment (SGLang). avoids_draining: as in ``Topology``.
+    request when prefill has answered (vLLM), not at the same moment (SGLang).
+    avoids_draining, fails_over: as in ``Topology``.
     """
 
     prefill: EngineShape
@@ -34,6 +36,7 @@ class Fleet(Protocol):
     latency_s: float
     prefill_first: bool
     avoids_draining: bool
+    fails_over: bool
 
     def share(self, tokens: int) -> float:
         """How much of what the ranks of a request can serve at once a prompt takes (``share_of``)."""
@@ -49,8 +52,8 @@ class Router:
     """Dispatches every request to one prefill and one decode replica.
 
     computing: requests that have not been sent to decode yet. draining: engines that get no new requests. held_drains:
-    those of them whose drain has not started, because a computing request will still come to them. FORGETTABLE: caches
-    and counters, which decide nothing.
+    those of them whose drain has not started, because a computing request will still come to them. failed_over:
+    requests whose decode leg has gone to a second engine. FORGETTABLE: caches and counters, which decide nothing.
     """
 
     FORGETTABLE: ClassVar = {"causes", "succeeded", "ttft_s"}
@@ -63,6 +66,7 @@ class Router:
         self.draining: set[str] = set()
         self.held_drains: set[str] = set()
         self.sent_to_draining: set[str] = set()
+        self.failed_over: set[str] = set()
         self.attempts: dict[int, int] = {}
         self.override: Callable[[Request], int] | None = None
         self.reuse_room: Callable[[], int | None] | None = None
@@ -100,8 +104,7 @@ class Router:
             request = request._replace(prefill_dp=self.override(request))
         self._weigh(request, 1)
         self.active[rid] = (request, Routed())
-        ranks = self._ranks("prefill", request), self._ranks("decode", request)
-        host.emit(Admitted(host.now, "R", rid, pair, *ranks, self._writers(request), fleet.share(input_tokens)))
+        self._trace_admission(request)
         for hook in self.before_dispatch:
             hook(request)
         if fleet.prefill_first:
@@ -117,6 +120,19 @@ class Router:
                 self._send(side, request, "Request", ("open", request))
         self._is_withheld = False
         return request
+
+    def _trace_admission(self, request: Request) -> None:
+        admitted = Admitted(
+            t=self.host.now,
+            node="R",
+            rid=request.rid,
+            pair=request.pair,
+            prefill=self._ranks("prefill", request),
+            decode=self._ranks("decode", request),
+            writers=self._writers(request),
+            share=self.fleet.share(request.input_tokens),
+        )
+        self.host.emit(admitted)
 
     def withhold_from_prefill(self, request: Request, cause: str) -> None:
         """For ``before_dispatch``: prefill's scheduler never gets this request. The caller answers that leg."""
@@ -198,11 +214,37 @@ class Router:
 
     def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
         """An engine answered a leg with its first token; or with an error, or the connection broke, for this cause."""
+        is_turned_away = side == "decode" and cause in (DRAINING, DECLINED)
+        if request.rid in self.failed_over:
+            current, _ = self.active[request.rid]
+            if side == "decode" and request.decode != current.decode:
+                return  # The connection to the first engine is closed.
+            request = request._replace(decode=current.decode)
+        elif is_turned_away and self.fleet.fails_over and request.rid in self.active:
+            self._fail_over(request, cause)
+            return
         if side == "prefill" and cause is None and request.rid in self.computing:
             self.computing.remove(request.rid)
             self._send("decode", request, "Request", ("open", request))
         well = "DecodeAnswered" if side == "decode" else "PrefillAnswered"
         self._step(request, well if cause is None else "LegFailed", (side, cause))
+
+    def _fail_over(self, request: Request, cause: str | None) -> None:
+        """Give the decode leg to the next engine, with the same room and attempt. Prefill's leg goes on."""
+        request = request._replace(decode=(request.decode + 1) % self.fleet.decode.count)
+        _, state = self.active[request.rid]
+        self.active[request.rid] = (request, state)
+        self.failed_over.add(request.rid)
+        self.host.mark("R", "failed_over")
+        # The invariants follow the ranks of the latest admission.
+        self._trace_admission(request)
+        if cause == DECLINED:
+            self.host.emit(GivenUp(self.host.now, "R", request.pair, DECLINED))
+        if any(self._engine(side, request) in self.draining for side in SIDES):
+            self.host.emit(GivenUp(self.host.now, "R", request.pair, DRAINING))
+            self.sent_to_draining.add(request.rid)
+        if request.rid not in self.computing:
+            self._send("decode", request, "Request", ("open", request))
 
     def client_leaves(self, rid: str) -> bool:
         """The client closes its connection. False when its request is already over."""
@@ -245,6 +287,7 @@ class Router:
         host = self.host
         del self.active[request.rid]
         self.sent_to_draining.discard(request.rid)
+        self.failed_over.discard(request.rid)
         self._weigh(request, -1)
         ttft_s = host.now - request.t if ok else None
         if ttft_s is not None:

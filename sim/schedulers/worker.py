@@ -45,6 +45,7 @@ class Home(Protocol):
 
     dp_attention, follows_room: of a prefill engine, as in ``RankConfig``. prefill_first: the router sends a request to
     decode when prefill has answered. counts_attempts: the engine passes the router's attempt numbers to its ranks.
+    has_digest: as in ``Topology``.
     """
 
     name: str
@@ -54,6 +55,7 @@ class Home(Protocol):
     follows_room: bool
     prefill_first: bool
     counts_attempts: bool
+    has_digest: bool
 
     @property
     def host(self) -> EngineHost:
@@ -210,8 +212,10 @@ class Worker(ABC):
         return self.rank.report(job.entry)
 
     def request_of(self, own: Incarnation) -> Pair | None:
-        """The router's id of a request, which stands for its prompt. None where attempt numbers tell prompts apart."""
-        job = None if self.engine.counts_attempts else self.by_pair.get(own.pair)
+        """The router's id of a request, which stands for its prompt. None where the run does not follow prompts."""
+        if self.engine.counts_attempts and self.engine.has_digest:
+            return None
+        job = self.by_pair.get(own.pair)
         return None if job is None else job.request.pair
 
     def read_late(self, destination: Destination, source: str, pages: tuple[int, ...], is_last: bool) -> None:
@@ -226,6 +230,8 @@ class Worker(ABC):
         return (own.room, OTHER_REQUEST) if is_foreign else own.pair
 
     def has_own_prompt(self, entry: Entry) -> bool:
+        if not self.engine.has_digest:
+            return True
         return self.kv.rows.get(entry.row, (None,))[0] != (entry.incarnation.room, OTHER_REQUEST)
 
     def give_up(self, request: Request, cause: str) -> bool:

@@ -192,6 +192,7 @@ class Fleet:
         self.load_balance, self.follows_room = topology.load_balance, topology.follows_room
         self.latency_s, self.mla = topology.latency_s, topology.mla
         self.prefill_first, self.avoids_draining = topology.prefill_first, topology.avoids_draining
+        self.fails_over = topology.fails_over
         self.draw = cluster.world.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:

@@ -76,6 +76,7 @@ class Engine(ABC):
         topology = host.topology
         self.dp_attention, self.follows_room = topology.dp_attention, topology.follows_room
         self.prefill_first, self.counts_attempts = topology.prefill_first, topology.counts_attempts
+        self.has_digest = topology.has_digest
         host.alive[self.name] = False
         host.epochs[self.name] = 0
 

@@ -105,7 +105,7 @@ class Transport:
             posted = (number, theirs, target, chunk, last, source_pages, pages, row)
             world.emit(WritePosted(world.now, source.node, *posted))
         epochs = (source.epoch, theirs.epoch)
-        worker = None if world.topology.counts_attempts else self._worker(source.node)
+        worker = self._worker(source.node)
         request = None if worker is None else worker.request_of(own)
         if destination.spans and (owner := self._worker(source.node)) is not None:
             first = owner.kv.part_of(own, source_pages, first)

@@ -79,6 +79,7 @@ class Bounds(NamedTuple):
     reuses_rooms: two requests may have the same room (S9).
     has_clock: false in the explorer, where no keep-alive is sent and no fault lies far in the past (L2, L8).
     isolates: a fault excuses only the requests that it hits (L8). If false, it excuses all later ones too.
+    failover_s: how long prefill waits for another replica after a draining decode has rejected a leg (L2).
     """
 
     end_s: float
@@ -96,6 +97,7 @@ class Bounds(NamedTuple):
     reuses_rooms: bool = True
     has_clock: bool = True
     isolates: bool = True
+    failover_s: float = 0.0
 
 
 class Cut(NamedTuple):

@@ -16,6 +16,7 @@ from kvpoll.spec.invariants.monitor import (
     with_servers,
 )
 from kvpoll.spec.trace import Pair
+from kvpoll.spec.vocabulary import DRAINING
 
 
 class Propagate(RequestMonitor, TimedMonitor):
@@ -31,6 +32,9 @@ class Propagate(RequestMonitor, TimedMonitor):
 
     With prefill first no router relays a failure, so the clock starts only when decode has found prefill. Without a
     clock there are no keep-alives, and decode's starts only when it has published.
+
+    After a draining decode has rejected a request, prefill has ``failover_s`` longer. If the router admits the request
+    again with another decode replica, the failure of the first one need not reach prefill.
     """
 
     invariant = "L2"
@@ -45,10 +49,15 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._searching: dict[Pair, set[str]] = {}
         self._failed_early: Recent[Pair, None] = Recent()  # on a decode rank that had not found prefill
         self._unrelayed: Recent[Pair, set[str]] = Recent()  # with the decode ranks that prefill can reach
+        self._rejected: Recent[Pair, dict[str, float]] = Recent()  # by a drain; with the extended deadlines
 
     def on_admitted(self, event: trace.Admitted) -> None:
         """Record the ranks that a failure of this request must reach."""
         self._admitted.remember(event.pair, event.prefill + event.decode)
+        if event.pair in self._failed:  # The router has given the decode leg to another replica.
+            self._failed[event.pair].pop("receiver", None)
+            for node in event.prefill:
+                self._owed.pop((event.pair, node), None)
 
     @staticmethod
     def heeds(step: Kind) -> bool:
@@ -113,6 +122,8 @@ class Propagate(RequestMonitor, TimedMonitor):
         is_searching = event.poll_before == "Absent" or event.node in self._searching.get(pair, ())
         if event.role == "receiver" and is_searching and self.bounds.has_clock:
             self._failed_early.remember(pair, None)
+        if event.role == "receiver" and event.cause == DRAINING and self.bounds.has_clock:
+            self._rejected.remember(pair, {})
         failed = self._failed.get(pair)
         if failed is None:
             failed = {}
@@ -126,6 +137,8 @@ class Propagate(RequestMonitor, TimedMonitor):
                 self._owe(event.t, pair, node)
 
     def _owe(self, t: float, pair: Pair, node: str) -> None:
+        if pair in self._rejected:
+            self._rejected[pair].pop(node, None)
         deadline = t + self.bounds.propagate_s
         self._owed[pair, node] = deadline
         self.expect(deadline, (pair, node))
@@ -144,6 +157,14 @@ class Propagate(RequestMonitor, TimedMonitor):
             self._owed[expected] = later = min(noticed_t, deadline) + self.bounds.propagate_s
             self.expect_sooner(later, expected)
             return
+        if pair in self._rejected and self._holders[pair][node] == "sender":
+            end_t = self._rejected[pair].setdefault(node, deadline + self.bounds.failover_s)
+            if deadline < end_t:
+                self._tally.relax("failover", pair)
+                # The queue of deadlines stays in order only if none lies more than propagate_s ahead.
+                self._owed[expected] = min(end_t, deadline + self.bounds.propagate_s)
+                self.expect_sooner(self._owed[expected], expected)
+                return
         del self._owed[expected]
         failed = ", ".join(sorted(set().union(*self._failed.get(pair, {}).values())))
         text = f"still live {self.bounds.propagate_s:g} s after it could know that {failed} failed"

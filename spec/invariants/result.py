@@ -73,6 +73,10 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     def on_admitted(self, event: trace.Admitted) -> None:
         running = _Running(event)
+        earlier = self._running.get(event.pair)
+        if earlier is not None and earlier.admitted.rid == event.rid:  # Its decode leg has gone to another replica.
+            running = earlier
+            running.admitted = event
         if self._down and not self._down.isdisjoint((*event.prefill, *event.decode)):
             running.causes += [(event.t, cause) for cause in UNREACHABLE]
         self._running.remember(event.pair, running)

@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import ClassVar, Final, Protocol, get_args
 
 from kvpoll.spec.trace import Addressed, Fenced, Pair
-from kvpoll.spec.vocabulary import DECLINED, Incarnation, Poll
+from kvpoll.spec.vocabulary import DECLINED, DRAINING, Incarnation, Poll
 from kvpoll.statemachine.decisions import fences
 from kvpoll.statemachine.decode.endings import DecodeEndings
 from kvpoll.statemachine.decode.finder import Finder, PeerRank
@@ -38,7 +38,7 @@ from kvpoll.statemachine.ranks.messages import (
 )
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.ranks.quarantine import UNPROVEN
-from kvpoll.statemachine.ranks.rank import DRAINING, LIVE, Rank, Trigger
+from kvpoll.statemachine.ranks.rank import LIVE, Rank, Trigger
 
 IS_DUMMY: Final = attrgetter("dummy")
 

@@ -13,6 +13,7 @@ from kvpoll.statemachine.prefill import room_uses
 from kvpoll.statemachine.prefill.backlog import Backlog
 from kvpoll.statemachine.prefill.conflict_relay import ConflictRelay
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.failover import Failovers, is_drain_rejection
 from kvpoll.statemachine.prefill.room_uses import REFUSED, Use, is_same_replica
 from kvpoll.statemachine.ranks.attempt_numbers import FORGOTTEN_MAX
 from kvpoll.statemachine.ranks.engine import remembered_s
@@ -47,6 +48,7 @@ class Attempts:
         self.noted_s: dict[int, float] = {}
         self.deleted: dict[int, tuple[Use, ...]] = {}
         self.rejected: dict[int, tuple[int, ...]] = {}
+        self.failovers = Failovers(rank)
         self.admits_first = False
         self.conflicts: ConflictRelay | None = None
         if rank.config.sizes.dp > 1 and decisions.searches_late(rank.host.profile):
@@ -72,6 +74,10 @@ class Attempts:
         rank, addressed, number = self.rank, message.addressed, message.addressed.room
         if addressed.epoch != rank.epoch or rank.key is not KEYS[True]:
             return addressed
+        if number in self.failovers.waiting and self.failovers.overdue is None:
+            if self.failovers.join(message):
+                return None
+            self._update_failovers(message)
         use = self._known_use(message) if number in self.uses else None
         if use is not None and isinstance(message, Abort):
             self.step("PairedUseAborted", number, message)
@@ -79,6 +85,13 @@ class Attempts:
         if attempt is None:
             return None
         return addressed if attempt == addressed.attempt else addressed._replace(attempt=attempt)
+
+    def _update_failovers(self, message: Inquiry) -> None:
+        """Record what a message means for the rejected legs of its room."""
+        number = message.addressed.room
+        self.failovers.end_waits_before(message)
+        if room_uses.find(self.uses.get(number, ()), message.node, message.sender) is None:
+            self.failovers.note_new_use(message, compares_numbers=Seen(self, number).may_be_numbered)
 
     def _known_use(self, message: Inquiry) -> Use | None:
         rank, number = self.rank, message.addressed.room
@@ -158,6 +171,10 @@ class Attempts:
         elif action == "FailRequest":
             rank.host.mark(rank.node, "late_request_failed")
             rank.fail(own, seen.earlier_cause, "decode gave the request up before it reached prefill")
+        elif action == "FailMispaired":
+            rank.fail(own, "room_in_use", "decode's pages in this room are for another attempt")
+        elif action == "EndFailover":
+            self.failovers.end_waits(seen.number)
         elif action == "EndAnnouncement":
             self.never_open(seen.number, "its KV has gone to another request with this room")
         elif seen.message is not NO_MESSAGE:  # a defect can order the others for a fact that has none
@@ -179,6 +196,8 @@ class Attempts:
         elif action == "Defer":
             if self.backlog.defer(seen.number, message):
                 rank.host.mark(rank.node, "attempt_ahead")
+        elif action == "AwaitFailover" and isinstance(message, Abort):
+            self.failovers.hold(message)
         elif action == "CheckConflict" and self.conflicts is not None and isinstance(message, KeepAlive):
             self.conflicts.ask_about(message)
 
@@ -250,6 +269,16 @@ class Seen:
     def has_use(self) -> bool:
         """Is a use paired with the current attempt?"""
         return self.current in [use.attempt for use in self._uses]
+
+    @property
+    def use_has_other_number(self) -> bool:
+        """Is the current attempt paired with a use that decode has given another attempt number?"""
+        return any(use.attempt == self.current != use.theirs.attempt for use in self._uses)
+
+    @property
+    def awaits_failover(self) -> bool:
+        """Is the abort of a draining decode held for the room?"""
+        return self.number in self.attempts.failovers.waiting
 
     @property
     def is_orphan(self) -> bool:
@@ -334,6 +363,17 @@ class Seen:
     def is_refusal(self) -> bool:
         """Is the message the abort of a request that decode's engine has declined?"""
         return isinstance(self.message, Abort) and self.message.cause in (DECLINED, *REFUSALS)
+
+    @property
+    def may_fail_over(self) -> bool:
+        """Is the message the abort of a draining decode, which has not yet waited for another replica?"""
+        return is_drain_rejection(self.message) and self.attempts.failovers.overdue is None
+
+    @property
+    def has_failed_over(self) -> bool:
+        """Is the message the abort of a draining decode, whose leg another replica has taken during the wait?"""
+        leg = self.attempts.failovers.overdue
+        return leg is not None and leg.is_taken_over
 
     @property
     def is_ahead(self) -> bool:

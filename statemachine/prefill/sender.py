@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, get_args
 
 from kvpoll.spec.trace import Pair
-from kvpoll.spec.vocabulary import Incarnation, Outcome, Poll, WriteOutcome
+from kvpoll.spec.vocabulary import DRAINING, Incarnation, Outcome, Poll, WriteOutcome
 from kvpoll.statemachine import decisions
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.machine import Argument, Room
@@ -38,7 +38,7 @@ from kvpoll.statemachine.ranks.messages import (
     ToPrefill,
     WriteGrant,
 )
-from kvpoll.statemachine.ranks.rank import CLEARED, DRAINING, KEYS, LIVE, Rank, Trigger
+from kvpoll.statemachine.ranks.rank import CLEARED, KEYS, LIVE, Rank, Trigger
 
 
 class Sender(Rank):
@@ -71,7 +71,7 @@ class Sender(Rank):
             "destinations": len(self.decodes.destinations),
             "askers": len(self.decodes.askers),
             "waiters": len(self.decodes.waiters),
-            "early": self.inbox.backlog.early_count,
+            "early": self.inbox.backlog.early_count + len(self.attempts.failovers.waiting),
             "announced": len(self.inbox.backlog.announced),
             "untold": len(self.registrar.unsent) + len(self.registrar.accepted),
             "aux_rows": len(self.rows.in_use),

@@ -34,9 +34,6 @@ CLEARED: Final[tuple[Poll, ...]] = ("Retired", "Absent")
 Trigger = Inquiry | Literal["drain"] | None
 """What has caused a fact, where an action depends on it: a message that is to be answered, or the drain timeout."""
 
-DRAINING: Final = "endpoint_draining"
-"""The failure of a request that comes during a drain."""
-
 RENEWALS_PER_TIMEOUT: Final = 6
 """Keep-alives per shortest timeout. A few may be lost or late without harm."""
 

@@ -66,7 +66,8 @@ PUBLIC = {
 """Public names by module; "*" stands for the module's `__all__`."""
 
 INTERNAL = {
-    "Endpoint": "contained do do_later dp_attention freed note_dropped over pace polled refuse_own_thread report_health side",
+    "Endpoint": "contained do do_later dp_attention freed note_dropped note_missing_digest over pace polled "
+    "refuse_own_thread report_health side",
     "Transfer": "__init__ give_back has_expected_payload move refuse",
     "Protocol": "__init__",
     "Profile": "__init__",

@@ -142,7 +142,7 @@ def test_a_race_is_exactly_what_its_file_says_whether_watched_or_not(
     assert [cause for cause in said.causes if not outcome.causes.get(cause)] == []
     assert outcome.unfired == []
     assert not outcome.interrupted
-    assert outcome.requests == len([event for event in events if type(event) is trace.Admitted]) > 0
+    assert outcome.requests == len({event.rid for event in events if type(event) is trace.Admitted}) > 0
     # What nobody records is left out of the stream; what an invariant needs may not be (S12, R2).
     unwatched = Run(PROTOCOL, SCENARIOS[name], said.profile)()
     for seen in ("violations", "counts", "marks", "causes", "ttft_s", "events"):

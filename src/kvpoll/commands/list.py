@@ -132,6 +132,7 @@ def _scenarios(protocol: Protocol) -> list[dict[str, Any]]:
         FIELD: "reproduce",
         "clock": "explore",
         "production": "run --swarm",
+        "pairing": "run",
     }
     return [
         {

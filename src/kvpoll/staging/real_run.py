@@ -306,6 +306,10 @@ class Staging(Run):
         if self.scenario.topology.scheduler != "batch":
             told = "--real runs the batch scheduler; remove scheduler"
             raise source.error(("topology",), told)
+        if self.scenario.topology.fails_over:
+            raise source.error(("topology", "fails_over"), "only the simulated router fails over; remove --real")
+        if not self.scenario.topology.has_digest:
+            raise source.error(("topology", "has_digest"), "only simulated engines have this setting; remove --real")
         for index, fault in enumerate(faults):
             if (fault.trigger or {}).get("node", "")[:1] == "B":
                 told = "with --real a fault cannot be triggered by a bootstrap server event; use at_s"

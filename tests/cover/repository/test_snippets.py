@@ -138,6 +138,7 @@ def test_the_tutorials_step_serves_both_sides(tutorial: SimpleNamespace) -> None
     scheduler = SimpleNamespace(
         allocate=lambda rid: [int(rid)],
         compute=lambda rid: ([int(rid)], 40),
+        digest=lambda rid: str(rid).encode(),
         generate=lambda rid, token, on_end: (seen.append((rid, token)), on_end()),
         fail=lambda rid, cause: seen.append((rid, cause)),
         free=lambda rid: seen.append((rid, "free")),

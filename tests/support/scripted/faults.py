@@ -339,7 +339,10 @@ def bootstrap_outages():
 
 def drains():
     for (name, topology), engine in product(SETTINGS.items(), ("P0", "D0")):
-        legs = [*served(0, 0, 6.4, wait_s=3), *served(2, 2, 1, ends="endpoint_draining|never_opened"), *served(10.1, 4)]
+        on_prefill, on_decode = served(2, 2, 1, ends="endpoint_draining|never_opened")
+        if engine == "D0":  # Prefill waits three seconds for another replica.
+            on_prefill = P("endpoint_draining", at=2, after=5, by=6, room=2)
+        legs = [*served(0, 0, 6.4, wait_s=3), on_prefill, on_decode, *served(10.1, 4)]
         exits = [
             (t, lambda cluster, engine=engine, up=up: cluster.engine(engine).up == up)
             for t, up in ((5.9, True), (7, False))

@@ -451,6 +451,7 @@ class Fleet:
         self.load_balance, self.follows_room, self.mla = lengths.load_balance, lengths.follows_room, lengths.mla
         self.latency_s, self.prefill_first = 0.0, lengths.prefill_first
         self.avoids_draining = True
+        self.fails_over = False
         self.draw = launcher.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:

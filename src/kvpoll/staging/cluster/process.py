@@ -241,6 +241,7 @@ class Member:
         self.shape = plan.prefill if is_prefill else plan.decode
         self.dp_attention, self.follows_room = lengths.dp_attention, lengths.follows_room
         self.prefill_first, self.counts_attempts = lengths.prefill_first, lengths.counts_attempts
+        self.has_digest = True
         self.cache_groups = plan.groups
         self.endpoint = endpoint = open_endpoint(config, self, *keys)
         self.host: Any = SiblingHost(self, loop, siblings)

@@ -100,6 +100,21 @@ def test_l2_allows_one_heartbeat_interval_for_each_loss_that_delays_the_news(los
     assert times("L2", admitted(0), opened(0, "P0"), opened(0, "D0"), failed(1, "D0"), *losses) == [due]
 
 
+@pytest.mark.parametrize(
+    ("node", "cause", "then", "due"),
+    [
+        pytest.param("D0", "endpoint_draining", [], [6], id="decode drains"),
+        pytest.param("D0", "endpoint_draining", [admitted(2)], [], id="another replica takes the leg"),
+        pytest.param("D0", "declined", [], [3], id="decode declines"),
+        pytest.param("P0", "endpoint_draining", [], [3], id="prefill drains"),
+    ],
+)
+def test_l2_allows_the_wait_for_another_replica_only_after_a_drain_of_decode(node, cause, then, due):
+    events = [admitted(0), opened(0, "P0"), opened(0, "D0"), failed(1, node, cause=cause), *then, end(500)]
+    violations = found(judge(events, BOUNDS._replace(failover_s=3), ["L2"]))
+    assert [t for _, t, *_ in violations] == due
+
+
 def test_s6_is_due_as_long_after_a_partition_as_after_the_mistake() -> None:
     mistake = [admitted(0), opened(0, "D0"), taken(1, "P1", "Absent", "Announced")]
     assert times("S6", *mistake) == [3]
