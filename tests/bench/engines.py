@@ -42,7 +42,7 @@ def run_script(engine: str, script: str, *arguments: str) -> list[Any]:
     """The results of a script in ``tests/engines``: kvpoll's, then the built-in connector's."""
     home = HOUSE / f".venv-{engine}"
     command = [*LONELY, str(home / "bin" / "python"), str(HOUSE / "tests" / "engines" / script), *arguments]
-    environment = os.environ | ({"PYTHONPATH": str(home / "nixl")} if engine == "vllm" else {})
+    environment = os.environ | {"PYTHONPATH": f"{HOUSE / 'tests'}:{home / 'nixl'}"}
     ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=environment)
     return list(json.loads(ran.stdout.splitlines()[-1]).values())
 

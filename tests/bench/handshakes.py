@@ -28,7 +28,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
-from measured import ENGINES, Rounds, Row
+from measured import ENGINES, Rounds, Row, highest_percentile, percentile
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
 from kvpoll.spec.protocol import load
@@ -207,9 +207,9 @@ class Pair:
 
     def note(self, window: int) -> str:
         """Latencies of all rounds, as decode saw them."""
-        ordered = sorted(self.latency_s[window])
-        p50, p99 = (1e3 * ordered[len(ordered) * share // 100] for share in (50, 99))
-        return f"p50 {p50:.2f} ms, p99 {p99:.2f} ms"
+        samples = self.latency_s[window]
+        percents = filter(None, [50, highest_percentile(len(samples))])
+        return ", ".join(f"p{percent} {1e3 * percentile(samples, percent):.2f} ms" for percent in percents)
 
 
 def handshakes(rounds: Rounds) -> Iterator[Row]:

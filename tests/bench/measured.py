@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from statistics import median
+from statistics import median, quantiles
 from typing import Final, NamedTuple
 
 ENGINES: Final = Path(__file__).resolve().parents[2] / ".venv-sglang" / "bin" / "python"
 """The interpreter that has the peers of the runtime: SGLang, Mooncake and NIXL. `make engines` makes it."""
+
+TAIL_SAMPLES: Final = 10
+"""A percentile is reported only if so many samples lie above it. With fewer, it is little more than the maximum."""
 
 
 class Row(NamedTuple):
@@ -39,6 +42,19 @@ def number(value: float) -> str:
     return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
+def highest_percentile(count: int) -> int | None:
+    """Return 99 or 90, whichever is the highest percentile that so many samples support, or None."""
+    for percent in (99, 90):
+        if count * (100 - percent) >= 100 * TAIL_SAMPLES:
+            return percent
+    return None
+
+
+def percentile(samples: Sequence[float], percent: int) -> float:
+    """Return the value below which so many percent of the samples lie."""
+    return quantiles(samples, n=100, method="inclusive")[percent - 1]
+
+
 class Rounds(NamedTuple):
     """How often everything is measured, the recorded workload to use, the progress callback, and the length of a
     run of ``serving``.
@@ -47,7 +63,7 @@ class Rounds(NamedTuple):
     count: int = 1
     trace: str | None = None
     tell: Callable[[str], None] = lambda text: None
-    requests: int = 20
+    requests: int = 40
 
     def medians(self, subjects: Mapping[str, Callable[[], float]]) -> dict[str, float]:
         """Measure all subjects in turn, in every round; four significant digits, for the rest is noise."""

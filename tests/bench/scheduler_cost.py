@@ -65,6 +65,7 @@ class Load(NamedTuple):
 
 
 CALM, BUSY = Load(512, 20), Load(512, 200, length_s=1)
+SLOW_STEPS = Load(512, 10, length_s=4, step_s=0.03)
 COUNTED = Load(512, 5, step_s=0.2, counts_bytes=True)
 WAITING = Load(512, 4, length_s=0.5, event_s=0.05)
 SHORT, LONG = Load(512, switch_s=0.005), Load(8192, is_scattered=True, switch_s=0.005)
@@ -72,6 +73,7 @@ CASES = {
     "sglang": [
         ("nixl", COUNTED, {"steps": 2, "bytes": 1000}),
         ("nixl", CALM, {"gil_ms": 2.7, "steps": None}),
+        ("nixl", SLOW_STEPS, {"gil_ms": None, "steps": None}),
         ("nixl", BUSY, {"gil_ms": None}),
         ("nixl", WAITING, {"polls": None}),
         ("nixl", WAITING._replace(per_s=128, at_once=32), {"polls": None}),
@@ -86,6 +88,7 @@ CASES = {
     "vllm": [
         ("nixl", COUNTED, {"steps": 3, "bytes": 1000}),
         ("nixl", CALM, {"gil_ms": 3, "steps": None}),
+        ("nixl", SLOW_STEPS, {"gil_ms": None, "steps": None}),
         ("nixl", BUSY, {"gil_ms": None}),
         ("nixl", Load(8192, 20, step_s=0.025), {"hooks_ms": 2, "pickling_ms": 2, "input_ms": None, "gil_ms": None}),
     ],

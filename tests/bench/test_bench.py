@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import bench
@@ -18,6 +20,8 @@ import simulation
 import steps
 import transfers
 from measured import Rounds, Row
+from support import processes
+from support.equal_cores import require_all_cores
 from transitions import MachineError
 
 from kvpoll.cli import main
@@ -151,10 +155,29 @@ def test_vllm_without_nixl_is_not_started(part: str, tmp_path: Path, monkeypatch
 
 def test_serving_compares_the_runs_of_each_round_and_wants_less_time_and_more_throughput() -> None:
     keys = [*end_to_end.FIGURES, "completed"]
-    ours, theirs = ([dict.fromkeys(keys, value) for value in runs] for runs in ((11, 20, 60), (10, 40, 50)))
-    first, *_, throughput, _ = (row.cells[1:] for row in end_to_end.rows("", ours, theirs))
+    samples = dict.fromkeys(end_to_end.TAILS, ())
+    ours, theirs = ([dict.fromkeys(keys, value) | samples for value in runs] for runs in ((11, 20, 60), (10, 40, 50)))
+    first, _, throughput, *_ = (row.cells[1:] for row in end_to_end.rows("", ours, theirs))
     note = "0.50x to 1.20x; kvpoll 20 ms (11 to 60), built-in 40 ms (10 to 50)"
     assert first == ["1.1x", "at most 1x: NOT reached", note] and throughput[1] == "at least 1x: reached"
+
+
+@pytest.mark.parametrize(("count", "expected"), [(49, ("p90", None)), (50, ("p90", 2)), (500, ("p99", 2))])
+def test_a_percentile_needs_ten_samples_above_it(count, expected):
+    ours = [dict.fromkeys(end_to_end.TAILS, range(0, 2 * count, 2))] * 2
+    theirs = [dict.fromkeys(end_to_end.TAILS, range(count))] * 2
+    row = next(end_to_end.tail_rows("vLLM", ours, theirs))
+    assert (row.what.split()[1], row.value) == expected
+
+
+@pytest.mark.skipif(len(os.sched_getaffinity(0)) < 2, reason="one core cannot be shared unequally")
+def test_a_server_that_is_pinned_to_one_core_is_refused():
+    with processes.Process(["sleep", "60"]) as process:
+        server = SimpleNamespace(name="prefill", pid=process.pid)
+        require_all_cores([server])
+        os.sched_setaffinity(process.pid, [max(os.sched_getaffinity(0))])
+        with pytest.raises(RuntimeError, match=f"not fair: thread {process.pid} of prefill"):
+            require_all_cores([server])
 
 
 def test_a_scheduler_figure_adds_both_sides_and_names_each() -> None:

@@ -1,6 +1,6 @@
 """The hand-over of two vLLM servers with asynchronous scheduling, while prefill always has another forward pass queued.
 
-    python tests/engines/busy_prefill.py ROUNDS
+    PYTHONPATH=tests python tests/engines/busy_prefill.py ROUNDS
 
 It prints JSON: connector -> the seconds from prefill's response to decode's first token, of each request. NixlConnector
 listens on all interfaces, so this belongs into a network namespace that has only loopback.
@@ -15,6 +15,8 @@ import tempfile
 import time
 from contextlib import closing
 from pathlib import Path
+
+from support.equal_cores import require_all_cores
 
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import prompt
@@ -52,11 +54,12 @@ def main(rounds: int) -> None:
     found, flags = {}, dict.fromkeys(("prefill", "decode"), ("--async-scheduling",))
     with tempfile.TemporaryDirectory() as folder:
         make(model := Path(folder, "model"))
-        for name in VLLMPair.CONNECTORS:  # one pair at a time, because NIXL's threads spin
+        for name in VLLMPair.CONNECTORS:  # one pair at a time, because a busy prefill would disturb the other
             (logs := Path(folder, name)).mkdir()
             with closing(VLLMPair(model, logs, name, {"trace": None}, "fail", flags)) as pair:
                 pair.wait_ready()
                 found[name] = asyncio.run(hand_overs(pair, rounds * REQUESTS))
+                require_all_cores(pair.servers)
     print(json.dumps(found))
 
 

@@ -1,6 +1,6 @@
 """An engine's own serving benchmark through its router, with kvpoll and with the built-in connector over one library.
 
-    python tests/engines/serving.py ENGINE ROUNDS REQUESTS
+    PYTHONPATH=tests python tests/engines/serving.py ENGINE ROUNDS REQUESTS
 
 It prints JSON: connector -> the benchmark's result for each round. The model must be in Hugging Face's cache
 (``guides.download``). Built-in connectors listen on all interfaces, so run it in a namespace that has only loopback.
@@ -16,6 +16,7 @@ from types import SimpleNamespace
 
 from guides import MODEL
 from huggingface_hub import try_to_load_from_cache
+from support.equal_cores import require_all_cores
 
 from kvpoll.staging.servers.server import Command
 
@@ -39,7 +40,11 @@ def run(fleet, requests, seed):
     if found.get("completed") != requests:
         logs = [f"{each.name}:\n{each.log.read_text()[-2000:]}" for each in (*fleet.servers, client)]
         raise RuntimeError("\n".join([f"{fleet.connector}: not all {requests} requests were answered", *logs]))
-    return {name: value for name, value in found.items() if isinstance(value, int | float)}
+    require_all_cores([*fleet.servers, fleet.router])
+    figures = {name: value for name, value in found.items() if isinstance(value, int | float)}
+    figures["ttft_ms"] = [1000 * ttft_s for ttft_s in found["ttfts"]]
+    figures["itl_ms"] = [1000 * gap_s for request in found["itls"] for gap_s in request]
+    return figures
 
 
 def main(engine, rounds, requests):
@@ -64,5 +69,4 @@ def main(engine, rounds, requests):
 
 
 if __name__ == "__main__":
-    sys.path.append(str(Path(__file__).parents[1]))  # the fleets import support, and pytest is not here to find it
     main(sys.argv[1], int(sys.argv[2]), int(sys.argv[3]))

@@ -15,7 +15,7 @@ from kvpoll.staging.servers.sglang import CPU, MODES, serve
 
 CLIENT = [
     "--backend", "sglang", "--dataset-name", "random-ids", "--random-input-len", "96", "--random-output-len", "18",
-    "--random-range-ratio", "0.34", "--warmup-requests", "0",
+    "--random-range-ratio", "0.34", "--warmup-requests", "0", "--output-details",
 ]  # fmt: skip
 
 

@@ -11,7 +11,7 @@ IMPORTER.set_forkserver_preload([*PRELOADED, "vllm.model_executor.models.qwen3_m
 
 CLIENT = [
     "--served-model-name", "tiny", "--dataset-name", "random", "--random-input-len", "64", "--random-output-len", "12",
-    "--random-range-ratio", "0.5", "--ignore-eos", "--temperature", "0", "--save-result",
+    "--random-range-ratio", "0.5", "--ignore-eos", "--temperature", "0", "--save-result", "--save-detailed",
 ]  # fmt: skip
 TRANSFERS = {"kvpoll": 'kvpoll_transfers_total{cause="ok"', "nixl": "vllm:nixl_bytes_transferred_count"}
 

@@ -1,6 +1,6 @@
 """How fast two servers of an engine are with kvpoll between them, and with what the engine has built in.
 
-    python tests/engines/speed.py ENGINE ROUNDS [FIGURE ...]
+    PYTHONPATH=tests python tests/engines/speed.py ENGINE ROUNDS [FIGURE ...]
 
 It prints JSON: connector -> figure -> a value for each round, in seconds. "330", "8000": from prefill's last chunk to decode's
 first token, of a prompt of so many tokens that nobody has seen before, the median of many; "whole 330", "whole 8000": from the
@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
 import json
 import sys
 import tempfile
@@ -24,6 +23,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from support.equal_cores import require_all_cores
+
 from kvpoll.commands.engine import pair_class
 from kvpoll.staging.servers.model import make
 from kvpoll.staging.servers.server import Pair, Server, prompt
@@ -33,9 +34,6 @@ ROOMY = {
     "sglang": ["--max-total-tokens", "16384", "--chunked-prefill-size", "2048", "--enable-metrics"],
 }
 """What servers need for the longer ones, and to say when they have computed; elsewhere they are smaller, and soon full."""
-
-CALM = ("sglang",)
-"""Engines whose servers rest while they have nothing to do, whatever connects them: both pairs are up at once."""
 
 LOAD, AT_ONCE, COUNT = 200, 8, 16
 
@@ -87,7 +85,7 @@ FIGURES: dict[str, tuple[int, Callable[[Pair, str], Awaitable[dict[str, float]]]
 
 
 async def measured(pairs: dict[str, Pair], number: int, figures: list[str]) -> dict[str, dict[str, float]]:
-    """The median of each figure; pairs that are up together take turns, and take turns in being first."""
+    """The median of each figure; the pairs take turns, and take turns in being first."""
     taken_s: dict[str, dict[str, list[float]]] = {name: defaultdict(list) for name in pairs}
     for times, measure in (FIGURES[name] for name in figures):
         for each in range(times):
@@ -105,18 +103,17 @@ def main(engine: str, rounds: int, wanted: list[str]) -> None:
     connectors, found = Roomy.CONNECTORS[:2], defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
     with tempfile.TemporaryDirectory() as folder:
         make(Path(folder) / "model")
-        for number, together in itertools.product(
-            range(rounds), [[*connectors]] if engine in CALM else zip(connectors)
-        ):
+        for number in range(rounds):
             with contextlib.ExitStack() as stack:
                 pairs: dict[str, Pair] = {}
-                for name in together:
+                for name in connectors:
                     (logs := Path(folder, f"{number}-{name}")).mkdir()
                     pairs[name] = Roomy(Path(folder) / "model", logs, name, {"trace": None})
                     stack.callback(pairs[name].close)
                 for pair in pairs.values():
                     pair.wait_ready()
                     asyncio.run(load(pair, "warm"))
+                    require_all_cores(pair.servers)
                 for name, figures in asyncio.run(measured(pairs, number, wanted)).items():
                     for figure, taken_s in figures.items():
                         found[name][figure].append(taken_s)

@@ -18,6 +18,7 @@ from vllm.v1.request import RequestStatus
 from gil import nic, steady
 from kvpoll.runtime.transports.plans import parts
 from kvpoll.staging.harness.worker import Worker
+from kvpoll.staging.servers.vllm_on_cpu import keep_nixl_unpinned
 
 PAGE_TOKENS, PAGE_BYTES, LAYERS, CONTEXT, WORDS = 32, 16 << 10, 80, 16384, 128256
 ROLES = {"prefill": "kv_producer", "decode": "kv_consumer"}
@@ -46,7 +47,10 @@ class Side:
         connector, options = ("kvpoll", {"transport": "nixl", "numbers": steady.NUMBERS}) if is_kvpoll else ("nixl", {})
         shape = {"num_hidden_layers": LAYERS, "num_key_value_heads": 1, "max_position_embeddings": CONTEXT}
         more = {"block_size": PAGE_TOKENS, "hf_overrides": shape, "max_model_len": CONTEXT, "async_scheduling": False}
+        cores = os.sched_getaffinity(0)
+        keep_nixl_unpinned()
         self._engine = vllm_without_model.Engine(model, caches, connector, ROLES[side], options, **more)
+        assert os.sched_getaffinity(0) == cores, f"the comparison is not fair: {connector} has pinned its engine"
         self._report, self._side, self._router, self._numbers = report, side, router, itertools.count()
         worker = self._engine.ranks[0].connector
         self._time_hooks(self._engine.scheduler.connector, "hooks_ms")

@@ -53,8 +53,6 @@ def vllm(arguments):
 
     if "OffloadingConnector" in str(arguments):
         host_caches.install_vllm()
-    if "NixlConnector" in str(arguments):
-        launch.let_nixl_sleep()
     if "--enforce-eager" not in arguments:
         allow_eager_pipeline()
         arguments.append("--enforce-eager")

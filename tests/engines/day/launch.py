@@ -29,8 +29,6 @@ def vllm(arguments):
     Qwen3MoeForCausalLM.forward = delayed(Qwen3MoeForCausalLM.forward)
     ModelRegistry.register_model("Qwen3MoeForCausalLM", Qwen3MoeForCausalLM)  # else a new process inspects it
     fit_experts_to_cpu()
-    if any("NixlConnector" in each for each in arguments):
-        let_nixl_sleep()
     if SUPERVISED in arguments:
         entry.main = lambda: vllm_serve(arguments)
     serve(arguments)
@@ -54,19 +52,6 @@ def fit_experts_to_cpu():
 
     experts.select_unquantized_moe_backend = select_without_lora
     experts.UnquantizedFusedMoEMethod._setup_kernel = set_up_again
-
-
-def let_nixl_sleep():
-    """Its progress thread then waits for events. By default it spins, and three of them would take both cores."""
-    from nixl_cu12._api import nixlBind
-
-    make = nixlBind.nixlAgent
-
-    def make_sleeping(name, config):
-        config.pthrDelay = 100_000  # microseconds
-        return make(name, config)
-
-    nixlBind.nixlAgent = make_sleeping
 
 
 def vllm_serve(arguments):

@@ -6,9 +6,11 @@ from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import count
+from pathlib import Path
 
 import requests
 from release_source import LAST_COMMIT, LAST_VERSION, unpacked
+from support.equal_cores import require_all_cores
 
 from kvpoll.reports.pages.day import ABORTED, RIGHT, WRONG, Episode
 from kvpoll.staging.servers.server import prompt
@@ -153,14 +155,18 @@ def play(engine, folder, names=()):
     made = fleet_class(engine)
     chosen = {name: episodes.of(made)[name] for name in names} or episodes.of(made)
     models = Models(folder, **made.MODEL)
-    source = ""
-    if "upgrade" in chosen:  # for both fleets: such a server is not forked, and so takes longer to exit
+    sources = {}
+    if "upgrade" in chosen:
         (folder / LAST_COMMIT).mkdir()
-        source = str(unpacked(LAST_COMMIT, folder / LAST_COMMIT) / "src")
+        sources["kvpoll"] = str(unpacked(LAST_COMMIT, folder / LAST_COMMIT) / "src")
+        # A server with a source is not forked, and takes longer to exit, so the other fleet needs one too. It gets
+        # this checkout, whose harness keeps NixlConnector from pinning its servers.
+        sources[made.BUILT_IN] = str(Path(__file__).parents[3] / "src")
     with ExitStack() as stack:
         fleets = [stack.enter_context(made(each, models, folder / each)) for each in ("kvpoll", made.BUILT_IN)]
-        at_once(lambda fleet: fleet.open(source), fleets)
-        assert not source or all(
+        at_once(lambda fleet: fleet.open(sources.get(fleet.connector, "")), fleets)
+        require_all_cores([server for fleet in fleets for server in fleet.servers])
+        assert not sources or all(
             each.log.read_text().startswith(f"kvpoll {LAST_VERSION}") for each in fleets[0].servers
         )
         for name, episode in chosen.items():

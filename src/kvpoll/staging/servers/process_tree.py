@@ -1,4 +1,4 @@
-"""Kills all processes of a server, including those that have left its process group."""
+"""Lists and kills all processes of a server, including those that have left its process group."""
 
 from __future__ import annotations
 
@@ -30,6 +30,11 @@ def kill_session(leader: int) -> None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         time.sleep(POLL_S)
+
+
+def family_of(leader: int) -> set[int]:
+    """Return a process, the members of its session and all their descendants."""
+    return _with_descendants({leader}, leader)
 
 
 def _with_descendants(pids: set[int], session: int) -> set[int]:

@@ -190,7 +190,8 @@ class VLLMPair(Pair):
         """The ``--kv-transfer-config`` of "prefill" or "decode"."""
         role = {"kv_role": self.role or ROLES[name], "kv_load_failure_policy": self.policy}
         if self.connector == "nixl":
-            return {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", **role}
+            # The threads of NIXL's pool spin, and would take the cores from the model.
+            return {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", **role, EXTRA: {"num_threads": 0}}
         known = "kvpoll.engines.vllm:KvpollConnector" if self.connector == "kvpoll" else self.connector
         module, _, made = known.partition(":")
         own = {"bootstrap": self.bootstrap} if name == "prefill" else {"name": "D0"}

@@ -13,8 +13,13 @@ from collections.abc import Sequence
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, Final
 from unittest import mock
+
+NIXL_CONNECTORS: Final = ("NixlConnector", "NixlPullConnector", "NixlPushConnector")
+
+NIXL_IDLE_WAIT_US: Final = 100_000
+"""How long NIXL's progress thread waits for an event. An event wakes it at once."""
 
 
 def install(arguments: Sequence[str]) -> None:
@@ -32,6 +37,9 @@ def install(arguments: Sequence[str]) -> None:
     if "--enable-expert-parallel" in arguments:
         _add_uneven_collectives()
         _skip_foreign_experts()
+    if any(name in argument for argument in arguments for name in NIXL_CONNECTORS):
+        keep_nixl_unpinned()
+        _let_nixl_sleep()
 
 
 def import_text_model(module: str) -> ModuleType:
@@ -57,6 +65,29 @@ def _register_qwen3_5() -> None:
 
     for module, name in (("qwen3_5", "Qwen3_5ForCausalLM"), ("qwen3_5_mtp", "Qwen3_5MTP")):
         ModelRegistry.register_model(name, getattr(import_text_model(f"vllm.model_executor.models.{module}"), name))
+
+
+def keep_nixl_unpinned() -> None:
+    """Let a NixlConnector server use all cores, as it does on a GPU.
+
+    On a CPU, the connector pins the thread that also runs the model to the last core of each NUMA node. Prefill and
+    decode would then share one core, and any other connector would seem faster.
+    """
+    from vllm.platforms.cpu import CpuPlatform
+
+    CpuPlatform.discover_numa_topology = staticmethod(list)
+
+
+def _let_nixl_sleep() -> None:
+    """Make NIXL's progress thread wait for events. By default it spins, which takes a core from the model."""
+    bindings = sys.modules[import_module("nixl._api").nixl_agent.__module__].nixlBind
+    make_agent = bindings.nixlAgent
+
+    def make_sleeping_agent(name: str, config: Any) -> Any:
+        config.pthrDelay = NIXL_IDLE_WAIT_US
+        return make_agent(name, config)
+
+    bindings.nixlAgent = make_sleeping_agent
 
 
 def _keep_async_scheduling() -> None:
