@@ -4,6 +4,7 @@ No test measures time. The healthy peer's requests must end while those of the s
 """
 
 import time
+from functools import partialmethod
 
 import pytest
 from support.fleet import MIDWAY, ONE_HOST, TRANSPORTS, Fleet
@@ -67,6 +68,25 @@ def test_a_sick_prefill_delays_no_other(transport):
         fleet.serve(healthy, decode, 20, 30)
         assert fleet.outcomes(decode, stuck).keys() <= {"ok"} and decode.call("health")["ok"]
         assert sick.has_dropped()
+
+
+@pytest.mark.long
+def test_a_prefill_is_not_ok_while_one_peer_blocks_a_call_into_nixl(monkeypatch):
+    """The user's setting replaces kvpoll's, so UCX connects with a blocking call that all peers wait for."""
+    options = {"parameters": {"engine_config": "TLS=tcp,TCP_CONN_NB=n"}}
+    monkeypatch.setattr(Fleet.host, "start", partialmethod(Fleet.host.start, options=options))
+    with Fleet("nixl") as fleet:
+        prefill = fleet.add("prefill")
+        healthy = fleet.add("decode", prefill)
+        sick = fleet.add("decode", prefill)
+        fleet.serve(prefill, healthy)
+        fleet.cut_data_path(sick)
+        fleet.admit(prefill, sick)
+        until(lambda: not prefill.call("health")["ok"], "the blocked call being noticed")
+        assert prefill.call("health")["obstacles"] == ["a call into NIXL has not returned for 10 s"]
+        fleet.repair(sick)
+        until(lambda: prefill.call("health")["ok"], "the end of the call")
+        fleet.serve(prefill, healthy)
 
 
 @pytest.mark.long

@@ -98,6 +98,7 @@ class NixlAgent:
     ) -> None:
         self.name, self._device, self._is_mapped = name, device, is_mapped
         self._lock = _TimedLock()
+        self._is_closing = False
         self._registered: list[Any] = []
         self._remotes: set[str] = set()
         self._lists: dict[str, Lists] = {}
@@ -114,8 +115,8 @@ class NixlAgent:
 
     @property
     def is_stuck(self) -> bool:
-        """Has one call kept all others waiting for ``STUCK_S``?"""
-        return clock.wall_s() > self._lock.taken_s + STUCK_S
+        """Has one call kept all others waiting for ``STUCK_S``? ``close`` may take longer, but no peer waits for it."""
+        return not self._is_closing and clock.wall_s() > self._lock.taken_s + STUCK_S
 
     def register(self, regions: Sequence[Region]) -> None:
         if self._device is None:
@@ -250,6 +251,7 @@ class NixlAgent:
             self._remove(body.agent)
 
     def close(self) -> None:
+        self._is_closing = True
         with self._lock:
             for ticket in self._tickets:
                 ticket.handle = None

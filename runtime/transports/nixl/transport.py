@@ -227,9 +227,11 @@ class NixlTransport(TwoPathTransport):
         self._parameters["engine_config"] = ",".join(filter(None, settings))
 
     def obstacle(self) -> str | None:
-        """All writes take turns at the agent."""
-        agent = self.agent
-        if isinstance(agent, NixlAgent) and agent.is_stuck:
+        """Report a stuck call in any agent that is in use, since all peers take turns at it."""
+        agents = [self.agent, *self.agents.copy().values(), *self._reading.copy().values()]
+        if self.renewal is not None:
+            agents += self.renewal.former
+        if any(isinstance(agent, NixlAgent) and agent.is_stuck for agent in agents):
             return f"a call into NIXL has not returned for {STUCK_S:g} s"
         return super().obstacle()
 

@@ -3,7 +3,7 @@
 import os
 import resource
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage
@@ -105,13 +105,61 @@ def test_a_call_into_nixl_that_does_not_return_is_an_obstacle(monkeypatch):
 
 
 def test_a_rank_without_a_free_file_descriptor_is_not_ok():
-    with Stage(transport="tcp") as stage:
+    with ExitStack() as held:
+        for _ in range(16):
+            held.callback(os.close, os.eventfd(0))
+        stage = held.enter_context(Stage(transport="tcp"))
         with ExitStack() as undo:
             limits = resource.getrlimit(resource.RLIMIT_NOFILE)
             undo.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
-            resource.setrlimit(resource.RLIMIT_NOFILE, (3, limits[1]))
+            # poll() refuses more descriptors than the limit, on which ZeroMQ aborts. So it cannot be tiny.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (16, limits[1]))
             with pytest.raises(OSError, match="Too many open files"):
                 os.eventfd(0)
             health = stage.decode.health()
         assert not health["ok"] and "raise ulimit -n" in health["obstacles"][0]
         until(lambda: stage.decode.health()["ok"], "files being free again")
+
+
+@contextmanager
+def blocked_in(call, library):
+    """Meanwhile, another thread is inside this method of a NIXL agent."""
+    has_entered = threading.Event()
+    may_return = threading.Event()
+
+    def block():
+        if threading.current_thread() is caller:
+            has_entered.set()
+            may_return.wait(LIMIT_S)
+
+    caller = threading.Thread(target=call)
+    library.on_call = block
+    caller.start()
+    try:
+        assert has_entered.wait(LIMIT_S)
+        yield
+    finally:
+        may_return.set()
+        caller.join()
+
+
+@pytest.mark.parametrize("which", ["reading", "older generation", "replaced"])
+def test_a_stuck_call_counts_in_every_agent_that_peers_share_but_a_slow_close_does_not(monkeypatch, which):
+    library = Library(monkeypatch)
+    monkeypatch.setattr(nixl.agent, "STUCK_S", -1)
+    monkeypatch.setattr(nixl.NixlTransport, "_find_links", lambda *given: ("rdma",))
+    with Stage(transport="nixl", options=OPTIONS) as stage:
+        endpoint = stage.prefill if which == "replaced" else stage.decode
+        transport = endpoint.transport
+        agent = transport.take_agent()
+        if which == "reading":
+            agent = transport.reading_agent(0)
+        elif which == "older generation":
+            transport.open_generation(1)
+        else:
+            transport.renewal.replace_now()
+            until(lambda: transport.agent is not agent, "the next agent")
+        with blocked_in(agent.progress, library):
+            assert not endpoint.health()["ok"]
+        with blocked_in(agent.close, library):
+            assert endpoint.health()["ok"]
