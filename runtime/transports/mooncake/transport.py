@@ -49,6 +49,7 @@ from kvpoll.runtime.transports.agents.nics import chosen, of_gpu
 from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
+from kvpoll.runtime.transports.mooncake.batches import ADMISSIONS, BATCH_RANGES, QUEUE, BatchLimits
 from kvpoll.runtime.transports.plans.memcpy import sums
 from kvpoll.runtime.transports.plans.parts import Part
 from kvpoll.runtime.transports.reading.paths import Mapper, TwoPathTransport, process_id
@@ -85,10 +86,9 @@ def _flags(asked: socket.socket, name: str) -> int:
     return int(_IFREQ.unpack(answer)[1])
 
 
-QUEUE: Final = "MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER"
 SETTINGS: Final = {
     QUEUE: "65535",
-    "MC_TCP_MAX_PENDING_ADMISSIONS_PER_PEER": "65535",
+    ADMISSIONS: "65535",
     "MC_TCP_ADMISSION_TIMEOUT_MS": "30000",
     "MC_LOG_LEVEL": "ERROR",
     "MC_TE_METRIC": "0",
@@ -96,7 +96,6 @@ SETTINGS: Final = {
 """Read by the engine when it is made; a value that the environment already has is left alone."""
 
 
-BATCH_RANGES: Final = 1024
 NVLINK: Final = {"MC_INTRANODE_NVLINK": "SUPPORT_INTRA_NVLINK", "MC_FORCE_MNNVL": "SUPPORT_MNNVL"}
 """The settings that select NVLink, with any value, and the attribute of a build that has each."""
 
@@ -120,6 +119,11 @@ class Descriptor(Body, omit_defaults=True):
 
 OPEN_SEGMENT: Final = "_ZN8mooncake14TransferEngine11openSegmentERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
 """``TransferEngine::openSegment(const std::string&)``. The name also fixes the layout of the string."""
+
+GET_TRANSPORT: Final = (
+    "_ZN8mooncake14TransferEngine12getTransportERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
+)
+"""``TransferEngine::getTransport(const std::string&)``, which returns null for one that is not installed."""
 
 FREE_ENGINE: Final = "_ZN8mooncake14TransferEngine10freeEngineEv"
 """``TransferEngine::freeEngine()``, which does the destructor's work and may be repeated."""
@@ -152,6 +156,7 @@ class MooncakeAgent:
         module, before = load_engine("mooncake.engine", "mooncake"), listeners()
         self._engine = module.TransferEngine()
         self._open_segment = _native_method(module, OPEN_SEGMENT, ctypes.c_int64, ctypes.POINTER(_String))
+        self._get_transport = _native_method(module, GET_TRANSPORT, ctypes.c_void_p, ctypes.POINTER(_String))
         self._free = _native_method(module, FREE_ENGINE, ctypes.c_int)
         name = f"[{host}]" if ":" in host else host
         status = self._engine.initialize(name, "P2PHANDSHAKE", protocol, device)
@@ -161,7 +166,7 @@ class MooncakeAgent:
             )
         self._port: int | None = self._engine.get_rpc_port()
         self._session = f"{name}:{self._port}"
-        self._batch_ranges = _batch_ranges()
+        self._batch_limits = BatchLimits()
         self._registered: list[int] = []
         self._native = weakref.ref(self._engine)
         self._has_answered: dict[str, bool] = {}  # by session; False after a failure
@@ -170,6 +175,12 @@ class MooncakeAgent:
         for file in others.values():
             with contextlib.suppress(OSError), socket.socket(fileno=os.dup(file)) as listener:
                 keep_alive(listener)
+
+    def has_transport(self, name: bytes) -> bool:
+        """Return whether the engine has installed this transport of Mooncake's; False if the build does not tell."""
+        if self._get_transport is None:
+            return False
+        return bool(self._get_transport(self._engine.get_engine_ptr(), _String(data=name, size=len(name))))
 
     def register(self, regions: Sequence[Region]) -> None:
         """Mooncake finds out by itself which GPU an address is on."""
@@ -196,8 +207,7 @@ class MooncakeAgent:
             column += more
         if is_test:
             return self._start_test(body, is_read, columns)
-        for first in range(0, len(columns[0]), most := self._batch_ranges):
-            batch = columns if len(columns[0]) <= most else [column[first : first + most] for column in columns]
+        for batch in self._batch_limits.cut(columns):
             number = self._submit(body, is_read, batch)
             status = self._engine.get_batch_transfer_status([number]) if number else -1
             if status != 0:
@@ -298,12 +308,6 @@ def _columns(part: Part) -> list[list[int]]:
     return [*addresses, part.nbytes.tolist() * len(part.own.rows)]
 
 
-def _batch_ranges() -> int:
-    """The most ranges in a batch: half of the queue to a peer, which may still hold a batch that has failed."""
-    queue = os.environ.get(QUEUE, "")
-    return max(BATCH_RANGES, int(queue) // 2 if queue.isdecimal() else 0)
-
-
 def _dial(host: str, port: int) -> None:
     """Raises Refused if a port drops packets. An attempt of Mooncake's own would block its connection for two minutes,
     also after the port is open again. Other errors are left to Mooncake.
@@ -372,11 +376,35 @@ class MooncakeTransport(TwoPathTransport):
             self._device = ",".join(chosen(self._wanted_nics, gpu, other)) or nics_of(self._devices, gpu)
             self.start_agent()
             self.reaches_host = not (any(each.kind == "cuda" for each in regions) and self._uses_nvlink())
-            if self.library.is_flawed and self._uses_tcp():
-                raise TransportError(f"{self.library}, or use the transport tcp")
+            if problem := self._setup_problem(regions):
+                raise TransportError(f"{problem}, or use the transport tcp")
             if not self.reaches_host and not self._is_selected("MC_INTRANODE_NVLINK"):
                 self._note_leak("use the transport nixl")
         return super()._export(regions, generation)
+
+    def _setup_problem(self, regions: Sequence[Region]) -> str | None:
+        """Return why the engine would give wrong bytes or none although it has started, with the remedy; or None."""
+        if self._uses_tcp() and self.library.is_flawed:
+            return str(self.library)
+        # Decode proves a path before it reads through it, and otherwise falls back to tcp. Writes have no such check.
+        could_be_mapped = not self._is_never_mapped and self._find_mapper(regions) is not None
+        if self._may_read and (self.always_reads or could_be_mapped):
+            return None
+        if self._uses_tcp() and os.environ.get("MC_TCP_PROTO") == "1":
+            return "Mooncake's old TCP protocol reports a write as complete before it has arrived; unset MC_TCP_PROTO"
+        if "MC_USE_IPV6" in os.environ and ":" not in self._host:
+            return f"Mooncake would connect only over IPv6, but this rank's address is {self._host}; unset MC_USE_IPV6"
+        if "MC_FORCE_SHM" in os.environ and self._has_only_shm():
+            return "Mooncake's SHM transport reaches only memory that it has allocated itself; unset MC_FORCE_SHM"
+        return None
+
+    def _has_only_shm(self) -> bool:
+        """Ask the engine, since the effect of MC_FORCE_SHM depends on the release, the build and other variables."""
+        agent = self.agent
+        assert isinstance(agent, MooncakeAgent)
+        has_network = agent.has_transport(b"tcp") or agent.has_transport(b"rdma")
+        can_combine = getattr(self._module, "SUPPORT_MULTI_PROTOCOL", False)
+        return agent.has_transport(b"shm") and not (has_network and can_combine)
 
     def _make_agent(self) -> MooncakeAgent:
         return MooncakeAgent(self._host, self._protocol, self._device)
