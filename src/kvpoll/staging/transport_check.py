@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import signal
+import sysconfig
 import tempfile
 import time
 from pathlib import Path
@@ -22,9 +23,15 @@ from kvpoll.spec.causes import cause_in
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import Child
 
+WHY_NOT_COMPILED: Final = (
+    "free-threaded Python has no native copy routine"
+    if sysconfig.get_config_var("Py_GIL_DISABLED")
+    else "install gcc and python3-dev, then reinstall kvpoll"
+)
+
 TO_KNOW: Final = {
     "mooncake": "only in its own network namespace: unshare -rn",
-    "shm": "" if memcpy.compiled else "at half speed: install gcc and python3-dev, then reinstall kvpoll",
+    "shm": "" if memcpy.compiled else f"at half speed: {WHY_NOT_COMPILED}",
 }
 """Notes for transports that work."""
 
