@@ -21,3 +21,4 @@ def test_a_plain_model_serves_and_no_feature_is_off(model: Path, tmp_path: Path)
         assert is_free(pair.prefill) and is_free(pair.decode)
         logs = pair.prefill.log.read_text() + pair.decode.log.read_text()
     assert [line for line in logs.splitlines() if "kvpoll runs without support" in line] == []
+    assert [line for line in logs.splitlines() if "so this may not work" in line] == []

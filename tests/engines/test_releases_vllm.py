@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import os
 import signal
 import time
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import claimed_amx
 import pytest
+import renamed_internals
 import requests
 from asking import alone, answered, counting
 from deployments import BEGIN, COUNT, MODELS, PROMPTS, served
@@ -47,6 +49,7 @@ def test_a_kind_of_cache_is_transferred(kind: str, tmp_path: Path) -> None:
             assert answered(pair, BEGIN, COUNT) == alone(pair, BEGIN, COUNT)
         is_tested = ".".join(version.split(".")[:2]) in releases.INTERNALS.tested
         assert ("has not been tested" not in pair.decode.log.read_text()) == is_tested
+        assert not any("so this may not work" in each.log.read_text() for each in (pair.prefill, pair.decode))
 
 
 def test_a_mamba_model_serves_on_a_cpu_that_reports_amx(tmp_path: Path) -> None:
@@ -109,10 +112,27 @@ def test_a_release_without_the_hook_that_sends_is_refused(monkeypatch: pytest.Mo
 @pytest.mark.ci_newest
 @pytest.mark.ci
 def test_no_feature_is_off() -> None:
-    releases.check()
+    complaints = renamed_internals.complaints(releases.check, logging.getLogger("vllm.kvpoll"))
+    assert "has not found" not in complaints
     assert {
         each.name: releases.INTERNALS.lacks(each) for each in releases.INTERNALS.features if not releases.has(each)
     } == {}
+
+
+@pytest.mark.ci_newest
+@pytest.mark.ci
+def test_each_internal_is_named_when_it_is_renamed() -> None:
+    from kvpoll.engines.vllm import connector, internals
+
+    def check() -> None:
+        releases.check()
+        internals.check_hooks(connector.KvpollConnector)
+
+    declared = renamed_internals.declared_names(releases.INTERNALS, releases.version())
+    hooks = [name for name in vars(connector.KvpollConnector) if not name.startswith("_")]
+    for base in connector.KvpollConnector.__bases__:
+        declared |= {f"{base.__module__}:{base.__name__}.{name}" for name in hooks if hasattr(base, name)}
+    assert renamed_internals.unnoticed(declared, check, logging.getLogger("vllm.kvpoll")) == []
 
 
 def test_a_plain_model_serves_on_a_build_that_has_moved_the_internals_of_every_feature(

@@ -24,6 +24,7 @@ if find_spec("sglang") is None:
     pytest.skip("needs SGLang: make test-sglang", allow_module_level=True)
 
 import claimed_amx
+import renamed_internals
 from asking import answered
 from sglang_legs import ADMIN_KEY, administer
 
@@ -58,12 +59,24 @@ def test_only_an_untested_release_gets_a_warning(
 ) -> None:
     caplog.set_level(logging.WARNING)
     assert manager_class().__name__ == "Manager" and own_log(caplog) == []
-    monkeypatch.setattr("sglang.__version__", "0.5.22")
+    series, _, patch = version("sglang").rpartition(".")
+    next_release = f"{series}.{int(patch) + 1}"
+    monkeypatch.setattr("sglang.__version__", next_release)
     releases.check_plugin()
     assert own_log(caplog) == [], "a server with another backend"
     assert manager_class().__name__ == "Manager"
     (warning,) = own_log(caplog)
-    assert "has not been tested with SGLang 0.5.22" in warning and "0.5.21, 0.5.23, 1.0.1" in warning
+    assert f"has not been tested with SGLang {next_release}" in warning and "0.5.21, 0.5.23, 1.0.1" in warning
+
+
+def test_each_internal_is_named_when_it_is_renamed() -> None:
+    def check() -> None:
+        releases.check_plugin()
+        releases.check()
+
+    declared = renamed_internals.declared_names(releases._internals()[0], version("sglang"))
+    declared |= releases._qualified(releases.PLUGIN_MEMBERS).keys()
+    assert renamed_internals.unnoticed(declared, check, releases.logger) == []
 
 
 def test_missing_internals_are_refused_by_name_before_the_adapter_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:

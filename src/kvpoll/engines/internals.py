@@ -6,6 +6,8 @@ that the adapter imports are read from its source. Those that it only uses at ru
 Only what every server needs can refuse a release. The rest belongs to a ``Feature``, which a missing name turns off:
 a server that uses the feature is refused (``require``), and any other one starts. The adapter asks ``has`` before it
 touches a feature that it can do without. A name that tells whether a feature is in use is never part of that feature.
+
+Every other name that the adapter touches is a ``Use``. If one is missing, a warning at startup names it.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from kvpoll.engines.uses import Use, forget_sources, release_of
 from kvpoll.spec.source import BadInput
 
 Members = Mapping[str, Sequence[str]]
@@ -49,7 +52,7 @@ class Internals:
     that have run. members: "module:Class.member" -> the parameters that it must start with, or () for any member.
     Members that differ between releases are written as alternatives: "module:old|module:new". if_present: members
     that are needed only by a release that has the member under which they are listed. features: the parts that
-    a missing name turns off.
+    a missing name turns off. uses: all other names, by what the adapter needs them for.
     """
 
     engine: str
@@ -58,11 +61,12 @@ class Internals:
     members: Members = field(default_factory=dict)
     if_present: Mapping[str, Members] = field(default_factory=dict)
     features: Sequence[Feature] = ()
+    uses: Mapping[str, Sequence[Use]] = field(default_factory=dict)
     _lacking: dict[Feature, list[str]] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     def check(self, version: str, log: logging.Logger, problems: Iterable[str] = ()) -> None:
         """Raises BadInput, naming everything that is missing for any server, and these further problems. Warns about
-        each feature that is off, and about a release that is untested.
+        each feature that is off, about each missing name of ``uses``, and about a release that is untested.
         """
         optional = {name for feature in self.features for names in feature.members for name in names.split("|")}
         imported = dict.fromkeys((name for name in self.imports() if name not in optional), ())
@@ -70,14 +74,43 @@ class Internals:
         self._lacking.clear()
         off = [feature for feature in self.features if not self.has(feature)]
         _source.cache_clear()
+        missing = self._missing_uses(version)
+        for purpose, names in missing.items():
+            text = "kvpoll has not found %s in %s %s, so this may not work: %s"
+            log.warning(text, ", ".join(names), self.engine, version, purpose)
         if found:
             raise self.refusal(version, found)
         for feature in off:
             text = "kvpoll runs without support for %s in %s %s: %s"
             log.warning(text, feature.name, self.engine, version, "; ".join(self.lacks(feature)))
         if not any(re.match(rf"{re.escape(each)}(?!\d)", version) for each in self.tested):
-            text = "kvpoll has not been tested with %s %s, but found every internal that it needs%s; tested: %s"
-            log.warning(text, self.engine, version, " for a plain model" * bool(off), ", ".join(self.tested))
+            if missing:
+                outcome = "and has not found some internals"
+            elif off:
+                outcome = "but found every internal that it needs for a plain model"
+            else:
+                outcome = "but found every internal that it needs"
+            text = "kvpoll has not been tested with %s %s, %s; tested: %s"
+            log.warning(text, self.engine, version, outcome, ", ".join(self.tested))
+
+    def expected_uses(self, version: str) -> Iterator[tuple[str, Use]]:
+        """Yield the rows of ``uses`` that a release should have, each with its purpose.
+
+        An untested release is compared with the last tested one before it. A build from a checkout without tags has a
+        version such as 0.1.dev7, and is compared with the newest.
+        """
+        tested = [release_of(each) for each in self.tested]
+        reference = max((each for each in tested if each <= release_of(version)), default=tested[-1])
+        for purpose, rows in self.uses.items():
+            yield from ((purpose, row) for row in rows if row.applies_to(reference))
+
+    def _missing_uses(self, version: str) -> dict[str, list[str]]:
+        missing: dict[str, list[str]] = {}
+        for purpose, row in self.expected_uses(version):
+            for name in row.missing(self.package):
+                missing.setdefault(purpose, []).append(name)
+        forget_sources()
+        return missing
 
     def lacks(self, feature: Feature) -> list[str]:
         """What is wrong with the members of a feature. Looked up once after each ``check``."""

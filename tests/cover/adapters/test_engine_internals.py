@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from kvpoll.engines.internals import Feature, Internals
+from kvpoll.engines.uses import Mention, Use
 from kvpoll.spec.source import BadInput
 
 CORE = """
@@ -91,3 +92,20 @@ def test_an_import_that_a_feature_lists_does_not_refuse_the_release(monkeypatch)
     monkeypatch.setattr(Internals, "imports", lambda self: iter(["toy.core:Request.images", "toy.core:Gone"]))
     with pytest.raises(BadInput, match=r"Toy 1\.0: toy\.core\.Gone is missing; install"):
         Internals("Toy", "toy", ("0.3", "1.0"), features=[IMAGES]).check("1.0", logging.getLogger("toy"))
+
+
+@pytest.mark.parametrize(
+    ("version", "missing"),
+    [("0.3.2+cpu", "older"), ("0.4", "older"), ("1.0", "newer"), ("2.0rc1", "newer"), ("0.1.dev7", "newer")],
+)
+def test_a_used_name_gives_a_warning_only_in_a_release_that_should_have_it(version, missing, caplog):
+    rows = [
+        Use("core:Request", "declared assigned step"),
+        Use("core:Request", "older", until="0.3"),
+        Use("core:Request", "newer", since="1.0"),
+        Mention("core", "count"),
+    ]
+    Internals("Toy", "toy", ("0.3", "1.0"), uses={"stepping": rows}).check(version, logging.getLogger("toy"))
+    expected = f"kvpoll has not found toy.core.Request.{missing} in Toy {version}, so this may not work: stepping"
+    assert caplog.messages[0] == expected and "found every internal" not in caplog.text
+    assert "toy.core" not in sys.modules

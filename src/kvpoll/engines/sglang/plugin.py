@@ -28,8 +28,6 @@ PLACE: Final = "sglang.srt.disaggregation.utils"
 FAKE_HOST: Final = "2.2.2.2"
 """The bootstrap host with which a request asks for SGLang's fake backend."""
 
-WATCHING: Final = Feature("comparing the weights", "", {f"{hooks.PACKAGE}:{hooks.CREATE_MODEL}": ("model_config",)})
-
 
 def register() -> None:
     """The entry point of the group ``sglang.srt.plugins``. It changes nothing in a release that it cannot run in."""
@@ -62,7 +60,7 @@ def configure(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any
 def _activate() -> None:
     """Install the hooks that are needed before the backend exists. A later engine of this process may not use it."""
     optional: dict[str, tuple[Feature, Callable[..., Any]]] = {
-        hooks.CREATE_MODEL: (WATCHING, watch_model),
+        hooks.CREATE_MODEL: (releases.WATCHING, watch_model),
         hooks.NORMALIZE: (releases.SAMPLES, refuse_samples),
         hooks.LAUNCH_SCHEDULERS: (releases.HEALTH, open_board),
     }

@@ -21,6 +21,7 @@ from kvpoll.engines.containment import logged
 from kvpoll.engines.internals import Feature, Internals
 from kvpoll.engines.sglang import hooks
 from kvpoll.engines.sglang.hooks import MATCH_PREFIX, MATCH_PREFIX_0_5_21, RETRACT, RETRACT_0_5
+from kvpoll.engines.sglang.used_names import USES
 from kvpoll.spec.source import BadInput
 
 logger = logging.getLogger(__name__)
@@ -119,6 +120,7 @@ SAMPLES: Final = _feature(
     {hooks.NORMALIZE: ("self",)},
     generate="parallel_sample_num bootstrap_host bootstrap_room",
 )
+WATCHING: Final = _feature("comparing the weights", "", {hooks.CREATE_MODEL: ("model_config",)})
 HEALTH: Final = _feature("reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)})
 
 
@@ -186,8 +188,8 @@ def _features() -> dict[str, Feature]:
 @cache
 def _internals() -> tuple[Internals, dict[str, Feature]]:
     features = _features()
-    every = [*features.values(), SAMPLES, HEALTH]
-    return Internals("SGLang", "sglang", TESTED, _qualified(MEMBERS), features=every), features
+    every = [*features.values(), SAMPLES, WATCHING, HEALTH]
+    return Internals("SGLang", "sglang", TESTED, _qualified(MEMBERS), features=every, uses=USES), features
 
 
 def has(feature: str) -> bool:
@@ -203,7 +205,7 @@ def require(used: Iterable[str]) -> None:
 
 
 def plugin_has(feature: Feature) -> bool:
-    """``has`` for ``SAMPLES`` and ``HEALTH``. It imports nothing that only the backend needs."""
+    """``has`` for ``SAMPLES``, ``WATCHING`` and ``HEALTH``. It imports nothing that only the backend needs."""
     return Internals("SGLang", "sglang", TESTED).has(feature)
 
 

@@ -3,8 +3,8 @@
 This module imports nothing from vLLM that a release could lack, so the check can run before the rest of the adapter
 is imported. Differences are detected by feature, not by version number.
 
-``INTERNALS.members`` is what every server needs, with the settings that tell which features it uses. All other names
-belong to a ``Feature``, so a build that has moved one of them still serves the models that do without it.
+``INTERNALS.members`` is what every server needs, with the settings that tell which features it uses. Other names
+belong to a ``Feature`` or to ``used_names``, so a build that has moved one still serves the models that do without it.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from importlib import import_module
 from typing import Any, Final, NamedTuple
 
 from kvpoll.engines.internals import Feature, Internals
+from kvpoll.engines.vllm.used_names import USES
 
 _GROUP: Final = "vllm.v1.kv_cache_interface:KVCacheGroup"
 _REQUEST: Final = "vllm.v1.request:Request"
@@ -190,6 +191,7 @@ INTERNALS: Final = Internals(
         MEDIA, EMBEDDINGS, LORA, SHORTENING, STATES, SPECULATION, TENSOR_PARALLEL, CONTEXT_PARALLEL, REGISTERING,
         PAUSES, WAKING, BALANCING, DUPLICATES, INPUT_THREAD, HEALTH, METRICS,
     ),
+    uses=USES,
 )  # fmt: skip
 
 NEWER_HOOKS: Final = frozenset(
@@ -339,7 +341,7 @@ def has_draft_layers(speculation: Any) -> bool:
     """Does this ``--speculative-config`` add layers with a KV cache?"""
     if speculation is None:
         return False
-    derived_from = getattr(getattr(speculation, "speculator_config", None), "base_method", None)  # from 0.35 on
+    derived_from = getattr(getattr(speculation, "speculator_config", None), "base_method", None)  # from 0.34 on
     return speculation.method in DRAFT_METHODS or derived_from in DRAFT_METHODS
 
 

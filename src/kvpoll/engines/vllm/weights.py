@@ -186,7 +186,7 @@ class Updates:
         return result
 
     def _hides(self) -> bool:
-        has_plan = getattr(self._worker.weight_transfer_engine, "_plan_metadata", None) is not None  # from 0.36 on
+        has_plan = getattr(self._worker.weight_transfer_engine, "_plan_metadata", None) is not None  # from 0.34 on
         return has_plan or self._config.weight_transfer_config.backend not in SHOWING_BACKENDS
 
     def _end_session(self) -> None:

@@ -1,0 +1,217 @@
+"""The internals of SGLang whose absence gives a warning at startup, by what the adapter needs them for.
+
+Those whose absence refuses a server or turns a feature off are in ``releases``. A test fails if the adapter touches a
+name that is in neither place.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvpoll.engines.uses import Mention, Use
+
+USES: Final[dict[str, list[Use]]] = {
+    "the backend's hooks": [
+        Use("srt.disaggregation.base.conn:BaseKVManager", "register_to_bootstrap"),
+        Mention(
+            "srt.disaggregation.decode",
+            "kv_args prefill_info_table submit_prefill_recompute kv_mgr is_rebootstrap bootstrap_addr",
+        ),
+        Mention("srt.disaggregation.decode", "should_verify_kv_checksum", since="0.5.23"),
+        Mention("srt.disaggregation.prefill", "is_dummy_cp_rank"),
+        Mention(
+            "srt.disaggregation.prefill",
+            "enable_all_cp_ranks_for_transfer supports_host_tensor_indices",
+            since="0.5.23",
+        ),
+        Mention("srt.disaggregation.prefill", "deferred_bootstrap kv_shard_size", since="1.0.1"),
+        Mention("srt.disaggregation.utils", "is_hybrid_mla_backend kvargs draft_token_to_kv_pool"),
+        Mention("srt.disaggregation.utils", "req_to_token_pool", until="0.5.23"),
+        Mention("srt.disaggregation.utils", "poll_pp_consensus", since="0.5.23"),
+        Mention("srt.disaggregation.utils", "poll_pp_release failed_by_requested_abort", since="1.0.1"),
+    ],
+    "reading the server's settings": [
+        Use("srt.arg_groups.fields.device:Device", "device"),
+        Use(
+            "srt.arg_groups.fields.disagg:Disagg",
+            "disaggregation_mode disaggregation_transfer_backend disaggregation_bootstrap_port "
+            "disaggregation_ib_device disaggregation_decode_enable_radix_cache",
+        ),
+        Use("srt.arg_groups.fields.exec_:ExecMoe", "elastic_ep_backend"),
+        Use("srt.arg_groups.fields.lora:Lora", "enable_lora lora_paths"),
+        Use("srt.arg_groups.fields.model:Model", "download_dir load_format"),
+        Use("srt.arg_groups.fields.observability:Observability", "enable_metrics"),
+        Use("srt.arg_groups.fields.parallel:Parallel", "nnodes node_rank dist_init_addr load_balance_method"),
+        Use("srt.arg_groups.fields.serving:Serving", "port weight_version tokenizer_worker_num"),
+        Use(
+            "srt.arg_groups.fields.spec:Spec",
+            "speculative_algorithm speculative_draft_model_path speculative_draft_model_revision",
+        ),
+        Use("srt.environ:EnvField", "get set is_set"),
+        Mention("srt.managers.data_parallel_controller", "FOLLOW_BOOTSTRAP_ROOM"),
+    ],
+    "finding a rank's place": [
+        Use("srt.arg_groups.fields.device:Device", "gpu_id"),
+        Use(
+            "srt.arg_groups.fields.parallel:Parallel",
+            "attn_cp_rank attn_cp_size attn_dp_rank attn_dp_size attn_tp_group attn_tp_rank attn_tp_size dp_size "
+            "pp_group pp_rank pp_size world_group",
+        ),
+        Use("srt.arg_groups.fields.parallel:Parallel", "enable_dp_attention", until="0.5.23"),
+        Use("srt.distributed.parallel_state:GroupCoordinator", "broadcast_object cpu_group world_size rank_in_group"),
+    ],
+    "refusing settings that it does not support": [
+        Mention("srt.arg_groups.fields.disagg", "prefill_complete", since="0.5.23"),
+        Use("srt.arg_groups.fields.disagg:Disagg", "enable_pd_role_switch"),
+        Use("srt.arg_groups.fields.disagg:Disagg", "disaggregation_decode_allocation_policy", since="0.5.23"),
+        Mention("srt.arg_groups.fields.exec_", "features"),
+        Use("srt.arg_groups.fields.exec_:ExecFeatures", "enable_memory_saver"),
+        Use("srt.arg_groups.fields.memory:Memory", "enable_hisparse"),
+        Use("srt.arg_groups.fields.parallel:Parallel", "dcp_size enable_dsa_cache_layer_split"),
+        Use(
+            "srt.arg_groups.fields.parallel:Parallel",
+            "enable_kv_cache_sharding enable_cp_tp_group_sharing",
+            since="0.5.23",
+        ),
+        Use("srt.arg_groups.fields.parallel:Parallel", "cp_kv_layout", since="1.0.1"),
+    ],
+    "describing the KV caches": [
+        Mention("srt.configs.model_config", "swa_num_key_value_heads"),
+        Use(
+            "srt.configs.model_config:ModelConfig",
+            "context_len dtype full_attention_layer_ids head_dim hf_text_config is_multimodal model_path "
+            "num_hidden_layers revision swa_attention_layer_ids",
+        ),
+        Use("srt.disaggregation.base.conn:KVArgs", "kv_layout", since="0.5.23"),
+        Use("srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator", "state", since="1.0.1"),
+        Use("srt.mem_cache.kv.state_storage:StateStorage", "pool", since="1.0.1"),
+        Use("srt.mem_cache.kv.storage:KVStorage", "owner view _allocator", since="1.0.1"),
+        Use("srt.mem_cache.memory_pool:DSATokenToKVPool", "get_state_buf_infos"),
+        Use("srt.mem_cache.memory_pool:HybridLinearKVPool", "full_kv_pool"),
+        Use("srt.mem_cache.memory_pool:HybridReqToTokenPool", "mamba_pool"),
+        Use("srt.mem_cache.memory_pool:KVCache", "dtype start_layer"),
+        Use("srt.mem_cache.memory_pool:MHATokenToKVPool", "head_num kv_cache_layout"),
+        Use("srt.mem_cache.memory_pool:MLATokenToKVPool", "kv_lora_rank"),
+        Use("srt.mem_cache.memory_pool:MambaPool", "get_state_layer_ids"),
+        Use("srt.mem_cache.swa_memory_pool:SWAKVPool", "full_kv_pool swa_kv_pool get_state_buf_infos"),
+    ],
+    "keeping transfers and queued kernels apart": [
+        Use("srt.arg_groups.fields.memory:Memory", "enable_hierarchical_cache"),
+        Use("srt.disaggregation.decode:DecodePreallocQueue", "resume_retracted_reqs", until="0.5.23"),
+        Use("srt.disaggregation.decode:DecodePreallocQueue", "_send_waits_for_forward", since="1.0.1"),
+        Mention("srt.disaggregation.prefill", "_early_send_wait_event send_kv_chunk", until="0.5.23"),
+        Mention("srt.disaggregation.prefill", "allow_send", since="0.5.23", until="0.5.23"),
+        Mention("srt.disaggregation.prefill", "_next_send_wait_event", since="1.0.1"),
+        Use(
+            "srt.disaggregation.prefill:SchedulerDisaggregationPrefillMixin",
+            "maybe_send_cached_prefix_chunk",
+            until="0.5.23",
+        ),
+        Use(
+            "srt.disaggregation.prefill:SchedulerDisaggregationPrefillMixin",
+            "disagg_prefill_result_wait_event",
+            since="1.0.1",
+        ),
+        Mention("srt.managers.scheduler", "forward_stream", until="0.5.23"),
+        Use("srt.managers.scheduler:Scheduler", "enable_overlap device_module schedule_stream", until="0.5.23"),
+        Use("srt.managers.scheduler_pp_mixin:SchedulerPPMixin", "launch_event", until="0.5.23"),
+        Use("srt.mem_cache.common", "restore_kv_cache", until="0.5.23"),
+        Use(
+            "srt.mem_cache.deepseek_v4_memory_pool:DeepSeekV4TokenToKVPool",
+            "clear_request_scoped_state",
+            until="0.5.23",
+        ),
+    ],
+    "reading a request": [
+        Use("srt.managers.req:Req", "rid bootstrap_host bootstrap_port bootstrap_room return_logprob", since="1.0.1"),
+        Use("srt.managers.req:ReqLogprob", "top_logprobs_num", since="1.0.1"),
+        Use("srt.managers.req_types:MultimodalDataItem", "hash", since="1.0.1"),
+        Use("srt.managers.req_types:MultimodalInputs", "mm_items", since="1.0.1"),
+        Use("srt.managers.schedule_batch:MultimodalDataItem", "hash", until="0.5.23"),
+        Use("srt.managers.schedule_batch:MultimodalInputs", "mm_items", until="0.5.23"),
+        Use(
+            "srt.managers.schedule_batch:Req",
+            "rid bootstrap_host bootstrap_port bootstrap_room return_logprob",
+            until="0.5.23",
+        ),
+        Use("srt.managers.schedule_batch:ReqLogprob", "top_logprobs_num", until="0.5.23"),
+    ],
+    "keeping unsent or quarantined pages out of the prefix cache": [
+        Use("srt.managers.req:Req", "lock skip_radix_cache_insert", since="1.0.1"),
+        Use("srt.managers.schedule_batch:Req", "skip_radix_cache_insert", until="0.5.23"),
+        Use("srt.managers.schedule_batch:Req", "lock", since="0.5.23", until="0.5.23"),
+        Use("srt.managers.scheduler:Scheduler", "sliding_window_size"),
+        Use("srt.mem_cache.common", "match_kv_cache", since="0.5.23"),
+        Mention("srt.mem_cache.common", "max_prefix_len", since="0.5.23"),
+    ],
+    "retracting and pausing requests": [
+        Use("srt.arg_groups.fields.schedule:Schedule", "disable_overlap_schedule"),
+        Use("srt.disaggregation.decode:DecodePreallocQueue", "retracted_queue", until="0.5.23"),
+        Use("srt.disaggregation.decode:DecodeTransferQueue", "queue"),
+        Use("srt.disaggregation.decode:DecodeTransferQueue", "pop_transferred", until="0.5.23"),
+        Use("srt.disaggregation.decode:DecodeTransferQueue", "move_transferred", since="1.0.1"),
+        Use("srt.disaggregation.decode:SchedulerDisaggregationDecodeMixin", "process_decode_queue", until="0.5.23"),
+        Use("srt.managers.schedule_batch:NextBatchPlan", "batch_to_run running_batch"),
+        Use("srt.managers.schedule_batch:ScheduleBatch", "forward_mode is_empty"),
+        Use("srt.managers.scheduler:Scheduler", "disagg_decode_transfer_queue last_batch"),
+        Use("srt.managers.scheduler:Scheduler", "disagg_decode_prealloc_queue waiting_queue", until="0.5.23"),
+        Use("srt.managers.scheduler:Scheduler", "pause_state", since="1.0.1"),
+        Use("srt.model_executor.forward_batch_info:ForwardMode", "is_idle", until="0.5.23"),
+        Use("srt.model_executor.forward_mode:ForwardMode", "is_idle", since="1.0.1"),
+    ],
+    "relaying rejections to the other server": [
+        Use("srt.entrypoints.http_server", "app get_global_state"),
+        Use("srt.entrypoints.http_server:_GlobalState", "tokenizer_manager"),
+        Use("srt.managers.io_struct:AbortReq", "finished_reason"),
+        Use("srt.managers.io_struct:BatchTokenizedGenerateReqInput", "batch"),
+        Use("srt.managers.io_struct:GenerateReqInput", "rid bootstrap_port disagg_prefill_dp_rank routed_dp_rank"),
+        Use(
+            "srt.managers.io_struct:TokenizedGenerateReqInput",
+            "bootstrap_room bootstrap_host bootstrap_port disagg_prefill_dp_rank",
+        ),
+        Use("srt.managers.req:Req", "finished_reason", since="1.0.1"),
+        Use("srt.managers.req_types:FINISH_ABORT", "to_json status_code message", since="1.0.1"),
+        Use("srt.managers.schedule_batch:FINISH_ABORT", "to_json status_code message", until="0.5.23"),
+        Use("srt.managers.schedule_batch:Req", "finished_reason", until="0.5.23"),
+        Use("srt.managers.tokenizer_manager:ReqState", "obj"),
+        Use("srt.managers.tokenizer_manager:TokenizerManager", "rid_to_state"),
+    ],
+    "reaching the tokenizer workers": [
+        Use("srt.environ:Envs", "SGLANG_HTTP_SERVER_APP_PATH", since="0.5.23"),
+        Use("srt.plugins", "load_plugins"),
+    ],
+    "comparing the weights": [
+        Use("srt.configs.model_config:ModelConfig", "is_draft_model"),
+        Mention("srt.layers.amx_utils", "use_intel_amx_backend"),
+        Use("srt.layers.linear:ColumnParallelLinear", "output_partition_sizes"),
+        Use("srt.layers.linear:LinearBase", "quant_method"),
+        Use("srt.lora.layers:BaseLayerWithLoRA", "base_layer"),
+        Mention("srt.model_loader.loader", "load_weights"),
+    ],
+    "following updates of the weights": [
+        Use("srt.managers.io_struct:CheckWeightsReqInput", "action"),
+        Use("srt.managers.io_struct:UpdateWeightVersionReqInput", "new_version"),
+        Use("srt.managers.io_struct:UpdateWeightsFromTensorReqInput", "load_format selector weight_version"),
+        Use("srt.managers.io_struct:UpdateWeightsFromTensorReqOutput", "success"),
+        Use(
+            "srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager",
+            "update_weights_from_distributed update_weights_from_ipc update_weights_from_tensor",
+        ),
+        Use(
+            "srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager",
+            "plugin_weight_update",
+            since="1.0.1",
+        ),
+        Mention("srt.model_executor.weight_checker", "reset_tensors", since="1.0.1"),
+        Mention("srt.utils.weight_checker", "reset_tensors", until="0.5.23"),
+    ],
+    "comparing LoRA adapters": [
+        Use("srt.lora.lora:LoRAAdapter", "_process_weight config"),
+        Use("srt.lora.lora_config:LoRAConfig", "hf_config path"),
+        Use("srt.lora.lora_manager:LoRAManager", "loras"),
+        Use("srt.lora.lora_registry:LoRARef", "lora_id lora_name lora_path"),
+        Use("srt.managers.scheduler:Scheduler", "tp_worker"),
+        Use("srt.managers.tp_worker:TpModelWorker", "model_runner"),
+        Use("srt.model_executor.model_runner:ModelRunner", "lora_manager"),
+    ],
+}

@@ -1,0 +1,134 @@
+"""Renames the internals of the installed engine one at a time, in its loaded objects and in the source that is read."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import re
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from enum import EnumMeta
+from typing import Any
+from unittest import mock
+
+from kvpoll.engines import internals, uses
+from kvpoll.engines.internals import Internals
+from kvpoll.spec.source import BadInput
+
+
+def declared_names(table: Internals, version: str) -> set[str]:
+    """Return the names in an adapter's table that the installed release has, as "module:Class.member"."""
+    listed = set(table.imports())
+    for part in (table, *table.features):
+        listed.update(part.members)
+        for condition, members in part.if_present.items():
+            if _exists(condition):
+                listed.update([condition, *members])
+    names = {name for alternatives in listed for name in alternatives.split("|") if _exists(name)}
+    for _, row in table.expected_uses(version):
+        separator = "." if ":" in row.owner else ":"
+        names.update(f"{table.package}.{row.owner}{separator}{name}" for name in row.names.split())
+    return names
+
+
+def complaints(check: Callable[[], None], log: logging.Logger) -> str:
+    """Return the warnings of a startup check, and its refusal."""
+    lines = []
+    with mock.patch.object(log, "warning", lambda text, *values: lines.append(text % values)):
+        try:
+            check()
+        except BadInput as error:
+            lines.append(str(error))
+    return "\n".join(lines)
+
+
+def unnoticed(names: set[str], check: Callable[[], None], log: logging.Logger) -> list[str]:
+    """Return the internals whose renaming the check does not report. It must report nothing without a renaming."""
+    assert len(names) > 250, "the table was not read"
+    silent = []
+    with _parsing_once():
+        assert complaints(check, log) == ""
+        for name in sorted(names):
+            module, _, path = name.partition(":")
+            *owners, attribute = path.split(".")
+            with _renamed(module, owners, attribute):
+                reported = complaints(check, log)
+            if not re.search(rf"(\.|hook ){attribute}\b", reported):
+                silent.append(name)
+        assert complaints(check, log) == ""
+    return silent
+
+
+def _exists(alternatives: str) -> bool:
+    return internals._problem(alternatives, ()) is None
+
+
+@contextmanager
+def _parsing_once() -> Iterator[None]:
+    """Keep the unchanged sources between checks, of which there are hundreds."""
+    find_imports = Internals.imports
+    imports_of = functools.cache(lambda package: list(find_imports(Internals(package, package, ()))))
+    with (
+        mock.patch.object(inspect, "getsource", functools.cache(inspect.getsource)),
+        mock.patch.object(Internals, "imports", lambda self: imports_of(self.package)),
+        mock.patch.object(internals, "forget_sources"),
+        mock.patch.object(
+            internals, "re", mock.Mock(wraps=re, MULTILINE=re.MULTILINE, search=functools.cache(re.search))
+        ),
+    ):
+        yield
+    uses.forget_sources()
+
+
+@contextmanager
+def _renamed(module: str, owners: list[str], attribute: str) -> Iterator[None]:
+    owner = sys.modules.get(module)
+    for part in owners:
+        owner = getattr(owner, part, None)
+    holders = _holders(owner)
+    read_class = inspect.getsource
+    read_module = uses.module_source
+
+    @functools.cache
+    def rename(source: str) -> str:
+        return re.sub(rf"\b{attribute}\b", f"{attribute}_renamed", source)
+
+    def class_source(kind: Any) -> str:
+        return rename(read_class(kind)) if kind in holders else read_class(kind)
+
+    def module_source(name: str) -> str:
+        is_changed = name in (module, getattr(owner, "__module__", None))
+        return rename(read_module(name)) if is_changed else read_module(name)
+
+    with ExitStack() as undo:
+        undo.enter_context(mock.patch.object(inspect, "getsource", class_source))
+        undo.enter_context(mock.patch.object(uses, "module_source", module_source))
+        for holder in holders:
+            _remove(holder, attribute, undo)
+        yield
+
+
+def _holders(owner: Any) -> list[Any]:
+    """Return the objects from which this one can get an attribute. A module that is not loaded has none."""
+    if owner is None:
+        return []
+    return list(owner.__mro__) if inspect.isclass(owner) else [owner, type(owner)]
+
+
+def _remove(holder: Any, attribute: str, undo: ExitStack) -> None:
+    if attribute not in vars(holder):
+        return
+    value = vars(holder)[attribute]
+    if isinstance(holder, EnumMeta):  # it protects its members
+        undo.enter_context(mock.patch.dict(holder._member_map_))
+        holder._member_map_.pop(attribute, None)
+        type.__delattr__(holder, attribute)
+        undo.callback(type.__setattr__, holder, attribute, value)
+        return
+    delattr(holder, attribute)
+    undo.callback(setattr, holder, attribute, value)
+    if inspect.ismodule(value):  # or it would be imported again
+        sys.modules[value.__name__] = None
+        undo.callback(sys.modules.update, {value.__name__: value})
