@@ -79,18 +79,18 @@ class _HandlerTransport:
     def __init__(self, transport: asyncio.BaseTransport, on_change: Callable[[], None]) -> None:
         self.is_paused = False
         self._transport = transport
-        self._on_change = on_change
+        self.on_change = on_change
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._transport, name)
 
     def pause_reading(self) -> None:
         self.is_paused = True
-        self._on_change()
+        self.on_change()
 
     def resume_reading(self) -> None:
         self.is_paused = False
-        self._on_change()
+        self.on_change()
 
 
 class Connection(asyncio.BufferedProtocol):
@@ -236,7 +236,7 @@ class Connection(asyncio.BufferedProtocol):
         if self._waiting_task is not None:
             self._waiting_task.cancel()  # It holds a body, and no longer counts against any limit.
         self._handler.connection_lost(exc)
-        self._handler = asyncio.Protocol()  # Its buffers must not wait for the garbage collector.
+        self._handler_transport.on_change = lambda: None  # A reference cycle would keep the handler's buffers.
 
     @property
     def _limit(self) -> ConnectionLimit[Connection]:

@@ -92,6 +92,15 @@ class Limits(NamedTuple):
     query_rooms: int | None = None
 
 
+def _drop_traceback(error: BaseException | None) -> None:
+    """Break the reference cycle between a failed request and the exception that aiohttp stores for it.
+
+    The client's bytes would otherwise stay until a full garbage collection, which an engine rarely runs.
+    """
+    if error is not None:
+        error.__traceback__ = None
+
+
 class _Seldom(logging.Filter):
     """Reduces aiohttp's tracebacks for malformed HTTP, which anyone can send, to one rate-limited line."""
 
@@ -105,6 +114,8 @@ class _Seldom(logging.Filter):
         if isinstance(error, HttpProcessingError | web.RequestPayloadError):
             record.msg, record.args, record.exc_info = "malformed HTTP request: %s", (one_line(error),), None
             record.levelno, record.levelname = logging.WARNING, "WARNING"
+            record.exc_text = None
+            _drop_traceback(error)
         return is_due(self._told, str(record.msg))
 
 
@@ -361,6 +372,7 @@ class BootstrapServer:
             if refusal.status == 401:
                 response.headers["WWW-Authenticate"] = "Bearer"
         except web.HTTPException as error:
+            _drop_traceback(error)
             self._refused.labels(_REASONS.get(error.status, "not_http")).inc()
             response = _error(error.status, error.reason)
             if "Allow" in error.headers:
@@ -413,6 +425,8 @@ class BootstrapServer:
             raise Refused(400, "malformed", one_line(error)) from None
         except web.HTTPRequestEntityTooLarge:
             raise Refused(413, "too_large", too_large) from None
+        finally:
+            _drop_traceback(request.content.exception())
 
     def _is_authenticated(self, request: web.Request) -> bool:
         """Return whether a request shows the token, or the one for queries that is derived from it."""

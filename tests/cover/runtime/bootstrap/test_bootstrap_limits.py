@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
+import socket
+import tracemalloc
 from collections.abc import Iterator
 from typing import Any
 
@@ -100,6 +103,23 @@ def test_unfinished_bodies_make_room_and_evict_no_rank(target: BootstrapServer) 
         assert ask(target, "GET", "/health").status_code == 200
 
 
+@pytest.mark.parametrize("missing_bytes", [0, 1])
+def test_a_refused_body_is_freed_without_the_garbage_collector(target: BootstrapServer, missing_bytes: int) -> None:
+    size = BOOTSTRAP.request_bytes
+    request = QUERY + b"Content-Length: %d\r\n\r\n" % size + bytes(size - missing_bytes)
+    with RawClients(target.port) as clients:
+        gc.disable()
+        clients.callback(gc.enable)
+        tracemalloc.start()
+        clients.callback(tracemalloc.stop)
+        for _ in range(16):
+            connection = clients.connect(request)
+            connection.shutdown(socket.SHUT_WR)
+            read_to_end(connection)
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    assert kept_bytes < 4 * size
+
+
 def test_a_fleet_that_connects_at_once_is_served(target: BootstrapServer) -> None:
     with RawClients(target.port) as clients:
         fleet = [clients.connect() for _ in range(2 * BOOTSTRAP.connections)]
@@ -180,8 +200,11 @@ def test_costly_requests_wait_for_each_other_and_delay_no_others(target: Bootstr
         QUERY + b"Transfer-Encoding: chunked\r\n\r\n1\r\n{\r\nzz\r\n",
     ],
 )
-def test_a_malformed_request_is_no_defect(hurried: BootstrapServer, sent: bytes) -> None:
+def test_a_malformed_request_is_no_defect(
+    hurried: BootstrapServer, sent: bytes, caplog: pytest.LogCaptureFixture
+) -> None:
     with RawClients(hurried.port) as clients:
         assert OK not in read_to_end(clients.connect(sent))
     assert ask(hurried, "GET", "/health").status_code == 200
     assert not hurried.defects.counts
+    assert "Traceback" not in caplog.text
