@@ -63,7 +63,7 @@ class Rounds(NamedTuple):
     count: int = 1
     trace: str | None = None
     tell: Callable[[str], None] = lambda text: None
-    requests: int = 40
+    requests: int = 20
 
     def medians(self, subjects: Mapping[str, Callable[[], float]]) -> dict[str, float]:
         """Measure all subjects in turn, in every round; four significant digits, for the rest is noise."""
