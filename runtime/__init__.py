@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
+    from kvpoll.runtime.api.decode_transfer import DecodeTransfer
     from kvpoll.runtime.api.endpoint import DecodeEndpoint, Endpoint, PrefillEndpoint
+    from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
     from kvpoll.runtime.api.rank_group import GroupEvent, RankGroup
     from kvpoll.runtime.api.settings import Settings
-    from kvpoll.runtime.api.transfer import DecodeTransfer, KVPoll, PrefillTransfer, Transfer, TransferError
+    from kvpoll.runtime.api.transfer import KVPoll, Transfer, TransferError
     from kvpoll.runtime.bootstrap.server import BootstrapServer
     from kvpoll.runtime.observability.health import Health
     from kvpoll.runtime.pools.aux_row import AuxRow, Stamp
@@ -55,14 +57,14 @@ _HOMES = {
     "BootstrapServer": "runtime.bootstrap.server",
     **dict.fromkeys(("DecodeEndpoint", "Endpoint", "PrefillEndpoint"), "runtime.api.endpoint"),
     **dict.fromkeys(("GroupEvent", "RankGroup"), "runtime.api.rank_group"),
+    "DecodeTransfer": "runtime.api.decode_transfer",
+    "PrefillTransfer": "runtime.api.prefill_transfer",
     "Health": "runtime.observability.health",
     "KVPool": "runtime.pools.pool",
     "Layout": "runtime.pools.layout",
     "Settings": "runtime.api.settings",
     "Sizes": "statemachine.mapping",
-    **dict.fromkeys(
-        ("DecodeTransfer", "KVPoll", "PrefillTransfer", "Transfer", "TransferError"), "runtime.api.transfer"
-    ),
+    **dict.fromkeys(("KVPoll", "Transfer", "TransferError"), "runtime.api.transfer"),
 }
 
 

@@ -20,7 +20,6 @@ import torch
 import transformers
 
 from kvpoll.runtime import BootstrapServer
-from kvpoll.spec.protocol import load
 
 QUESTIONS = (
     "What is the capital of France?",
@@ -146,7 +145,7 @@ def main(name: str = "HuggingFaceTB/SmolLM2-135M-Instruct") -> None:
     torch.set_num_threads(max(1, torch.get_num_threads() // 2))  # the two servers share the cores
     model = Model(name)
     with ExitStack() as stack:
-        bootstrap = stack.enter_context(BootstrapServer(load(), load().profile("reference"), port=0)).address
+        bootstrap = stack.enter_context(BootstrapServer(port=0)).address
         prefill, decode = (stack.enter_context(started(role, name, bootstrap)) for role in ("prefill", "decode"))
         prefill.wait_ready()
         decode.wait_ready()

@@ -13,7 +13,6 @@ import transformers
 from engine import Engine
 
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, PrefillEndpoint, Settings
-from kvpoll.spec.protocol import load
 from kvpoll.testing.fuzzing.api import Job, Node, OwnEngine
 
 PORT = 8998
@@ -82,7 +81,7 @@ class Server:
             "numbers": timeouts | {"admission_timeout_s": case.timeout_s - 1},
         }
         if side == "prefill":
-            BootstrapServer(load(), load().profile("reference"), port=PORT).start()
+            BootstrapServer(port=PORT).start()
             self.endpoint = PrefillEndpoint(Settings(pool.layout, pool=pool, bootstrap=BOOTSTRAP, **own))
             self.endpoint.wait_registered(timeout_s=30)
         else:

@@ -24,18 +24,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
 
+from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.metrics import EndpointMetrics, serve
+from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.api.rank_client import RankClient
 from kvpoll.runtime.api.settings import Settings, check, resolved
-from kvpoll.runtime.api.transfer import (
-    SUCCESS,
-    WAITING,
-    DecodeTransfer,
-    KVPoll,
-    PrefillTransfer,
-    Transfer,
-    TransferError,
-)
+from kvpoll.runtime.api.transfer import SUCCESS, WAITING, KVPoll, Transfer, TransferError
 from kvpoll.runtime.bootstrap.client import BootstrapClient, ask, checked_address
 from kvpoll.runtime.bootstrap.rows import Coordinate, RankInfo, Topology
 from kvpoll.runtime.control.plane import ControlPlane
@@ -650,6 +644,7 @@ class DecodeEndpoint(Endpoint):
             handle = transfer._for_engine()
             transfer.refuse(f"bad_address: {error}")
             return handle
+        transfer._bootstrap = bootstrap
         return self._open(transfer, begin, bootstrap)
 
     def decline(self, room: int, bootstrap: str, attempt: int | None = None) -> None:

@@ -12,19 +12,10 @@ import threading
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
+from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.metrics import EndpointMetrics
 from kvpoll.runtime.api.settings import Settings
-from kvpoll.runtime.api.transfer import (
-    BOOTSTRAPPING,
-    ENDED,
-    FAILED,
-    SUCCESS,
-    DecodeTransfer,
-    KVPoll,
-    Pending,
-    Transfer,
-    TransferError,
-)
+from kvpoll.runtime.api.transfer import BOOTSTRAPPING, ENDED, FAILED, SUCCESS, KVPoll, Pending, Transfer, TransferError
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
@@ -38,6 +29,7 @@ from kvpoll.statemachine.decode.receiver import Receiver
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import Entry
+from kvpoll.statemachine.ranks.host import engine_of
 
 ATTEMPT_MAX: Final = 2**31 - 1
 
@@ -70,6 +62,7 @@ class RankClient:
     pool: KVPool
     metrics: EndpointMetrics
     _thread: threading.Thread
+    _counts: dict[str, Any]
     _page_trace: PageTrace | None
 
     def __init__(self, node: str, epoch: int) -> None:
@@ -134,6 +127,19 @@ class RankClient:
             return
         self._has_warned_of_reuse = True
         self.log("room_reused", transfer.pending.pair, logging.WARNING, rid=transfer.rid, text=UNCHECKED_REUSE)
+
+    def last_problem(self, bootstrap: str) -> str | None:
+        """Return what keeps this rank from serving requests of the prefill engine at this address.
+
+        A prefill rank passes "" for its own engine.
+        """
+        lookups = self.host.lookups
+        problem = lookups.server_problems.get(bootstrap or engine_of(self.node))
+        if problem is None and lookups.is_bootstrap_down:
+            return f"the bootstrap server {self.settings.bootstrap} has stopped answering"
+        if problem is None and self._counts["waiting_writes"]:
+            return "all aux rows of this rank are in use: release finished transfers, or raise Layout.rows"
+        return problem
 
     def _catch_up(self, limit_s: float, then: Callable[[], None] = lambda: None) -> None:
         """Wait until the endpoint's thread has done what was posted, and has called ``then``.
@@ -328,6 +334,8 @@ class RankClient:
     def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
         """Make ready what the engine reads once it sees a poll. Returns the poll to show, and the failure text."""
         is_explained = poll is FAILED and cause is not None
+        if cause is not None and cause.endswith("_timeout") and (problem := self.last_problem(transfer._bootstrap)):
+            self.host.explain(Incarnation(*transfer.pending.pair, self.epoch), problem)
         return poll, self.host.why(transfer.pending.pair, str(cause)) if is_explained else None
 
     def pages_taken(self, entry: Entry, pages: Pages) -> None:

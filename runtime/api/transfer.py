@@ -18,11 +18,11 @@ import sys
 import threading
 import time
 import warnings
-from collections import Counter
 from collections.abc import Callable, Coroutine, Sequence
 from operator import index
-from typing import Any, Final, Protocol, Self
+from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
+from kvpoll.moved import forward
 from kvpoll.runtime.api import callbacks
 from kvpoll.runtime.api.handle import Handled
 from kvpoll.runtime.api.settings import Settings
@@ -36,13 +36,9 @@ from kvpoll.runtime.api.transfer_state import WAITING as WAITING
 from kvpoll.runtime.api.transfer_state import KVPoll as KVPoll
 from kvpoll.runtime.api.transfer_state import Pending as Pending
 from kvpoll.runtime.api.transfer_state import TransferError as TransferError
-from kvpoll.runtime.pools import aux_row
-from kvpoll.runtime.pools.page_list import NO_PAGES, are_below, are_distinct, page_list
+from kvpoll.runtime.pools.page_list import are_below
 from kvpoll.runtime.pools.pool import KVPool
 from kvpoll.runtime.system import clock
-from kvpoll.spec.source import BadInput
-from kvpoll.statemachine.decode.receiver import Receiver
-from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.rank import Rank
 
 _log = logging.getLogger("kvpoll.runtime")
@@ -68,6 +64,9 @@ class Owner(Protocol):
 
     def note_missing_digest(self, transfer: Transfer) -> None:
         """Record that a transfer has no digest of its prompt."""
+
+    def last_problem(self, bootstrap: str) -> str | None:
+        """Return what keeps this rank from serving requests of the prefill engine at this address."""
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Run a function in the endpoint's thread."""
@@ -120,6 +119,7 @@ class Transfer(Handled):
     _is_let_go = False  # the engine itself has called ``release``
     _is_end_told = False  # ``on_poll`` has got Success or Failed
     _was_dropped = False
+    _bootstrap = ""  # on decode, the address of prefill's bootstrap server
     _device: tuple[callbacks.DeviceWork, ...] = ()
 
     def __init__(
@@ -194,6 +194,23 @@ class Transfer(Handled):
         """The first failure cause, as "cause" or "cause: details". None unless the state is Failed."""
         return self._shown.cause
 
+    def describe(self) -> str:
+        """Return one line for a log or an error: the state, what the transfer waits for, and what last went wrong.
+
+        Use it when ``wait`` has timed out. It never blocks, and its wording may change.
+        """
+        shown = self._shown
+        state = f"{self.rid} is {shown.poll.name}"
+        if shown.poll in ENDED:
+            return f"{state} ({shown.cause})" if shown.cause else state
+        text = f"{state}, and waits for {self._awaited(shown.poll)}"
+        problem = self.endpoint.last_problem(self._bootstrap)
+        return f"{text} ({problem})" if problem else text
+
+    def _awaited(self, poll: KVPoll) -> str:
+        """Name what a transfer in this state needs in order to go on."""
+        raise NotImplementedError
+
     def pages_held(self) -> int:
         """Return how many pages the transfer was given and has not returned."""
         returned = self._shown.returned  # first: both only grow
@@ -236,7 +253,8 @@ class Transfer(Handled):
     def wait(self, *polls: KVPoll, timeout_s: float) -> KVPoll:
         """Block until the state is one of ``polls``, Failed or Success, for at most ``timeout_s`` seconds.
 
-        Returns the current state, also on a timeout. Raises TransferError in a callback, where it would deadlock.
+        Returns the current state, also on a timeout, so check the result; ``describe`` says what is missing.
+        Raises TransferError in a callback, where it would deadlock.
         """
         self.endpoint.refuse_own_thread("wait")
         wanted = {*polls, KVPoll.Failed, KVPoll.Success}
@@ -252,7 +270,10 @@ class Transfer(Handled):
         return self._wait_for(lambda: self.pages_free, timeout_s)
 
     def wait_pages_reusable(self, timeout_s: float) -> bool:
-        """As ``wait_pages_free``, for ``pages_reusable``. Call ``release`` first."""
+        """Block until ``pages_reusable``, for at most ``timeout_s`` seconds. Call ``release`` first.
+
+        Returns False on a timeout. Raises TransferError in a callback, where it would deadlock.
+        """
         self.endpoint.refuse_own_thread("wait_pages_reusable")
         end_s = clock.wall_s() + timeout_s
         self._wait_for(self._is_left_to_device, timeout_s)
@@ -286,7 +307,10 @@ class Transfer(Handled):
         await self._until(lambda: self.pages_free)
 
     async def until_pages_reusable(self) -> None:
-        """As ``pages_returned``, for ``pages_reusable``. Call ``release`` first."""
+        """Await ``pages_reusable``. Call ``release`` first.
+
+        A quarantine can last indefinitely, so use ``asyncio.timeout``.
+        """
         await self._until(self._is_left_to_device)
         while not self.pages_reusable:
             await asyncio.sleep(DEVICE_CHECK_S)
@@ -372,7 +396,7 @@ class Transfer(Handled):
         if self._is_released and not self._was_refused:
             raise TransferError(f"{what}: {self.rid} was released; admit another transfer")
         if self._shown.poll == BOOTSTRAPPING:
-            raise TransferError(f"{what}: {self.rid} is Bootstrapping; wait until poll() is WaitingForInput")
+            raise TransferError(f"{what}: {self.describe()}; wait until poll() is WaitingForInput")
         count = self.endpoint.settings.layout.page_count
         if not are_below(pages, count):
             outside = next(page for page in pages if not 0 <= page < count)
@@ -489,213 +513,13 @@ class Transfer(Handled):
         _log.exception("%s: a callback of %s failed", self.endpoint.node, self.rid)
 
 
-class PrefillTransfer(Transfer):
-    """The sending side of a transfer. See ``Transfer`` for the thread rules.
-
-    At WaitingForInput, ``send`` the last ``wanted`` pages of the prompt; decode may have the others in its prefix
-    cache. Then wait for Success or Failed, ``release``, and reuse the pages once ``pages_reusable``.
-    """
-
-    _rank: Sender
-    _sent_last = False
-
-    @property
-    def wanted(self) -> int | None:
-        """How many pages decode has asked for; 0 if it has the whole prompt cached, or needs none from this rank (MLA).
-
-        None before WaitingForInput, so an engine that sees a number may ``send``.
-        """
-        wanted = self._shown.wanted
-        return None if wanted is None else sum(wanted)
-
-    @property
-    def wanted_by_group(self) -> dict[str, int] | None:
-        """``wanted`` by cache group name; 0 for a group that decode lacks. Unnamed groups are summed under ""."""
-        wanted, found = self._shown.wanted, dict[str, int]()
-        if wanted is None:
-            return None
-        for group, count in zip(self.endpoint.settings.layout.outline, wanted, strict=True):
-            found[group.name] = found.get(group.name, 0) + count
-        return found
-
-    def send(
-        self,
-        pages: Sequence[int],
-        last: bool = False,
-        *,
-        first_token: int | None = None,
-        prompt_tokens: int = 0,
-        cached_tokens: int = 0,
-        payload: bytes = b"",
-        after: Any = None,
-        optional_payload: bytes = b"",
-        stamp: aux_row.Stamp | None = None,
-    ) -> bool:
-        """Send the next pages of the prompt. Returns False, and takes no pages, if the transfer has failed.
-
-        * pages: page numbers in this rank's pool (list or array), in prompt order, continuing earlier sends. Each
-          decode rank gets the layers and heads that it needs. Their contents must not change until ``pages_free``.
-          Several transfers may send the same pages.
-        * last: these are the final pages. Only then may ``pages`` be empty.
-        * after: for KV that is still being computed, an event with ``query()`` (``torch.Event``) or a function. The
-          pages are read once it returns True. It must not block or be a coroutine function. ``pages_reusable`` waits
-          for it too, so it must also become True if the request fails.
-
-        The other arguments are what decode reads with ``aux()``. They need ``last``. Pass them on every rank of the
-        last pipeline stage, since each decode rank gets them from only one.
-        * first_token: the id of the token that prefill sampled.
-        * prompt_tokens, cached_tokens: the prompt's length and its cached prefix, in tokens.
-        * payload: the engine's own data, at most ``layout.row_bytes - 64`` bytes, and by default 256. If decode's row
-          is too small for it, the transfer fails.
-        * optional_payload: appended to ``payload`` only if decode's row has room for both.
-        * stamp: the weights that have computed the KV, which decode reads with ``stamp()``. Give it if and only if the
-          layout has ``stamped``. It takes up to 192 bytes of the row.
-
-        Raises TransferError before WaitingForInput, after the last pages and after ``release``; for no pages or a page
-        outside the pool; and for aux data that does not fit its field or row, or a layout without rows.
-        """
-        given = page_list(pages)
-        row, work = None, None if after is None else callbacks.DeviceWork.of("send", after)
-        if last and (stamp is None) == bool(self.endpoint.settings.layout.stamped):
-            raise TransferError(f"send: give the last pages of {self.rid} a stamp if and only if the layout is stamped")
-        if first_token is not None or prompt_tokens or cached_tokens or payload or optional_payload or stamp:
-            if not last:
-                raise TransferError(f"send: what {self.rid} says beside its KV goes with the last pages; set last")
-            if not self.endpoint.settings.layout.rows:
-                raise TransferError(f"send: the layout has no aux rows for what {self.rid} says; give rows >= 1")
-            row = aux_row.AuxRow(
-                *self.pending.pair, first_token, prompt_tokens, cached_tokens, 0, payload=bytes(payload)
-            )
-            try:  # validate now, so that the caller gets the error
-                whole = row._replace(payload=row.payload + optional_payload) if optional_payload else row
-                aux_row.pack(whole, self.endpoint.settings.layout.row_bytes - len(stamp.packed() if stamp else b""))
-            except BadInput as error:
-                raise TransferError(f"send: {error}") from None
-        if not last and not given:
-            raise TransferError(f"send: no pages of {self.rid}; give some, or say that they were the last")
-        with self._giving:
-            if self._sent_last:
-                raise TransferError(f"send: {self.rid} has sent its last pages already; it can only be released")
-            filler = self.pending.filler if last else ()
-            if not self._take("send", given, filler, work):
-                return False
-            self._sent_last = last
-        if last and not payload and self._rank.config.pp == self._rank.config.sizes.pp - 1:
-            self.endpoint.note_missing_digest(self)
-        aux = aux_row.Offer(row, bytes(optional_payload), stamp) if row and (optional_payload or stamp) else row
-        self._order(self._rank.send, (*given, *filler) if filler else given, last, aux, work)
-        return True
-
-    def computed(self) -> None:
-        """Report that a request admitted with ``computing=True`` is computed. The wait for decode starts now."""
-        self._order(self._rank.computed)
-
-
-class DecodeTransfer(Transfer):
-    """The receiving side of a transfer. See ``Transfer`` for the thread rules.
-
-    At WaitingForInput, ``publish`` the destination pages. At Success, ``commit`` and decode from them. ``release`` when
-    the request has ended or failed, and reuse the pages once ``pages_reusable``.
-
-    absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep their old contents.
-    """
-
-    absent_layers: frozenset[int] = frozenset()
-    _rank: Receiver
-    _is_published = False
-    _is_committed = False
-    _expected = b""
-    _unpacked: tuple[bytes, aux_row.AuxRow | None] = (b"", None)
-
-    def publish(self, pages: Sequence[int], row: int | None = None, *, expect: bytes = b"", after: Any = None) -> bool:
-        """Send prefill the destination pages. Call it once, at WaitingForInput.
-
-        * pages: page numbers in this rank's pool, in prompt order, for everything that prefill is to send. The transfer
-          owns them until ``pages_free``. It fails with "page_in_use" if another transfer still holds one. If the whole
-          prompt is cached, give none: only the aux data is then transferred, which needs a prefill of 0.4.0 or later.
-        * row: ignored; the endpoint allocates the aux row.
-        * expect: a prefix that prefill's payload must have, such as a digest of the prompt. Otherwise the transfer
-          fails with "prefill has computed another prompt".
-        * after: an event or function, as in ``send``. Prefill gets the pages once it returns True. Give it if work that
-          is queued on the device may still access them, such as the last pass of their previous request.
-
-        Returns False, and takes no pages, if the transfer has failed. Raises TransferError before WaitingForInput, on a
-        second call and after ``release``; and for a duplicate page, or a page outside the pool.
-        """
-        given = page_list(pages)
-        work = None if after is None else callbacks.DeviceWork.of("publish", after)
-        if not are_distinct(given):
-            [(twice, _)] = Counter(given).most_common(1)
-            raise TransferError(f"publish: page {twice} is given twice; every page of a prompt is another one")
-        with self._giving:
-            if self._is_published:
-                raise TransferError(f"publish: {self.rid} was published already; prefill may be writing to its pages")
-            expected = bytes(expect)
-            if not self._take("publish", given, () if given else NO_PAGES, work):
-                return False
-            self._is_published, self._expected = True, expected
-        if not expected:
-            self.endpoint.note_missing_digest(self)
-        self._order(self._rank.publish, given or NO_PAGES, work)
-        return True
-
-    def commit(self) -> None:
-        """Declare that the engine decodes from the pages. Nothing can fail the transfer afterwards. Idempotent.
-
-        Call ``release`` when the request has ended. Raises TransferError unless the state is Success, and after
-        ``abort`` or ``release``.
-        """
-        with self._giving:
-            if self._is_committed:
-                return
-            if self._shown.poll != SUCCESS:
-                raise TransferError(f"commit: {self.rid} is {self.poll().name}; its pages are whole when it is Success")
-            if self.given_up_as is not None or self._is_released:
-                raise TransferError(f"commit: {self.rid} was given up before; its pages may belong to another transfer")
-            self._is_committed = True
-        self._order(self._rank.commit)
-
-    def abort(self, cause: str | BaseException = "aborted") -> None:
-        """As ``Transfer.abort``, but a no-op after ``commit``."""
-        if not self._is_committed:
-            super().abort(cause)
-
-    def aux(self) -> aux_row.AuxRow | None:
-        """Return the aux data that prefill sent with its last pages. Valid from Success until ``release``.
-
-        Returns None at other times, if the layout has no aux rows, or if the row belongs to another request (S5).
-        """
-        shown = self._shown
-        return self._read_row(shown.row) if shown.poll == SUCCESS and not shown.returned else None
-
-    def stamp(self) -> bytes | None:
-        """Return the data of prefill's stamp, for as long as ``aux`` is valid. None if prefill's layout has no
-        ``stamped``; b"" if the stamp cannot be read.
-        """
-        row = self.aux()
-        return b"" if row is None else aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
-
-    def _frees_unreleased(self) -> bool:
-        return self._given > 0 and (self._shown.poll is not SUCCESS or self.given_up_as is not None)
-
-    def has_expected_payload(self, index: int) -> bool:
-        """Whether the payload in aux row ``index``, which was just filled, starts as ``publish`` expected."""
-        row = self._read_row(index) if self._expected else None
-        return (b"" if row is None else row.payload).startswith(self._expected)
-
-    def _read_row(self, row: int) -> aux_row.AuxRow | None:
-        data, (known, found) = self.endpoint.pool.get_row(row) if row >= 0 else b"", self._unpacked
-        if data != known:  # the checksum of a long row releases the GIL
-            found = aux_row.unpack(data)
-            self._unpacked = data, found
-        if found is None or found.pair != self.pending.pair:
-            return None
-        return found if self.pair == self.pending.pair else found._replace(attempt=self.pair[1])
-
-
 def _whole(number: Any) -> int:
     """Convert any integer type to int. Anything else becomes -1, which is invalid as a room and as an attempt."""
     try:
         return index(number)
     except TypeError:
         return -1
+
+
+if not TYPE_CHECKING:  # A type checker would accept every misspelled name.
+    __getattr__ = forward(__name__)

@@ -85,6 +85,7 @@ class Lookups:
 
     plans: each prefill engine's topology. features: what each prefill instance has registered, by (name, epoch).
     misfits: why an engine cannot be used. last_answer: the route and status of the latest response.
+    server_problems: by engine, how the latest call to its bootstrap server has failed. Any thread may read it.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class Lookups:
         self.plans: dict[str, Plan] = {}
         self.features: dict[tuple[str, int], tuple[str, ...]] = {}
         self.misfits: dict[str, str] = {}
+        self.server_problems: dict[str, str] = {}
         self.last_answer: str | None = None
         self._rank, self._loop, self._layout = rank, loop, layout
         self._servers, self._info, self._fits = servers, info, fits
@@ -195,6 +197,11 @@ class Lookups:
         status: int | str = reply.status
         body = reply.body
         self.last_answer = f"{route} {status}" + (f": {body}" if isinstance(body, str) else "")
+        if status == 200:
+            self.server_problems.pop(engine, None)
+        else:
+            failure = _describe_failure(self._servers.get(engine, engine), route, reply)
+            put_newest(self.server_problems, engine, failure, ENTRIES_MAX)
         if status == 200 and isinstance(body, Topology):
             self.plans[engine] = plan_of(body, all(group.kind == "mla" for _, group in self._layout.groups))
             problem = self._fits(body)
@@ -209,6 +216,15 @@ class Lookups:
             problem = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
             put_newest(self.misfits, engine, problem, ENTRIES_MAX)
         answered(status, body)
+
+
+def _describe_failure(address: str, route: str, reply: HttpReply) -> str:
+    server = f"the bootstrap server {address}"
+    if reply.status == "refused":
+        return f"{server} refuses connections: start it with BootstrapServer() or `kvpoll serve`"
+    if reply.status == "timeout":
+        return f"{server} does not answer"
+    return f"{server} has answered {route} with {reply.status}: {reply.body}"
 
 
 def listing_of(listed: Endpoint) -> Listing:

@@ -140,6 +140,7 @@ SPLIT: Final = {
     "kvpoll.sim.faults": ("kvpoll.sim.inputs.faults", "kvpoll.sim.simulator.injector"),
     "kvpoll.sim.ordered": ("kvpoll.sim.simulator.ordered", "kvpoll.sim.inputs.order"),
     "kvpoll.sim.scenario_text": ("kvpoll.sim.inputs.scenario_text", "kvpoll.sim.outcomes.run_document"),
+    "kvpoll.runtime.api.transfer": ("kvpoll.runtime.api.prefill_transfer", "kvpoll.runtime.api.decode_transfer"),
     "kvpoll.runtime.embedded": (
         "kvpoll.statemachine.prefill.sender",
         "kvpoll.statemachine.decode.receiver",

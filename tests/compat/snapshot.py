@@ -67,7 +67,7 @@ PUBLIC = {
 
 INTERNAL = {
     "Endpoint": "contained do do_later dp_attention freed note_dropped note_missing_digest over pace polled "
-    "refuse_own_thread report_health side",
+    "last_problem refuse_own_thread report_health side",
     "Transfer": "__init__ give_back has_expected_payload move refuse",
     "Protocol": "__init__",
     "Profile": "__init__",

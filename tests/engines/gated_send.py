@@ -9,7 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from kvpoll.runtime.api.transfer import PrefillTransfer
+from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.pools.page_list import page_list
 
 send = PrefillTransfer.send

@@ -16,7 +16,8 @@ from typing import Any
 
 from asking import alone, answered
 
-from kvpoll.runtime.api.transfer import DecodeTransfer, PrefillTransfer
+from kvpoll.runtime.api.decode_transfer import DecodeTransfer
+from kvpoll.runtime.api.prefill_transfer import PrefillTransfer
 from kvpoll.runtime.pools.page_list import page_list
 from kvpoll.staging.servers.server import DELAY, Pair, prompt
 

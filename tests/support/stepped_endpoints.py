@@ -14,11 +14,11 @@ from contextlib import contextmanager
 from typing import Any
 
 from kvpoll.runtime import Endpoint
-from kvpoll.runtime.api import rank_client, transfer
+from kvpoll.runtime.api import decode_transfer, prefill_transfer, rank_client, transfer
 from kvpoll.runtime.control.messages import Envelope
 from support.endpoint_stage import LIMIT_S, Stage
 
-SWITCHED = {transfer.__file__, rank_client.__file__}
+SWITCHED = {module.__file__ for module in (transfer, prefill_transfer, decode_transfer, rank_client)}
 
 
 class SteppedStage(Stage):

@@ -64,11 +64,11 @@ def test_a_request_from_admission_to_release(stage: Stage) -> None:
 
 def test_calls_that_cannot_mean_anything_are_refused_and_change_nothing(stage: Stage) -> None:
     source = stage.prefill.admit(80)
-    with pytest.raises(TransferError, match="Bootstrapping; wait until"):
+    with pytest.raises(TransferError, match=r"Bootstrapping, and waits for .*; wait until"):
         source.send([1])
     target = stage.decode.admit(80, stage.address)
     assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
-    with pytest.raises(TransferError, match="is WaitingForInput; its pages are whole"):
+    with pytest.raises(TransferError, match=r"is WaitingForInput, and waits for .*; its pages are whole"):
         target.commit()
     for pages, says in (
         ([1, 1], "page 1 is given twice"),
