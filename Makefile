@@ -84,7 +84,7 @@ help::
 	@echo
 	@echo 'Write documents and results:'
 	@echo '  make site             build the manual as a website with search, into out/site; fails on a broken link'
-	@echo '  make docs             generate docs/protocol.md, docs/diagrams, docs/commands.md and the tables of races, defects and hooks'
+	@echo '  make docs             generate docs/protocol.md, docs/diagrams, docs/api, docs/commands.md and the tables of races, defects and hooks'
 	@echo '  make figures          draw every race before and after its fix, into reports/figures (needs chromium)'
 	@echo '  make matrix           check every invariant under every profile, into reports/matrix.md (an hour of CPU time)'
 	@echo '  make bench            benchmark kvpoll against other tools (ARGS="steps" selects parts)'
@@ -142,6 +142,7 @@ docs: $(FULL_STAMP)
 	@$(RUN) kvpoll.commands.reference docs/commands.md
 	@$(RUN) kvpoll.reports.pages.race_list docs/races.md
 	@$(RUN) kvpoll.reports.pages.defect_pages docs
+	@$(VENV_PYTHON) -P docs/site/api_pages.py
 	@$(VENV_PYTHON) tests/release/check_release.py --table
 
 matrix: $(FULL_STAMP)
@@ -170,8 +171,7 @@ SITE := .venv-site
 $(SITE)/.installed: Makefile
 	@echo 'Installing MkDocs into $(SITE) ...'
 	@test -x $(SITE)/bin/python || '$(PYTHON)' -m venv $(SITE)
-	@$(SITE)/bin/python -m pip install -qq --disable-pip-version-check mkdocs==1.6.1 mkdocs-material==9.8.3 \
-		mkdocstrings==1.0.8 mkdocstrings-python==2.0.11 ruff==0.17.8
+	@$(SITE)/bin/python -m pip install -qq --disable-pip-version-check mkdocs==1.6.1 mkdocs-material==9.8.3
 	@touch $@
 
 site: $(SITE)/.installed

@@ -20,22 +20,3 @@ markdown_extensions:
       slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } }
 plugins:
   - search
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [../../src]
-          options:
-            extensions: [docstrings.py]
-            allow_inspection: false
-            docstring_style: null
-            filters: ["!^_"]
-            group_by_category: false
-            heading_level: 2
-            inherited_members: false
-            line_length: 100
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_root_toc_entry: false
-            show_signature_annotations: true
-            show_source: false

@@ -94,7 +94,7 @@ def copy_programs(programs: Path) -> None:
 def write_scenarios() -> list[dict[str, Any]]:
     """Scenario files, defect files and counterexamples. Returns how each is run and which invariants must then break."""
     smallest, every_key = blocks(SOURCE / "docs" / "scenarios.md", "toml")[:2]
-    [own_defect] = blocks(SOURCE / "README.md", "toml")
+    own_defect = blocks(SOURCE / "docs" / "library.md", "toml")[-1]
     texts = {"smallest.toml": smallest, "every-key.toml": every_key, "brief.toml": BRIEF}
     texts["one-link.toml"] = BRIEF.partition("[[fault]]")[0] + ONE_LINK
     [texts["mechanism.toml"]] = blocks(SOURCE / "docs" / "mechanisms.md", "toml")

@@ -16,9 +16,8 @@ from support import processes
 
 from kvpoll.engines import options
 from kvpoll.reports.pages.invariant_names import named
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, Layout, Settings
+from kvpoll.runtime import DecodeEndpoint, Layout, Settings
 from kvpoll.sim.simulator.collector import collecting_rarely
-from kvpoll.spec.protocol import load
 from kvpoll.spec.vocabulary import REFUSALS
 from kvpoll.statemachine.decisions import MISMATCH
 
@@ -94,11 +93,11 @@ def test_every_code_of_an_invariant_comes_with_its_name() -> None:
 def test_the_python_examples_run(page: str, tmp_path: Path) -> None:
     examples = blocks(page, "python")
     assert examples
-    with BootstrapServer(load(), load().profile("reference"), port=0) as server:
-        for example in examples:
-            command = processes.python("-c", example.replace("127.0.0.1:8998", server.address))
-            ran = processes.run(command, cwd=tmp_path, status=None, forked=True)
-            assert ran.returncode == 0, ran.stderr
+    for example in examples:
+        calls = [f"{name}()" for name in re.findall(r"^def (test_\w+)", example, re.MULTILINE)]
+        (tmp_path / "example.py").write_text("\n".join([example, *calls]), encoding="utf-8")
+        ran = processes.run(processes.python("example.py"), cwd=tmp_path, status=None)
+        assert ran.returncode == 0, ran.stderr
 
 
 def test_every_engine_option_is_documented() -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import re
+import runpy
 from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
@@ -27,10 +27,11 @@ RUN_BY = {
     ("docs/fuzz.md", "py"): "tests/engines/test_vllm_fuzz_snippet.py",
     ("docs/hooks.md", "python"): "tests/quality/test_hooks.py",
     ("docs/library.md", "python"): "tests/cover/sim/test_library.py",
-    ("docs/library.md", "py"): "tests/conformance/test_sglang_snippets.py",
+    ("docs/conformance.md", "py"): "tests/conformance/test_sglang_snippets.py",
     ("docs/transports.md", "python"): HERE,
-    ("docs/view.md", "python"): "tests/conformance/test_sglang_snippets.py",
+    ("docs/traces.md", "python"): "tests/conformance/test_sglang_snippets.py",
 }
+API_PAGES = runpy.run_path(str(ROOT / "docs/site/api_pages.py"))
 EXAMPLE = (ROOT / "examples/transformers_serving/handover.py").read_text(encoding="utf-8")
 
 
@@ -43,8 +44,13 @@ def test_every_page_with_python_has_a_test_that_runs_it() -> None:
 
 @pytest.mark.parametrize("package", ["runtime", "sim", "testing"])
 def test_the_reference_lists_every_export(package: str) -> None:
-    [members] = re.findall(r"members: \[(.*?)\]", (ROOT / f"docs/api/{package}.md").read_text(encoding="utf-8"), re.S)
-    assert sorted(re.findall(r"\w+", members)) == sorted(import_module(f"kvpoll.{package}").__all__)
+    listed = API_PAGES["CONTENTS"][f"{package}.md"][f"kvpoll.{package}"]
+    assert sorted(listed.split()) == sorted(import_module(f"kvpoll.{package}").__all__)
+
+
+@pytest.mark.parametrize("page", API_PAGES["CONTENTS"])
+def test_the_reference_has_the_current_docstrings(page):
+    assert (ROOT / "docs/api" / page).read_text(encoding="utf-8") == API_PAGES["refreshed"](page), "run make docs"
 
 
 def test_the_snippet_of_the_reference_runs() -> None:

@@ -80,10 +80,10 @@ def test_a_defect_of_the_file_that_is_not_played_is_named(tell: Tell, verb: str)
     assert status == 0 and lines[1].startswith("profile reference (without my-bug, which the file defines), ")
 
 
-def test_the_bug_of_the_readme_is_seen_in_the_scenario_that_it_names(tell: Tell) -> None:
+def test_the_bug_of_the_tutorial_is_seen_in_the_scenario_that_it_names(tell: Tell) -> None:
     """Under the reference nothing broke: there no set-up fails so early."""
     house = Path(__file__).parents[3]
-    (block,) = re.findall(r"```toml\n(.*?)```", (house / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    _, block = re.findall(r"```toml\n(.*?)```", (house / "docs/library.md").read_text(encoding="utf-8"), re.DOTALL)
     profile, defect = block.split("\n", 1)
     scenario = (house / "sim" / "scenarios" / "sglang-24772.toml").read_text(encoding="utf-8")
     Path("my-bug.toml").write_text("\n".join([profile, scenario, defect]))
