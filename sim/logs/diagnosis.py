@@ -5,9 +5,10 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import Final, NamedTuple
 
+from kvpoll.sim.logs import figures
 from kvpoll.sim.logs.errors import (
     ANCHORS,
     PROCESSES_MAX,
@@ -18,6 +19,7 @@ from kvpoll.sim.logs.errors import (
     is_routine,
     is_source,
     is_tolerated,
+    library_warning,
     printable,
     stage_in,
 )
@@ -48,6 +50,11 @@ class Group:
     time_s: int = 0
     count: int = 0
     is_hint: bool = False
+    warnings: tuple[Sighting, ...] = field(init=False)
+
+    def __post_init__(self) -> None:
+        # The log keeps only its latest warnings, so they are taken while it is at this line.
+        self.warnings = self.log.warnings_before(self.line)
 
     @property
     def place(self) -> str:
@@ -80,7 +87,8 @@ class Diagnosis:
 
     def read(self, name: str, advance: Callable[[int], None] = lambda nbytes: None) -> None:
         """Add a log file, or standard input for "-". Raises BadInput."""
-        by_anchor: dict[Anchor, list[Pattern]] = {anchor: [] for anchor in (*zip(ANCHORS), *SERVED)}
+        general = (*zip(ANCHORS), *zip(figures.ANCHORS), *SERVED)
+        by_anchor: dict[Anchor, list[Pattern]] = {anchor: [] for anchor in general}
         for each in patterns():
             by_anchor.setdefault(each.parts, []).append(each)
 
@@ -145,6 +153,7 @@ class Diagnosis:
         if is_routine(line):
             log.reached(stage_in(line), number)
             return
+        log.figures.read(line)
         error = log.scanner.error_in(RAY_REPEATS.sub("", line))
         self._doubt(log.reached(stage_in(line), number))
         if error is not None and log.is_of_shutdown(error):
@@ -167,6 +176,8 @@ class Diagnosis:
             self._doubt(log.failed(number, error is not None and error.form in DEADLY, is_transfer))
         if error is not None:
             log.add(error, number, tuple(each.name for each in messages if each.is_error))
+        if warning := library_warning(line):
+            log.add_library_warning(warning, number)
         log.note_time()
 
     def _doubt(self, survived: list[Sighting]) -> None:
@@ -211,6 +222,22 @@ class Diagnosis:
                 is_dated = all(each.time_s for each in found)
                 return sorted(found, key=lambda each: (each.time_s * is_dated, not each.is_conclusive))
         return []
+
+    def preceding_warnings(self) -> list[Sighting]:
+        """Return the libraries' warnings before each log's first failure, unless shown elsewhere."""
+        firsts = self.first_errors()
+        failures: list[Sighting | Group] = [*firsts]
+        for group in self.groups.values():
+            if not group.is_hint and not group.message.is_normal:
+                failures.append(group)
+        by_log: dict[Log, tuple[Sighting, ...]] = {}
+        for failure in sorted(failures, key=lambda each: each.line):
+            if failure.warnings:
+                by_log.setdefault(failure.log, failure.warnings)
+        shown = {(each.log, each.line) for each in firsts}
+        shown |= {(each.log, each.line) for each in self.known()}
+        warnings = [each for own in by_log.values() for each in own]
+        return [each for each in warnings if (each.log, each.line) not in shown]
 
     def later_errors(self) -> list[Sighting]:
         """The next errors that have no group. They are kept because a harmless exception can precede the crash."""
@@ -278,7 +305,15 @@ class Diagnosis:
             is_vague = group.message.cause is not None and group.message.is_general and group is not family
             return self.is_consequence(group), group.is_hint, not group.message.cause, is_vague, group.time_s * is_dated
 
-        return sorted(groups, key=order)
+        return sorted(map(self._checked_against_figures, groups), key=order)
+
+    def _checked_against_figures(self, group: Group) -> Group:
+        """Withdraw a lack of memory as the cause, if all figures in the logs show enough room."""
+        name = group.message.name
+        had_room = [log.figures.had_room.get(name) for log in self._logs.values()]
+        if group.log.figures.had_room.get(name) and False not in had_room:
+            return replace(group, message=known_messages()["allocation-refused"])
+        return group
 
     def _family(self, firsts: list[Sighting]) -> Group | None:
         """What the wording of the first error suggests, if no known text gives its cause.

@@ -18,6 +18,7 @@ ANCHORS: Final = (
     "fired up", "startup complete", "traceback", "stopiteration", "queue.", ".timeout", "httpx.", "double free", "(): ",
     "sigbus", "illegal instruction", "keyboardinterrupt", "corrupted size", "cannot ", "could not ", "unable to ",
     "timed out", "mismatch", "conflict", "refused", "sigterm", "shut", "server_args=", "non-default args",
+    ".h:", ".hpp:", ".cu:", "ucx ", "nccl warn", "[warning] ", "libibverbs", "libfabric:",
 )  # fmt: skip
 """Each line that matters here contains one of these in lower case."""
 
@@ -61,6 +62,12 @@ _NO_FAILURE: Final = re.compile(
     rf"\b(?:INFO|DEBUG|TRACE|I{_GLOG})|^\s\s|\wWarning:|(?i:fall(?:ing|s)? ?back|ignor|skip|default|disabl|to import)"
 )
 """A lower level, quoted code, or a line that says how the program goes on."""
+
+_LIBRARY_WARNING: Final = re.compile(
+    r"\bW\d{3,8} [\d:.]{8,} +(?:\w+ )?\S+\.(?:cpp|cc|cu|h|hpp):\d+\]"  # Mooncake, NIXL and torch
+    r"|\b(?:UCX|NCCL) +WARN\b|\[warning\] |libibverbs: Warning|libfabric:\S{1,200}<warn>"
+)
+_USUAL_WARNING: Final = re.compile(r"Using default malloc|hostname of the client socket|NUMA binding|unused env")
 
 _SOURCE: Final = re.compile(r"(?:^|\s\s)(?:raise|except|class|return) |Traceback \(most")
 _FRAME: Final = re.compile(r'File "([^"]+)", line (\d+), in (\S+)')
@@ -206,6 +213,14 @@ def _warning(line: str) -> Error | None:
     return Error("warning", printable(line)) if is_failure else None
 
 
+def library_warning(line: str) -> Error | None:
+    """Return the warning of a native library in a line, unless healthy servers usually log it."""
+    found = _LIBRARY_WARNING.search(line)
+    if found is None or _USUAL_WARNING.search(line):
+        return None
+    return Error("warning", printable(line[found.start() :]))
+
+
 def stage_in(line: str) -> Literal["launched", "ready", "served", "stopping", ""]:
     """What a line says of the server's progress. stopping: it was asked to shut down."""
     if _LAUNCHED.search(line):
@@ -225,6 +240,8 @@ def stage_in(line: str) -> Literal["launched", "ready", "served", "stopping", ""
 
 def is_chatter(line: str) -> bool:
     """Whether a line reports no failure, whatever its numbers are, and no other line can be wrapped in it."""
+    if library_warning(line):
+        return False
     is_low = is_tolerated(line) and _warning(line.replace("0", "1")) is None
     return is_low and not re.search(r'\{\s*"|\r.|most recent call|::subprocess:', line) and not stage_in(line)
 

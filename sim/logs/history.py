@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from kvpoll.sim.logs.errors import Error, Form, Scanner
+from kvpoll.sim.logs.figures import Figures
 from kvpoll.sim.logs.messages import known_messages
 from kvpoll.spec.causes import Cause
 
@@ -32,6 +33,7 @@ class Sighting:
     last_line: of its last occurrence. until_s: the first time that the log shows from there on, or 0.
     has_consequence: a transfer or a process has failed soon after it. is_outlived: see ``Log.review``.
     precedes_restart: its process never worked again, so a later success is another's.
+    warnings: the warnings of native libraries that came shortly before it.
     """
 
     error: Error
@@ -44,6 +46,7 @@ class Sighting:
     has_consequence: bool = False
     is_outlived: bool = False
     precedes_restart: bool = False
+    warnings: tuple[Sighting, ...] = ()
 
     @property
     def place(self) -> str:
@@ -83,20 +86,43 @@ class Log:
     served_line: int = 0
     failed_line: int = 0
     stopping_s: int | None = None
+    figures: Figures = field(default_factory=Figures)
+    _warnings: dict[str, Sighting] = field(default_factory=dict)
     _undated: set[Sighting] = field(default_factory=set)
 
     def add(self, error: Error, line: int, names: tuple[str, ...]) -> None:
         """Keep an error, or note that it has recurred."""
-        key = " ".join(names) or re.sub(r"\w*\d\w*|\s", "", error.text)
+        key = " ".join(names) or _without_numbers(error.text)
         own = self.seen.setdefault(error.form, {})
         if key not in own and len(own) >= ERRORS_MAX and error.form not in (*DEADLY, "survived"):
             last_key, last = next(reversed(own.items()))
             if not last.names and last.last_line < self.served_line:  # the new one may be the end of the server
                 del own[last_key]
         if key in own or names or len(own) < ERRORS_MAX:
-            seen = own.setdefault(key, Sighting(error, self, line, self.scanner.time_s, names))
+            if key not in own:
+                own[key] = Sighting(error, self, line, self.scanner.time_s, names)
+                own[key].warnings = self.warnings_before(line)
+            seen = own[key]
             seen.last_line, seen.until_s = line, 0
             self._undated.add(seen)
+
+    def add_library_warning(self, warning: Error, line: int) -> None:
+        """Keep a native library's warning in case a failure follows. Only the latest few stay."""
+        key = _without_numbers(warning.text)
+        self._warnings.pop(key, None)
+        self._warnings[key] = Sighting(warning, self, line, self.scanner.time_s, names=())
+        if len(self._warnings) > ERRORS_MAX:
+            del self._warnings[next(iter(self._warnings))]
+
+    def warnings_before(self, line: int) -> tuple[Sighting, ...]:
+        """Return the libraries' warnings that are close to the current line, in lines or in time."""
+
+        def is_recent(warning: Sighting) -> bool:
+            if line - warning.line <= TRACEBACK_LINES:
+                return True
+            return warning.time_s > 0 and self.scanner.time_s - warning.time_s <= QUIET_S
+
+        return tuple(filter(is_recent, self._warnings.values()))
 
     def note_time(self) -> None:
         """Date the errors since the previous line with a time. Tracebacks and UCX's lines have none of their own."""
@@ -201,3 +227,7 @@ class Log:
         if "survived" in forms:
             found += [each for own in self.seen.values() for each in own.values() if each.is_outlived]
         return sorted(found, key=lambda each: each.line)
+
+
+def _without_numbers(text: str) -> str:
+    return re.sub(r"\w*\d\w*|\s", "", text)

@@ -23,6 +23,7 @@ INSERTED = {*map(os.strerror, errno.errorcode), "ConnectTimeoutError", "All conn
 """Parts that a program takes from the system or from its HTTP client."""
 
 READ_IN_SOURCE = {
+    "Force freed expired request": "vllm-ascend's mooncake_connector.py",
     "Transport retry count exceeded": "UCX's ib_mlx5_log.c; the compiler splits it",
     "cuMemImportFromShareableHandle failed": "Mooncake's nvlink_transport.cpp, which the x86 wheels leave out",
     "cuMemExportToShareableHandle failed": "the same",

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import argparse
 import shlex
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvpoll.commands.options import add_changes, add_profile
 from kvpoll.commands.screen import HOLDS, Screen, plural
@@ -15,6 +15,10 @@ from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, labelled, load
 from kvpoll.spec.source import BadInput, nearest
+
+if TYPE_CHECKING:
+    from kvpoll.sim.outcomes.catalogue import Race
+    from kvpoll.sim.outcomes.race_search import Ranking
 
 SECTIONS: Final = ("scenarios", "profiles", "defects", "decisions", "numbers", "invariants", "faults")
 
@@ -75,44 +79,87 @@ def _profile(protocol: Protocol, arguments: argparse.Namespace) -> Profile:
 
 
 def _races(words: list[str], profile: Profile, as_json: bool, screen: Screen) -> int:
-    """Print the races that match all words, or else the logs that they name.
+    """Print the races that fit a description, or diagnose the logs that the words name or quote.
 
     Any profile but the reference limits the races to those that it has.
     """
     from kvpoll.commands import list_logs
-    from kvpoll.sim.outcomes.catalogue import known_races, link, races_of
+    from kvpoll.sim.logs.diagnosis import Diagnosis
+    from kvpoll.sim.outcomes.catalogue import known_races, races_of
+    from kvpoll.sim.outcomes.race_search import ANSWERS_MIN, Ranking, literal_matches, search
 
-    is_all = profile.name == REFERENCE
-    races = known_races(load()) if is_all else races_of(profile, load())
-    found = [race for race in races if race.matches(words) or " ".join(words) in race.logs]
-    if words and (any(map(list_logs.exists, words)) or not found):
+    races = known_races(load()) if profile.name == REFERENCE else races_of(profile, load())
+    literal = literal_matches(races, words)
+    logs = Diagnosis()
+    if any(map(list_logs.exists, words)) or not literal:
         logs = list_logs.diagnosis_of(words, screen)
-        if not logs.is_empty:
-            screen.json(list_logs.as_json(logs, races)) if as_json else list_logs.show(logs, races, screen)
-            return HOLDS
+    ranking = Ranking(matches=[], nearest=[])
+    if (literal and logs.is_empty) or list_logs.is_description(" ".join(words), logs):
+        ranking = search(races, words)
+
+    if logs.is_empty:
+        answer = {"races": [race.as_json() for race in ranking.matches]}
+        nearest_races = ranking.nearest
+    else:
+        # The description quotes an error. Only the log reader may call a race a candidate for it.
+        answer = list_logs.as_json(logs, races)
+        nearest_races = [] if answer["races"] else (ranking.matches + ranking.nearest)[:ANSWERS_MIN]
+
     if as_json:
-        screen.json({"races": [race.as_json() for race in found]})
-        return HOLDS
-    for race in found:
-        screen.wrap(f"{race.name}: {race.symptom} ({', '.join(race.invariants)})", 0, 4, "bold")
-        if words:
-            screen.wrap(race.cause + (f" An analogue: {race.analogue}." if race.analogue else ""), 4, 4)
-            fixed = f" (fixed in {race.fixed_in})" if race.fixed_in else ""
-            screen.say(f"    {link(race.upstream)}{fixed}\n    {race.command}\n")
-    if not is_all:
+        screen.json(answer | {"nearest": [race.as_json() for race in nearest_races]})
+    elif logs.is_empty:
+        if words and not literal:
+            screen.say("Found no log file and no known transfer error in these words.")
+        _show_ranking(ranking, words, screen)
+        _show_total(len(ranking.matches), len(races), words, profile, screen)
+    else:
+        list_logs.show(logs, races, screen)
+        _show_nearest(nearest_races, screen)
+    return HOLDS
+
+
+def _show_ranking(ranking: Ranking, words: list[str], screen: Screen) -> None:
+    from kvpoll.sim.outcomes.race_search import ANSWERS_MIN
+
+    if words and not ranking.matches:
+        screen.wrap("No race matches all these words.")
+    described = ANSWERS_MIN if words else 0
+    for place, race in enumerate(ranking.matches):
+        _show_race(race, screen, with_cause=place < described)
+    _show_nearest(ranking.nearest, screen)
+
+
+def _show_nearest(races: list[Race], screen: Screen) -> None:
+    if races:
+        screen.say("Nearest races, which share some of the words and may be unrelated:\n")
+    for race in races:
+        _show_race(race, screen, with_cause=True)
+
+
+def _show_race(race: Race, screen: Screen, *, with_cause: bool) -> None:
+    from kvpoll.sim.outcomes.catalogue import link
+
+    screen.wrap(f"{race.name}: {race.symptom} ({', '.join(race.invariants)})", 0, 4, "bold")
+    if with_cause:
+        analogue = f" An analogue: {race.analogue}." if race.analogue else ""
+        screen.wrap(race.cause + analogue, 4, 4)
+        fixed = f" (fixed in {race.fixed_in})" if race.fixed_in else ""
+        screen.say(f"    {link(race.upstream)}{fixed}\n    {race.command}\n")
+
+
+def _show_total(found: int, known: int, words: list[str], profile: Profile, screen: Screen) -> None:
+    if profile.name != REFERENCE:
         matching = f" matching {shlex.join(words)}" if words else ""
-        screen.say(f"\nThe defects of {profile.name} cause {plural(len(found), 'known race')}{matching}.")
+        screen.say(f"\nThe defects of {profile.name} cause {plural(found, 'known race')}{matching}.")
         screen.wrap(
             "The other races need defects that the profile does not list; the release may still have some.", 0, 0
         )
         screen.say(shlex.join(["kvpoll", "list", "defects", "--profile", profile.name]))
     elif words:
-        if not found:
-            screen.say("This is no file, and no known transfer error of SGLang or vLLM.")
-        screen.say(f"{len(found)} of {len(races)} races match {shlex.join(words)}")
+        screen.say(f"{found} of {known} races match {shlex.join(words)}")
+        screen.say("To read about one: kvpoll list races NAME. To list all: kvpoll list races")
     else:
-        screen.say(f"\n{len(races)} races; add a word to search them and see causes: kvpoll list races abort")
-    return HOLDS
+        screen.say(f"\n{known} races; to search, describe a symptom: kvpoll list races hang after restart")
 
 
 def _cell(value: Any) -> str:

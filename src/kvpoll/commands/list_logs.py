@@ -19,7 +19,13 @@ from kvpoll.spec.source import BadInput
 SHOWN: Final = 5
 """How many candidates are described. The others are only named."""
 
-FILE_NAME: Final = re.compile(r"-|\.{0,2}/\S+|\S+\.(log|txt|out|err|jsonl?|gz)(\.\d+)?")
+LOG_NAME: Final = re.compile(r"\S+\.(log|txt|out|err|jsonl?|gz)(\.\d+)?")
+FILE_NAME: Final = re.compile(rf"-|\.{{0,2}}/\S+|{LOG_NAME.pattern}")
+
+LOG_LINE: Final = re.compile(
+    r"\d\d:\d\d:\d\d|\b(INFO|DEBUG|WARN|WARNING|ERROR)\b|(Error|Exception)[:(]|\d\.\d+s\b|\brid="
+)
+"""What a program writes, and a person who describes a symptom does not."""
 
 
 def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
@@ -27,9 +33,12 @@ def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
     found, names = Diagnosis(), [word for word in words if _is_file(word)]
     if others := [word for word in words if word not in names]:
         found.paste(" ".join(words))
-        if not found.is_empty:  # in a message, "-", "/" and "." are punctuation
-            names = [word for word in names if exists(word) and word.strip("-/.")]
-        elif _is_file(words[0]) or any(map(exists, names)):
+        # Among other words, "-", "/" and "." are punctuation, and "/health" is a route.
+        existing = [word for word in names if exists(word) and word.strip("-/.")]
+        if not found.is_empty:
+            names = existing
+        elif existing or LOG_NAME.fullmatch(words[0]):
+            names = [word for word in names if word.strip("/")]
             screen.warn(
                 f"left out, since no such file exists: {', '.join(others)}; to search, quote the words together"
             )
@@ -38,6 +47,17 @@ def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
     for name in names:
         (_read_folder if exists(name) and Path(name).is_dir() else _read)(found, name, screen)
     return found
+
+
+def is_description(text: str, found: Diagnosis) -> bool:
+    """Whether a text is in a person's own words. A log that shares words with a race proves nothing."""
+    if found.files or LOG_LINE.search(text):
+        return False
+    if any(group.message.cause for group in found.groups.values()):
+        return False
+    messages = [group.example for group in found.groups.values()]
+    messages += [seen.error.text for seen in found.first_errors() if seen.error.form in REAL]
+    return not text.strip().startswith(tuple(messages))
 
 
 def exists(word: str) -> bool:
@@ -81,6 +101,7 @@ def as_json(found: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
     return {
         "files": [{"name": each.name, "lines": each.lines, "truncated": each.is_truncated} for each in found.files],
         "first_errors": [*map(_error_as_json, found.first_errors())],
+        "preceding_warnings": [*map(_error_as_json, found.preceding_warnings())],
         "later_errors": [*map(_error_as_json, found.later_errors())],
         "following_errors": [*map(_error_as_json, found.following_errors())],
         "survived_errors": [*map(_error_as_json, found.survived_errors())],
@@ -99,7 +120,8 @@ def as_json(found: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
 
 
 def _error_as_json(seen: Sighting) -> dict[str, Any]:
-    return seen.error._asdict() | {"place": seen.place or None, "known_as": list(seen.names)}
+    names = [name for name in seen.names if not seen.log.figures.had_room.get(name)]
+    return seen.error._asdict() | {"place": seen.place or None, "known_as": names}
 
 
 def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
@@ -110,6 +132,7 @@ def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
     _show_errors(
         ("First warning" if is_warning else "First error") + " of each log" * (len(firsts) > 1), firsts, screen
     )
+    _show_errors("Library warnings before the failure", found.preceding_warnings(), screen)
     consequences = [each for each in groups if found.is_consequence(each)]
     for group in groups[: len(groups) - len(consequences)]:
         _show_group(group, screen)

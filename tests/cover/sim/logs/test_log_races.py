@@ -429,3 +429,41 @@ def test_logged_prompts_are_not_searched_one_by_one(start):
     assert not search.hits(b"\n".join(lines), lines) and not searched
     joined = [lines[0] + b"\rKeyError: 3", json.dumps({"log": f"{start}'\nKeyError: 3"}).encode()]
     assert list(search.hits(b"\n".join(joined), joined)) == [0, 1]
+
+
+NO_TOKENS = "RuntimeError: Prefill out of memory. Try to lower your batch size.\nTry to allocate 512 tokens.\n"
+NO_BYTES = "torch.OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB. "
+
+
+@pytest.mark.parametrize(
+    ("text", "name"),
+    [
+        (NO_TOKENS, "cache-too-small"),
+        (NO_TOKENS + "Available tokens: 511", "cache-too-small"),
+        (NO_TOKENS + "Available full tokens: 70000", "allocation-refused"),
+        (NO_TOKENS + "Available full tokens: 70000\nAvailable swa: 8", "cache-too-small"),
+        (NO_BYTES + "GPU 0 has 80.00 GiB of which 30.50 MiB is free.", "out-of-memory"),
+        (NO_BYTES + "GPU 0 has 80.00 GiB of which 30.50 GiB is free.", "allocation-refused"),
+        (WORKER + "Force freed expired request: a.", "lease-expired"),
+    ],
+)
+def test_the_cause_agrees_with_what_the_log_states(listed, text, name):
+    Path("a").write_text(text)
+    assert leads(listed("a", "--json")) == leads(listed(text, "--json")) == [name]
+
+
+@pytest.mark.parametrize("failure", [TIMEOUT, at("10:05", *DEATH)], ids=["timeout", "crash"])
+@pytest.mark.parametrize(
+    "warning",
+    [
+        "W0102 08:00:00.000001 7 lane.h:1] the ring is odd\n",
+        "[1.5] [host:7 :0] ucp_ep.c:1 UCX  WARN  the ring is odd\n",
+        "host:7:7 [0] net.cc:1 NCCL WARN the ring is odd\n",
+    ],
+)
+def test_a_librarys_warning_is_shown_only_if_a_failure_soon_follows(listed, warning, failure):
+    Path("a").write_text(warning * 3 + failure)
+    assert listed("a").count("the ring is odd") == 1
+    for text in (warning, failure + warning, warning + serving("08:00") + failure):
+        Path("a").write_text(text)
+        assert "the ring is odd" not in listed("a")
