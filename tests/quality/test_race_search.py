@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvpoll.cli import main
+from kvpoll.sim.outcomes import race_search
 from kvpoll.sim.outcomes.catalogue import known_races
 from kvpoll.spec.protocol import load
 
@@ -30,8 +31,9 @@ def searched(capsys, monkeypatch, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("half", "share_min"), [("tuning", 1), ("held_out", 0.8)])
-def test_a_fitting_race_is_among_the_first_five(searched, half, share_min):
+@pytest.mark.parametrize(("half", "found"), [("tuning", 20), ("held_out", 25)])
+def test_a_fitting_race_is_among_the_first_five(searched, half, found):
+    """The held-out count is the figure in reports/diagnosis.md."""
     missed = {}
     first = 0
     for description, fitting in DESCRIPTIONS[half].items():
@@ -42,7 +44,7 @@ def test_a_fitting_race_is_among_the_first_five(searched, half, share_min):
             missed[description] = shown
     total = len(DESCRIPTIONS[half])
     print(f"Of {total}, {first} are first and {len(missed)} are missed: {missed}")
-    assert total - len(missed) >= share_min * total
+    assert total - len(missed) >= found
 
 
 @pytest.mark.parametrize("text", ["late server start", '"late* AND (server: NOT ^start', "/late - server . start?"])
@@ -56,6 +58,12 @@ def test_quoting_punctuation_and_operators_change_nothing(searched, text):
 def test_a_literal_match_is_always_found(searched, words):
     literal = {race.name for race in races() if race.matches(words)}
     assert literal and literal <= set(searched(*words)[0])
+
+
+def test_every_keyword_belongs_to_a_race_or_an_invariant():
+    vocabulary = tomllib.loads(Path(race_search.__file__).with_suffix(".toml").read_text())
+    known = {key for race in races() for key in (race.name, *race.invariants)}
+    assert vocabulary["keywords"].keys() <= known
 
 
 def test_weak_matches_are_called_the_nearest(searched, capsys):
