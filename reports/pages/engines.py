@@ -42,6 +42,25 @@ MEANS: Final = {
     "none": "fault cannot be injected",
 }  # fmt: skip
 
+DIFFERENCES: Final = """\
+## Two differences
+
+kvpoll and the built-in connector do equally well in most of the incidents that both can run, and in
+most of [an ordinary day](day.md). These two differences are from one run each, with SGLang 0.5.23:
+
+| Injected fault | SGLang's built-in backend, over Mooncake | kvpoll | Earlier reports |
+|---|---|---|---|
+| Only prefill aborts a request, and no router cancels it on decode \
+| Decode is not notified. Our client gave up after 120 s, before SGLang's timeout of 300 s. \
+| An error within a second \
+| Related: [sglang#9726](https://github.com/sgl-project/sglang/issues/9726), \
+[sglang#30551](https://github.com/sgl-project/sglang/pull/30551) |
+| Two requests get the same `bootstrap_room`, which SGLang's own router prevents \
+| The decode scheduler exits | One is served, and one refused \
+| [sglang#40125](https://github.com/sgl-project/sglang/issues/40125) |
+"""
+"""This summary is not computed, so compare it with the cells after each new measurement."""
+
 
 class Said(NamedTuple):
     """The text of a table cell. look: a key of LOOKS."""
@@ -109,8 +128,10 @@ def page(cells: Mapping[tuple[str, str, str], Any], machine: Mapping[str, Any]) 
         'replaces the router. "Mooncake" means SGLang\'s scheduler and its backend for that library, not the library'
         " itself. Its `no answer` means that the client gave up before SGLang's own timeout of 300 s, and its "
         "failure in `prefill-paused` follows from a configurable heartbeat limit. NixlConnector holds blocks in "
-        "`decode-killed` by design, until their lease ends. The exit in `room-again` was reported earlier as "
-        "[sglang#40125](https://github.com/sgl-project/sglang/issues/40125); SGLang's router prevents it.",
+        "`decode-killed` by design, until their lease ends.",
+        "",
+        DIFFERENCES,
+        "## All incidents",
         "",
         "A cell shows the responses, the longest wait, and the tokens of KV cache that both servers still held for "
         f"finished requests after {', '.join(map(str, LOOKS_S))} s. `right` is a correct response, `refused` an error, "

@@ -88,7 +88,7 @@ RACES = {
         "A request is orphaned when stage 0 drops it before a later stage has seen it fail.\n"
         "An abort on prefill reaches the stages in step and orphans nothing, but each stage has its own bootstrap timeout.\n"
         "This case reaches that timeout through a forced DP lookup that hangs in both releases (L1, L2, L4).\n"
-        "It shows the orphan (R1) with the fuzzer's timeouts, as Replays and Real clock count, but not with the profile's.\n"
+        "It shows the orphan (R1) only with the fuzzer's timeouts, which the columns Replays and Real clock use.\n"
         "S7 cannot be observed, because the fuzzer compares only the collectives of real schedulers, not what they drop.",
     ),
 }  # fmt: skip
