@@ -9,7 +9,7 @@ from typing import Final
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 
 SYMPTOMS: Final = {
-    "S1": "a KV page was reused while a write to it could still be in flight",
+    "S1": "a KV page was reused while a write or read of it could still be in flight",
     "S2": "a stale message, timer or completion affected another request",
     "S3": "a request moved backwards or out of a final state",
     "S4": "a late event re-created a request that was already cleared",
@@ -32,7 +32,7 @@ SYMPTOMS: Final = {
     "L9": "a request stalled although both sides were up and connected",
     "L10": "a request failed or stalled because of a fault elsewhere",
     "L11": "a retry failed because of an earlier attempt in its room",
-    "R1": "requests or pages leaked on an idle node",
+    "R1": "requests or pages were held too long, or leaked on an idle node",
     "R2": "state piled up for rooms that no request owns",
     "R3": "control requests were retried too often",
     "O1": "a queue gauge was wrong, or not zero on an idle node",
