@@ -101,7 +101,8 @@ def test_the_python_examples_run(page: str, tmp_path: Path) -> None:
 
 
 def test_every_engine_option_is_documented() -> None:
-    assert first_column(read("docs/engine-options.md")) == {*options.OPTIONS, "bootstrap", "group_by_heads"}
+    table = read("docs/engine-options.md").partition("\n## ")[0]
+    assert first_column(table) == {*options.OPTIONS, "bootstrap", "group_by_heads"}
 
 
 def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() -> None:

@@ -57,5 +57,6 @@ def test_a_request_without_an_aux_row_says_so():
         for target in targets:
             target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
             target.publish([target.room])
-        until(lambda: "all aux rows of this rank are in use" in targets[-1].describe())
+        until(stage.decode.waiting_for_rows)
+        assert "all aux rows of this rank are in use" in targets[-1].describe()
         over(*targets)
