@@ -1,9 +1,9 @@
 """The protocol on real processes, sockets and memory.
 
-``api`` is what an engine calls, ``hosting`` runs a rank, and ``observability`` is what an operator sees.
-``bootstrap`` is the rendezvous server and its client, ``control`` carries the messages between ranks, ``transports``
-move the bytes, ``pools`` hold them. Protocol decisions are made in ``statemachine``, which the simulator and the
-explorer run too.
+``api`` is what an engine calls, ``hosting`` runs a rank, and ``observability`` is what an operator
+sees. ``bootstrap`` is the rendezvous server and its client, ``control`` carries the messages
+between ranks, ``transports`` move the bytes, ``pools`` hold them. Protocol decisions are made in
+``statemachine``, which the simulator and the explorer run too.
 
 A serving engine uses the names below, which are imported on first use:
 

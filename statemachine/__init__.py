@@ -1,7 +1,8 @@
 """The protocol logic. Start with ``machine.py``, which explains the whole protocol.
 
-The modules here are pure functions over the tables of ``spec/``. The packages ``prefill``, ``decode`` and ``ranks``
-keep the state of one rank around them. They have no clock, randomness or I/O either, and ask their host for those.
+The modules here are pure functions over the tables of ``spec/``. The packages ``prefill``,
+``decode`` and ``ranks`` keep the state of one rank around them. They have no clock, randomness or
+I/O either, and ask their host for those.
 """
 
 from kvpoll.statemachine.machine import ABSENT, IllegalFact, Local, Machine, Room, RoomMachine

@@ -1,11 +1,14 @@
-"""How the ranks of a group reach the same decisions. The functions are pure; the caller exchanges the messages.
+"""How the ranks of a group reach the same decisions. The functions are pure; the caller exchanges
+the messages.
 
-Polls merge by minimum: Failed (0) dominates, and Success (4) needs every rank. Ranks exchange one message of fixed
-shape per iteration, keyed by request, so neither queue order nor an empty queue matters. A profile may instead exchange
-one vector per queue and match it by position (decision ``agreement``).
+Polls merge by minimum: Failed (0) dominates, and Success (4) needs every rank. Ranks exchange one
+message of fixed shape per iteration, keyed by request, so neither queue order nor an empty queue
+matters. A profile may instead exchange one vector per queue and match it by position (decision
+``agreement``).
 
-Pipeline stages share the verdicts of stage 0 (``verdicts.py``). The other answers to the decision ``pp_decision`` are
-defects, and are modelled here; the ``consensus_*`` are variants of the ring of sglang#27028.
+Pipeline stages share the verdicts of stage 0 (``verdicts.py``). The other answers to the decision
+``pp_decision`` are defects, and are modelled here; the ``consensus_*`` are variants of the ring of
+sglang#27028.
 """
 
 from __future__ import annotations
@@ -23,11 +26,14 @@ from kvpoll.statemachine.decisions import (
     waits_for_every_rank,
 )
 
-FAILED, BOOTSTRAPPING, WAITING, TRANSFERRING, SUCCESS = (POLL_NUMBERS[name] for name in POLL_NUMBERS)
+FAILED, BOOTSTRAPPING, WAITING, TRANSFERRING, SUCCESS = (
+    POLL_NUMBERS[name] for name in POLL_NUMBERS
+)
 
 
 class Decision(NamedTuple):
-    """What a group does about the request ``rid``. outcome: "admit", "conclude" (its transfer has succeeded) or "drop".
+    """What a group does about the request ``rid``. outcome: "admit", "conclude" (its transfer has
+    succeeded) or "drop".
 
     cause: why it is dropped.
     """
@@ -44,12 +50,15 @@ class Report(NamedTuple):
     cause: str | None = None
 
 
-REPORTS: Final = {poll: Report(POLL_NUMBERS.get(poll, FAILED)) for poll in (*POLL_NUMBERS, *UNPOLLED)}
+REPORTS: Final = {
+    poll: Report(POLL_NUMBERS.get(poll, FAILED)) for poll in (*POLL_NUMBERS, *UNPOLLED)
+}
 """The report for each room state. The states without a poll number count as Failed."""
 
 
 def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str, Report]:
-    """Merge the ranks' reports, each keyed by request id, to the minimum poll of each request of the first rank.
+    """Merge the ranks' reports, each keyed by request id, to the minimum poll of each request of
+    the first rank.
 
     A rank that does not know a request counts as Bootstrapping.
     """
@@ -69,7 +78,8 @@ UNKNOWN: Final = Report(BOOTSTRAPPING)
 def free_in_group(profile: Profile, free: Iterable[bool]) -> bool:
     """May a group reuse the pages of a request, given ``pages_free`` of each of its ranks?
 
-    The ranks of a group share one page allocator, so a page that one rank still holds is not free on any of them.
+    The ranks of a group share one page allocator, so a page that one rank still holds is not free
+    on any of them.
     """
     return all(free) if waits_for_every_rank(profile) else any(free)
 
@@ -77,21 +87,24 @@ def free_in_group(profile: Profile, free: Iterable[bool]) -> bool:
 def needs_quarantine(was_given_pages: bool, was_dropped: bool) -> bool:
     """Must a scheduler keep the pages of a request until they are ``free_in_group``?
 
-    The answer has to be the same on all ranks, so it depends on the scheduler's own calls and never on a transfer.
+    The answer has to be the same on all ranks, so it depends on the scheduler's own calls and never
+    on a transfer.
     """
     return was_given_pages and was_dropped
 
 
 def merge_by_position(vectors: Sequence[Sequence[int]]) -> list[int]:
-    """SGLang's all-reduce MIN: element k of every rank, whichever request each rank has at position k."""
+    """SGLang's all-reduce MIN: element k of every rank, whichever request each rank has at position
+    k.
+    """
     return [min(column) for column in zip(*vectors, strict=False)]
 
 
 class Ballot:
     """One iteration's agreement by position, queue after queue, as in SGLang.
 
-    mine: this rank's reports. queues: the names of the queues still to be agreed on. queue: the requests of the current
-    one. merged: the results so far.
+    mine: this rank's reports. queues: the names of the queues still to be agreed on. queue: the
+    requests of the current one. merged: the results so far.
     """
 
     def __init__(self, mine: dict[str, Report], queues: Sequence[str]) -> None:
@@ -111,7 +124,9 @@ class Ballot:
 
 
 def decide_bootstrap(rid: str, report: Report) -> Decision | None:
-    """Decide on a request in a bootstrap or preallocation queue from its merged report. None: it keeps waiting."""
+    """Decide on a request in a bootstrap or preallocation queue from its merged report. None: it
+    keeps waiting.
+    """
     if report.poll == FAILED:
         return Decision(rid, "drop", report.cause)
     if report.poll >= WAITING:
@@ -120,7 +135,9 @@ def decide_bootstrap(rid: str, report: Report) -> Decision | None:
 
 
 def decide_transfer(rid: str, report: Report) -> Decision | None:
-    """Decide on a request whose transfer may be running from its merged report. None: it keeps waiting."""
+    """Decide on a request whose transfer may be running from its merged report. None: it keeps
+    waiting.
+    """
     if report.poll == FAILED:
         return Decision(rid, "drop", report.cause)
     if report.poll == SUCCESS:
@@ -129,14 +146,20 @@ def decide_transfer(rid: str, report: Report) -> Decision | None:
 
 
 def given_up(cause: str, report: Report | None) -> Report:
-    """The report of a request that this side has aborted for ``cause``. An earlier failure keeps its own cause."""
+    """The report of a request that this side has aborted for ``cause``. An earlier failure keeps
+    its own cause.
+    """
     return report if report is not None and report.poll == FAILED else Report(FAILED, cause)
 
 
-def decide_decode(rid: str, state: str, cause: str | None, report: Report | None) -> Decision | None:
-    """What a decode rank does about a request in one of its queues, given the merged report (None: none came).
+def decide_decode(
+    rid: str, state: str, cause: str | None, report: Report | None
+) -> Decision | None:
+    """What a decode rank does about a request in one of its queues, given the merged report (None:
+    none came).
 
-    One that waits for memory is dropped here if it failed; admitting it is a question of memory (``fits``).
+    One that waits for memory is dropped here if it failed; admitting it is a question of memory
+    (``fits``).
     """
     merged = given_up(cause, report) if cause else report
     if merged is None or merged.poll == BOOTSTRAPPING:
@@ -149,8 +172,10 @@ def decide_decode(rid: str, state: str, cause: str | None, report: Report | None
 class Ring(NamedTuple):
     """What travels down the pipeline with one step.
 
-    decisions: stage 0's decisions, in order. queue: stage 0's bootstrap queue when it decided (for by_position).
-    candidates: requests that every stage so far found ready. agreed: the closed result of the round before.
+    decisions: stage 0's decisions, in order. queue: stage 0's bootstrap queue when it decided (for
+        by_position).
+    candidates: requests that every stage so far found ready. agreed: the closed result of the round
+        before.
     dropped: what the previous stage has dropped from its bootstrap queue.
     """
 
@@ -164,19 +189,25 @@ class Ring(NamedTuple):
 def stage_decisions(
     profile: Profile, ring: Ring, queue: Sequence[str], failed: Mapping[str, str | None]
 ) -> list[Decision]:
-    """Without verdicts: what a later stage applies to its bootstrap queue, given stage 0's step and its failures."""
+    """Without verdicts: what a later stage applies to its bootstrap queue, given stage 0's step and
+    its failures.
+    """
     if stage0_decides_by_position(profile):
         return _zip_positions(ring, queue)
     named = ring.dropped if stages_follow_seen_failures(profile) else ()
     named = tuple(queue) if stages_drop_local_failures(profile) else named
-    dropped = [Decision(rid, "drop", failed[rid]) for rid in queue if rid in failed and rid in named]
+    dropped = [
+        Decision(rid, "drop", failed[rid]) for rid in queue if rid in failed and rid in named
+    ]
     gone = {decision.rid for decision in dropped}
     here = set(queue) - gone
     return dropped + [Decision(rid, "admit") for rid in ring.agreed if rid in here]
 
 
 def _zip_positions(ring: Ring, queue: Sequence[str]) -> list[Decision]:
-    """Apply stage 0's decisions to whichever requests have the same positions in this stage's queue."""
+    """Apply stage 0's decisions to whichever requests have the same positions in this stage's
+    queue.
+    """
     outcomes = {decision.rid: decision for decision in ring.decisions}
     applied: list[Decision] = []
     for theirs, ours in zip(ring.queue, queue, strict=False):
@@ -189,14 +220,17 @@ def _zip_positions(ring: Ring, queue: Sequence[str]) -> list[Decision]:
 
 def uses_ring(profile: Profile, stages: int) -> bool:
     """Do pipeline stages agree by a ring, as before PP0 decided for all (sglang#27028)?"""
-    return stages > 1 and not stage0_decides_by_id(profile) and not stage0_decides_by_position(profile)
+    return (
+        stages > 1 and not stage0_decides_by_id(profile) and not stage0_decides_by_position(profile)
+    )
 
 
 def watched_states(profile: Profile, stages: int) -> tuple[str, ...]:
-    """In which scheduler states past the bootstrap queue a prefill group still looks at a request's poll.
+    """In which scheduler states past the bootstrap queue a prefill group still looks at a request's
+    poll.
 
-    With pipeline stages SGLang looks at requests in flight only, so one that fails while it waits is computed all
-    the same.
+    With pipeline stages SGLang looks at requests in flight only, so one that fails while it waits
+    is computed all the same.
     """
     if stages > 1 and not stage0_decides_by_id(profile):
         return ("Inflight",)
@@ -208,13 +242,19 @@ def stage0_decisions(
 ) -> list[Decision]:
     """What stage 0 applies to its bootstrap queue.
 
-    ``agreed`` is None where stage 0 decides from reports that cover every stage; else it is the closed result of
-    the ring, and stage 0 drops by its own failures alone (sglang#26912).
+    ``agreed`` is None where stage 0 decides from reports that cover every stage; else it is the
+    closed result of the ring, and stage 0 drops by its own failures alone (sglang#26912).
     """
-    decisions = [found for rid in queue if rid in reports and (found := decide_bootstrap(rid, reports[rid]))]
+    decisions = [
+        found for rid in queue if rid in reports and (found := decide_bootstrap(rid, reports[rid]))
+    ]
     if agreed is None:
         return decisions
-    drops = [decision for decision in decisions if decision.outcome == "drop" and decision.rid not in agreed]
+    drops = [
+        decision
+        for decision in decisions
+        if decision.outcome == "drop" and decision.rid not in agreed
+    ]
     here = set(queue)
     return drops + [Decision(rid, "admit") for rid in agreed if rid in here]
 
@@ -232,7 +272,9 @@ class Memory(NamedTuple):
 
 
 def tightest(budgets: Iterable[Memory]) -> Memory:
-    """The minimum over the ranks of a group. Memory is granted from it, so that all ranks decide alike."""
+    """The minimum over the ranks of a group. Memory is granted from it, so that all ranks decide
+    alike.
+    """
     return tuple.__new__(Memory, map(min, zip(*budgets, strict=True)))
 
 

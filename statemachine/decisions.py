@@ -1,6 +1,8 @@
-"""The decisions of ``spec/protocol.toml`` that code implements instead of a table, as one function each.
+"""The decisions of ``spec/protocol.toml`` that code implements instead of a table, as one function
+each.
 
-The explorer, the simulator and the runtime all call these functions, and none reads a decision itself.
+The explorer, the simulator and the runtime all call these functions, and none reads a decision
+itself.
 """
 
 from __future__ import annotations
@@ -24,15 +26,21 @@ def _decided(decision: str, answer: str) -> Callable[[Profile], bool]:
 
 
 def check(protocol: Protocol) -> None:
-    """Check that the code implements every answer that the protocol declares, and no other. Raises BadInput."""
+    """Check that the code implements every answer that the protocol declares, and no other. Raises
+    BadInput.
+    """
     for name, known in KNOWN.items():
         if name not in protocol.decisions:
             raise BadInput(f"decision {name!r} is not declared{nearest(name, protocol.decisions)}")
         for answer in known - protocol.decisions[name].answers.keys():
             answers = protocol.decisions[name].answers
-            raise BadInput(f"{protocol.decisions[name].place}: lacks the answer {answer!r}{nearest(answer, answers)}")
+            raise BadInput(
+                f"{protocol.decisions[name].place}: "
+                f"lacks the answer {answer!r}{nearest(answer, answers)}"
+            )
     for name, decision in protocol.decisions.items():
-        if name in protocol.profiles[REFERENCE].engine:  # the simulator's mechanisms carry these out
+        # the simulator's mechanisms carry these out
+        if name in protocol.profiles[REFERENCE].engine:
             continue
         unknown = [answer for answer in decision.answers if answer not in KNOWN.get(name, ())]
         if len(unknown) > 1:  # one answer may be what is left
@@ -74,7 +82,9 @@ _is_alive = _decided("health", "process_alive")
 def awaits_prefill(profile: Profile) -> bool:
     """Does the router use prefill's response? If not, it is not sent."""
     cells = profile.roles["router"].cells.items()
-    return any(not row.end for (_, fact), rows in cells if fact == "PrefillAnswered" for row in rows)
+    return any(
+        not row.end for (_, fact), rows in cells if fact == "PrefillAnswered" for row in rows
+    )
 
 
 def waits_for_http(profile: Profile, route: str) -> bool:
@@ -82,33 +92,43 @@ def waits_for_http(profile: Profile, route: str) -> bool:
     return _blocks(profile) and not route.startswith("POST")
 
 
-def reports_healthy(profile: Profile, process_alive: bool, registered: bool, loops_running: bool) -> bool:
+def reports_healthy(
+    profile: Profile, process_alive: bool, registered: bool, loops_running: bool
+) -> bool:
     """The result of an engine's health check."""
     return process_alive and (_is_alive(profile) or (registered and loops_running))
 
 
 def register_delay(profile: Profile, attempt: int, exhausted: bool) -> tuple[float, float, float]:
-    """Seconds to wait after failed attempt number ``attempt`` (from 1), and between which factors to jitter them.
+    """Seconds to wait after failed attempt number ``attempt`` (from 1), and between which factors
+    to jitter them.
 
-    min(first * 2^(attempt - 1), max) between register_jitter_low and 1 (sglang#25125), or once exhausted the slow
-    interval as it is.
+    min(first * 2^(attempt - 1), max) between register_jitter_low and 1 (sglang#25125), or once
+    exhausted the slow interval as it is.
     """
     if exhausted:
         return profile.number("register_slow_retry_s"), 1.0, 1.0
-    first, limit = profile.number("register_backoff_first_s"), profile.number("register_backoff_max_s")
+    first, limit = (
+        profile.number("register_backoff_first_s"),
+        profile.number("register_backoff_max_s"),
+    )
     return min(first * 2.0 ** (attempt - 1), limit), profile.number("register_jitter_low"), 1.0
 
 
 def gives_up(profile: Profile, own: int, shared: int, status: int | str | None = None) -> bool:
-    """Has a request waited long enough for its server's topology, after ``own`` answers since it came?
+    """Has a request waited long enough for its server's topology, after ``own`` answers since it
+    came?
 
-    ``shared``: answers since the first of the requests that now wait together. ``status``: of the last answer.
+    ``shared``: answers since the first of the requests that now wait together. ``status``: of the
+    last answer.
     """
     return (shared if _shares_attempts(profile) else own) >= _lookups_max(profile, status)
 
 
 def gives_up_endpoint(profile: Profile, useless: int, status: int | str | None = None) -> bool:
-    """Has a request waited long enough for an endpoint, after ``useless`` answers without a usable one?"""
+    """Has a request waited long enough for an endpoint, after ``useless`` answers without a usable
+    one?
+    """
     return not asks_together(profile) or useless >= _lookups_max(profile, status)
 
 
@@ -118,7 +138,9 @@ def _lookups_max(profile: Profile, status: int | str | None) -> float:
 
 
 class Searched(typing.Protocol):
-    """The fields of a room (``machine.Local``) that decide whether its prefill ranks are looked for."""
+    """The fields of a room (``machine.Local``) that decide whether its prefill ranks are looked
+    for.
+    """
 
     @property
     def poll(self) -> Poll: ...
@@ -127,11 +149,13 @@ class Searched(typing.Protocol):
 
 
 def tells_failure(profile: Profile, room: Searched) -> bool:
-    """Has this room failed in a way that prefill may not know of, so that decode should look for it?
+    """Has this room failed in a way that prefill may not know of, so that decode should look for
+    it?
 
-    Not if the router saw an engine go down: the lookup would find a restarted prefill, which never got the request and
-    would keep the abort for minutes (R2). If the client has left, prefill must be notified, because a router that
-    dispatches to prefill first has no connection left on which to cancel it.
+    Not if the router saw an engine go down: the lookup would find a restarted prefill, which never
+    got the request and would keep the abort for minutes (R2). If the client has left, prefill must
+    be notified, because a router that dispatches to prefill first has no connection left on which
+    to cancel it.
     """
     has_failed = room.poll == "Failed" or (room.poll == "Retired" and room.cause is not None)
     is_awaited = room.cause == "client_left" or room.cause not in ROOMLESS_CAUSES
@@ -139,15 +163,20 @@ def tells_failure(profile: Profile, room: Searched) -> bool:
 
 
 MISMATCH: Final = "mismatch"
-"""Status of a topology that was answered and can never be used: other page size, dtype, or sizes that do not fit."""
+"""Status of a topology that was answered and can never be used: other page size, dtype, or sizes
+that do not fit.
+"""
 
 
 def may_use(profile: Profile, is_usable: bool) -> bool:
-    """May metadata go to an endpoint that the server lists? Not if the peer table knows that its process is lost."""
+    """May metadata go to an endpoint that the server lists? Not if the peer table knows that its
+    process is lost.
+    """
     return is_usable or _routes_by_address(profile)
 
 
-# -- which DP rank of a prefill engine runs a room: one definition for check, registration and lookup
+# -- which DP rank of a prefill engine runs a room: one definition for check, registration and
+# lookup
 
 derives_dp_rank = _decided("dp_lookup", "derive")
 _is_attention_rank = _decided("dp_rank", "attention")
@@ -160,7 +189,12 @@ def known_rank(profile: Profile, replica: int, dp_attention: bool) -> int:
 
 
 def conflict(
-    profile: Profile, room: int, dp_size: int, follows_room: bool, rank: int, named: int | None = None
+    profile: Profile,
+    room: int,
+    dp_size: int,
+    follows_room: bool,
+    rank: int,
+    named: int | None = None,
 ) -> str | None:
     """Why decode will not find a request that runs on ``rank``, or None (sglang#22901).
 
@@ -172,7 +206,11 @@ def conflict(
     derived = room % dp_size if named is None else named
     if derived == rank:
         return None
-    remedy = "route by room or set dp_lookup = query" if named is None else "route it to the rank that it names"
+    remedy = (
+        "route by room or set dp_lookup = query"
+        if named is None
+        else "route it to the rank that it names"
+    )
     return f"dp_conflict: runs on dp {rank}, decode will look on dp {derived}; {remedy}"
 
 
@@ -182,9 +220,11 @@ def must_register(profile: Profile, dp_size: int, follows_room: bool) -> bool:
 
 
 def entry_key(profile: Profile, pair: tuple[int, int]) -> Hashable:
-    """What the bootstrap server files a request's DP rank under: (room, attempt), or the bare room number.
+    """What the bootstrap server files a request's DP rank under: (room, attempt), or the bare room
+    number.
 
-    Under the bare number a reused room finds the DP rank of the request before it, until its own registration has
-    arrived, or for ever where that was lost or overtaken; decode then publishes its pages to the wrong rank (S6).
+    Under the bare number a reused room finds the DP rank of the request before it, until its own
+    registration has arrived, or for ever where that was lost or overtaken; decode then publishes
+    its pages to the wrong rank (S6).
     """
     return pair if believes_in_attempts(profile) else pair[0]

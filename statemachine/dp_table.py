@@ -14,12 +14,16 @@ from kvpoll.statemachine.roles import DpEntry
 DISPLACED: Final = "displaced"
 
 DISPLACED_S: Final = 5.0
-"""How long a displaced entry waits for its asker. One that nobody asks for must not reach a later request."""
+"""How long a displaced entry waits for its asker. One that nobody asks for must not reach a later
+request.
+"""
 
 SIBLINGS_S: Final = 1.0
-"""How long a claimed entry is kept for the other ranks of a TP group, even if its room has been registered again.
+"""How long a claimed entry is kept for the other ranks of a TP group, even if its room has been
+registered again.
 
-After that the newer entry wins, because two engines that were given the same epoch look like one asker.
+After that the newer entry wins, because two engines that were given the same epoch look like one
+asker.
 """
 
 Asked = tuple[int, int | None]
@@ -41,7 +45,9 @@ class DpTable:
         self.filed: dict[Hashable, _Filed] = {}
 
     def key(self, asked: Asked) -> Hashable:
-        """What an entry is filed under: the bare room if the engine counts no attempts, as in SGLang."""
+        """What an entry is filed under: the bare room if the engine counts no attempts, as in
+        SGLang.
+        """
         room, attempt = asked
         return asked if attempt is not None and self._by_attempt else room
 
@@ -58,11 +64,13 @@ class DpTable:
         self.filed[key] = _Filed(entry, now_s + self._timeout_s)
 
     def rank(self, asked: Asked, asker: Hashable | None, now_s: float) -> int | None:
-        """The DP rank of a request, or None. asker: identifies the process instance of a decode replica.
+        """The DP rank of a request, or None. asker: identifies the process instance of a decode
+        replica.
 
-        An entry under a bare room belongs to the first attempt of a replica that asks for it. A later request
-        with the same room waits for an entry of its own. If two requests were registered before either was asked for,
-        the second asker gets the displaced entry: both are then served, or both fail at once, and none waits in vain.
+        An entry under a bare room belongs to the first attempt of a replica that asks for it. A
+        later request with the same room waits for an entry of its own. If two requests were
+        registered before either was asked for, the second asker gets the displaced entry: both are
+        then served, or both fail at once, and none waits in vain.
         """
         key = self.key(asked)
         if key not in self.filed and asker is not None:
@@ -76,9 +84,11 @@ class DpTable:
         return self._answer(key)
 
     def peek(self, asked: Asked) -> int | None:
-        """The DP rank of a request, or None, for a replica that may not claim entries. It changes nothing.
+        """The DP rank of a request, or None, for a replica that may not claim entries. It changes
+        nothing.
 
-        Like SGLang's own clients, such a replica can get the entry of an earlier request with the same room.
+        Like SGLang's own clients, such a replica can get the entry of an earlier request with the
+        same room.
         """
         room, _ = asked
         key = self.key(asked)

@@ -1,11 +1,13 @@
-"""Cache groups: which of prefill's belongs to which of decode's, and where the pages of each one go.
+"""Cache groups: which of prefill's belongs to which of decode's, and where the pages of each one
+go.
 
-A cache is a set of groups, such as full attention, a sliding window, a draft model or Mamba's state. Each has its own
-pages. A rank numbers its pages through all of its groups, so a request holds one list of pages, and one lease covers
-them all. Within a group, the n-th page that prefill sends fills the n-th page that decode has published.
+A cache is a set of groups, such as full attention, a sliding window, a draft model or Mamba's
+state. Each has its own pages. A rank numbers its pages through all of its groups, so a request
+holds one list of pages, and one lease covers them all. Within a group, the n-th page that prefill
+sends fills the n-th page that decode has published.
 
-Groups are matched by name; those without a name, by position. An optional group may be absent on the other side, and is
-then not transferred.
+Groups are matched by name; those without a name, by position. An optional group may be absent on
+the other side, and is then not transferred.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ class CompactPages(Sequence[int]):
 
     @abstractmethod
     def split(self, firsts: Sequence[int]) -> list[Pages]:
-        """The pages below the first of these numbers, and those from each number to the next, in their order."""
+        """The pages below the first of these numbers, and those from each number to the next, in
+        their order.
+        """
 
 
 def joined(*parts: Pages) -> Pages:
@@ -44,7 +48,8 @@ def joined(*parts: Pages) -> Pages:
 
 
 class Group(NamedTuple):
-    """One group of a rank. first: the number of its first page. layers: its layer ids, where those are modelled.
+    """One group of a rank. first: the number of its first page. layers: its layer ids, where those
+    are modelled.
     optional_layers: those of them that the other side may lack.
     """
 
@@ -70,33 +75,54 @@ def partners(prefill: Sequence[Group], decode: Sequence[Group]) -> list[int | No
 
 
 def _keys(groups: Sequence[Group], others: Sequence[Group]) -> list[str | int]:
-    """What each group is matched by. A peer that names no group is taken to have all, or the required ones."""
+    """What each group is matched by. A peer that names no group is taken to have all, or the
+    required ones.
+    """
     is_unnamed = not any(each.name for each in others)
     if is_unnamed and len(others) == len(groups):
         return list(range(len(groups)))
     is_by_position = is_unnamed and len(others) == sum(not each.optional for each in groups)
     position = count()
-    return [each.name if each.name and (each.optional or not is_by_position) else next(position) for each in groups]
+    return [
+        each.name if each.name and (each.optional or not is_by_position) else next(position)
+        for each in groups
+    ]
 
 
 def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: bool) -> str | None:
-    """Why these two caches do not fit, or None. One of several pipeline stages may lack a named group of decode."""
+    """Why these two caches do not fit, or None. One of several pipeline stages may lack a named
+    group of decode.
+    """
     found = partners(prefill, decode)
-    alone = [("decode", each) for each, partner in zip(prefill, found, strict=True) if partner is None]
+    alone = [
+        ("decode", each) for each, partner in zip(prefill, found, strict=True) if partner is None
+    ]
     alone += [("prefill", each) for index, each in enumerate(decode) if index not in found]
     for side, group in alone:
         if not group.name:
-            problem = f"groups of caches differ: prefill has {len(prefill)}, decode has {len(decode)}"
+            problem = (
+                f"groups of caches differ: prefill has {len(prefill)}, decode has {len(decode)}"
+            )
             return f"{problem}; serve the same model on both sides"
         if not group.optional and (side == "decode" or is_only_stage):
-            return f"{side} lacks the cache group {group.name!r}; serve the same model with the same options on both"
-        if side == "decode" and any(not set(group.layers).isdisjoint(each.layers) for each in decode):
-            return f"decode has the layers of prefill's cache group {group.name!r} in another group; use the same names"
+            return (
+                f"{side} lacks the cache group {group.name!r}; "
+                "serve the same model with the same options on both"
+            )
+        if side == "decode" and any(
+            not set(group.layers).isdisjoint(each.layers) for each in decode
+        ):
+            return (
+                f"decode has the layers of prefill's cache group {group.name!r} in another group; "
+                "use the same names"
+            )
     return None
 
 
 def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) -> list[int]:
-    """The layers of a decode rank that need a writer: all but the optional parts of which no stage has any layer."""
+    """The layers of a decode rank that need a writer: all but the optional parts of which no stage
+    has any layer.
+    """
     written = {layer for stage in stages for layer in stage}
     optional = [each.layers if each.optional else each.optional_layers for each in groups]
     absent = {layer for layers in optional if written.isdisjoint(layers) for layer in layers}
@@ -104,7 +130,9 @@ def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) 
 
 
 def split(groups: Sequence[Group], pages: Pages) -> list[Pages]:
-    """The pages of each group, in their order. A number outside the pool counts for the nearest group."""
+    """The pages of each group, in their order. A number outside the pool counts for the nearest
+    group.
+    """
     firsts = [each.first for each in groups[1:]]
     if isinstance(pages, CompactPages):
         return pages.split(firsts)
@@ -114,8 +142,14 @@ def split(groups: Sequence[Group], pages: Pages) -> list[Pages]:
     return [ordered[begin:end] for begin, end in pairwise(edges)]
 
 
-def arranged(prefill: Sequence[Group], decode: Sequence[Group], pages: Pages) -> tuple[Pages, tuple[Span | None, ...]]:
-    """Published pages group by group, and for each group of prefill where its targets are; None if decode lacks it."""
+def arranged(
+    prefill: Sequence[Group], decode: Sequence[Group], pages: Pages
+) -> tuple[Pages, tuple[Span | None, ...]]:
+    """Published pages group by group, and for each group of prefill where its targets are; None if
+    decode lacks it.
+    """
     parts = split(decode, pages)
     spans = list(map(Span, accumulate(map(len, parts), initial=0), map(len, parts)))
-    return joined(*parts), tuple([None if each is None else spans[each] for each in partners(prefill, decode)])
+    return joined(*parts), tuple(
+        [None if each is None else spans[each] for each in partners(prefill, decode)]
+    )

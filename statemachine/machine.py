@@ -3,8 +3,9 @@
 The protocol
 ------------
 
-A router sends each request to a prefill engine and to a decode engine, with the same random number, its *room*. Each
-prefill rank runs a *sender* for the room, and each decode rank a *receiver*. A healthy request goes like this:
+A router sends each request to a prefill engine and to a decode engine, with the same random number,
+its *room*. Each prefill rank runs a *sender* for the room, and each decode rank a *receiver*. A
+healthy request goes like this:
 
     receiver (decode)                                     sender (prefill)
     Bootstrapping     looks up prefill's ranks            Bootstrapping
@@ -12,45 +13,55 @@ prefill rank runs a *sender* for the room, and each decode rank a *receiver*. A 
                       <----- one write per chunk ------   Transferring
     Success           <----- Status Success -----------   Success
 
-Either side can become Failed at any point, and then notifies the other. Decode sends Abort, and prefill answers
-AbortAck once none of its writes is running. Timeouts and heartbeats end the request if the other side is silent.
+Either side can become Failed at any point, and then notifies the other. Decode sends Abort, and
+prefill answers AbortAck once none of its writes is running. Timeouts and heartbeats end the request
+if the other side is silent.
 
 Two machines for each room
 --------------------------
 
-* The **poll** is what the engine sees: the five states above. Three more are internal. Absent: nothing is known.
-  Announced: decode's message arrived before the request. Retired: a tombstone that answers late messages.
-* The **lease** is who may touch the room's pages. Unreserved, then Reserved, then Exposed to the other side. After
-  Success they are Settled on decode. After a failure they are Draining, and on decode Quarantined if that takes
-  long. They are Released only on proof that no write can reach them.
+* The **poll** is what the engine sees: the five states above. Three more are internal. Absent:
+  nothing is known. Announced: decode's message arrived before the request. Retired: a tombstone
+  that answers late messages.
+* The **lease** is who may touch the room's pages. Unreserved, then Reserved, then Exposed to the
+  other side. After Success they are Settled on decode. After a failure they are Draining, and on
+  decode Quarantined if that takes long. They are Released only on proof that no write can reach
+  them.
 
-The two are separate because a write can still be in flight when the poll is Failed. An engine that frees its pages at
-that moment gives another request the wrong KV (sglang#24527). So only the lease releases pages.
+The two are separate because a write can still be in flight when the poll is Failed. An engine that
+frees its pages at that moment gives another request the wrong KV (sglang#24527). So only the lease
+releases pages.
 
 A step
 ------
 
-A step takes a state and a *fact* (an input event), and returns the next state and a list of actions, such as "send an
-abort". It reads no clock and sends nothing. It has four stages:
+A step takes a state and a *fact* (an input event), and returns the next state and a list of
+actions, such as "send an abort". It reads no clock and sends nothing. It has four stages:
 
-* Identity. Room numbers are reused and processes restart, so a fact names an *incarnation*: (room, attempt, epoch).
-  A fact for an older one gets the table's ``stale`` answer. A newer attempt takes over a room that nobody owns.
-* The poll takes the first row for its state and this fact whose guards hold. The guards are in ``words.py``.
+* Identity. Room numbers are reused and processes restart, so a fact names an *incarnation*: (room,
+  attempt, epoch). A fact for an older one gets the table's ``stale`` answer. A newer attempt takes
+  over a room that nobody owns.
+* The poll takes the first row for its state and this fact whose guards hold. The guards are in
+  ``words.py``.
 * The lease does the same, if it has rows for this fact.
-* Rows for a *pair* of states, such as "Failed with Exposed", apply until none does. They couple the two machines.
+* Rows for a *pair* of states, such as "Failed with Exposed", apply until none does. They couple the
+  two machines.
 
-If the table calls the fact illegal, the step raises ``IllegalFact`` and changes nothing. The smaller machines in
-``roles.py`` use the same interpreter, without identity or lease. Two of them complete the protocol: *attempt* decides
-which attempt a message or call is about, and *ending* who must still learn that a request has ended.
+If the table calls the fact illegal, the step raises ``IllegalFact`` and changes nothing. The
+smaller machines in ``roles.py`` use the same interpreter, without identity or lease. Two of them
+complete the protocol: *attempt* decides which attempt a message or call is about, and *ending* who
+must still learn that a request has ended.
 
 What is elsewhere
 -----------------
 
-``prefill/``, ``decode/`` and their shared ``ranks/`` turn engine calls, messages and timers into facts, and execute the
-actions. The explorer, the simulator and the runtime all run that code, so what is verified is what runs. A *profile* is
-the tables with a list of defects applied, which is how an engine's bugs are reproduced.
+``prefill/``, ``decode/`` and their shared ``ranks/`` turn engine calls, messages and timers into
+facts, and execute the actions. The explorer, the simulator and the runtime all run that code, so
+what is verified is what runs. A *profile* is the tables with a list of defects applied, which is
+how an engine's bugs are reproduced.
 
-Known wart: a machine memoizes its steps, so sharing one between threads relies on the interpreter lock.
+Known wart: a machine memoizes its steps, so sharing one between threads relies on the interpreter
+lock.
 """
 
 from __future__ import annotations
@@ -67,14 +78,18 @@ from kvpoll.statemachine.decisions import believes_in_attempts
 from kvpoll.statemachine.words import GUARDS, OBSERVED, UPDATES, holds, observe
 
 Argument = str | int | tuple[str | int, ...] | None
-"""What stands in the brackets of a room's action: a timer, an outcome, the index of a peer, or several of these."""
+"""What stands in the brackets of a room's action: a timer, an outcome, the index of a peer, or
+several of these.
+"""
 
 UNOWNED: Final[tuple[Poll, ...]] = ("Retired", "Announced")
 """The polls in which a later attempt may take a room over."""
 
 Orders = tuple[tuple[str, Any], ...]
 Choice = tuple[tuple[tuple[str, bool], ...], tuple[Any, Orders] | None]
-"""The observed guards of a row with the values that it needs, and its result; None if it is illegal."""
+"""The observed guards of a row with the values that it needs, and its result; None if it is
+illegal.
+"""
 
 Heeds = Callable[[str, str, str, str], bool]
 MEMO_LIMIT: Final = 200_000
@@ -99,13 +114,15 @@ class IllegalFact(Exception):
 
 
 class Local(NamedTuple):
-    """The state of a room, apart from its identity. There are few distinct values, so rooms share them.
+    """The state of a room, apart from its identity. There are few distinct values, so rooms share
+    them.
 
-    Masks have bit i set for the peer rank with index i. expected: how many destinations a sender needs, or responses a
-    receiver. arrived: the mask of those that have come. contacted: the peers that may write to a receiver. drained:
-    those proven to have stopped. outstanding: a sender's writes that are posted and not settled. last: the final write
-    is posted. owned: a scheduler has opened the room. cleared: it is done with it. asked: the peers whose abort awaits
-    an acknowledgement. cause: the first failure cause.
+    Masks have bit i set for the peer rank with index i. expected: how many destinations a sender
+    needs, or responses a receiver. arrived: the mask of those that have come. contacted: the peers
+    that may write to a receiver. drained: those proven to have stopped. outstanding: a sender's
+    writes that are posted and not settled. last: the final write is posted. owned: a scheduler has
+    opened the room. cleared: it is done with it. asked: the peers whose abort awaits an
+    acknowledgement. cause: the first failure cause.
     """
 
     poll: Poll = "Absent"
@@ -125,9 +142,10 @@ class Local(NamedTuple):
 class Change(NamedTuple):
     """What a step did to a room, for the trace. It is memoized with the step.
 
-    summary: the fields of ``Stepped``: poll and lease before and after, first cause, and the names of the actions.
-    is_news: a monitor needs this step even if the trace is not recorded. whose: the incarnation that the actions apply
-    to, if it differs from the fact's.
+    summary: the fields of ``Stepped``: poll and lease before and after, first cause, and the names
+    of the actions.
+    is_news: a monitor needs this step even if the trace is not recorded. whose: the incarnation
+    that the actions apply to, if it differs from the fact's.
     """
 
     summary: tuple[str, str, str, str, str | None, tuple[str, ...]]
@@ -147,7 +165,8 @@ ABSENT: Final = Local()
 
 
 class Machine:
-    """One role's table under one profile. States are NamedTuples whose first field is the state's name.
+    """One role's table under one profile. States are NamedTuples whose first field is the state's
+    name.
 
     role: the name of a table in ``spec/protocol.toml``, such as "sender".
     """
@@ -170,7 +189,9 @@ class Machine:
             return result
 
     def decide(self, state: Any, fact: str, seen: object) -> tuple[Any, Orders]:
-        """``step`` for a fact whose detail is a live view of a rank. Only its ``OBSERVED`` guards are not memoized."""
+        """``step`` for a fact whose detail is a live view of a rank. Only its ``OBSERVED`` guards
+        are not memoized.
+        """
         choices = self._choices.get((state, fact))
         if choices is None:
             choices = self._choices[state, fact] = list(self._choices_of(state, fact))
@@ -187,7 +208,9 @@ class Machine:
             names = {guard: guard.removeprefix("not ") for guard in row.guards}
             others = tuple([guard for guard, name in names.items() if name not in OBSERVED])
             if holds(row._replace(guards=others), state, None, self.profile):
-                observed = tuple([(name, name == guard) for guard, name in names.items() if name in OBSERVED])
+                observed = tuple(
+                    [(name, name == guard) for guard, name in names.items() if name in OBSERVED]
+                )
                 yield observed, None if row.end == ILLEGAL else self._apply(row, state, fact, None)
 
     def _step(self, state: Any, fact: str, detail: Any) -> tuple[Any, Orders]:
@@ -201,7 +224,9 @@ class Machine:
         while (row := self._row((after[0], after[1]), after, detail)) is not None:
             taken += 1
             if taken > PAIRS_LIMIT:
-                raise BadInput(f"{row.place}: rows of pairs never come to rest from {after[0]} with {after[1]}")
+                raise BadInput(
+                    f"{row.place}: rows of pairs never come to rest from {after[0]} with {after[1]}"
+                )
             after, more = self._apply(row, after, fact, detail)
             orders += more
         return after, orders
@@ -211,9 +236,17 @@ class Machine:
         row = self._row((state[place], fact), state, detail)
         if row is None or row.end == ILLEGAL:
             error = IllegalFact(self.role.name, str(state[0]), fact)
-            own = (each for each in self.profile.defects if self.role.name in each.lines and not each.is_shipped)
-            if not self.role.leases and (defect := next(own, None)) is not None:  # nobody stops a loop for that
-                raise BadInput(f"{defect.places[self.role.name]}: {error}, and comes all the same; add a row for it")
+            own = (
+                each
+                for each in self.profile.defects
+                if self.role.name in each.lines and not each.is_shipped
+            )
+            # nobody stops a loop for that
+            if not self.role.leases and (defect := next(own, None)) is not None:
+                raise BadInput(
+                    f"{defect.places[self.role.name]}: {error}, and comes all the same; "
+                    "add a row for it"
+                )
             raise error
         return self._apply(row, state, fact, detail)
 
@@ -242,9 +275,11 @@ class Machine:
 
 
 class RoomMachine(Machine):
-    """A machine whose states are rooms. It checks the identity of a fact first, and memoizes every step.
+    """A machine whose states are rooms. It checks the identity of a fact first, and memoizes every
+    step.
 
-    heeds(role, fact, poll before, poll after): whether a monitor needs that step. The default is that all are needed.
+    heeds(role, fact, poll before, poll after): whether a monitor needs that step. The default is
+    that all are needed.
     """
 
     def __init__(self, role: str, profile: Profile, heeds: Heeds | None = None) -> None:
@@ -262,21 +297,28 @@ class RoomMachine(Machine):
     def step_room(self, room: Room, fact: Fact) -> tuple[Room, tuple[Action, ...]]:
         """Next room and ordered actions. The same object comes back when nothing changed.
 
-        Raises IllegalFact when the table forbids the fact in this state; the room is then as it was.
+        Raises IllegalFact when the table forbids the fact in this state; the room is then as it
+        was.
         """
         after, orders, change = self.take(room, *fact)
         whose = change.whose or fact.incarnation
         return after, tuple([Action(name, whose, argument) for name, argument in orders])
 
-    def take(self, room: Room, kind: str, incarnation: Incarnation, detail: Any = None) -> tuple[Room, Orders, Change]:
-        """``step_room`` for a fact given as its fields. Returns the next room, the actions, and a summary for the
-        trace.
+    def take(
+        self, room: Room, kind: str, incarnation: Incarnation, detail: Any = None
+    ) -> tuple[Room, Orders, Change]:
+        """``step_room`` for a fact given as its fields. Returns the next room, the actions, and a
+        summary for the trace.
         """
         own, local = room[0], room[1]  # unpacking a named tuple is slower
         if incarnation is not own and incarnation != own:
             if local.poll != "Absent" or (self._strict and incarnation.epoch != own.epoch):
                 found, whose, orders = self._take_foreign(room, kind, incarnation, detail)
-                return found, orders, _change(local, found.local, orders, True)._replace(whose=whose)
+                return (
+                    found,
+                    orders,
+                    _change(local, found.local, orders, True)._replace(whose=whose),
+                )
             own = incarnation
         try:
             after, orders, change = self._memo[id(local), kind, detail]
@@ -285,13 +327,15 @@ class RoomMachine(Machine):
         return room if after is local else _new(Room, (own, after)), orders, change
 
     def remembered(self, room: Room) -> Room:
-        """The room without the fields that no later step reads, so that the explorer sees fewer distinct states.
+        """The room without the fields that no later step reads, so that the explorer sees fewer
+        distinct states.
 
-        A Retired room still needs its cause, and which peers it contacted and which have drained. Profiles that ignore
-        attempt numbers keep everything, because the next attempt inherits it.
+        A Retired room still needs its cause, and which peers it contacted and which have drained.
+        Profiles that ignore attempt numbers keep everything, because the next attempt inherits it.
         """
         own, local = room
-        if local.poll == "Failed" and local.contacted and local.arrived and self._strict:  # of a receiver
+        # of a receiver
+        if local.poll == "Failed" and local.contacted and local.arrived and self._strict:
             return Room(own, local._replace(arrived=0))
         if local.poll != "Retired" or not self._strict:
             return room
@@ -302,8 +346,9 @@ class RoomMachine(Machine):
     def is_ahead(self, room: Room, incarnation: Incarnation) -> bool:
         """Is this a later attempt at a room whose current attempt has not ended?
 
-        Decode may start the next attempt before prefill has cleared the last one. A step would drop its messages, and
-        both sides would wait for their timeouts, so the rank keeps them for later.
+        Decode may start the next attempt before prefill has cleared the last one. A step would drop
+        its messages, and both sides would wait for their timeouts, so the rank keeps them for
+        later.
         """
         own, local = room
         is_later = incarnation.epoch == own.epoch and incarnation.attempt > own.attempt
@@ -312,8 +357,8 @@ class RoomMachine(Machine):
     def _take_foreign(
         self, room: Room, kind: str, incarnation: Incarnation, detail: Any
     ) -> tuple[Room, Incarnation, Orders]:
-        """Handle a fact for another incarnation of this room. Returns the room, whom the actions apply to, and the
-        actions.
+        """Handle a fact for another incarnation of this room. Returns the room, whom the actions
+        apply to, and the actions.
         """
         own, is_opening = room.incarnation, kind == "RequestOpened"
         if not self._strict:
@@ -332,19 +377,30 @@ class RoomMachine(Machine):
                 return room, incarnation, self.take(room, "RivalOpened", own, detail)[1]
             return room, incarnation, ()
         answers = self.role.stale.get(kind, ())
-        return room, incarnation, tuple([(name, _argument(words, detail)) for name, words in answers])
+        return (
+            room,
+            incarnation,
+            tuple([(name, _argument(words, detail)) for name, words in answers]),
+        )
 
     def _learn(self, local: Local, kind: str, detail: Any) -> tuple[Local, Orders, Change]:
-        """Take a step for the first time and remember it: tables are pure, so once is enough. Raises IllegalFact."""
+        """Take a step for the first time and remember it: tables are pure, so once is enough.
+        Raises IllegalFact.
+        """
         if len(self._memo) >= MEMO_LIMIT:
             self._memo.clear()
             self._interned.clear()
         local = self._interned.setdefault(local, local)
-        if (id(local), kind, detail) in self._memo:  # it was asked for with an equal copy, as the explorer makes them
+        # it was asked for with an equal copy, as the explorer makes them
+        if (id(local), kind, detail) in self._memo:
             return self._memo[id(local), kind, detail]
         after, orders = self._step(local, kind, detail)
         is_news = self._heeds is None or self._heeds(self.role.name, kind, local.poll, after.poll)
-        result = self._interned.setdefault(after, after), orders, _change(local, after, orders, is_news)
+        result = (
+            self._interned.setdefault(after, after),
+            orders,
+            _change(local, after, orders, is_news),
+        )
         self._memo[id(local), kind, detail] = result
         return result
 
@@ -390,4 +446,6 @@ def _check_names(role: Role) -> None:
             for kind, names, known in (("guard", guards, GUARDS), ("update", row.updates, UPDATES)):
                 for name in names:
                     if name not in known:
-                        raise BadInput(f"{row.place}: unknown {kind} {name!r}{nearest(name, known)}")
+                        raise BadInput(
+                            f"{row.place}: unknown {kind} {name!r}{nearest(name, known)}"
+                        )

@@ -1,8 +1,9 @@
 """Which prefill ranks a decode rank contacts, and how many messages each side waits for.
 
-The arithmetic gives the results of ``CommonKVManager._resolve_rank_mapping`` in SGLang 0.5.23, for KV that is not
-sharded over context ranks. Both sides must agree on whether the model uses MLA. Prefill decides by itself which of its
-ranks send nothing, and a decode rank that expects one more response waits for its timeout.
+The arithmetic gives the results of ``CommonKVManager._resolve_rank_mapping`` in SGLang 0.5.23, for
+KV that is not sharded over context ranks. Both sides must agree on whether the model uses MLA.
+Prefill decides by itself which of its ranks send nothing, and a decode rank that expects one more
+response waits for its timeout.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ class Mapping(NamedTuple):
     """What one decode rank must know about the prefill engine it is about to use.
 
     tp_ranks: prefill TP ranks to contact; the first is the real one where the others are dummies.
-    destinations_required: decode ranks that write metadata for a room to each of those prefill ranks.
+    destinations_required: decode ranks that write metadata for a room to each of those prefill
+        ranks.
     responses_required: distinct prefill ranks whose Success completes the room, over all stages.
     has_dummies: ranks after the first get dummy metadata and answer nothing (MLA with Dtp < Ptp).
     stage: the only prefill stage to contact, where decode is a pipeline too; None for all of them.
@@ -37,22 +39,30 @@ class Mapping(NamedTuple):
     stage: int | None = None
 
 
-def map_ranks(prefill: Sizes, decode: Sizes, decode_tp: int, mla: bool = False, decode_pp: int = 0) -> Mapping:
-    """The mapping of the decode rank with TP index ``decode_tp`` in stage ``decode_pp``. A decode pipeline receives
-    stage by stage; otherwise all prefill stages send. Of context-parallel ranks the first one sends.
+def map_ranks(
+    prefill: Sizes, decode: Sizes, decode_tp: int, mla: bool = False, decode_pp: int = 0
+) -> Mapping:
+    """The mapping of the decode rank with TP index ``decode_tp`` in stage ``decode_pp``. A decode
+    pipeline receives stage by stage; otherwise all prefill stages send. Of context-parallel ranks
+    the first one sends.
 
     mla: every TP rank of an engine holds the same latent KV, so one writer is enough.
 
-    Raises ValueError when the sizes cannot be mapped: decode CP must be 1, decode PP must be 1 or prefill's, and one TP
-    size must divide the other.
+    Raises ValueError when the sizes cannot be mapped: decode CP must be 1, decode PP must be 1 or
+    prefill's, and one TP size must divide the other.
     """
     small, large = sorted((prefill.tp, decode.tp))
     if decode.cp != 1:
         raise ValueError("decode CP must be 1")
     if decode.pp not in (1, prefill.pp):
-        raise ValueError(f"prefill PP {prefill.pp} and decode PP {decode.pp}: decode's must be 1 or equal to prefill's")
+        raise ValueError(
+            f"prefill PP {prefill.pp} and decode PP {decode.pp}: "
+            "decode's must be 1 or equal to prefill's"
+        )
     if large % small:
-        raise ValueError(f"prefill TP {prefill.tp} and decode TP {decode.tp}: one must divide the other")
+        raise ValueError(
+            f"prefill TP {prefill.tp} and decode TP {decode.tp}: one must divide the other"
+        )
     ratio, rank = large // small, decode_tp % decode.tp
     stage, stages = (None, prefill.pp) if decode.pp == 1 else (decode_pp, 1)
     if decode.tp >= prefill.tp:
@@ -62,7 +72,9 @@ def map_ranks(prefill: Sizes, decode: Sizes, decode_tp: int, mla: bool = False, 
 
 
 def unwritten_layers(decode: Iterable[int], stages: Iterable[Collection[int]]) -> str | None:
-    """Name the layers of a decode rank that none of these prefill stages would write; None if each has a writer."""
+    """Name the layers of a decode rank that none of these prefill stages would write; None if each
+    has a writer.
+    """
     written = {layer for stage in stages for layer in stage}
     missing = [str(layer) for layer in decode if layer not in written]
     if not missing:

@@ -1,8 +1,9 @@
 """Keeps the blocks of a failed load out of an engine's pool while prefill may still write them.
 
-vLLM recomputes a prompt only after its load is reported as finished, and that must not wait for a prefill that may
-never answer. So each rank pins the blocks, with a reference of its own in the block pool, until they are free on that
-rank. The request continues in other blocks. The vLLM adapter and the simulated prefill-first engines run this code.
+vLLM recomputes a prompt only after its load is reported as finished, and that must not wait for a
+prefill that may never answer. So each rank pins the blocks, with a reference of its own in the
+block pool, until they are free on that rank. The request continues in other blocks. The vLLM
+adapter and the simulated prefill-first engines run this code.
 """
 
 from __future__ import annotations
@@ -15,7 +16,9 @@ Block = TypeVar("Block")
 
 
 class FailedLoads(Generic[Load, Block]):
-    """A decode rank's half. pinned: each failed load whose blocks are not free yet. pin, unpin: its next report."""
+    """A decode rank's half. pinned: each failed load whose blocks are not free yet. pin, unpin: its
+    next report.
+    """
 
     def __init__(self) -> None:
         self.pinned: dict[Load, list[Block]] = {}
@@ -23,7 +26,9 @@ class FailedLoads(Generic[Load, Block]):
         self.unpin: list[Block] = []
 
     def add(self, load: Load, blocks: list[Block], pages_free: bool) -> None:
-        """A load has failed and is released. It must be reported as finished no earlier than its pins."""
+        """A load has failed and is released. It must be reported as finished no earlier than its
+        pins.
+        """
         if not pages_free:
             self.pinned[load] = blocks
             self.pin += blocks
@@ -42,8 +47,8 @@ class FailedLoads(Generic[Load, Block]):
 class Pins(Generic[Load, Block]):
     """The scheduler's half. A block is pinned once for each rank.
 
-    count: the references that are held. to_pin, to_unpin: changes that the pool has not taken yet. withheld: failed
-    loads that the engine does not know to be over.
+    count: the references that are held. to_pin, to_unpin: changes that the pool has not taken yet.
+    withheld: failed loads that the engine does not know to be over.
     """
 
     def __init__(self) -> None:
@@ -63,7 +68,9 @@ class Pins(Generic[Load, Block]):
         self.to_unpin += unpin
 
     def change(self, pin: Callable[[Block], None], unpin: Callable[[Block], None]) -> None:
-        """Change the pool's references, pins first. If the pool raises, the rest is left for the next call."""
+        """Change the pool's references, pins first. If the pool raises, the rest is left for the
+        next call.
+        """
         for blocks, change, count in ((self.to_pin, pin, 1), (self.to_unpin, unpin, -1)):
             while blocks:
                 change(blocks[-1])

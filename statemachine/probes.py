@@ -1,4 +1,6 @@
-"""What a rank checks besides the heartbeats to its peers: a connection that has closed, and a bootstrap server."""
+"""What a rank checks besides the heartbeats to its peers: a connection that has closed, and a
+bootstrap server.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +16,18 @@ NOT_LISTED: Final = 404
 
 
 class QuickRetries:
-    """Retries of peers that have closed their connection, so that a killed process is found between two heartbeats.
+    """Retries of peers that have closed their connection, so that a killed process is found between
+    two heartbeats.
 
-    is_refused: asks the host whether the peer refuses new connections. on_refused: reports that as a missed heartbeat.
-    A peer that connects again is left to the heartbeats.
+    is_refused: asks the host whether the peer refuses new connections. on_refused: reports that as
+    a missed heartbeat. A peer that connects again is left to the heartbeats.
     """
 
     def __init__(
-        self, rank: Rank, is_refused: Callable[[PeerInstance], bool], on_refused: Callable[[PeerInstance], None]
+        self,
+        rank: Rank,
+        is_refused: Callable[[PeerInstance], bool],
+        on_refused: Callable[[PeerInstance], None],
     ) -> None:
         self.rank = rank
         self._is_refused, self._on_refused = is_refused, on_refused
@@ -43,7 +49,9 @@ class QuickRetries:
         return bool(delay_s)
 
     def _retry(self, peer: PeerInstance, is_first: bool) -> None:
-        """The first retry may see no refusal yet: the peer's last messages, if read late, look like a sign of life."""
+        """The first retry may see no refusal yet: the peer's last messages, if read late, look like
+        a sign of life.
+        """
         self._retried.remove(peer)
         if self._delay_s(peer):
             is_refused = self._is_refused(peer)
@@ -56,8 +64,9 @@ class QuickRetries:
 class ServerWatch:
     """What a rank concludes from the health checks of the bootstrap server of a prefill engine.
 
-    A prefill rank registers again when its server has restarted or does not list it. A decode rank watches a server
-    only where it does not probe ranks, and then takes the server's end for the engine's.
+    A prefill rank registers again when its server has restarted or does not list it. A decode rank
+    watches a server only where it does not probe ranks, and then takes the server's end for the
+    engine's.
     """
 
     def __init__(self, rank: Rank, engine: str, epoch: int | None = None) -> None:
@@ -72,9 +81,13 @@ class ServerWatch:
         return self.state.state == "Lost"
 
     def answered(self, status: int | str, epoch: int | None) -> None:
-        """Take the result of one check: an HTTP status, "refused" or "timeout", and the server's epoch if given."""
+        """Take the result of one check: an HTTP status, "refused" or "timeout", and the server's
+        epoch if given.
+        """
         rank, host = self.rank, self.rank.host
-        step = ("ProbeAnswered", epoch or 0) if status in (200, NOT_LISTED) else ("ProbeMissed", None)
+        step = (
+            ("ProbeAnswered", epoch or 0) if status in (200, NOT_LISTED) else ("ProbeMissed", None)
+        )
         was_down = self.is_down
         self.state, orders = host.machines.peer.step(self.state, *step)
         for order, _ in orders:
@@ -84,7 +97,11 @@ class ServerWatch:
                 rank.suspect(self.engine)
             elif not is_lost:
                 rank.registrar.register("ServerRestarted")
-        if status == NOT_LISTED and isinstance(rank, Sender) and rank.registrar.state == "Registered":
+        if (
+            status == NOT_LISTED
+            and isinstance(rank, Sender)
+            and rank.registrar.state == "Registered"
+        ):
             rank.registrar.register("ServerRestarted")
         if self.is_down != was_down and isinstance(rank, Sender):
             rank.is_server_down = self.is_down

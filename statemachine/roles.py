@@ -1,7 +1,7 @@
 """The states of the smaller machines, and all machines of one profile together.
 
-Senders and receivers are rooms (``machine.py``). Every other state is a small tuple whose first field names a state in
-its table in ``spec/``.
+Senders and receivers are rooms (``machine.py``). Every other state is a small tuple whose first
+field names a state in its table in ``spec/``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from kvpoll.statemachine.machine import Heeds, Machine, RoomMachine
 class Registration(NamedTuple):
     """A prefill rank's registration. attempt: the number of PUTs in the current series.
 
-    replaced: the server has restarted since the last PUT was sent, so its answer may come from the old server.
+    replaced: the server has restarted since the last PUT was sent, so its answer may come from the
+    old server.
     """
 
     state: str = "Unregistered"
@@ -51,7 +52,9 @@ class Resolution(NamedTuple):
 
 
 class Peer(NamedTuple):
-    """The failure detector of one peer: its epoch (None before the first answer) and its missed heartbeats."""
+    """The failure detector of one peer: its epoch (None before the first answer) and its missed
+    heartbeats.
+    """
 
     state: str = "Alive"
     epoch: int | None = None
@@ -65,7 +68,9 @@ class Queued(NamedTuple):
 
 
 class Collective(NamedTuple):
-    """One collective call: the mask of the ranks that have entered, and the first one's kind and shape."""
+    """One collective call: the mask of the ranks that have entered, and the first one's kind and
+    shape.
+    """
 
     state: str = "Open"
     entered: int = 0
@@ -82,8 +87,10 @@ class Routed(NamedTuple):
 class Attempt(NamedTuple):
     """How the requests of one room are paired with decode's uses of it.
 
-    rivals: rejected requests whose uses have not come. follows_orphan: the use of an earlier request may still come.
-    disowned: decode has aborted the last attempt that succeeded here. guesses: waits that have run out in a row.
+    rivals: rejected requests whose uses have not come. follows_orphan: the use of an earlier
+        request may still come.
+    disowned: decode has aborted the last attempt that succeeded here. guesses: waits that have run
+        out in a row.
     """
 
     state: str = "Unused"
@@ -94,7 +101,9 @@ class Attempt(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """Who must still learn of a request's end. unplaced: prefill had not registered a DP rank for it."""
+    """Who must still learn of a request's end. unplaced: prefill had not registered a DP rank for
+    it.
+    """
 
     state: str = "Open"
     unplaced: bool = False
@@ -118,7 +127,8 @@ STARTS: dict[str, Any] = {
 class Machines:
     """Every machine of the protocol under one profile, as attributes named after their roles.
 
-    heeds: see ``RoomMachine``. Raises BadInput if the protocol has a decision that no code implements.
+    heeds: see ``RoomMachine``. Raises BadInput if the protocol has a decision that no code
+    implements.
     """
 
     def __init__(self, protocol: Protocol, profile: Profile, heeds: Heeds | None = None) -> None:

@@ -1,7 +1,8 @@
 """The choice of rooms where prefill answers first and nobody counts attempts, as in vLLM.
 
-Prefill's answer carries the room to decode, so prefill can replace a room that it has used before. Two requests with
-one number would get each other's KV. The vLLM adapter and the engines that are simulated as vLLM both run this code.
+Prefill's answer carries the room to decode, so prefill can replace a room that it has used before.
+Two requests with one number would get each other's KV. The vLLM adapter and the engines that are
+simulated as vLLM both run this code.
 """
 
 from __future__ import annotations
@@ -15,11 +16,15 @@ KNOWN_MAX: Final = 4096
 """How many used rooms an engine remembers."""
 
 ROOM_IN_USE: Final = "room_in_use"
-"""The cause of a load whose room another request owns. Nothing is broken, so decode computes that prompt."""
+"""The cause of a load whose room another request owns. Nothing is broken, so decode computes that
+prompt.
+"""
 
 
 class RoomChoice:
-    """The rooms of one scheduler. used: those that it has offered or loaded. claims: the request that loads each."""
+    """The rooms of one scheduler. used: those that it has offered or loaded. claims: the request
+    that loads each.
+    """
 
     def __init__(self) -> None:
         self.used: dict[int, None] = {}
@@ -32,7 +37,9 @@ class RoomChoice:
         return room
 
     def claim(self, room: int, rid: str) -> bool:
-        """Decode: may this request load from the room? Only the first may; prefill serves a room once."""
+        """Decode: may this request load from the room? Only the first may; prefill serves a room
+        once.
+        """
         is_first = room not in self.claims and room not in self.used
         if is_first:
             self.claims[room] = rid
@@ -58,8 +65,8 @@ class RoomChoice:
 class Arrival(NamedTuple):
     """A request on its way to a DP rank.
 
-    room: the one to load from; 0 on prefill, which has yet to choose it. call: the same for all samples and prompts of
-    one API call. prompt: a hash of its tokens.
+    room: the one to load from; 0 on prefill, which has yet to choose it. call: the same for all
+    samples and prompts of one API call. prompt: a hash of its tokens.
     """
 
     room: int
@@ -73,11 +80,13 @@ class Arrival(NamedTuple):
 
 
 class RoomOwners:
-    """Which DP rank owns a room, for a front end that spreads requests over ranks with a ``RoomChoice`` each.
+    """Which DP rank owns a room, for a front end that spreads requests over ranks with a
+    ``RoomChoice`` each.
 
-    The rank that gets the first request owns the room. Further samples, duplicates and notices of a rejection follow
-    it there, so that one ``RoomChoice`` decides among them. On prefill this keeps all rooms of a call on the rank that
-    its response names. Between front ends, prefill decides: it answers all but one decode engine with ``ROOM_IN_USE``.
+    The rank that gets the first request owns the room. Further samples, duplicates and notices of a
+    rejection follow it there, so that one ``RoomChoice`` decides among them. On prefill this keeps
+    all rooms of a call on the rank that its response names. Between front ends, prefill decides: it
+    answers all but one decode engine with ``ROOM_IN_USE``.
     """
 
     def __init__(self) -> None:
@@ -97,4 +106,9 @@ class RoomOwners:
 
     def placed(self, arrival: Arrival, rank: int) -> None:
         """A request has been sent to this rank."""
-        put_newest(self._first, arrival.transfer, self._first.get(arrival.transfer, (arrival, rank)), KNOWN_MAX)
+        put_newest(
+            self._first,
+            arrival.transfer,
+            self._first.get(arrival.transfer, (arrival, rank)),
+            KNOWN_MAX,
+        )

@@ -1,8 +1,10 @@
-"""One verdict on each transfer for all pipeline stages, as the SGLang adapter and the simulated pipelines reach it.
+"""One verdict on each transfer for all pipeline stages, as the SGLang adapter and the simulated
+pipelines reach it.
 
-If one stage succeeded and another failed, one would run the request and the other drop it. If they freed its pages in
-different steps, they would form different batches. So every rank reports to stage 0, which merges the reports and
-sends each change down the pipeline. A scheduler sees only these verdicts. The caller transports them.
+If one stage succeeded and another failed, one would run the request and the other drop it. If they
+freed its pages in different steps, they would form different batches. So every rank reports to
+stage 0, which merges the reports and sends each change down the pipeline. A scheduler sees only
+these verdicts. The caller transports them.
 """
 
 from __future__ import annotations
@@ -12,14 +14,21 @@ from operator import attrgetter
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar, cast
 
 from kvpoll.spec.protocol import Profile
-from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, SUCCESS, TRANSFERRING, WAITING, free_in_group
+from kvpoll.statemachine.agreement import (
+    BOOTSTRAPPING,
+    FAILED,
+    SUCCESS,
+    TRANSFERRING,
+    WAITING,
+    free_in_group,
+)
 
 
 class Verdict(NamedTuple):
     """The state of a transfer, on one rank or on all.
 
-    is_quiet: it has been given up, and nothing can read or write its pages any more. cause: why it has failed, where
-    the caller's messages can carry that.
+    is_quiet: it has been given up, and nothing can read or write its pages any more. cause: why it
+    has failed, where the caller's messages can carry that.
     """
 
     poll: int = BOOTSTRAPPING
@@ -28,7 +37,9 @@ class Verdict(NamedTuple):
 
     @property
     def is_final(self) -> bool:
-        """True if it cannot change any more. Only then may the scheduler reuse the pages of a dropped request."""
+        """True if it cannot change any more. Only then may the scheduler reuse the pages of a
+        dropped request.
+        """
         return self.is_quiet or self.poll == SUCCESS
 
 
@@ -37,13 +48,19 @@ UNDECIDED: Final = Verdict()
 
 _POLL: Final = attrgetter("poll")
 _IS_QUIET: Final = attrgetter("is_quiet")
-_LIVE: Final = {poll: Verdict(WAITING if poll == TRANSFERRING else poll) for poll in range(FAILED, SUCCESS + 1)}
+_LIVE: Final = {
+    poll: Verdict(WAITING if poll == TRANSFERRING else poll) for poll in range(FAILED, SUCCESS + 1)
+}
 
 
-def own_verdict(poll: int, is_given_up: bool, pages_free: bool, cause: str | None = None) -> Verdict:
-    """What one rank reports. Free pages count only once it has given the transfer up, and so takes no more.
+def own_verdict(
+    poll: int, is_given_up: bool, pages_free: bool, cause: str | None = None
+) -> Verdict:
+    """What one rank reports. Free pages count only once it has given the transfer up, and so takes
+    no more.
 
-    No scheduler acts on the step from WaitingForInput to Transferring, so that step is not reported.
+    No scheduler acts on the step from WaitingForInput to Transferring, so that step is not
+    reported.
     """
     if is_given_up:
         return Verdict(FAILED, pages_free, cause)
@@ -64,7 +81,9 @@ Part = TypeVar("Part", bound=Staged)
 
 
 class Verdicts(Generic[Key, Part]):
-    """The transfers of one rank whose verdict is not final, under a key that is the same on all ranks."""
+    """The transfers of one rank whose verdict is not final, under a key that is the same on all
+    ranks.
+    """
 
     def __init__(self) -> None:
         self.open: dict[Key, Part] = {}
@@ -75,15 +94,27 @@ class Verdicts(Generic[Key, Part]):
         transfer.verdict = UNDECIDED
 
     def merge(self, profile: Profile, reports: Sequence[Verdict | None]) -> Verdict:
-        """On stage 0: the verdict that follows from the report of every rank. None: a rank has not reported."""
-        ranks = [each or UNDECIDED for each in reports] if None in reports else cast("Sequence[Verdict]", reports)
+        """On stage 0: the verdict that follows from the report of every rank. None: a rank has not
+        reported.
+        """
+        ranks = (
+            [each or UNDECIDED for each in reports]
+            if None in reports
+            else cast("Sequence[Verdict]", reports)
+        )
         least, is_quiet = min(ranks, key=_POLL), free_in_group(profile, map(_IS_QUIET, ranks))
         return least if least.is_quiet == is_quiet else Verdict(least.poll, is_quiet, least.cause)
 
     def changes(self, merged: Mapping[Key, Verdict]) -> tuple[tuple[Key, Verdict], ...]:
         """On stage 0: those of the merged verdicts that have to go down the pipeline."""
         known = self.open
-        return tuple([each for each in merged.items() if each[1][:2] != (known[each[0]].verdict or UNDECIDED)[:2]])
+        return tuple(
+            [
+                each
+                for each in merged.items()
+                if each[1][:2] != (known[each[0]].verdict or UNDECIDED)[:2]
+            ]
+        )
 
     def apply(self, key: Key, verdict: Verdict) -> None:
         """On every rank, in the same scheduler step: take a changed verdict."""

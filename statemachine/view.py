@@ -1,16 +1,18 @@
-"""The protocol tables as machines of the ``transitions`` library, for users who want its callbacks and diagrams.
+"""The protocol tables as machines of the ``transitions`` library, for users who want its callbacks
+and diagrams.
 
-Facts become triggers and guards become conditions, but every step is still taken by ``Machine.step``. A test compares
-the two in every reachable state. A view is much slower than the table, so kvpoll itself does not use it.
+Facts become triggers and guards become conditions, but every step is still taken by
+``Machine.step``. A test compares the two in every reachable state. A view is much slower than the
+table, so kvpoll itself does not use it.
 
     view = as_transitions("sender", profile)
     view.machine.on_enter_Failed(page_someone)
     view.offer("RequestOpened", 1)          # or view.model.RequestOpened(1)
     view.state, view.lease, view.actions    # "Bootstrapping", "Unreserved", (("ArmDeadline", "bootstrap"),)
 
-A view is one incarnation, and does not check the identity of facts. ``may_<fact>()`` is not meaningful, because only
-the step knows its result. Callbacks run after the step is decided, so ``local``, ``lease`` and ``actions`` are already
-the new ones.
+A view is one incarnation, and does not check the identity of facts. ``may_<fact>()`` is not
+meaningful, because only the step knows its result. Callbacks run after the step is decided, so
+``local``, ``lease`` and ``actions`` are already the new ones.
 """
 
 from __future__ import annotations
@@ -37,9 +39,10 @@ class Model:
 class View:
     """One machine of a role, driven through the ``transitions`` library.
 
-    machine: the library's Machine. model: the object that carries the triggers; its ``view`` leads back here.
-    local: the whole state, as ``Machine.step`` knows it. actions: what the latest fact ordered, as (action
-    name, detail) pairs.
+    machine: the library's Machine. model: the object that carries the triggers; its ``view`` leads
+    back here.
+    local: the whole state, as ``Machine.step`` knows it. actions: what the latest fact ordered, as
+    (action name, detail) pairs.
     """
 
     machine: transitions.Machine
@@ -64,12 +67,14 @@ class View:
     def offer(self, fact: str, detail: Any = None) -> Orders:
         """Take one step and return its actions.
 
-        Raises IllegalFact, in which case nothing has changed and no callback has run. Raises BadInput for an unknown
-        fact.
+        Raises IllegalFact, in which case nothing has changed and no callback has run. Raises
+        BadInput for an unknown fact.
         """
         if fact not in self.table.role.facts:
             known = self.table.role.facts
-            raise BadInput(f"role {self.table.role.name!r} has no fact {fact!r}{nearest(fact, known)}")
+            raise BadInput(
+                f"role {self.table.role.name!r} has no fact {fact!r}{nearest(fact, known)}"
+            )
         self.model.trigger(fact, detail)
         return self.actions
 
@@ -80,13 +85,15 @@ class View:
         self.machine.set_state(local[0], self.model)
 
     def take(self, event: Any) -> None:
-        """The first callback of every step. It lets the table decide before the library changes any state."""
+        """The first callback of every step. It lets the table decide before the library changes any
+        state.
+        """
         self._before, self.actions = self.local, ()
         self.local, self.actions = self.table.step(self.local, event.event.name, _detail(event))
 
     def recover(self, event: Any) -> None:
-        """Handle an error of the library. The table decides if a fact is illegal; a callback that raises undoes its
-        step.
+        """Handle an error of the library. The table decides if a fact is illegal; a callback that
+        raises undoes its step.
         """
         if event.transition is None:
             self.take(event)
@@ -104,10 +111,13 @@ def as_transitions(
 ) -> View:
     """One machine of ``role`` under ``profile`` as a ``transitions`` machine.
 
-    model: object to carry the triggers; its methods ``on_enter_<State>`` are called, as the library promises.
+    model: object to carry the triggers; its methods ``on_enter_<State>`` are called, as the library
+        promises.
     machine_class: what builds the library's machine, for example its GraphMachine.
-    callbacks: ``on_enter_<State>``, ``on_exit_<State>``, ``before_state_change`` or ``after_state_change``.
-    Facts offered by a callback are taken after the current one. Raises ImportError when the library is missing.
+    callbacks: ``on_enter_<State>``, ``on_exit_<State>``, ``before_state_change`` or
+        ``after_state_change``.
+    Facts offered by a callback are taken after the current one. Raises ImportError when the library
+    is missing.
     """
     machine_class = machine_class or _library_machine()
     view = View(getattr(role, "name", role), profile, Model() if model is None else model)
@@ -140,28 +150,49 @@ def _library_machine() -> type[transitions.Machine]:
         import transitions
     except ImportError:
         raise ImportError(
-            "a view needs transitions, which is not installed: pip install '/path/to/kvpoll[transitions]'"
+            "a view needs transitions, which is not installed: "
+            "pip install '/path/to/kvpoll[transitions]'"
         ) from None
     return transitions.Machine
 
 
 def _transitions(view: View) -> Iterator[dict[str, Any]]:
-    """The transitions of the library for each state and fact. Their guards are only shown in diagrams.
+    """The transitions of the library for each state and fact. Their guards are only shown in
+    diagrams.
 
-    A fact that changes no state under this profile gets one too, so that the library knows its name.
+    A fact that changes no state under this profile gets one too, so that the library knows its
+    name.
     """
     role = view.table.role
-    pairs = [(poll, row) for poll, lease in role.cells if lease in role.leases for row in role.rows(poll, lease)]
+    pairs = [
+        (poll, row)
+        for poll, lease in role.cells
+        if lease in role.leases
+        for row in role.rows(poll, lease)
+    ]
     for fact in role.facts:
         is_known = in_lease = any((lease, fact) in role.cells for lease in role.leases)
         for state in role.states:
-            ways = {row.to or state: row.guards for row in reversed(role.rows(state, fact)) if not row.end}
+            ways = {
+                row.to or state: row.guards
+                for row in reversed(role.rows(state, fact))
+                if not row.end
+            }
             if ways or in_lease:
-                over = {row.to: row.guards for poll, row in pairs if row.to in role.states and poll in (state, *ways)}
+                over = {
+                    row.to: row.guards
+                    for poll, row in pairs
+                    if row.to in role.states and poll in (state, *ways)
+                }
                 ways, is_known = {state: (), **over, **ways}, True
             for to, guards in ways.items():
                 dest = None if to == state else to
-                yield {"trigger": fact, "source": state, "dest": dest, "conditions": _leads(view, to, guards)}
+                yield {
+                    "trigger": fact,
+                    "source": state,
+                    "dest": dest,
+                    "conditions": _leads(view, to, guards),
+                }
         if not is_known:
             yield {"trigger": fact, "source": role.states[0], "dest": None}
 

@@ -1,7 +1,8 @@
 """The guards and updates that the rows of a table name.
 
-A *guard* is called as ``guard(state, detail, profile)`` and returns a truth value; a row may put ``not`` before it. An
-*update* is called as ``update(state, detail)`` and returns the changed state. All are pure.
+A *guard* is called as ``guard(state, detail, profile)`` and returns a truth value; a row may put
+``not`` before it. An *update* is called as ``update(state, detail)`` and returns the changed state.
+All are pure.
 """
 
 from __future__ import annotations
@@ -33,18 +34,26 @@ OBSERVED: Final = frozenset({
     "peer_may_wait", "prefill_may_hold", "prefill_may_remember", "renews_timeouts", "searches_late",
     "waits_for_memory",
 })  # fmt: skip
-"""The guards that a rank observes. Each is an attribute of the fact's detail, and is documented there."""
+"""The guards that a rank observes. Each is an attribute of the fact's detail, and is documented
+there.
+"""
 
 RIVALS_MAX: Final = 64
 GUESSES_MAX: Final = 6
-"""The limits of these counts. The last makes the longest wait for a newer partner 32 times ``reuse_wait_s``."""
+"""The limits of these counts. The last makes the longest wait for a newer partner 32 times
+``reuse_wait_s``.
+"""
 
 GUESSES_EXTENDED: Final = 4
-"""The count after a guess that was probably wrong. It makes the next wait 8 times ``reuse_wait_s``."""
+"""The count after a guess that was probably wrong. It makes the next wait 8
+times ``reuse_wait_s``.
+"""
 
 
 def observe(detail: Any, name: str) -> bool:
-    """The value of an ``OBSERVED`` guard. It is false where it does not apply, as one of decode on prefill."""
+    """The value of an ``OBSERVED`` guard. It is false where it does not apply, as one of decode on
+    prefill.
+    """
     return hasattr(type(detail), name) and bool(getattr(detail, name))
 
 
@@ -67,32 +76,39 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     "abort_was_asked": lambda state, *_: state.asked,
     "destinations_are_complete": lambda state, detail, _: state.arrived.bit_count() >= detail,
     # This destination is the last one that was missing; its message says how many there are.
-    "arrival_completes": lambda state, detail, _: (state.arrived | 1 << detail[0]).bit_count() >= detail[1],
+    "arrival_completes": lambda state, detail, _: (
+        (state.arrived | 1 << detail[0]).bit_count() >= detail[1]
+    ),
     "was_last_write": lambda state, *_: state.last and state.outstanding == 1,
     "no_write_outstanding": lambda state, *_: state.outstanding == 0,
     "is_owned": lambda state, *_: state.owned,
-    "engine_is_busy": lambda state, detail, _: bool(detail),  # with earlier requests only; this one may be in its inbox
+    # with earlier requests only; this one may be in its inbox
+    "engine_is_busy": lambda state, detail, _: bool(detail),
     # -- receivers
     "has_routes": lambda state, *_: state.contacted,
     "outcome_is_failed": lambda state, detail, _: detail[1] == "Failed",
     "outcome_is_success": lambda state, detail, _: detail[1] == "Success",
     # Success from the k-th distinct prefill rank; duplicates do not count.
     "response_completes": lambda state, detail, _: (
-        detail[1] == "Success" and (state.arrived | 1 << detail[0]).bit_count() >= state.expected > 0
+        detail[1] == "Success"
+        and (state.arrived | 1 << detail[0]).bit_count() >= state.expected > 0
     ),
     # The room's pages have not been handed to the running request yet (that happens with Cleared).
     "is_not_committed": lambda state, *_: state.poll == "Success" and not state.cleared,
     "memory_is_exposed": lambda state, *_: state.lease == "Exposed",
     "all_have_drained": lambda state, *_: state.drained & state.contacted == state.contacted,
     "they_have_answered": lambda state, detail, _: not detail & ~state.arrived,
-    "other_ranks_live": lambda state, detail, _: state.contacted & ~(detail | state.drained),  # besides those that died
+    # besides those that died
+    "other_ranks_live": lambda state, detail, _: state.contacted & ~(detail | state.drained),
     # -- both
     "memory_is_back": lambda state, *_: state.lease not in HELD,
     "was_cleared": lambda state, *_: state.cleared,
     "remembers_success": lambda state, *_: state.cause is None,
     **{f"timer_is_{name}": lambda state, detail, _, name=name: detail == name for name in TIMERS},
     # -- attempts and endings
-    **{name: lambda state, detail, _, name=name: observe(detail, name) for name in sorted(OBSERVED)},
+    **{
+        name: lambda state, detail, _, name=name: observe(detail, name) for name in sorted(OBSERVED)
+    },
     "has_rivals": lambda state, *_: state.rivals,
     "was_disowned": lambda state, *_: state.disowned,
     "follows_orphan": lambda state, *_: state.follows_orphan,
@@ -105,24 +121,33 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     ),
     # As many PUTs as ranks are expected; one that was tried again counts twice.
     "puts_are_enough": lambda state, detail, _: state.puts + 1 >= detail[2],
-    "rank_is_known": lambda state, detail, _: detail is None or any(name == detail for name, _ in state.ranks),
+    "rank_is_known": lambda state, detail, _: (
+        detail is None or any(name == detail for name, _ in state.ranks)
+    ),
     "is_draining": lambda state, *_: state.draining,
     "rank_is_listed": lambda state, detail, _: _is_listed(state, detail),
     "newer_process_is_listed": lambda state, detail, _: any(
         name == detail[0] and epoch > detail[1] for name, epoch in state.ranks
     ),
-    "is_the_last_rank": lambda state, detail, _: len(state.ranks) == 1 and _is_listed(state, detail),
+    "is_the_last_rank": lambda state, detail, _: (
+        len(state.ranks) == 1 and _is_listed(state, detail)
+    ),
     "one_dp_rank": lambda state, detail, _: detail[0] == 1,
     "follows_the_room": lambda state, detail, profile: detail[1] and derives_dp_rank(profile),
     "answer_is_known": lambda state, detail, _: detail is not None,
     "epoch_is_new": lambda state, detail, _: state.epoch is not None and detail > state.epoch,
-    "miss_is_last": lambda state, _, profile: state.misses + 1 >= profile.number("heartbeat_max_failure"),
+    "miss_is_last": lambda state, _, profile: (
+        state.misses + 1 >= profile.number("heartbeat_max_failure")
+    ),
     "silence_is_too_long": lambda state, _, profile: (
-        state.misses + 1 >= max(profile.number("heartbeat_max_silent"), profile.number("heartbeat_max_failure"))
+        state.misses + 1
+        >= max(profile.number("heartbeat_max_silent"), profile.number("heartbeat_max_failure"))
     ),
     # -- collectives: detail is (index, size, shape)
     "shape_differs": lambda state, detail, _: state.entered and state.shape != detail[2],
-    "everyone_entered": lambda state, detail, _: (state.entered | 1 << detail[0]).bit_count() >= detail[1],
+    "everyone_entered": lambda state, detail, _: (
+        (state.entered | 1 << detail[0]).bit_count() >= detail[1]
+    ),
 }
 
 
@@ -132,14 +157,18 @@ def _list_rank(state: Any, detail: Any) -> Any:
     if any(name == rank and known > epoch for name, known in state.ranks):
         return state._replace(puts=state.puts + 1)
     others = tuple(entry for entry in state.ranks if entry[0] != rank)
-    return state._replace(ranks=tuple(sorted((*others, (rank, epoch)))), puts=state.puts + 1, draining=False)
+    return state._replace(
+        ranks=tuple(sorted((*others, (rank, epoch)))), puts=state.puts + 1, draining=False
+    )
 
 
 def _unlist_rank(state: Any, detail: Any) -> Any:
     """A rank leaves on purpose; who counts PUTs counts one less."""
     ranks = tuple(entry for entry in state.ranks if entry[0] != detail[0])
     draining = bool(ranks) and (state.draining or state.state == "Ready")
-    return state._replace(ranks=ranks, puts=max(0, state.puts - 1) if ranks else 0, draining=draining)
+    return state._replace(
+        ranks=ranks, puts=max(0, state.puts - 1) if ranks else 0, draining=draining
+    )
 
 
 UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
@@ -160,7 +189,9 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     # A dead process writes nothing any more: its ranks have drained.
     "note_death": lambda state, detail: state._replace(drained=state.drained | detail),
     # The owner itself has ended the access of these ranks, or of all.
-    "note_refusal": lambda state, detail: state._replace(drained=state.drained | (detail or state.contacted)),
+    "note_refusal": lambda state, detail: state._replace(
+        drained=state.drained | (detail or state.contacted)
+    ),
     "mark_cleared": lambda state, _: state._replace(cleared=True),
     "forget": lambda state, _: type(state)(),
     # -- attempts and endings
@@ -169,7 +200,9 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "note_orphan": lambda state, _: state._replace(follows_orphan=True),
     "clear_orphan": lambda state, _: state._replace(follows_orphan=False),
     "note_disowned": lambda state, _: state._replace(disowned=True),
-    "clear_unpaired": lambda state, _: state._replace(rivals=0, follows_orphan=False, disowned=False),
+    "clear_unpaired": lambda state, _: state._replace(
+        rivals=0, follows_orphan=False, disowned=False
+    ),
     "count_guess": lambda state, _: state._replace(guesses=min(GUESSES_MAX, state.guesses + 1)),
     "extend_wait": lambda state, _: state._replace(guesses=max(GUESSES_EXTENDED, state.guesses)),
     "clear_guesses": lambda state, _: state._replace(guesses=0),
@@ -189,8 +222,12 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "resolve_zero": lambda state, _: state._replace(rank=0),
     "resolve_by_room": lambda state, detail: state._replace(rank=detail[2]),
     "resolve_by_answer": lambda state, detail: state._replace(rank=detail),
-    "note_epoch": lambda state, detail: state._replace(epoch=max(detail, state.epoch or 0), misses=0),
+    "note_epoch": lambda state, detail: state._replace(
+        epoch=max(detail, state.epoch or 0), misses=0
+    ),
     "count_miss": lambda state, _: state._replace(misses=state.misses + 1),
     # -- collectives
-    "note_entry": lambda state, detail: state._replace(entered=state.entered | 1 << detail[0], shape=detail[2]),
+    "note_entry": lambda state, detail: state._replace(
+        entered=state.entered | 1 << detail[0], shape=detail[2]
+    ),
 }

@@ -1,1 +1,3 @@
-"""What a serving engine calls: endpoints, transfers and settings. Import them from ``kvpoll.runtime``."""
+"""What a serving engine calls: endpoints, transfers and settings. Import them from
+``kvpoll.runtime``.
+"""

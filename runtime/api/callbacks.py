@@ -1,7 +1,8 @@
 """The functions that an engine gives to a transfer: its callbacks, and the checks of its device.
 
-They are called in the endpoint's thread, which has no event loop. A callback's coroutine is handed to the engine's
-loop. Any other coroutine is refused, because it would never run and would count as true.
+They are called in the endpoint's thread, which has no event loop. A callback's coroutine is handed
+to the engine's loop. Any other coroutine is refused, because it would never run and would count as
+true.
 """
 
 from __future__ import annotations
@@ -20,7 +21,10 @@ from kvpoll.runtime.api.transfer_state import TransferError
 
 _log = logging.getLogger("kvpoll.runtime")
 
-AFTER: Final = "give an event with query(), or a function that returns True or False at once, such as event.is_set"
+AFTER: Final = (
+    "give an event with query(), or a function that returns True or False at once, "
+    "such as event.is_set"
+)
 NO_LOOP: Final = "call admit in the event loop that is to await it, or give a plain function"
 
 _running: set[asyncio.Task[None]] = set()  # an event loop keeps only weak references to its tasks
@@ -32,18 +36,26 @@ def is_async(function: object) -> bool:
 
 
 def loop_for(*callbacks: object) -> asyncio.AbstractEventLoop | None:
-    """Return the caller's event loop, if any. Raises TransferError for a coroutine function without one."""
+    """Return the caller's event loop, if any. Raises TransferError for a coroutine function without
+    one.
+    """
     loop = asyncio._get_running_loop()
     for callback in callbacks:
         if loop is None and callback is not None and is_async(callback):
-            raise TransferError(f"admit: the callback {callback!r} is a coroutine function; {NO_LOOP}")
+            raise TransferError(
+                f"admit: the callback {callback!r} is a coroutine function; {NO_LOOP}"
+            )
     return loop
 
 
 def start(
-    coroutine: Coroutine[Any, Any, Any], loop: asyncio.AbstractEventLoop | None, failed: Callable[[], None]
+    coroutine: Coroutine[Any, Any, Any],
+    loop: asyncio.AbstractEventLoop | None,
+    failed: Callable[[], None],
 ) -> None:
-    """Run a callback's coroutine as a task. failed: handles its exception. Raises TransferError without a loop."""
+    """Run a callback's coroutine as a task. failed: handles its exception. Raises TransferError
+    without a loop.
+    """
 
     async def run() -> None:
         try:
@@ -60,7 +72,9 @@ def start(
             loop.call_soon_threadsafe(create_task)
             return
     coroutine.close()
-    raise TransferError(f"a callback has returned a coroutine, and there is no event loop for it; {NO_LOOP}")
+    raise TransferError(
+        f"a callback has returned a coroutine, and there is no event loop for it; {NO_LOOP}"
+    )
 
 
 @dataclass(slots=True)
@@ -75,7 +89,9 @@ class DeviceWork:
         """Wrap an event or a function. Raises TransferError for anything that cannot be polled."""
         query = getattr(after, "query", after)
         if not callable(query) or is_async(query):
-            raise TransferError(f"{call}: after={after!r} cannot be polled, and is not awaited; {AFTER}")
+            raise TransferError(
+                f"{call}: after={after!r} cannot be polled, and is not awaited; {AFTER}"
+            )
         return cls(query)
 
     def __call__(self) -> bool:
@@ -103,8 +119,8 @@ class DeviceWork:
 def warn_of_changed_callback() -> None:
     """Log once that ``on_pages_free`` comes where releases before 0.4.0 did not call it."""
     _log.warning(
-        "on_pages_free is called for a transfer that took no pages. Before kvpoll 0.4.0 it was not, so an older "
-        "program may now free pages twice: run it with %s=0.3. Otherwise use on_pages_reusable, or set that "
-        "variable to 0.4 to hide this warning.",
+        "on_pages_free is called for a transfer that took no pages. Before kvpoll 0.4.0 it was "
+        "not, so an older program may now free pages twice: run it with %s=0.3. "
+        "Otherwise use on_pages_reusable, or set that variable to 0.4 to hide this warning.",
         PAGES_FREE_VARIABLE,
     )

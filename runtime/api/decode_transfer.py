@@ -17,10 +17,12 @@ from kvpoll.statemachine.decode.receiver import Receiver
 class DecodeTransfer(Transfer):
     """The receiving side of a transfer. See ``Transfer`` for the thread rules.
 
-    At WaitingForInput, ``publish`` the destination pages. At Success, ``commit`` and decode from them. ``release`` when
-    the request has ended or failed, and reuse the pages once ``pages_reusable``.
+    At WaitingForInput, ``publish`` the destination pages. At Success, ``commit`` and decode from
+    them. ``release`` when the request has ended or failed, and reuse the pages once
+    ``pages_reusable``.
 
-    absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep their old contents.
+    absent_layers: from Success on, the optional layers that prefill lacks. Their pages keep their
+    old contents.
     """
 
     absent_layers: frozenset[int] = frozenset()
@@ -30,30 +32,44 @@ class DecodeTransfer(Transfer):
     _expected = b""
     _unpacked: tuple[bytes, aux_row.AuxRow | None] = (b"", None)
 
-    def publish(self, pages: Sequence[int], row: int | None = None, *, expect: bytes = b"", after: Any = None) -> bool:
+    def publish(
+        self,
+        pages: Sequence[int],
+        row: int | None = None,
+        *,
+        expect: bytes = b"",
+        after: Any = None,
+    ) -> bool:
         """Send prefill the destination pages. Call it once, at WaitingForInput.
 
-        * pages: page numbers in this rank's pool, in prompt order, for everything that prefill is to send. The transfer
-          owns them until ``pages_reusable``. It fails with "page_in_use" if another transfer still holds one. If the
-          whole prompt is cached, give none: only the aux data is then transferred, which needs a prefill of 0.4.0 or
-          later.
+        * pages: page numbers in this rank's pool, in prompt order, for everything that prefill is
+          to send. The transfer owns them until ``pages_reusable``. It fails with "page_in_use" if
+          another transfer still holds one. If the whole prompt is cached, give none: only the aux
+          data is then transferred, which needs a prefill of 0.4.0 or later.
         * row: ignored; the endpoint allocates the aux row.
-        * expect: a prefix that prefill's payload must have, such as a digest of the prompt. Otherwise the transfer
-          fails with "prefill has computed another prompt".
-        * after: an event or function, as in ``send``. Prefill gets the pages once it returns True. Give it if work that
-          is queued on the device may still access them, such as the last pass of their previous request.
+        * expect: a prefix that prefill's payload must have, such as a digest of the prompt.
+          Otherwise the transfer fails with "prefill has computed another prompt".
+        * after: an event or function, as in ``send``. Prefill gets the pages once it returns True.
+          Give it if work that is queued on the device may still access them, such as the last pass
+          of their previous request.
 
-        Returns False, and takes no pages, if the transfer has failed. Raises TransferError before WaitingForInput, on a
-        second call and after ``release``; and for a duplicate page, or a page outside the pool.
+        Returns False, and takes no pages, if the transfer has failed. Raises TransferError before
+        WaitingForInput, on a second call and after ``release``; and for a duplicate page, or a page
+        outside the pool.
         """
         given = page_list(pages)
         work = None if after is None else callbacks.DeviceWork.of("publish", after)
         if not are_distinct(given):
             [(twice, _)] = Counter(given).most_common(1)
-            raise TransferError(f"publish: page {twice} is given twice; every page of a prompt is another one")
+            raise TransferError(
+                f"publish: page {twice} is given twice; every page of a prompt is another one"
+            )
         with self._giving:
             if self._is_published:
-                raise TransferError(f"publish: {self.rid} was published already; prefill may be writing to its pages")
+                raise TransferError(
+                    f"publish: {self.rid} was published already; "
+                    "prefill may be writing to its pages"
+                )
             expected = bytes(expect)
             if not self._take("publish", given, () if given else NO_PAGES, work):
                 return False
@@ -64,18 +80,24 @@ class DecodeTransfer(Transfer):
         return True
 
     def commit(self) -> None:
-        """Declare that the engine decodes from the pages. Nothing can fail the transfer afterwards. Idempotent.
+        """Declare that the engine decodes from the pages. Nothing can fail the transfer afterwards.
+        Idempotent.
 
-        Call ``release`` when the request has ended. Raises TransferError unless the state is Success, and after
-        ``abort`` or ``release``.
+        Call ``release`` when the request has ended. Raises TransferError unless the state is
+        Success, and after ``abort`` or ``release``.
         """
         with self._giving:
             if self._is_committed:
                 return
             if self._shown.poll != SUCCESS:
-                raise TransferError(f"commit: {self.describe()}; its pages are whole when it is Success")
+                raise TransferError(
+                    f"commit: {self.describe()}; its pages are whole when it is Success"
+                )
             if self.given_up_as is not None or self._is_released:
-                raise TransferError(f"commit: {self.rid} was given up before; its pages may belong to another transfer")
+                raise TransferError(
+                    f"commit: {self.rid} was given up before; "
+                    "its pages may belong to another transfer"
+                )
             self._is_committed = True
         self._order(self._rank.commit)
 
@@ -85,26 +107,35 @@ class DecodeTransfer(Transfer):
             super().abort(cause)
 
     def aux(self) -> aux_row.AuxRow | None:
-        """Return the aux data that prefill sent with its last pages. Valid from Success until ``release``.
+        """Return the aux data that prefill sent with its last pages. Valid from Success until
+        ``release``.
 
-        Returns None at other times, if the layout has no aux rows, or if the row belongs to another request (S5).
+        Returns None at other times, if the layout has no aux rows, or if the row belongs to another
+        request (S5).
         """
         shown = self._shown
         return self._read_row(shown.row) if shown.poll == SUCCESS and not shown.returned else None
 
     def stamp(self) -> bytes | None:
-        """Return the data of prefill's stamp, for as long as ``aux`` is valid. None if prefill's layout has no
-        ``stamped``; b"" if the stamp cannot be read.
+        """Return the data of prefill's stamp, for as long as ``aux`` is valid. None if prefill's
+        layout has no ``stamped``; b"" if the stamp cannot be read.
         """
         row = self.aux()
-        return b"" if row is None else aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
+        return (
+            b""
+            if row is None
+            else aux_row.unpack_stamp(self.endpoint.pool.get_row(self._shown.row), row)
+        )
 
     def _frees_unreleased(self) -> bool:
         return self._given > 0 and (self._shown.poll is not SUCCESS or self.given_up_as is not None)
 
     def _awaited(self, poll: KVPoll) -> str:
         if poll is BOOTSTRAPPING:
-            return f"the bootstrap server {self._bootstrap} to name the prefill ranks of room {self.room}"
+            return (
+                f"the bootstrap server {self._bootstrap} to name the prefill ranks of room "
+                f"{self.room}"
+            )
         if not self._is_published:
             return "this engine to call publish"
         if not all(work.is_over for work in self._device):
@@ -112,7 +143,9 @@ class DecodeTransfer(Transfer):
         return f"the prefill engine at {self._bootstrap} to send the KV of room {self.room}"
 
     def has_expected_payload(self, index: int) -> bool:
-        """Whether the payload in aux row ``index``, which was just filled, starts as ``publish`` expected."""
+        """Whether the payload in aux row ``index``, which was just filled, starts as ``publish``
+        expected.
+        """
         row = self._read_row(index) if self._expected else None
         return (b"" if row is None else row.payload).startswith(self._expected)
 

@@ -1,9 +1,10 @@
-"""The API that a serving engine embeds: the two ends of a KV transfer. docs/embedding.md is its tutorial.
+"""The API that a serving engine embeds: the two ends of a KV transfer. docs/embedding.md is its
+tutorial.
 
-One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver``, which makes all decisions. Every
-call of the engine may come from any thread, and is a message to the endpoint's thread (``rank_client``). Only
-``wait*``, ``drain``, ``close`` and ``check`` wait for more than that thread's answer. Polls, ``health`` and the metrics
-do not wait at all.
+One endpoint is one rank: it adds a thread and I/O to a ``Sender`` or ``Receiver``, which makes all
+decisions. Every call of the engine may come from any thread, and is a message to the endpoint's
+thread (``rank_client``). Only ``wait*``, ``drain``, ``close`` and ``check`` wait for more than that
+thread's answer. Polls, ``health`` and the metrics do not wait at all.
 """
 
 from __future__ import annotations
@@ -83,7 +84,9 @@ CLOSE_LIMIT_S: Final = 5.0
 """``close`` returns within this time, plus the two seconds that a transport may take."""
 
 ORDERLY_LIMIT_S: Final = 3.0
-"""The part of ``CLOSE_LIMIT_S`` for queued calls, aborts and the Goodbye. The rest is for ending the threads."""
+"""The part of ``CLOSE_LIMIT_S`` for queued calls, aborts and the Goodbye. The rest is for ending
+the threads.
+"""
 
 SETTLE_LIMIT_S: Final = 1.0
 """How long ``close`` waits for aborted writes to stop, and for the bootstrap server's response."""
@@ -101,12 +104,14 @@ _numbers = itertools.count()
 
 
 class Endpoint(RankClient, ABC):
-    """The base of ``PrefillEndpoint`` and ``DecodeEndpoint``: one rank with its thread, KV memory and transport.
+    """The base of ``PrefillEndpoint`` and ``DecodeEndpoint``: one rank with its thread, KV memory
+    and transport.
 
-    The constructor opens the sockets and starts the thread; ``close`` or a ``with`` block ends them. If it cannot
-    start, it raises BadInput with the cause and the fix, and leaves no thread or socket behind. Any thread may call the
-    public methods, but a callback must not call one that blocks. Create endpoints after a fork, not before: a
-    child closes its parent's listening sockets, except those of NIXL and Mooncake.
+    The constructor opens the sockets and starts the thread; ``close`` or a ``with`` block ends
+    them. If it cannot start, it raises BadInput with the cause and the fix, and leaves no thread or
+    socket behind. Any thread may call the public methods, but a callback must not call one that
+    blocks. Create endpoints after a fork, not before: a child closes its parent's listening
+    sockets, except those of NIXL and Mooncake.
 
     * settings: the settings, with addresses and defaults resolved.
     * name, node: the name of the engine, and of this rank.
@@ -127,11 +132,14 @@ class Endpoint(RankClient, ABC):
         self.settings = settings
         self.protocol, self.profile = self._load_profile()
         self.name = self._engine_name()
-        node = rank_name(self.name, settings.sizes, settings.dp, settings.pp, settings.tp, settings.cp)
+        node = rank_name(
+            self.name, settings.sizes, settings.dp, settings.pp, settings.tp, settings.cp
+        )
         super().__init__(node, settings.epoch if settings.epoch is not None else next_epoch())
         self.violations: list[Violated] = []
         self._progress_due_s = 0.0
-        self._closing = threading.Lock()  # taken once, and never waited for: a signal handler may call close
+        # taken once, and never waited for: a signal handler may call close
+        self._closing = threading.Lock()
         self._trace: TraceFile | None = None
         self._metrics_closes: list[Callable[[], None]] = []
         with selected(settings.pool.regions() if settings.pool else ()), ExitStack() as undo:
@@ -155,14 +163,18 @@ class Endpoint(RankClient, ABC):
         """The name under which peers know this engine."""
 
     @abstractmethod
-    def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Sender | Receiver:
+    def _make_rank(
+        self, host: Host, config: RankConfig, watch: LiveWatch | None
+    ) -> Sender | Receiver:
         """Create the rank."""
 
     # -- construction
 
     def _load_profile(self) -> tuple[Protocol, Profile]:
         protocol, settings = load(), self.settings
-        return protocol, protocol.sound(protocol.changed(protocol.profile(settings.profile), values=settings.numbers))
+        return protocol, protocol.sound(
+            protocol.changed(protocol.profile(settings.profile), values=settings.numbers)
+        )
 
     def _make_loop(self) -> Loop:
         return Loop(self._plane)
@@ -182,7 +194,10 @@ class Endpoint(RankClient, ABC):
             self._trace = self._record(Path(settings.trace), loop.origin)
             undo.callback(self._trace.close)
             stream.subscribe_all(self._trace)
-        options = {**listens(settings.transport, settings.host, settings.advertise), **settings.options}
+        options = {
+            **listens(settings.transport, settings.host, settings.advertise),
+            **settings.options,
+        }
 
         layout, fallback = settings.layout, listens("tcp", settings.host, settings.advertise)
         memory = Memory(layout, settings.transport, options, settings.pool, fallback)
@@ -220,7 +235,8 @@ class Endpoint(RankClient, ABC):
             seed=self.epoch,
             token=self._token(),
             info=self._info(),
-            fits=partial(self._problem, tensor_shape=()),  # prefill refuses that, so both sides learn of it
+            # prefill refuses that, so both sides learn of it
+            fits=partial(self._problem, tensor_shape=()),
             moment=self.log,
             stream=stream,
             watch=watch,
@@ -245,7 +261,9 @@ class Endpoint(RankClient, ABC):
         return None
 
     def _token(self) -> str | None:
-        """The bootstrap server's bearer token. The user's default token is sent only to servers on this host."""
+        """The bootstrap server's bearer token. The user's default token is sent only to servers on
+        this host.
+        """
         if self.settings.token is None and is_loopback(self.settings.bootstrap.rpartition(":")[0]):
             return own_token()
         return self.settings.token
@@ -262,24 +280,31 @@ class Endpoint(RankClient, ABC):
         try:
             return TraceFile(unwritten(path), header)
         except OSError as error:
-            raise BadInput(f"{path}: the trace cannot be written: {error.strerror}; choose another path") from None
+            raise BadInput(
+                f"{path}: the trace cannot be written: {error.strerror}; choose another path"
+            ) from None
 
     # -- from the engine
 
     def progressed(self) -> None:
-        """Report that the engine's scheduler has taken a step, and is not paused. Cheap enough for every step.
+        """Report that the engine's scheduler has taken a step, and is not paused. Cheap enough for
+        every step.
 
-        Once an engine has called this, its requests are renewed only for ``engine_stall_s`` after the latest call.
+        Once an engine has called this, its requests are renewed only for ``engine_stall_s`` after
+        the latest call.
         """
         now_s = clock.now_s()
         if now_s >= self._progress_due_s:
-            self._progress_due_s = now_s + (self.profile.number("engine_stall_s") or math.inf) / PROGRESS_REPORTS
+            self._progress_due_s = (
+                now_s + (self.profile.number("engine_stall_s") or math.inf) / PROGRESS_REPORTS
+            )
             self.do(self.rank.progressed)
 
     def status(self) -> health.Status:
         """Return the rank's status after all calls so far. Blocks for at most ``STATUS_LIMIT_S``.
 
-        If the endpoint's thread has ended or does not answer in time, the rank's fields are from its last answer.
+        If the endpoint's thread has ended or does not answer in time, the rank's fields are from
+        its last answer.
         """
         if threading.current_thread() is self._thread:
             self._measure()
@@ -290,7 +315,8 @@ class Endpoint(RankClient, ABC):
     def last_status(self) -> health.Status:
         """Return the status that the endpoint's thread has published last. Never blocks.
 
-        It includes every change that a transfer shows. The rest is at most a quarter of a heartbeat interval old.
+        It includes every change that a transfer shows. The rest is at most a quarter of a heartbeat
+        interval old.
         """
         if self._asked_s is None:  # an answer that does not come shows that the thread is stuck
             self._asked_s = clock.now_s()
@@ -309,7 +335,8 @@ class Endpoint(RankClient, ABC):
         self.host.loop.soon(self._publish)
 
     def health(self) -> Health:
-        """Return whether a request can finish here (``ok``), and why. Never blocks (``last_status``).
+        """Return whether a request can finish here (``ok``), and why. Never blocks
+        (``last_status``).
 
         ``Health`` describes the keys.
         """
@@ -320,7 +347,8 @@ class Endpoint(RankClient, ABC):
         return self.status().waiting_writes
 
     def serve_metrics(self, port: int, host: str = "127.0.0.1") -> int:
-        """Serve Prometheus metrics at ``/metrics`` until ``close``. Returns the port; 0 picks a free one.
+        """Serve Prometheus metrics at ``/metrics`` until ``close``. Returns the port; 0 picks a
+        free one.
 
         Raises BadInput if the address is in use or does not belong to this machine.
         """
@@ -329,10 +357,11 @@ class Endpoint(RankClient, ABC):
         return found
 
     def declare_dead(self, engine: str, epoch: int) -> None:
-        """Report that all ranks of a peer engine have exited, which frees the pages quarantined for them.
+        """Report that all ranks of a peer engine have exited, which frees the pages quarantined for
+        them.
 
-        For a supervisor (Kubernetes, systemd) that has seen the exit. Never call it for an engine that may only be
-        paused or unreachable: it could still write to the pages (S1).
+        For a supervisor (Kubernetes, systemd) that has seen the exit. Never call it for an engine
+        that may only be paused or unreachable: it could still write to the pages (S1).
 
         * engine: prefill's bootstrap address as given to ``admit``, or a decode engine's name.
         * epoch: the instance that has exited. ``health()["waiting_for"]`` lists both values.
@@ -343,12 +372,13 @@ class Endpoint(RankClient, ABC):
         self.do(self.host.saw_end, engine, epoch)
 
     def drain(self, timeout_s: float) -> bool:
-        """Reject new requests, and block until the admitted ones are released and their pages are free.
+        """Reject new requests, and block until the admitted ones are released and their pages are
+        free.
 
-        For a planned scale-down. No admitted request fails because of it: prefill stays registered until decode has
-        published for each. Returns False if some remain after ``timeout_s`` seconds; ``close`` would then abort them.
-        Raises TransferError in a callback. A request that only decode has admitted fails with "never_opened", and
-        decode then looks prefill up again.
+        For a planned scale-down. No admitted request fails because of it: prefill stays registered
+        until decode has published for each. Returns False if some remain after ``timeout_s``
+        seconds; ``close`` would then abort them. Raises TransferError in a callback. A request that
+        only decode has admitted fails with "never_opened", and decode then looks prefill up again.
         """
         self.refuse_own_thread("drain")
         if not self.is_draining:
@@ -362,16 +392,19 @@ class Endpoint(RankClient, ABC):
         return True
 
     def close(self) -> None:
-        """Abort the unfinished transfers, notify the peers, and end the thread, the sockets and the transport.
+        """Abort the unfinished transfers, notify the peers, and end the thread, the sockets and the
+        transport.
 
-        Blocks for at most ``CLOSE_LIMIT_S`` plus two seconds. Idempotent, and safe in a signal handler and while other
-        threads admit and send. In a callback it returns at once, and another thread does the work.
+        Blocks for at most ``CLOSE_LIMIT_S`` plus two seconds. Idempotent, and safe in a signal
+        handler and while other threads admit and send. In a callback it returns at once, and
+        another thread does the work.
 
-        Peers get a Goodbye, which frees their quarantined pages, only if all transfers were aborted within
-        ``ORDERLY_LIMIT_S`` and no write of this rank is still in flight. Otherwise they must detect the exit
-        themselves, and the remaining transfers fail without being logged or counted. Pages of this rank that are not
-        free by then never will be: the process must keep that memory allocated, or exit. The pool stays readable as
-        long as something refers to it. A pending DNS lookup can outlast the call.
+        Peers get a Goodbye, which frees their quarantined pages, only if all transfers were aborted
+        within ``ORDERLY_LIMIT_S`` and no write of this rank is still in flight. Otherwise they must
+        detect the exit themselves, and the remaining transfers fail without being logged or
+        counted. Pages of this rank that are not free by then never will be: the process must keep
+        that memory allocated, or exit. The pool stays readable as long as something refers to it. A
+        pending DNS lookup can outlast the call.
         """
         if os.getpid() != self._process or not self._closing.acquire(blocking=False):
             return
@@ -387,7 +420,11 @@ class Endpoint(RankClient, ABC):
             self._thread.join(ORDERLY_LIMIT_S)
             self.host.loop.stop()
             self._thread.join(CLOSE_LIMIT_S - ORDERLY_LIMIT_S)
-        for close in (self._close_transport, *self._metrics_closes, *([self._trace.close] if self._trace else [])):
+        for close in (
+            self._close_transport,
+            *self._metrics_closes,
+            *([self._trace.close] if self._trace else []),
+        ):
             try:
                 close()
             except Exception as error:
@@ -418,7 +455,10 @@ class Endpoint(RankClient, ABC):
 
     def _measure(self) -> None:
         self._asked_s, self._is_measured = None, True
-        self._counts, self._status = health.counts(self.host, self._dropped), health.measure(self.host)
+        self._counts, self._status = (
+            health.counts(self.host, self._dropped),
+            health.measure(self.host),
+        )
 
     def _publish(self) -> None:
         try:
@@ -432,7 +472,8 @@ class Endpoint(RankClient, ABC):
     def _end(self) -> None:
         contain = self.host.loop.contain
         for pair in self._transfers.copy():
-            if self.host.loop.stopped:  # no Goodbye: a room that is not aborted could still start a write
+            # no Goodbye: a room that is not aborted could still start a write
+            if self.host.loop.stopped:
                 return
             contain(self.rank.abort, pair, "endpoint_closed")
         contain(self.rank.drain)
@@ -452,11 +493,20 @@ class Endpoint(RankClient, ABC):
         self.log("violated", event.pair, invariant=event.invariant, text=event.text)
 
     def _problem(self, topology: Topology, **ignored: Any) -> str | None:
-        """Return why a prefill engine cannot serve this rank, and the fix; or None. ignored: blank layout fields."""
-        if topology.pp_size > 1 and topology.server_epoch is None and "layers" not in self.settings.skip_checks:
+        """Return why a prefill engine cannot serve this rank, and the fix; or None. ignored: blank
+        layout fields.
+        """
+        if (
+            topology.pp_size > 1
+            and topology.server_epoch is None
+            and "layers" not in self.settings.skip_checks
+        ):
             return UNLISTED_LAYERS
         own = replace(self.settings.layout, more=(), offsets=(), stride=0, segments=(), **ignored)
-        theirs: dict[str, Any] = {"page_tokens": topology.page_size or 0, "dtype": topology.kv_cache_dtype or own.dtype}
+        theirs: dict[str, Any] = {
+            "page_tokens": topology.page_size or 0,
+            "dtype": topology.kv_cache_dtype or own.dtype,
+        }
         if own.name:  # the server reports prefill's first group, which may be another one
             theirs = {}
         try:
@@ -470,9 +520,11 @@ class Endpoint(RankClient, ABC):
 
 
 class PrefillEndpoint(Endpoint):
-    """The sending end of one prefill rank. ``Settings.bootstrap`` is required; see ``Endpoint`` for the rest.
+    """The sending end of one prefill rank. ``Settings.bootstrap`` is required; see ``Endpoint`` for
+    the rest.
 
-    It registers with the bootstrap server in the background, and again after a restart of that server.
+    It registers with the bootstrap server in the background, and again after a restart of that
+    server.
     """
 
     side = "prefill"
@@ -490,7 +542,9 @@ class PrefillEndpoint(Endpoint):
             return settings.bootstrap
         name = f"{settings.bootstrap}@{own}" + (f":{settings.port}" if settings.port else "")
         digest = hashlib.blake2b(name.encode(), digest_size=6).hexdigest()
-        return name if len(name) <= NAME_CHARS else f"{name[: NAME_CHARS - len(digest) - 1]}#{digest}"
+        return (
+            name if len(name) <= NAME_CHARS else f"{name[: NAME_CHARS - len(digest) - 1]}#{digest}"
+        )
 
     def _info(self) -> RankInfo:
         settings = self.settings
@@ -498,28 +552,41 @@ class PrefillEndpoint(Endpoint):
         where = (settings.sizes, place, settings.follows_room, self._has_dp_attention)
         info = rank_info(self._plane, settings.layout, *where, settings.http_port)
         if is_loopback(info.rank_ip) and not is_loopback(settings.bootstrap.rpartition(":")[0]):
-            text = "%s: others will look for this rank at %s, where only this host finds it; give host, or advertise"
+            text = (
+                "%s: others will look for this rank at %s, where only this host finds it; "
+                "give host, or advertise"
+            )
             _log.warning(text, self.node, info.rank_ip)
         return info
 
     def _make_rank(self, host: Host, config: RankConfig, watch: LiveWatch | None) -> Sender:
         return Sender(host, self, config)
 
-    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
+    def _prepare(
+        self, transfer: Transfer, poll: KVPoll, cause: str | None
+    ) -> tuple[KVPoll, str | None]:
         if poll is WAITING:
             pending = transfer.pending
             pending.wanted = wanted = self.rank.wanted_by_group(pending.pair)
-            published = self.rank.decodes.of(Incarnation(*pending.pair, self.epoch)) if sum(wanted) == 1 else ()
+            published = (
+                self.rank.decodes.of(Incarnation(*pending.pair, self.epoch))
+                if sum(wanted) == 1
+                else ()
+            )
             if published and any(each.pages == NO_PAGES for each in published):
                 pending.wanted = (0,) * len(wanted)
                 pending.filler = (self.settings.layout.outline[wanted.index(1)].first,)
         return (poll, None) if cause is None else super()._prepare(transfer, poll, cause)
 
     def pages_taken(self, entry: Entry, pages: Pages) -> None:
-        """Trace the pages as computed, and copy them to where the transport reads, if that is elsewhere."""
+        """Trace the pages as computed, and copy them to where the transport reads, if that is
+        elsewhere.
+        """
         super().pages_taken(entry, pages)
         if self._page_trace is not None and self.host.wants(Computed):
-            self.host.emit(Computed(self.host.now, self.node, entry.incarnation, entry.chunks, tuple(pages)))
+            self.host.emit(
+                Computed(self.host.now, self.node, entry.incarnation, entry.chunks, tuple(pages))
+            )
         self.host.fetch(pages)
 
     def admit(
@@ -536,40 +603,47 @@ class PrefillEndpoint(Endpoint):
     ) -> PrefillTransfer:
         """Open the transfer of a request that was routed here. Returns at once, at Bootstrapping.
 
-        * room: the bootstrap room that both sides were given, from 1 to 2^64 - 1. It may be reused once this transfer
-          is over.
-        * attempt: which use of the room this is, from 0 to 2^31 - 1, if the engine counts them on both sides.
+        * room: the bootstrap room that both sides were given, from 1 to 2^64 - 1. It may be reused
+          once this transfer is over.
+        * attempt: which use of the room this is, from 0 to 2^31 - 1, if the engine counts them on
+          both sides.
         * rid: the request id, for logs.
         * on_poll, on_pages_reusable, on_pages_free: callbacks; see ``Transfer``.
-        * computing: decode gets the request only after the prompt is computed, as in vLLM. The wait for decode then
-          starts at ``transfer.computed()``.
-        * prefill_dp: the DP rank that the router has named to both sides. If this is another one, the transfer fails
-          with "dp_conflict".
+        * computing: decode gets the request only after the prompt is computed, as in vLLM. The wait
+          for decode then starts at ``transfer.computed()``.
+        * prefill_dp: the DP rank that the router has named to both sides. If this is another one,
+          the transfer fails with "dp_conflict".
 
-        Raises TransferError only in a forked process, and for an ``async`` callback outside an event loop. A transfer
-        that cannot start is Failed: "room_in_use", "bad_room", "endpoint_draining" or "endpoint_closed".
+        Raises TransferError only in a forked process, and for an ``async`` callback outside an
+        event loop. A transfer that cannot start is Failed: "room_in_use", "bad_room",
+        "endpoint_draining" or "endpoint_closed".
         """
-        transfer = PrefillTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable)
+        transfer = PrefillTransfer(
+            self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable
+        )
         return self._open(transfer, self.rank.admit, computing, prefill_dp)
 
     def wait_registered(self, timeout_s: float) -> None:
         """Block until the bootstrap server lists this rank, for at most ``timeout_s`` seconds.
 
-        Raises BadInput on a timeout, and at once if the server refuses the rank for good (a wrong token, or a conflict
-        with another process). Raises TransferError in a callback.
+        Raises BadInput on a timeout, and at once if the server refuses the rank for good (a wrong
+        token, or a conflict with another process). Raises TransferError in a callback.
         """
         self.refuse_own_thread("wait_registered")
         address, end_s = self.settings.bootstrap, clock.wall_s() + timeout_s
         while not (status := self.status()).can_serve:
             answer = status.last_answer or "no answer yet"
             if answer.startswith(("PUT /route 401", "PUT /route 403")):
-                raise BadInput(f"{address}: this rank may not register ({answer}); give the server's token")
+                raise BadInput(
+                    f"{address}: this rank may not register ({answer}); give the server's token"
+                )
             if answer.startswith("PUT /route 409"):
                 raise BadInput(f"{address}: this rank conflicts with a registered one ({answer})")
             if clock.wall_s() >= end_s:
                 raise BadInput(
                     f"{address}: this rank is not registered after {timeout_s:g} s ({answer}); "
-                    f"start the server (kvpoll serve --port {address.rpartition(':')[2]}), or give its address"
+                    f"start the server (kvpoll serve --port {address.rpartition(':')[2]}), "
+                    "or give its address"
                 )
             time.sleep(0.005)
 
@@ -577,7 +651,8 @@ class PrefillEndpoint(Endpoint):
 class DecodeEndpoint(Endpoint):
     """The receiving end of one decode rank; see ``Endpoint``.
 
-    It can receive from any number of prefill engines, since each request names its own in ``admit``.
+    It can receive from any number of prefill engines, since each request names its own in
+    ``admit``.
     """
 
     side = "decode"
@@ -591,7 +666,9 @@ class DecodeEndpoint(Endpoint):
         host.presumed = None if watch is None else watch.presumed(rank)
         return rank
 
-    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
+    def _prepare(
+        self, transfer: Transfer, poll: KVPoll, cause: str | None
+    ) -> tuple[KVPoll, str | None]:
         pair = transfer.pending.pair
         entry = self.rank.entries.get(pair)
         if poll is SUCCESS and isinstance(transfer, DecodeTransfer):
@@ -607,7 +684,9 @@ class DecodeEndpoint(Endpoint):
         stages = {peer.layers for peer in self.rank.peers.instances(engine)}
         if not stages or not all(stages):
             return frozenset()
-        return frozenset(self.rank.config.layers).difference(required_layers(self.rank.config.groups, stages))
+        return frozenset(self.rank.config.layers).difference(
+            required_layers(self.rank.config.groups, stages)
+        )
 
     def _admit(self, pair: Pair, bootstrap: str, prefill_dp: int | None) -> None:
         self.host.lookups.watch_server(bootstrap)
@@ -628,16 +707,22 @@ class DecodeEndpoint(Endpoint):
         """Open the transfer of a request that was routed here. Returns at once, at Bootstrapping.
 
         * bootstrap: "host:port" of the bootstrap server of the request's prefill engine.
-        * prefill_dp: the prefill DP rank, if the router has named it to both sides. Otherwise it is derived from the
-          room, or looked up at the bootstrap server.
+        * prefill_dp: the prefill DP rank, if the router has named it to both sides. Otherwise it is
+          derived from the room, or looked up at the bootstrap server.
 
-        The other arguments and the failures are those of ``PrefillEndpoint.admit``. An invalid address fails the
-        transfer with "bad_address".
+        The other arguments and the failures are those of ``PrefillEndpoint.admit``. An invalid
+        address fails the transfer with "bad_address".
         """
-        transfer = DecodeTransfer(self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable)
-        return self._open_towards(transfer, partial(self._admit, prefill_dp=prefill_dp), str(bootstrap))
+        transfer = DecodeTransfer(
+            self, self.rank, rid, room, attempt, on_poll, on_pages_free, on_pages_reusable
+        )
+        return self._open_towards(
+            transfer, partial(self._admit, prefill_dp=prefill_dp), str(bootstrap)
+        )
 
-    def _open_towards(self, transfer: DecodeTransfer, begin: Callable[..., object], bootstrap: str) -> DecodeTransfer:
+    def _open_towards(
+        self, transfer: DecodeTransfer, begin: Callable[..., object], bootstrap: str
+    ) -> DecodeTransfer:
         try:
             bootstrap = checked_address(bootstrap)
         except BadInput as error:
@@ -648,7 +733,8 @@ class DecodeEndpoint(Endpoint):
         return self._open(transfer, begin, bootstrap)
 
     def decline(self, room: int, bootstrap: str, attempt: int | None = None) -> None:
-        """Notify prefill that this engine will not serve a request, so that it stops waiting and counts no failure.
+        """Notify prefill that this engine will not serve a request, so that it stops waiting and
+        counts no failure.
 
         The arguments are those of ``admit``. Returns at once.
         """
@@ -657,15 +743,18 @@ class DecodeEndpoint(Endpoint):
         self._open_towards(transfer, self.rank.decline, str(bootstrap)).release()
 
     def check(self, bootstrap: str) -> None:
-        """Check that the prefill engine at this bootstrap address can serve this rank. Blocks up to ``http_timeout_s``.
+        """Check that the prefill engine at this bootstrap address can serve this rank. Blocks up to
+        ``http_timeout_s``.
 
-        Raises BadInput if its server is unreachable or not ready, or if page size, dtype or topology do not match.
+        Raises BadInput if its server is unreachable or not ready, or if page size, dtype or
+        topology do not match.
         """
         status, body = ask(BootstrapClient(bootstrap, self.profile), BootstrapClient.topology)
         if status != 200:
             text = f": {body}" if body else ""
             raise BadInput(
-                f"{bootstrap}: no topology ({status}{text}); is the prefill engine up and all of it registered?"
+                f"{bootstrap}: no topology ({status}{text}); "
+                "is the prefill engine up and all of it registered?"
             )
         problem = self._problem(body)
         if problem is not None:

@@ -1,4 +1,6 @@
-"""Lets an endpoint notice that the engine has dropped a transfer, although the endpoint still refers to it."""
+"""Lets an endpoint notice that the engine has dropped a transfer, although the endpoint still
+refers to it.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +11,15 @@ from typing import Self
 class Handled:
     """An object that the endpoint keeps, and of which the engine gets only a handle.
 
-    A handle is a second instance of the same class with the same ``__dict__``. So both have one state, and a call on
-    the handle costs no indirection. The endpoint has no strong reference to it, and learns when the engine has none.
+    A handle is a second instance of the same class with the same ``__dict__``. So both have one
+    state, and a call on the handle costs no indirection. The endpoint has no strong reference to
+    it, and learns when the engine has none.
     """
 
     __slots__ = ("__dict__", "__weakref__", "_kept")
 
-    _kept: Self | None  # the endpoint's instance in a handle, and None in that instance, whose constructor sets it
+    # the endpoint's instance in a handle, and None in that instance, whose constructor sets it
+    _kept: Self | None
     _handle: weakref.ref[Self] | None = None
     _is_released = False
 
@@ -29,8 +33,15 @@ class Handled:
         return handle
 
     def _dropped(self) -> None:
-        """The engine has dropped its handle without release. Runs in any thread, also within the garbage collector."""
+        """The engine has dropped its handle without release. Runs in any thread, also within the
+        garbage collector.
+        """
 
     def __del__(self) -> None:
-        if not self._is_released and self._kept is not None and self._handle and self._handle() in (None, self):
+        if (
+            not self._is_released
+            and self._kept is not None
+            and self._handle
+            and self._handle() in (None, self)
+        ):
             self._dropped()

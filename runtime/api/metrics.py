@@ -1,7 +1,7 @@
 """The Prometheus metrics of an endpoint, under SGLang's names where SGLang has one.
 
-Like SGLang, it measures a transfer by phase. Metrics that SGLang lacks (leases, quarantine, dropped control messages)
-have the prefix ``kvpoll_``. Every series has the label ``node``.
+Like SGLang, it measures a transfer by phase. Metrics that SGLang lacks (leases, quarantine, dropped
+control messages) have the prefix ``kvpoll_``. Every series has the label ``node``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,15 @@ from prometheus_client import CollectorRegistry, generate_latest, make_wsgi_app
 from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from kvpoll.runtime.api.transfer import FAILED, SUCCESS, TRANSFERRING, WAITING, KVPoll, Owner, Transfer
+from kvpoll.runtime.api.transfer import (
+    FAILED,
+    SUCCESS,
+    TRANSFERRING,
+    WAITING,
+    KVPoll,
+    Owner,
+    Transfer,
+)
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability import health
 from kvpoll.runtime.observability.metrics_server import CONNECTIONS_MAX as CONNECTIONS_MAX
@@ -35,13 +43,24 @@ MILLISECONDS: Final = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1000, 2500, 5000, 30_
 """SGLang's buckets, and two more up to the longest deadline."""
 
 CAUSES_MAX: Final = 64
-"""Different causes that are counted by name; the rest is "other", since an engine may give any text as its cause."""
+"""Different causes that are counted by name; the rest is "other", since an engine may give any text
+as its cause.
+"""
 
 OWN_CAUSES: Final = frozenset(
-    {DECLINED, OTHER_PROMPT.partition(":")[0], "client_left", "internal_error", "not_computed", "recompute_failed"}
+    {
+        DECLINED,
+        OTHER_PROMPT.partition(":")[0],
+        "client_left",
+        "internal_error",
+        "not_computed",
+        "recompute_failed",
+    }
     | {"bad_params", "blocks_quarantined", "first_token_appended", "inputs_missing"}
 )
-"""Causes that kvpoll and its adapters give to ``abort``. Any other text of an engine is counted as "aborted"."""
+"""Causes that kvpoll and its adapters give to ``abort``. Any other text of an engine is counted as
+"aborted".
+"""
 
 LATENCIES_MAX: Final = 4096
 PORT_MAX: Final = 65_535
@@ -71,17 +90,21 @@ class _Histogram:
     def family(self, name: str, help_text: str, node: str) -> Metric:
         family = HistogramMetricFamily(name, help_text, labels=["node"])
         bounds = [*(str(float(each)) for each in MILLISECONDS), "+Inf"]
-        family.add_metric([node], list(zip(bounds, accumulate(self.counts[:]), strict=True)), self.total_ms)
+        family.add_metric(
+            [node], list(zip(bounds, accumulate(self.counts[:]), strict=True)), self.total_ms
+        )
         return family
 
 
 class EndpointMetrics(Collector):
     """Counters and histograms of one endpoint; gauges look when they are read.
 
-    The values are plain numbers. In an engine that runs prometheus_client in multiprocess mode, its ``Counter`` and
-    ``Histogram`` would write to the engine's files whatever their registry, and add to its series of the same name.
+    The values are plain numbers. In an engine that runs prometheus_client in multiprocess mode, its
+    ``Counter`` and ``Histogram`` would write to the engine's files whatever their registry, and add
+    to its series of the same name.
     latencies_ms: of the latest successful transfers, until ``metrics_export`` takes them.
-    uncompared: by part of the weights, the transfers that the engine has accepted without comparing it.
+    uncompared: by part of the weights, the transfers that the engine has accepted without comparing
+    it.
     """
 
     def __init__(self, endpoint: Measured) -> None:
@@ -108,33 +131,61 @@ class EndpointMetrics(Collector):
             ("transfer", "after", self._transfer_failed),
         ):
             help_text = f"Requests that failed {when} pages were assigned."
-            failed = CounterMetricFamily(f"sglang:num_{name}_failed_reqs", help_text, labels=["node"])
+            failed = CounterMetricFamily(
+                f"sglang:num_{name}_failed_reqs", help_text, labels=["node"]
+            )
             failed.add_metric([node], count)
             yield failed
-        yield self._bootstrap_ms.family("sglang:kv_transfer_bootstrap_ms", "From admission to WaitingForInput.", node)
-        yield self._latency_ms.family("sglang:kv_transfer_latency_ms", "From WaitingForInput to Success.", node)
+        yield self._bootstrap_ms.family(
+            "sglang:kv_transfer_bootstrap_ms", "From admission to WaitingForInput.", node
+        )
+        yield self._latency_ms.family(
+            "sglang:kv_transfer_latency_ms", "From WaitingForInput to Success.", node
+        )
         for kind, name, help_text, label, values in self.own():
             family = Metric(name, help_text, kind)
             for key, value in values.items():
-                family.add_sample(name + "_total" * (kind == "counter"), labels_of(node, label, key), value)
+                family.add_sample(
+                    name + "_total" * (kind == "counter"), labels_of(node, label, key), value
+                )
             yield family
 
-    def own(self, with_gauges: bool = True) -> Iterator[tuple[str, str, str, str, Mapping[str, float]]]:
-        """The ``kvpoll_*`` metrics as plain data: type, name, help text, a label or "", and values by that label.
+    def own(
+        self, with_gauges: bool = True
+    ) -> Iterator[tuple[str, str, str, str, Mapping[str, float]]]:
+        """The ``kvpoll_*`` metrics as plain data: type, name, help text, a label or "", and values
+        by that label.
 
         The gauges cost most of the time, since they need the rank's health.
         """
-        host, help_text = self._endpoint.host, "Transfers that ended, by first cause ('ok' for Success)."
+        host, help_text = (
+            self._endpoint.host,
+            "Transfers that ended, by first cause ('ok' for Success).",
+        )
         yield "counter", "kvpoll_transfers", help_text, "cause", dict(self._outcomes)
-        help_text = "Transfers whose KV was used although this part of the weights could not be compared."
+        help_text = (
+            "Transfers whose KV was used although this part of the weights could not be compared."
+        )
         yield "counter", "kvpoll_uncompared_weights", help_text, "part", dict(self.uncompared)
         if not with_gauges:
             return
         for name, help_text, value in self._gauges(self._endpoint.last_status()):
             yield "gauge", name, help_text, "", {"": value}
-        yield "gauge", "kvpoll_messages_dropped", "Control messages dropped.", "reason", host.plane.dropped.copy()
+        yield (
+            "gauge",
+            "kvpoll_messages_dropped",
+            "Control messages dropped.",
+            "reason",
+            host.plane.dropped.copy(),
+        )
         help_text = "Writes that this rank received and did not place."
-        yield "gauge", "kvpoll_writes_discarded", help_text, "reason", dict(host.capabilities.discards())
+        yield (
+            "gauge",
+            "kvpoll_writes_discarded",
+            help_text,
+            "reason",
+            dict(host.capabilities.discards()),
+        )
         ways = [path["way"] for path in host.capabilities.paths().values()]
         help_text = "Prefill ranks by the way that their KV arrives over NIXL or Mooncake."
         yield "gauge", "kvpoll_peer_paths", help_text, "way", {way: ways.count(way) for way in WAYS}
@@ -143,16 +194,44 @@ class EndpointMetrics(Collector):
         endpoint, host = self._endpoint, self._endpoint.host
         yield "kvpoll_transfers_live", "Transfers in progress.", status.transfers
         quarantined = status.quarantined_pages
-        yield "kvpoll_pages_quarantined", "Pages held because a writer may still be writing.", quarantined
-        yield "kvpoll_writes_unsettled", "Writes posted and not yet known to have drained.", status.writes
-        yield "kvpoll_writes_waiting", "Transfers that wait for an aux row here.", status.waiting_writes
-        yield "kvpoll_bytes_written", "Bytes that this rank has written to peers.", status.bytes_written
+        yield (
+            "kvpoll_pages_quarantined",
+            "Pages held because a writer may still be writing.",
+            quarantined,
+        )
+        yield (
+            "kvpoll_writes_unsettled",
+            "Writes posted and not yet known to have drained.",
+            status.writes,
+        )
+        yield (
+            "kvpoll_writes_waiting",
+            "Transfers that wait for an aux row here.",
+            status.waiting_writes,
+        )
+        yield (
+            "kvpoll_bytes_written",
+            "Bytes that this rank has written to peers.",
+            status.bytes_written,
+        )
         yield "kvpoll_rooms", "Rooms in the table, tombstones included.", status.rooms
-        yield "kvpoll_callback_errors", "Callbacks of the engine that raised.", endpoint.callback_errors
+        yield (
+            "kvpoll_callback_errors",
+            "Callbacks of the engine that raised.",
+            endpoint.callback_errors,
+        )
         yield "kvpoll_defects", "Calls inside the endpoint that raised.", host.loop.failed.total()
         yield "kvpoll_messages_missed", "Control messages that never arrived.", host.plane.missed
-        yield "kvpoll_violations", "Invariants seen broken, in monitored mode.", len(endpoint.violations)
-        yield "kvpoll_healthy", "1 while a request can finish here.", float(health.report(status)["ok"])
+        yield (
+            "kvpoll_violations",
+            "Invariants seen broken, in monitored mode.",
+            len(endpoint.violations),
+        )
+        yield (
+            "kvpoll_healthy",
+            "1 while a request can finish here.",
+            float(health.report(status)["ok"]),
+        )
 
     def moved(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> None:
         """Record a transfer's new poll state. Only for the endpoint's thread."""
@@ -171,11 +250,15 @@ class EndpointMetrics(Collector):
             self._outcomes["ok"] += 1
         elif poll is FAILED:
             first = (cause or "failed").partition(":")[0]
-            is_engines = first == (transfer.given_up_as or "").partition(":")[0] and first not in OWN_CAUSES
+            is_engines = (
+                first == (transfer.given_up_as or "").partition(":")[0] and first not in OWN_CAUSES
+            )
             self.count_failure("aborted" if is_engines else first, transfer.was_exposed)
 
     def count_failure(self, cause: str, was_exposed: bool) -> None:
-        """Count a failed request under its cause. was_exposed: it had pages. From the endpoint's thread."""
+        """Count a failed request under its cause. was_exposed: it had pages. From the endpoint's
+        thread.
+        """
         label = cause.partition(":")[0]
         if label != DECLINED:
             self._transfer_failed += was_exposed
@@ -195,18 +278,28 @@ def labels_of(node: str, label: str, key: str) -> dict[str, str]:
 
 
 def serve(
-    registry: CollectorRegistry, port: int, host: str, app: Any = None, *, defects: Defects | None = None
+    registry: CollectorRegistry,
+    port: int,
+    host: str,
+    app: Any = None,
+    *,
+    defects: Defects | None = None,
 ) -> tuple[int, Callable[[], None]]:
-    """Serve ``/metrics`` from a thread. Returns the port (0 picks a free one) and a function that stops the server.
+    """Serve ``/metrics`` from a thread. Returns the port (0 picks a free one) and a function that
+    stops the server.
 
-    app: a WSGI application to serve instead. defects: where the server's exceptions are recorded. Raises BadInput if it
-    cannot listen on the address.
+    app: a WSGI application to serve instead. defects: where the server's exceptions are recorded.
+    Raises BadInput if it cannot listen on the address.
     """
     if not 0 <= port <= PORT_MAX:
-        raise BadInput(f"metrics: port {port} does not exist; choose one up to {PORT_MAX}, or 0 for any")
+        raise BadInput(
+            f"metrics: port {port} does not exist; choose one up to {PORT_MAX}, or 0 for any"
+        )
     address = Address(parse_host(host, "metrics: host"), port)
     try:
         server = MetricsServer(app or make_wsgi_app(registry), *address, defects)
     except OSError as error:
-        raise BadInput(f"metrics: cannot listen on {address}: {error.strerror}; choose another port") from None
+        raise BadInput(
+            f"metrics: cannot listen on {address}: {error.strerror}; choose another port"
+        ) from None
     return server.port, server.close

@@ -1,7 +1,8 @@
 """The boundary between an engine's threads and the endpoint's thread, which alone touches the rank.
 
-An engine's call is posted to that thread. What the rank reports there is collected in ``Transfer.pending``, and is
-published between two steps of the rank. So an engine never sees half a step, and callbacks never run inside one.
+An engine's call is posted to that thread. What the rank reports there is collected in
+``Transfer.pending``, and is published between two steps of the rank. So an engine never sees half a
+step, and callbacks never run inside one.
 """
 
 from __future__ import annotations
@@ -15,7 +16,16 @@ from typing import Any, Final, TypeVar
 from kvpoll.runtime.api.decode_transfer import DecodeTransfer
 from kvpoll.runtime.api.metrics import EndpointMetrics
 from kvpoll.runtime.api.settings import Settings
-from kvpoll.runtime.api.transfer import BOOTSTRAPPING, ENDED, FAILED, SUCCESS, KVPoll, Pending, Transfer, TransferError
+from kvpoll.runtime.api.transfer import (
+    BOOTSTRAPPING,
+    ENDED,
+    FAILED,
+    SUCCESS,
+    KVPoll,
+    Pending,
+    Transfer,
+    TransferError,
+)
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.observability.page_trace import PageTrace
 from kvpoll.runtime.pools.aux_row import read_row
@@ -37,8 +47,9 @@ STUCK_S: Final = 10.0
 """``health`` reports the endpoint's thread as broken after this long without an answer."""
 
 UNCHECKED_REUSE: Final = (
-    "this room was used before, and without an attempt number or a digest decode can get another request's KV; "
-    "pass attempt= to admit on both sides, or a digest of the prompt to send(payload=) and publish(expect=)"
+    "this room was used before, and without an attempt number or a digest decode can get another "
+    "request's KV; pass attempt= to admit on both sides, "
+    "or a digest of the prompt to send(payload=) and publish(expect=)"
 )
 
 POLLS: Final = {poll.name: poll for poll in KVPoll}
@@ -49,10 +60,11 @@ T = TypeVar("T", bound=Transfer)
 class RankClient:
     """The base of ``Endpoint``: its transfers, and the ``Client`` of its rank.
 
-    _admitted: the transfers that are not over, by the pair that the engine sees. _arriving: those that the endpoint's
-    thread has not opened yet. _transfers: those that it has, by the rank's pair. _unpublished: transfers with a change
-    that the engine cannot see yet. _upcoming: by room, the attempt number that the rank would give next, unless that is
-    0; the endpoint's thread writes it for ``admit`` to read. _waiting: one event for each thread in ``_catch_up``.
+    _admitted: the transfers that are not over, by the pair that the engine sees. _arriving: those
+    that the endpoint's thread has not opened yet. _transfers: those that it has, by the rank's
+    pair. _unpublished: transfers with a change that the engine cannot see yet. _upcoming: by room,
+    the attempt number that the rank would give next, unless that is 0; the endpoint's thread writes
+    it for ``admit`` to read. _waiting: one event for each thread in ``_catch_up``.
     _dropped: the rank's pairs of the transfers that the engine has dropped without release.
     """
 
@@ -94,15 +106,19 @@ class RankClient:
         return not self._has_ended and os.getpid() == self._process
 
     def note_dropped(self, transfer: Transfer) -> None:
-        """Record that nobody will release a transfer, so that ``health`` can name the aux rows that are lost."""
+        """Record that nobody will release a transfer, so that ``health`` can name the aux rows that
+        are lost.
+        """
         self.do(self._note_dropped, transfer.pending)
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Run a function in the endpoint's thread; a no-op once the endpoint is closed. Raises TransferError in a
-        process that was forked from the endpoint's, which has no such thread.
+        """Run a function in the endpoint's thread; a no-op once the endpoint is closed. Raises
+        TransferError in a process that was forked from the endpoint's, which has no such thread.
         """
         if os.getpid() != self._process:
-            raise TransferError(f"{self.node} belongs to process {self._process}; make endpoints after the fork")
+            raise TransferError(
+                f"{self.node} belongs to process {self._process}; make endpoints after the fork"
+            )
         if not self._has_ended:
             self.host.loop.post(function, *arguments)
 
@@ -111,22 +127,37 @@ class RankClient:
         self.do(self.host.loop.after, delay_s, function, *arguments)
 
     def refuse_own_thread(self, what: str) -> None:
-        """Raises TransferError in the endpoint's thread, which is where callbacks run: it would wait for itself."""
+        """Raises TransferError in the endpoint's thread, which is where callbacks run: it would
+        wait for itself.
+        """
         if threading.current_thread() is self._thread:
-            raise TransferError(f"{what} was called in a callback and would wait for itself; call it in another thread")
+            raise TransferError(
+                f"{what} was called in a callback and would wait for itself; "
+                "call it in another thread"
+            )
 
     def note_failure(self, cause: str, pair: Pair | None = None, rid: str | None = None) -> None:
-        """Log and count a request that has failed without a transfer, such as one that the engine cannot admit."""
+        """Log and count a request that has failed without a transfer, such as one that the engine
+        cannot admit.
+        """
         self.log("failed", pair, rid=rid, cause=cause)
         self.do(self.metrics.count_failure, cause, False)
 
     def note_missing_digest(self, transfer: Transfer) -> None:
-        """Warn, once for each endpoint, if a transfer without a digest reuses a room and has no attempt number."""
+        """Warn, once for each endpoint, if a transfer without a digest reuses a room and has no
+        attempt number.
+        """
         _room, attempt = transfer.pending.pair
         if attempt == 0 or transfer.is_counted or self._has_warned_of_reuse:
             return
         self._has_warned_of_reuse = True
-        self.log("room_reused", transfer.pending.pair, logging.WARNING, rid=transfer.rid, text=UNCHECKED_REUSE)
+        self.log(
+            "room_reused",
+            transfer.pending.pair,
+            logging.WARNING,
+            rid=transfer.rid,
+            text=UNCHECKED_REUSE,
+        )
 
     def last_problem(self, bootstrap: str) -> str | None:
         """Return what keeps this rank from serving requests of the prefill engine at this address.
@@ -138,15 +169,21 @@ class RankClient:
         if problem is None and lookups.is_bootstrap_down:
             return f"the bootstrap server {self.settings.bootstrap} has stopped answering"
         if problem is None and self._counts["waiting_writes"]:
-            return "all aux rows of this rank are in use: release finished transfers, or raise Layout.rows"
+            return (
+                "all aux rows of this rank are in use: release finished transfers, "
+                "or raise Layout.rows"
+            )
         return problem
 
     def _catch_up(self, limit_s: float, then: Callable[[], None] = lambda: None) -> None:
         """Wait until the endpoint's thread has done what was posted, and has called ``then``.
 
-        Returns at once if the thread has ended, or has still not answered an earlier caller that gave up on it.
+        Returns at once if the thread has ended, or has still not answered an earlier caller that
+        gave up on it.
         """
-        if not self._thread.is_alive() or (self._overdue is not None and not self._overdue.is_set()):
+        if not self._thread.is_alive() or (
+            self._overdue is not None and not self._overdue.is_set()
+        ):
             return
         done = threading.Event()
         self._waiting.add(done)
@@ -161,16 +198,20 @@ class RankClient:
         return asked_s is not None and clock.now_s() - asked_s > STUCK_S and self._thread.is_alive()
 
     def _open(self, transfer: T, begin: Callable[..., object], *arguments: Any) -> T:
-        """Have the endpoint's thread begin a transfer. One that cannot begin has failed. Returns its handle."""
+        """Have the endpoint's thread begin a transfer. One that cannot begin has failed. Returns
+        its handle.
+        """
         handle = transfer._for_engine()
         room, attempt = pair = transfer.pair
         if not 0 < room <= ROOM_MAX or not 0 <= attempt <= ATTEMPT_MAX:
             transfer.refuse(
-                f"bad_room: {pair}; rooms are whole numbers from 1 to 2^64 - 1, attempts from 0 to 2^31 - 1"
+                f"bad_room: {pair}; rooms are whole numbers from 1 to 2^64 - 1, "
+                "attempts from 0 to 2^31 - 1"
             )
         elif self.is_closed:
             transfer.refuse("endpoint_closed")
-        elif self.is_draining:  # the engine sees the failure at once; the rank notifies the other side
+        elif self.is_draining:
+            # the engine sees the failure at once; the rank notifies the other side
             transfer.refuse(DRAINING)
             self.do(self._begin_refused, transfer, begin, arguments)
         elif transfer.is_counted and self._admitted.setdefault(pair, transfer) is not transfer:
@@ -187,7 +228,9 @@ class RankClient:
         return handle
 
     def _turn_away(self, transfer: Transfer) -> None:
-        """Fail a transfer that the endpoint's thread will never open. Of two threads that try, one does it."""
+        """Fail a transfer that the endpoint's thread will never open. Of two threads that try, one
+        does it.
+        """
         if self._arriving.pop(transfer, False):
             del self._admitted[transfer.pair]
             transfer.refuse("endpoint_closed")
@@ -201,8 +244,12 @@ class RankClient:
         finally:
             done.set()
 
-    def _begin(self, transfer: Transfer, begin: Callable[..., object], arguments: tuple[Any, ...]) -> None:
-        """Choose the attempt and open the room in one step, as the simulator and the explorer do."""
+    def _begin(
+        self, transfer: Transfer, begin: Callable[..., object], arguments: tuple[Any, ...]
+    ) -> None:
+        """Choose the attempt and open the room in one step, as the simulator and the
+        explorer do.
+        """
         pair = transfer.pending.pair = self._choose_pair(transfer)
         is_free = self._transfers.setdefault(pair, transfer) is transfer
         del self._arriving[transfer]
@@ -219,14 +266,18 @@ class RankClient:
             self._move(transfer, KVPoll.Failed, "room_in_use")
             self.note_failure("room_in_use", pair, transfer.rid)
 
-    def _begin_refused(self, transfer: Transfer, begin: Callable[..., object], arguments: tuple[Any, ...]) -> None:
+    def _begin_refused(
+        self, transfer: Transfer, begin: Callable[..., object], arguments: tuple[Any, ...]
+    ) -> None:
         pair = self._choose_pair(transfer)
         if pair not in self._transfers:
             begin(pair, *arguments)
             self.rank.release(pair)
 
     def _adopt_poll(self, transfer: Transfer) -> None:
-        """Under a defect, a request joins a room that is already open, and the rank has no change of poll to report."""
+        """Under a defect, a request joins a room that is already open, and the rank has no change
+        of poll to report.
+        """
         pair = transfer.pending.pair
         entry = self.rank.entries.get(pair)
         if entry is not None and not entry.is_parked and transfer.pending.poll is BOOTSTRAPPING:
@@ -241,8 +292,12 @@ class RankClient:
         room, attempt = transfer.pending.pair
         return self.rank.pair_of(room, attempt if transfer.is_counted else None)
 
-    def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
-        """Call ``function(pair, *arguments)`` for an engine. An exception fails this transfer and no other."""
+    def contained(
+        self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]
+    ) -> None:
+        """Call ``function(pair, *arguments)`` for an engine. An exception fails this transfer and
+        no other.
+        """
         pending = transfer.pending
         pair = pending.pair
         if pending.is_refused:  # its pair may be another transfer's
@@ -263,7 +318,9 @@ class RankClient:
             raise
 
     def finish(self, pair: Pair) -> None:
-        """Carry out the engine's ``release``. The transfer is forgotten when its pages are free too."""
+        """Carry out the engine's ``release``. The transfer is forgotten when its pages are free
+        too.
+        """
         self._dropped.discard(pair)
         self.rank.release(pair)
         transfer = self._transfers.get(pair)
@@ -271,11 +328,16 @@ class RankClient:
             self._change(transfer).pending.is_finished = True
 
     def _fail_all(self) -> None:
-        """Fail all unfinished transfers and wake all waiters, just before the endpoint's thread ends."""
+        """Fail all unfinished transfers and wake all waiters, just before the endpoint's thread
+        ends.
+        """
         self._has_ended = True
-        unopened = [transfer for transfer in self._arriving.copy() if self._arriving.pop(transfer, False)]
+        unopened = [
+            transfer for transfer in self._arriving.copy() if self._arriving.pop(transfer, False)
+        ]
         for transfer in (*unopened, *self._transfers.copy().values()):
-            if self._change(transfer).pending.poll not in ENDED:  # one that has ended may have a release in the queue
+            # one that has ended may have a release in the queue
+            if self._change(transfer).pending.poll not in ENDED:
                 transfer.move(KVPoll.Failed, "endpoint_closed")
         self._publish()
         for done in self._waiting.copy():
@@ -300,11 +362,17 @@ class RankClient:
             del self._upcoming[room]
 
     def _publish(self) -> None:
-        """Show the engine all changes, and only then call back: a callback may look at another transfer."""
+        """Show the engine all changes, and only then call back: a callback may look at another
+        transfer.
+        """
         changed, self._unpublished = self._unpublished, {}
         for transfer in changed:
             pending = transfer.pending
-            if pending.is_finished and not transfer.pages_out and self._transfers.get(pending.pair) is transfer:
+            if (
+                pending.is_finished
+                and not transfer.pages_out
+                and self._transfers.get(pending.pair) is transfer
+            ):
                 del self._transfers[pending.pair], self._admitted[transfer.pair]
             transfer.show()
         for transfer in changed:
@@ -319,7 +387,8 @@ class RankClient:
         found, transfer = POLLS[poll], self._transfers[pair]
         if found is transfer.pending.poll:  # a transfer starts at Bootstrapping
             return
-        if cause == "endpoint_draining" and self.is_closed:  # it was admitted just as ``close`` began
+        # it was admitted just as ``close`` began
+        if cause == "endpoint_draining" and self.is_closed:
             cause = "endpoint_closed"
         found, cause = self._prepare(transfer, found, cause)
         self.metrics.moved(transfer, found, cause)
@@ -327,14 +396,24 @@ class RankClient:
         if found is FAILED:
             self.log("failed", pair, rid=transfer.rid, cause=cause)
             if transfer.pages_out:
-                self.log("quarantined", pair, rid=transfer.rid, cause=cause, pages=transfer.pages_out)
+                self.log(
+                    "quarantined", pair, rid=transfer.rid, cause=cause, pages=transfer.pages_out
+                )
         elif found is SUCCESS and self.log.shows("succeeded"):
             self.log("succeeded", pair, rid=transfer.rid)
 
-    def _prepare(self, transfer: Transfer, poll: KVPoll, cause: str | None) -> tuple[KVPoll, str | None]:
-        """Make ready what the engine reads once it sees a poll. Returns the poll to show, and the failure text."""
+    def _prepare(
+        self, transfer: Transfer, poll: KVPoll, cause: str | None
+    ) -> tuple[KVPoll, str | None]:
+        """Make ready what the engine reads once it sees a poll. Returns the poll to show, and the
+        failure text.
+        """
         is_explained = poll is FAILED and cause is not None
-        if cause is not None and cause.endswith("_timeout") and (problem := self.last_problem(transfer._bootstrap)):
+        if (
+            cause is not None
+            and cause.endswith("_timeout")
+            and (problem := self.last_problem(transfer._bootstrap))
+        ):
             self.host.explain(Incarnation(*transfer.pending.pair, self.epoch), problem)
         return poll, self.host.why(transfer.pending.pair, str(cause)) if is_explained else None
 
@@ -361,7 +440,9 @@ class RankClient:
         self.pool.put_row(row, bytes(self.pool.layout.row_bytes))
 
     def committed(self, entry: Entry) -> None:
-        """Trace the commit, with the request that the aux row names. Without aux rows, that is this request."""
+        """Trace the commit, with the request that the aux row names. Without aux rows, that is this
+        request.
+        """
         rank, own = self.rank, entry.incarnation
         if self.host.wants(Committed) and isinstance(rank, Receiver):
             routes = rank.routes.get(rank.key(own), ())

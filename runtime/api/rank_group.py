@@ -1,4 +1,6 @@
-"""Agreement between the TP and CP ranks of an engine. The decisions are those of ``statemachine.agreement``."""
+"""Agreement between the TP and CP ranks of an engine. The decisions are those of
+``statemachine.agreement``.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ T_co = TypeVar("T_co", bound=Transfer, covariant=True)
 Kind = Literal["ready", "succeeded", "failed", "free"]
 
 Reports = Mapping[str, tuple[int, str | None, bool]]
-"""One rank's message: by request id, the poll, the failure cause, and whether the rank is done with the pages."""
+"""One rank's message: by request id, the poll, the failure cause, and whether the rank is done with
+the pages.
+"""
 
 
 class _Admits(Protocol[T_co]):
@@ -40,7 +44,8 @@ class _Admits(Protocol[T_co]):
 
 @dataclass(frozen=True)
 class GroupEvent(Generic[T]):
-    """What all ranks have agreed on for one request. Every rank gets the same events in the same step and order.
+    """What all ranks have agreed on for one request. Every rank gets the same events in the same
+    step and order.
 
     * rid, transfer: as given to ``RankGroup.add``.
     * kind: see the table.
@@ -72,17 +77,18 @@ class _Request(Generic[T]):
 
 
 class RankGroup(Generic[T]):
-    """Makes the ranks of one engine act alike on their transfers, on prefill or on decode. Each rank creates one.
+    """Makes the ranks of one engine act alike on their transfers, on prefill or on decode. Each
+    rank creates one.
 
     * endpoint: this rank's.
-    * all_gather: the engine's collective. It takes this rank's message, and returns those of all ranks in the order of
-      the ranks. A message can be pickled, or sent as JSON.
-    * waits_for_device: "free" also waits for every ``after`` of the request, as ``pages_reusable`` does. Set it if you
-      use ``after``; each must then happen even if its request fails.
+    * all_gather: the engine's collective. It takes this rank's message, and returns those of all
+      ranks in the order of the ranks. A message can be pickled, or sent as JSON.
+    * waits_for_device: "free" also waits for every ``after`` of the request, as ``pages_reusable``
+      does. Set it if you use ``after``; each must then happen even if its request fails.
 
-    To give up a request, ``abort`` its transfer on any rank and from any thread. An abort that comes too late for the
-    step in which the request succeeds has no effect, as after ``commit``. Free pages only on the event "free": a
-    transfer's own ``pages_free`` covers one rank.
+    To give up a request, ``abort`` its transfer on any rank and from any thread. An abort that
+    comes too late for the step in which the request succeeds has no effect, as after ``commit``.
+    Free pages only on the event "free": a transfer's own ``pages_free`` covers one rank.
     """
 
     def __init__(
@@ -93,7 +99,9 @@ class RankGroup(Generic[T]):
         waits_for_device: bool = False,
     ) -> None:
         if is_async(all_gather):
-            raise TransferError("all_gather is a coroutine function, which step() cannot await; give a blocking one")
+            raise TransferError(
+                "all_gather is a coroutine function, which step() cannot await; give a blocking one"
+            )
         self._profile = endpoint.profile
         self._all_gather = all_gather
         self._waits_for_device = waits_for_device
@@ -104,27 +112,38 @@ class RankGroup(Generic[T]):
         return len(self._requests)
 
     def add(self, rid: str, transfer: T) -> T:
-        """Follow a transfer that was just admitted, and return it. Raises TransferError if ``rid`` is in use.
+        """Follow a transfer that was just admitted, and return it. Raises TransferError if ``rid``
+        is in use.
 
-        Every rank must add the request under the same id, in any order and step. It gets no event until all have.
+        Every rank must add the request under the same id, in any order and step. It gets no event
+        until all have.
         """
         request = _Request(transfer)
         if self._requests.setdefault(rid, request) is not request:
-            raise TransferError(f"add: request {rid} is not free yet; give each attempt an id of its own")
+            raise TransferError(
+                f"add: request {rid} is not free yet; give each attempt an id of its own"
+            )
         return transfer
 
     def step(self) -> list[GroupEvent[T]]:
         """Exchange one message with the other ranks, and return what they have agreed on.
 
-        Call it on every rank in every iteration of the scheduler, also without requests. It blocks as ``all_gather``
-        does. If that raises, nothing has changed.
+        Call it on every rank in every iteration of the scheduler, also without requests. It blocks
+        as ``all_gather`` does. If that raises, nothing has changed.
         """
         everyone = self._all_gather(
-            {rid: _report(request, self._waits_for_device) for rid, request in self._requests.copy().items()}
+            {
+                rid: _report(request, self._waits_for_device)
+                for rid, request in self._requests.copy().items()
+            }
         )
         known = [rid for rid in everyone[0] if all(rid in rank for rank in everyone)]
-        merged = merge_by_request([{rid: Report(*rank[rid][:2]) for rid in known} for rank in everyone])
-        events = (self._advance(rid, merged[rid], [rank[rid][2] for rank in everyone]) for rid in known)
+        merged = merge_by_request(
+            [{rid: Report(*rank[rid][:2]) for rid in known} for rank in everyone]
+        )
+        events = (
+            self._advance(rid, merged[rid], [rank[rid][2] for rank in everyone]) for rid in known
+        )
         return [event for event in events if event is not None]
 
     def _advance(self, rid: str, merged: Report, are_free: list[bool]) -> GroupEvent[T] | None:
@@ -146,7 +165,8 @@ class RankGroup(Generic[T]):
             transfer.release()
         else:
             request.agreed = "succeeded"
-            # An abort during the collective makes commit raise. All writes have ended by then, so the pages are whole.
+            # An abort during the collective makes commit raise. All writes have ended by then, so
+            # the pages are whole.
             with suppress(TransferError):
                 transfer.commit() if isinstance(transfer, DecodeTransfer) else transfer.release()
         return GroupEvent(rid, request.agreed, transfer, decision.cause, request.aux)
@@ -157,7 +177,9 @@ def _report(request: _Request[T], waits_for_device: bool) -> tuple[int, str | No
     poll = transfer.poll()
     report = Report(int(poll), transfer.failure)
     if request.agreed in ("succeeded", "failed"):
-        return *report, transfer.is_released and (transfer.pages_reusable if waits_for_device else transfer.pages_free)
+        return *report, transfer.is_released and (
+            transfer.pages_reusable if waits_for_device else transfer.pages_free
+        )
     if poll is SUCCESS and request.aux is None and isinstance(transfer, DecodeTransfer):
         request.aux = transfer.aux()  # before the check below, since an abort gives the row back
     if transfer.given_up_as is not None or transfer.is_released:  # its poll may stay Success

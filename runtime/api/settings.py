@@ -12,14 +12,22 @@ from typing import Any, Final
 from kvpoll.runtime.pools.aux_row import ROW_BYTES
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.pool import KVPool
-from kvpoll.runtime.system.addresses import WILDCARDS, advertised, is_loopback, listening_host, parse_address
+from kvpoll.runtime.system.addresses import (
+    WILDCARDS,
+    advertised,
+    is_loopback,
+    listening_host,
+    parse_address,
+)
 from kvpoll.spec.protocol import labelled
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
 
 
 class _Default(str):
-    """A default that equals its text, but is distinguishable from the same text passed explicitly."""
+    """A default that equals its text, but is distinguishable from the same text
+    passed explicitly.
+    """
 
 
 DEFAULT_TRANSPORT: Final = _Default("shm")
@@ -30,45 +38,54 @@ PAGES_FREE_VARIABLE: Final = "KVPOLL_ON_PAGES_FREE"
 
 @dataclass(frozen=True)
 class Settings:
-    """The configuration of one rank's endpoint. Immutable. The endpoint validates it, and raises BadInput.
+    """The configuration of one rank's endpoint. Immutable. The endpoint validates it, and raises
+    BadInput.
 
     The rank and its memory:
     * layout: the layout of this rank's KV cache.
     * pool: the engine's own KV memory. If None, the endpoint allocates host memory.
     * sizes: the engine's parallel sizes.
     * dp, pp, tp, cp: this rank's index in each dimension, from 0.
-    * follows_room: a request runs on DP rank ``room % sizes.dp`` (SGLang's "follow_bootstrap_room").
+    * follows_room: a request runs on DP rank ``room % sizes.dp`` (SGLang's
+      "follow_bootstrap_room").
 
     Identity:
-    * bootstrap: prefill only. "host:port" of the engine's bootstrap server, which is also the engine's name.
-    * name: decode only. Keep it across restarts, so that peers recognize a restart. The default is unique to the
-      endpoint.
-    * epoch: identifies this instance of the engine. It must be the same on all its ranks and grow with each restart.
-      Optional for an engine with one rank.
-    * http_port: the port of prefill's own API, which the bootstrap server lists as ``prefill_http_port``.
+    * bootstrap: prefill only. "host:port" of the engine's bootstrap server, which is also the
+      engine's name.
+    * name: decode only. Keep it across restarts, so that peers recognize a restart. The default is
+      unique to the endpoint.
+    * epoch: identifies this instance of the engine. It must be the same on all its ranks and grow
+      with each restart. Optional for an engine with one rank.
+    * http_port: the port of prefill's own API, which the bootstrap server lists as
+      ``prefill_http_port``.
 
     Network (hosts and addresses may have any form that ``runtime.system.addresses`` accepts):
     * host, port: where the rank listens. The transport uses the same host. Port 0 picks a free one.
-    * advertise: the address or name that peers connect to. The default is ``host``; for 0.0.0.0 and :: it is this
-      machine's address on the route to the bootstrap server, or on the default route.
+    * advertise: the address or name that peers connect to. The default is ``host``; for 0.0.0.0 and
+      :: it is this machine's address on the route to the bootstrap server, or on the default route.
     * transport: a name (``kvpoll doctor`` lists the usable ones), or a class that implements
       ``transports.interface.Transport``. The default is shm on loopback, otherwise tcp.
     * options: keyword arguments for the transport.
-    * secret: 1 to 64 bytes, the same on all ranks of both sides. It authenticates and encrypts control messages.
-    * token: the bearer token of the bootstrap server. On loopback, secret and token default to values that this user's
-      processes share through a file (``own_host``).
+    * secret: 1 to 64 bytes, the same on all ranks of both sides. It authenticates and encrypts
+      control messages.
+    * token: the bearer token of the bootstrap server. On loopback, secret and token default to
+      values that this user's processes share through a file (``own_host``).
 
     Protocol and diagnostics:
     * profile: the protocol variant. Keep "reference" unless you have a reason.
-    * numbers: overrides of timeouts and limits by name (``kvpoll list numbers``). Names that end in ``_s`` are in
-      seconds.
-    * skip_checks: with "layers", decode accepts a prefill pipeline whose bootstrap server does not list its layers.
-    * monitored: check the protocol's invariants on this rank at run time; see ``Endpoint.violations``.
-    * trace: a JSON Lines file for this rank's events. If it exists, a numbered file beside it is used.
+    * numbers: overrides of timeouts and limits by name (``kvpoll list numbers``). Names that end in
+      ``_s`` are in seconds.
+    * skip_checks: with "layers", decode accepts a prefill pipeline whose bootstrap server does not
+      list its layers.
+    * monitored: check the protocol's invariants on this rank at run time; see
+      ``Endpoint.violations``.
+    * trace: a JSON Lines file for this rank's events. If it exists, a numbered file beside it is
+      used.
 
     Kept for programs written against earlier releases:
-    * on_pages_free: whether that callback comes for a transfer that took no pages. "0.4": yes, after ``release``.
-      "0.3": no. The default is the environment variable KVPOLL_ON_PAGES_FREE, or else as "0.4" with one warning.
+    * on_pages_free: whether that callback comes for a transfer that took no pages. "0.4": yes,
+      after ``release``. "0.3": no. The default is the environment variable KVPOLL_ON_PAGES_FREE, or
+      else as "0.4" with one warning.
     * rules: protocol rules, which are appended to ``profile``.
     * destinations: ignored, since decode reports it.
     """
@@ -108,9 +125,11 @@ class Settings:
 
 
 def resolved(settings: Settings) -> Settings:
-    """Normalize the addresses, pick a host that can be bound, and choose the default transport. Raises BadInput.
+    """Normalize the addresses, pick a host that can be bound, and choose the default transport.
+    Raises BadInput.
 
-    Names are resolved once, here: ZeroMQ cannot bind to a name, and would look one up for every connection.
+    Names are resolved once, here: ZeroMQ cannot bind to a name, and would look one up for every
+    connection.
     """
     server = parse_address(settings.bootstrap) if settings.bootstrap else None
     host = listening_host(settings.host, settings.advertise)
@@ -120,7 +139,8 @@ def resolved(settings: Settings) -> Settings:
             f"secrets.token_bytes(32) and give the same to every rank of both sides"
         )
     own = advertised(host, settings.advertise, server and server.host)
-    if server is not None and server.host in WILDCARDS:  # a listening address, so the server is on this machine
+    # a listening address, so the server is on this machine
+    if server is not None and server.host in WILDCARDS:
         server = server._replace(host=own)
     is_far = settings.transport is DEFAULT_TRANSPORT and not is_loopback(host)
     bootstrap = str(server or "")
@@ -140,13 +160,16 @@ def _callback_release(settings: Settings) -> str:
     given = settings.on_pages_free or os.environ.get(PAGES_FREE_VARIABLE, "")
     if given not in ("", "0.3", "0.3.0", "0.4", "0.4.0"):
         name = "on_pages_free" if settings.on_pages_free else PAGES_FREE_VARIABLE
-        raise BadInput(f'{name} is {given!r}; give "0.3" for a program written before kvpoll 0.4.0, and else "0.4"')
+        raise BadInput(
+            f'{name} is {given!r}; give "0.3" for a program written before kvpoll 0.4.0, '
+            'and else "0.4"'
+        )
     return given[:3]
 
 
 def check(settings: Settings, side: str) -> None:
-    """Raise BadInput for the first inconsistency, such as a rank index outside the sizes, or a layout that belongs to
-    another rank or pool. ``side`` is "prefill" or "decode".
+    """Raise BadInput for the first inconsistency, such as a rank index outside the sizes, or a
+    layout that belongs to another rank or pool. ``side`` is "prefill" or "decode".
     """
     problem = _place(settings) or _memory(settings) or _name(settings, side)
     if problem is not None:
@@ -159,7 +182,10 @@ def _place(settings: Settings) -> str | None:
         if size < 1:
             return f"{label} size {size}; a size counts ranks, from 1"
         if not 0 <= index < size:
-            return f"{label} rank {index} does not exist where the {label} size is {size}; ranks count from 0"
+            return (
+                f"{label} rank {index} does not exist where the {label} size is {size}; "
+                "ranks count from 0"
+            )
     ranks = math.prod(settings.sizes)
     if ranks > 1 and settings.epoch is None:
         return (
@@ -173,8 +199,8 @@ def _memory(settings: Settings) -> str | None:
     layout, tp, size, pool = settings.layout, settings.tp, settings.sizes.tp, settings.pool
     if (layout.tp_rank, layout.tp_size) != (tp, size):
         return (
-            f"the layout is of TP rank {layout.tp_rank} of {layout.tp_size}, the endpoint of TP rank {tp} of {size}; "
-            f"give both the same tp_rank and tp_size"
+            f"the layout is of TP rank {layout.tp_rank} of {layout.tp_size}, "
+            f"the endpoint of TP rank {tp} of {size}; give both the same tp_rank and tp_size"
         )
     if layout.rows and layout.row_bytes < ROW_BYTES:
         return f"row_bytes is {layout.row_bytes}; an aux row has {ROW_BYTES} bytes or more"
@@ -187,10 +213,19 @@ def _name(settings: Settings, side: str) -> str | None:
     if side == "prefill" and not settings.bootstrap:
         return "its engine's bootstrap server is not given; give bootstrap = 'HOST:PORT'"
     if side == "prefill" and settings.name not in ("", settings.bootstrap):
-        return f"the name {settings.name!r}: a prefill engine is named by its bootstrap address; leave name out"
+        return (
+            f"the name {settings.name!r}: a prefill engine is named by its bootstrap address; "
+            "leave name out"
+        )
     if side == "decode" and settings.bootstrap:
-        return "bootstrap is for prefill; a decode endpoint is given the address with each request (admit)"
+        return (
+            "bootstrap is for prefill; "
+            "a decode endpoint is given the address with each request (admit)"
+        )
     if "/" in settings.name or "/" in settings.bootstrap:
         name = settings.name or settings.bootstrap
-        return f"the name {name!r} has a slash, and ranks are named below their engine; give one without"
+        return (
+            f"the name {name!r} has a slash, and ranks are named below their engine; "
+            "give one without"
+        )
     return None

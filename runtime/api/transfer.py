@@ -1,12 +1,14 @@
-"""The engine's handle for one request's transfer on one rank: poll state, pages, failure cause and callbacks.
+"""The engine's handle for one request's transfer on one rank: poll state, pages, failure cause and
+callbacks.
 
-The engine reads one immutable ``Shown``, which the endpoint's thread replaces between two steps of the rank. Every
-call except ``wait*`` returns at once, and the endpoint's thread carries it out.
+The engine reads one immutable ``Shown``, which the endpoint's thread replaces between two steps of
+the rank. Every call except ``wait*`` returns at once, and the endpoint's thread carries it out.
 
-A call raises TransferError only for a misuse that is evident without asking that thread: it follows from the engine's
-own earlier calls, or from a poll state that never returns. Any other problem, such as a room or page in use or an
-incompatible peer, fails the transfer with a cause. A transfer can fail between the engine's ``poll`` and its next call,
-so ``send`` and ``publish`` on a failed transfer take no pages and return False.
+A call raises TransferError only for a misuse that is evident without asking that thread: it follows
+from the engine's own earlier calls, or from a poll state that never returns. Any other problem,
+such as a room or page in use or an incompatible peer, fails the transfer with a cause. A transfer
+can fail between the engine's ``poll`` and its next call, so ``send`` and ``publish`` on a failed
+transfer take no pages and return False.
 """
 
 from __future__ import annotations
@@ -66,7 +68,9 @@ class Owner(Protocol):
         """Record that a transfer has no digest of its prompt."""
 
     def last_problem(self, bootstrap: str) -> str | None:
-        """Return what keeps this rank from serving requests of the prefill engine at this address."""
+        """Return what keeps this rank from serving requests of the prefill engine at
+        this address.
+        """
 
     def do(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Run a function in the endpoint's thread."""
@@ -74,7 +78,9 @@ class Owner(Protocol):
     def do_later(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
         """As ``do``, after a delay."""
 
-    def contained(self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+    def contained(
+        self, transfer: Transfer, function: Callable[..., Any], arguments: tuple[Any, ...]
+    ) -> None:
         """Call a function for a transfer, and fail only that transfer if it raises."""
 
     def refuse_own_thread(self, what: str) -> None:
@@ -83,39 +89,50 @@ class Owner(Protocol):
     def finish(self, pair: tuple[int, int]) -> None:
         """Carry out the engine's ``release``."""
 
-    def note_failure(self, cause: str, pair: tuple[int, int] | None = None, rid: str | None = None) -> None:
+    def note_failure(
+        self, cause: str, pair: tuple[int, int] | None = None, rid: str | None = None
+    ) -> None:
         """Log and count a request that the rank never saw."""
 
 
 class Transfer(Handled):
-    """One request's transfer on this rank. ``admit`` creates it, and the engine must ``release`` it in every case.
+    """One request's transfer on this rank. ``admit`` creates it, and the engine must ``release`` it
+    in every case.
 
-    A ``with`` or ``async with`` block releases it at its end, and first aborts it after an exception or a cancellation.
-    Neither waits for the pages. A transfer that is dropped without release logs a warning and gives a ResourceWarning.
-    It keeps its aux row and its pages, and ``endpoint.transfers`` still has it.
+    A ``with`` or ``async with`` block releases it at its end, and first aborts it after an
+    exception or a cancellation. Neither waits for the pages. A transfer that is dropped without
+    release logs a warning and gives a ResourceWarning. It keeps its aux row and its pages, and
+    ``endpoint.transfers`` still has it.
 
-    Any thread may call any method. Only those named ``wait*`` block. ``poll()``, ``failure``, ``wanted`` and
-    ``pages_free`` change together. In a process forked from the endpoint's, calls that need the endpoint's thread raise
-    TransferError.
+    Any thread may call any method. Only those named ``wait*`` block. ``poll()``, ``failure``,
+    ``wanted`` and ``pages_free`` change together. In a process forked from the endpoint's, calls
+    that need the endpoint's thread raise TransferError.
 
     * room: the bootstrap room.
     * is_counted: the engine gave an attempt number.
-    * pair: (room, attempt), fixed by ``admit``. If ``admit`` got no attempt number and raced with a message about the
-      room, or with the room's expiry, the rank may count another attempt. Traces and logs show the rank's.
-    * on_poll(transfer, poll): called for every poll state, in order. ``poll()`` may already return a later one.
-    * on_pages_reusable(transfer): called exactly once, when ``pages_reusable`` is true. Free the request's pages here.
-    * on_pages_free(transfer): called exactly once, when the transfer has ended and all its pages are back. The engine
-      may still be computing then. For a transfer that never took a page, see ``Settings.on_pages_free``.
+    * pair: (room, attempt), fixed by ``admit``. If ``admit`` got no attempt number and raced with a
+      message about the room, or with the room's expiry, the rank may count another attempt. Traces
+      and logs show the rank's.
+    * on_poll(transfer, poll): called for every poll state, in order. ``poll()`` may already return
+      a later one.
+    * on_pages_reusable(transfer): called exactly once, when ``pages_reusable`` is true. Free the
+      request's pages here.
+    * on_pages_free(transfer): called exactly once, when the transfer has ended and all its pages
+      are back. The engine may still be computing then. For a transfer that never took a page, see
+      ``Settings.on_pages_free``.
 
-    Neither is called for pages that are in use when the endpoint closes; after ``close``, ``release`` calls them.
+    Neither is called for pages that are in use when the endpoint closes; after ``close``,
+    ``release`` calls them.
 
-    Callbacks run in the endpoint's thread and must not block. A coroutine runs as a task of the event loop in which
-    ``admit`` was called. Pass callbacks to ``admit``, so that no event is missed. Their exceptions are logged and
-    counted in ``endpoint.callback_errors``, and fail no request.
+    Callbacks run in the endpoint's thread and must not block. A coroutine runs as a task of the
+    event loop in which ``admit`` was called. Pass callbacks to ``admit``, so that no event is
+    missed. Their exceptions are logged and counted in ``endpoint.callback_errors``, and fail no
+    request.
     """
 
     _has_filler = False  # ``_given`` counts a page that is not the engine's
-    _is_giving = False  # the engine has checked the poll, or is about to, and has not counted its pages yet
+    # the engine has checked the poll, or is about to, and has not counted its pages yet
+    _is_giving = False
     _is_let_go = False  # the engine itself has called ``release``
     _is_end_told = False  # ``on_poll`` has got Success or Failed
     _was_dropped = False
@@ -150,9 +167,11 @@ class Transfer(Handled):
         self.was_exposed = False
         self.given_up_as: str | None = None
         self._shown = ADMITTED
-        self._given = 0  # the engine counts these, and the endpoint's thread those that are returned
+        # the engine counts these, and the endpoint's thread those that are returned
+        self._given = 0
         self._is_released = self._was_refused = False
-        self._giving = threading.RLock()  # a signal handler may abort what its thread is about to send
+        # a signal handler may abort what its thread is about to send
+        self._giving = threading.RLock()
         self._waiters: list[Callable[[], None]] = []
         self._free_told = threading.Lock()  # taken once, and never waited for
         self._reusable_told = threading.Lock()  # likewise
@@ -191,11 +210,14 @@ class Transfer(Handled):
 
     @property
     def failure(self) -> str | None:
-        """The first failure cause, as "cause" or "cause: details". None unless the state is Failed."""
+        """The first failure cause, as "cause" or "cause: details". None unless the state
+        is Failed.
+        """
         return self._shown.cause
 
     def describe(self) -> str:
-        """Return one line for a log or an error: the state, what the transfer waits for, and what last went wrong.
+        """Return one line for a log or an error: the state, what the transfer waits for, and what
+        last went wrong.
 
         Use it when ``wait`` has timed out. It never blocks, and its wording may change.
         """
@@ -218,7 +240,8 @@ class Transfer(Handled):
 
     @property
     def pages_free(self) -> bool:
-        """Whether the transport and the peer are done with the pages given so far. True if there are none.
+        """Whether the transport and the peer are done with the pages given so far. True if there
+        are none.
 
         The engine or its device may still use them: see ``pages_reusable``.
         """
@@ -228,7 +251,8 @@ class Transfer(Handled):
     def pages_reusable(self) -> bool:
         """Whether the request's pages may go to another request. Once true, it stays true.
 
-        The engine has called ``release``, no transfer can read or write the pages, and every ``after`` has happened.
+        The engine has called ``release``, no transfer can read or write the pages, and every
+        ``after`` has happened.
         """
         return self._is_left_to_device() and all(work.has_ended() for work in self._device)
 
@@ -247,13 +271,17 @@ class Transfer(Handled):
 
     @property
     def is_over(self) -> bool:
-        """Whether the transfer is finished and holds no pages, so that the endpoint has forgotten it."""
+        """Whether the transfer is finished and holds no pages, so that the endpoint has forgotten
+        it.
+        """
         return self.is_finished and self.pages_free
 
     def wait(self, *polls: KVPoll, timeout_s: float) -> KVPoll:
-        """Block until the state is one of ``polls``, Failed or Success, for at most ``timeout_s`` seconds.
+        """Block until the state is one of ``polls``, Failed or Success, for at most ``timeout_s``
+        seconds.
 
-        Returns the current state, also on a timeout, so check the result; ``describe`` says what is missing.
+        Returns the current state, also on a timeout, so check the result; ``describe`` says what is
+        missing.
         Raises TransferError in a callback, where it would deadlock.
         """
         self.endpoint.refuse_own_thread("wait")
@@ -270,7 +298,8 @@ class Transfer(Handled):
         return self._wait_for(lambda: self.pages_free, timeout_s)
 
     def wait_pages_reusable(self, timeout_s: float) -> bool:
-        """Block until ``pages_reusable``, for at most ``timeout_s`` seconds. Call ``release`` first.
+        """Block until ``pages_reusable``, for at most ``timeout_s`` seconds. Call ``release``
+        first.
 
         Returns False on a timeout. Raises TransferError in a callback, where it would deadlock.
         """
@@ -297,7 +326,9 @@ class Transfer(Handled):
             self._waiters.remove(changed.set)
 
     async def reached(self, *polls: KVPoll) -> KVPoll:
-        """Await one of ``polls``, Failed or Success, and return the state. Use ``asyncio.timeout`` for a limit."""
+        """Await one of ``polls``, Failed or Success, and return the state. Use ``asyncio.timeout``
+        for a limit.
+        """
         wanted = {*polls, KVPoll.Failed, KVPoll.Success}
         await self._until(lambda: self._shown.poll in wanted)
         return self._shown.poll
@@ -333,9 +364,11 @@ class Transfer(Handled):
     # -- the engine's calls
 
     def abort(self, cause: str | BaseException = "aborted") -> None:
-        """Fail the transfer with ``cause``, and notify the peer at once. The engine must still call ``release``.
+        """Fail the transfer with ``cause``, and notify the peer at once. The engine must still call
+        ``release``.
 
-        A transfer that has already failed or succeeded keeps its state, but can no longer be committed.
+        A transfer that has already failed or succeeded keeps its state, but can no longer be
+        committed.
         An exception gives the cause "aborted", with its type and text as details.
         """
         if not isinstance(cause, str):
@@ -348,7 +381,8 @@ class Transfer(Handled):
         self._order(self._rank.abort, cause)
 
     def release(self) -> None:
-        """Declare that the engine is done with this transfer, and starts no more work on its pages. Idempotent.
+        """Declare that the engine is done with this transfer, and starts no more work on its pages.
+        Idempotent.
 
         An unfinished transfer is aborted. Keep its pages allocated until ``pages_reusable``.
         """
@@ -364,23 +398,32 @@ class Transfer(Handled):
             self._wake()
 
     def _ending(self) -> contextlib.AbstractContextManager[Any]:
-        """The lock, unless the endpoint is closing: a signal handler that closes it may have interrupted the holder."""
+        """The lock, unless the endpoint is closing: a signal handler that closes it may have
+        interrupted the holder.
+        """
         return contextlib.nullcontext() if self.endpoint.is_closed else self._giving
 
     def _order(self, function: Callable[..., Any], *arguments: Any) -> None:
         self.endpoint.do(self.endpoint.contained, self._kept or self, function, arguments)
 
     def _take(
-        self, what: str, pages: Sequence[int], filler: tuple[int, ...], work: callbacks.DeviceWork | None
+        self,
+        what: str,
+        pages: Sequence[int],
+        filler: tuple[int, ...],
+        work: callbacks.DeviceWork | None,
     ) -> bool:
-        """Count pages as the transfer's, under the lock. Returns False if it has failed; raises TransferError.
+        """Count pages as the transfer's, under the lock. Returns False if it has failed; raises
+        TransferError.
 
-        The endpoint's thread never waits for that lock. It sees ``_is_giving``, and leaves ``on_pages_free`` for later.
+        The endpoint's thread never waits for that lock. It sees ``_is_giving``, and leaves
+        ``on_pages_free`` for later.
         """
         self._is_giving = True
         try:
             may_give = self._may_give(what, pages)
-            if work is not None:  # the device uses the pages even if the transfer does not take them
+            # the device uses the pages even if the transfer does not take them
+            if work is not None:
                 self._device = (*(each for each in self._device if not each.is_over), work)
             if not may_give:
                 return False
@@ -412,12 +455,19 @@ class Transfer(Handled):
         if self._was_dropped or sys.is_finalizing():
             return
         is_poll_due = self.on_poll is not None and not self._is_end_told
-        is_free_due = self.on_pages_free is not None and self._frees_unreleased() and not self._free_told.locked()
+        is_free_due = (
+            self.on_pages_free is not None
+            and self._frees_unreleased()
+            and not self._free_told.locked()
+        )
         if is_poll_due or is_free_due or self.endpoint.is_closed or not self.endpoint.is_running():
             return
         self._was_dropped = True
         self.endpoint.note_dropped(self)
-        text = f"{self!r} was dropped without release(), and keeps its aux row and pages; use it in a `with` block"
+        text = (
+            f"{self!r} was dropped without release(), and keeps its aux row and pages; "
+            "use it in a `with` block"
+        )
         _log.warning("%s", text)
         warnings.warn(text, ResourceWarning, stacklevel=3)
 
@@ -428,7 +478,9 @@ class Transfer(Handled):
     # -- from the endpoint
 
     def refuse(self, cause: str) -> None:
-        """Fail a transfer that never reached the rank. ``on_poll`` is called if the endpoint's thread still runs."""
+        """Fail a transfer that never reached the rank. ``on_poll`` is called if the endpoint's
+        thread still runs.
+        """
         self._is_released = self._was_refused = self.pending.is_refused = True
         self.pending.poll, self.pending.cause, self.pending.is_finished = KVPoll.Failed, cause, True
         self.show()
@@ -456,7 +508,9 @@ class Transfer(Handled):
     def show(self) -> None:
         """Make all pending changes visible to the engine, in one atomic assignment."""
         now = self.pending
-        self._shown = tuple.__new__(Shown, (now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished))
+        self._shown = tuple.__new__(
+            Shown, (now.poll, now.cause, now.wanted, now.row, now.returned, now.is_finished)
+        )
 
     def call_back(self) -> None:
         """Wake the waiters, and run the engine's callbacks for the changes that were shown."""
@@ -465,7 +519,8 @@ class Transfer(Handled):
         news, self.pending.news = self.pending.news, []
         has_ended = self._shown.poll in ENDED
         if self.on_poll is not None and news:
-            handle = self._for_engine()  # kept until ``_is_end_told`` is set, which ``_dropped`` reads
+            # kept until ``_is_end_told`` is set, which ``_dropped`` reads
+            handle = self._for_engine()
             for poll in news:
                 self._tell(self.on_poll, handle, poll)
         self._is_end_told = has_ended
@@ -477,19 +532,34 @@ class Transfer(Handled):
             wake()
 
     def _tell_if_free(self) -> None:
-        """Call back once no page is out and none can follow. A ``_take`` that starts now is refused."""
+        """Call back once no page is out and none can follow. A ``_take`` that starts now is
+        refused.
+        """
         shown = self._shown
-        if not (shown.poll in ENDED or shown.is_finished) or self._is_giving or shown.returned != self._given:
+        if (
+            not (shown.poll in ENDED or shown.is_finished)
+            or self._is_giving
+            or shown.returned != self._given
+        ):
             return
-        # Before the engine gives pages, it may be allocating or computing them. Only ``release`` shows that it is done.
-        if self.on_pages_free is not None and (shown.returned or self._is_let_go) and self._free_told.acquire(False):
+        # Before the engine gives pages, it may be allocating or computing them. Only ``release``
+        # shows that it is done.
+        if (
+            self.on_pages_free is not None
+            and (shown.returned or self._is_let_go)
+            and self._free_told.acquire(False)
+        ):
             release = self.endpoint.settings.on_pages_free
             if not shown.returned and not release:
                 callbacks.warn_of_changed_callback()
             if shown.returned or release != "0.3":
                 self._tell(self.on_pages_free, self._for_engine())
         is_due = self.on_pages_reusable is not None and self._is_let_go
-        if is_due and (shown.is_finished or not self.endpoint.is_running()) and self._reusable_told.acquire(False):
+        if (
+            is_due
+            and (shown.is_finished or not self.endpoint.is_running())
+            and self._reusable_told.acquire(False)
+        ):
             self._tell_when_reusable(0.0)
 
     def _tell_when_reusable(self, waited_s: float) -> None:
@@ -514,7 +584,9 @@ class Transfer(Handled):
 
 
 def _whole(number: Any) -> int:
-    """Convert any integer type to int. Anything else becomes -1, which is invalid as a room and as an attempt."""
+    """Convert any integer type to int. Anything else becomes -1, which is invalid as a room and as
+    an attempt.
+    """
     try:
         return index(number)
     except TypeError:

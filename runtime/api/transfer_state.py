@@ -1,4 +1,6 @@
-"""The state of a transfer, as the engine and the endpoint's thread see it, and the error for its misuse."""
+"""The state of a transfer, as the engine and the endpoint's thread see it, and the error for its
+misuse.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,8 @@ from typing import Final, NamedTuple
 
 
 class KVPoll(IntEnum):
-    """The state of a transfer on this rank, with SGLang's values. A group's state is the minimum over its ranks.
+    """The state of a transfer on this rank, with SGLang's values. A group's state is the minimum
+    over its ranks.
 
     * Bootstrapping: the two sides are finding each other.
     * WaitingForInput: decode may ``publish``, and prefill may ``send``.
@@ -24,18 +27,25 @@ class KVPoll(IntEnum):
     Success = 4
 
 
-BOOTSTRAPPING, WAITING, TRANSFERRING = KVPoll.Bootstrapping, KVPoll.WaitingForInput, KVPoll.Transferring
+BOOTSTRAPPING, WAITING, TRANSFERRING = (
+    KVPoll.Bootstrapping,
+    KVPoll.WaitingForInput,
+    KVPoll.Transferring,
+)
 SUCCESS, FAILED = KVPoll.Success, KVPoll.Failed
-"""For comparisons that every request makes: Python 3.11 reads a member of an enum nine times slower than a global."""
+"""For comparisons that every request makes: Python 3.11 reads a member of an enum nine times slower
+than a global.
+"""
 
 ENDED: Final = (FAILED, SUCCESS)
 
 
 class TransferError(Exception):
-    """The engine has misused the API, for example by sending after the last pages or by blocking in a callback.
+    """The engine has misused the API, for example by sending after the last pages or by blocking in
+    a callback.
 
-    The call has changed nothing. The message is one line with the cause and the fix. Network and peer failures never
-    raise: they make ``Transfer.poll`` return Failed.
+    The call has changed nothing. The message is one line with the cause and the fix. Network and
+    peer failures never raise: they make ``Transfer.poll`` return Failed.
     """
 
 
@@ -63,7 +73,8 @@ class Pending:
     * is_finished: the rank has carried out the release.
     * is_refused: the request never reached the rank.
     * news: the poll states for which ``on_poll`` is due.
-    * filler: on prefill, what the rank sends in place of ``NO_PAGES``, if decode has published that.
+    * filler: on prefill, what the rank sends in place of ``NO_PAGES``, if decode has published
+      that.
     """
 
     pair: tuple[int, int]

@@ -1,8 +1,9 @@
 """How decode finds prefill: SGLang's bootstrap API, extended by the process epoch of each rank.
 
-``server.BootstrapServer`` runs inside a prefill engine or alone (``kvpoll serve``). ``client.BootstrapClient`` calls it
-or SGLang's own server, and ``client.Caller`` makes those calls without blocking a scheduler. The names are imported on
-first use, so that a process that only calls a server does not load one.
+``server.BootstrapServer`` runs inside a prefill engine or alone (``kvpoll serve``).
+``client.BootstrapClient`` calls it or SGLang's own server, and ``client.Caller`` makes those calls
+without blocking a scheduler. The names are imported on first use, so that a process that only calls
+a server does not load one.
 """
 
 from typing import Any

@@ -1,7 +1,8 @@
-"""The client of a bootstrap server (SGLang's or kvpoll's), and a thread that makes its calls for a non-blocking loop.
+"""The client of a bootstrap server (SGLang's or kvpoll's), and a thread that makes its calls for a
+non-blocking loop.
 
-Network and server errors never raise; the ``Reply`` reports them. The state machines of registration and resolution
-decide whether and when to retry.
+Network and server errors never raise; the ``Reply`` reports them. The state machines of
+registration and resolution decide whether and when to retry.
 """
 
 from __future__ import annotations
@@ -19,7 +20,15 @@ from typing import Any, Final, Literal, NamedTuple, Self
 import aiohttp
 import msgspec
 
-from kvpoll.runtime.bootstrap.rows import EPOCH_HEADER, TOPOLOGY, Coordinate, Endpoint, RankInfo, Topology, one_line
+from kvpoll.runtime.bootstrap.rows import (
+    EPOCH_HEADER,
+    TOPOLOGY,
+    Coordinate,
+    Endpoint,
+    RankInfo,
+    Topology,
+    one_line,
+)
 from kvpoll.runtime.system import threads
 from kvpoll.runtime.system.addresses import parse_address
 from kvpoll.spec.protocol import Profile
@@ -43,7 +52,8 @@ Key = int | tuple[int, int]
 class Reply(NamedTuple):
     """The result of a call. status: the HTTP status, "refused" or "timeout".
 
-    body: with 200, what the method describes; with another HTTP status, the server's one-line reason; otherwise None.
+    body: with 200, what the method describes; with another HTTP status, the server's one-line
+    reason; otherwise None.
     """
 
     status: int | Literal["refused", "timeout"]
@@ -51,10 +61,11 @@ class Reply(NamedTuple):
 
 
 class BootstrapClient:
-    """Calls one bootstrap server, inside ``async with``. Synchronous code uses it through ``Caller`` or ``ask``.
+    """Calls one bootstrap server, inside ``async with``. Synchronous code uses it through
+    ``Caller`` or ``ask``.
 
-    address: "host:port". token: the bearer token, sent with all requests but GET. A call takes at most the profile's
-    ``http_timeout_s``. Raises BadInput for an invalid address.
+    address: "host:port". token: the bearer token, sent with all requests but GET. A call takes at
+    most the profile's ``http_timeout_s``. Raises BadInput for an invalid address.
     """
 
     def __init__(self, address: str, profile: Profile, token: str | None = None) -> None:
@@ -68,17 +79,22 @@ class BootstrapClient:
             headers={"Accept-Encoding": "identity"},
             auto_decompress=False,
         )
-        self._session._retry_connection = False  # it would repeat a PUT whose connection broke, and has no option
+        # it would repeat a PUT whose connection broke, and has no option
+        self._session._retry_connection = False
         return self
 
     async def __aexit__(self, *exception: object) -> None:
         await self._session.close()
 
     async def health(self, rank: RankInfo | None = None) -> Reply:
-        """GET /health. body: the server's epoch, None from SGLang's. The status is 404 if a rank is given and the
-        server does not list that instance of it; SGLang's server does not tell.
+        """GET /health. body: the server's epoch, None from SGLang's. The status is 404 if a rank is
+        given and the server does not list that instance of it; SGLang's server does not tell.
         """
-        query = None if rank is None else {**_query(rank.coordinate), "process_epoch": rank.process_epoch}
+        query = (
+            None
+            if rank is None
+            else {**_query(rank.coordinate), "process_epoch": rank.process_epoch}
+        )
         return await self._ask("GET", "/health", query=query)
 
     async def register(self, info: RankInfo) -> Reply:
@@ -86,7 +102,9 @@ class BootstrapClient:
         return await self._ask("PUT", "/route", payload=info.as_json())
 
     async def unregister(self, place: Coordinate, epoch: int | None = None) -> Reply:
-        """DELETE /route: remove this instance of a rank. SGLang's server lacks this route, and answers 405."""
+        """DELETE /route: remove this instance of a rank. SGLang's server lacks this route, and
+        answers 405.
+        """
         return await self._ask("DELETE", "/route", query={**_query(place), "process_epoch": epoch})
 
     async def topology(self) -> Reply:
@@ -104,8 +122,8 @@ class BootstrapClient:
         return await self._ask("POST", "/register_dp_rank", payload=payload)
 
     async def query_dp_ranks(self, keys: Sequence[Key], epoch: int | None = None) -> Reply:
-        """POST /query_dp_ranks. body: DP rank of every request that is known, by its key; SGLang's server knows no
-        attempts and always answers by room. epoch: of the decode engine that asks.
+        """POST /query_dp_ranks. body: DP rank of every request that is known, by its key; SGLang's
+        server knows no attempts and always answers by room. epoch: of the decode engine that asks.
         """
         payload: dict[str, Any] = {"bootstrap_rooms": keys, "epoch": epoch}
         if keys and isinstance(keys[0], tuple):
@@ -119,9 +137,16 @@ class BootstrapClient:
             return _no_answer(error)
 
     async def _ask(
-        self, method: str, path: str, form: Any = None, query: dict[str, Any] | None = None, payload: Any = None
+        self,
+        method: str,
+        path: str,
+        form: Any = None,
+        query: dict[str, Any] | None = None,
+        payload: Any = None,
     ) -> Reply:
-        """One request; ``form`` is what a good answer holds, else its body is the epoch of the server."""
+        """One request; ``form`` is what a good answer holds, else its body is the epoch of the
+        server.
+        """
         try:
             async with (
                 asyncio.timeout(self._timeout_s),
@@ -130,7 +155,9 @@ class BootstrapClient:
                     f"http://{self.address}{path}",
                     json=payload,
                     allow_redirects=False,
-                    params={name: value for name, value in (query or {}).items() if value is not None},
+                    params={
+                        name: value for name, value in (query or {}).items() if value is not None
+                    },
                     headers=self._token if method != "GET" else {},
                 ) as response,
             ):
@@ -153,7 +180,9 @@ Act = Callable[[BootstrapClient], Awaitable[Reply]]
 
 
 def ask(client: BootstrapClient, act: Act) -> Reply:
-    """Make one call and block until its reply. Works in any thread, even one that runs an event loop."""
+    """Make one call and block until its reply. Works in any thread, even one that runs an event
+    loop.
+    """
     reply: Future[Reply] = Future()
     try:
         caller = Caller(lambda then: then(), lambda address: client)
@@ -165,8 +194,8 @@ def ask(client: BootstrapClient, act: Act) -> Reply:
 
 
 class _EventLoop(asyncio.SelectorEventLoop):
-    """Resolves each name in a daemon thread of its own. In asyncio's pool, one name that hangs would take all threads,
-    and nothing is resolved once the main thread has ended.
+    """Resolves each name in a daemon thread of its own. In asyncio's pool, one name that hangs
+    would take all threads, and nothing is resolved once the main thread has ended.
     """
 
     def __init__(self) -> None:
@@ -179,7 +208,9 @@ class _EventLoop(asyncio.SelectorEventLoop):
             found = self._look_ups[host, port] = Future()
             found.set_running_or_notify_cancel()  # so that no call that gives up cancels it
             look_up = partial(self._look_up, host, port, found)
-            thread = threads.Thread("kvpoll http look-up", look_up, lambda reason: found.set_exception(OSError(reason)))
+            thread = threads.Thread(
+                "kvpoll http look-up", look_up, lambda reason: found.set_exception(OSError(reason))
+            )
             try:
                 thread.start()
             except RuntimeError:  # Python 3.12 starts none at exit
@@ -198,14 +229,19 @@ class _EventLoop(asyncio.SelectorEventLoop):
 class Caller:
     """Makes HTTP calls in one background thread, one at a time to each server.
 
-    A server that hangs delays no other, unless ``SERVERS_MAX`` of them hang. post: runs a function in the user's loop,
-    and must be thread-safe. connect: creates the client for a server's address.
+    A server that hangs delays no other, unless ``SERVERS_MAX`` of them hang. post: runs a function
+    in the user's loop, and must be thread-safe. connect: creates the client for a server's address.
     """
 
-    def __init__(self, post: Callable[[Callable[[], None]], object], connect: Callable[[str], BootstrapClient]) -> None:
+    def __init__(
+        self,
+        post: Callable[[Callable[[], None]], object],
+        connect: Callable[[str], BootstrapClient],
+    ) -> None:
         self._post = post
         self._connect = connect
-        self._lines: dict[str, deque[tuple[Act, Callable[[Reply], None]]]] = {}  # the first call is under way
+        # the first call is under way
+        self._lines: dict[str, deque[tuple[Act, Callable[[Reply], None]]]] = {}
         self._ready: deque[str] = deque()
         self._workers = 0
         self._changing = threading.Lock()
@@ -219,7 +255,8 @@ class Caller:
     def submit(self, server: str, act: Act, then: Callable[[Reply], None]) -> bool:
         """Call ``act(client)`` soon and hand its reply to ``then`` through ``post``. Never waits.
 
-        False when too many calls wait for this server, or the caller is closed: nothing will be called then.
+        False when too many calls wait for this server, or the caller is closed: nothing will be
+        called then.
         """
         with self._changing:
             line = self._lines.setdefault(server, deque())
@@ -245,7 +282,9 @@ class Caller:
         with asyncio.Runner(loop_factory=lambda: self._loop):
             try:
                 closed = self._loop.create_task(self._closed.wait())
-                threads.repeat(lambda: self._loop.run_until_complete(closed), lambda: not closed.done())
+                threads.repeat(
+                    lambda: self._loop.run_until_complete(closed), lambda: not closed.done()
+                )
             finally:
                 with self._changing:
                     self._is_open = False
@@ -272,13 +311,16 @@ class Caller:
                         while line and self._is_open:
                             act, _ = line[0]
                             threads.contain(self._finish, server, await act(client))
-                except BaseException as error:  # a defect: it fails one call, and the next one gets a new client
+                except BaseException as error:
+                    # a defect: it fails one call, and the next one gets a new client
                     if not self._is_open:
                         return
                     threads.note(error)
                     if line:
                         threads.contain(
-                            self._finish, server, Reply(NOT_AN_ANSWER, f"{type(error).__name__} in the call")
+                            self._finish,
+                            server,
+                            Reply(NOT_AN_ANSWER, f"{type(error).__name__} in the call"),
                         )
 
     def _finish(self, server: str, reply: Reply) -> None:

@@ -1,10 +1,12 @@
-"""Limits the bootstrap server's connections: their number, their bytes, their time and their share of its thread.
+"""Limits the bootstrap server's connections: their number, their bytes, their time and their share
+of its thread.
 
-aiohttp limits a line and a body. It accepts any number of connections, waits an hour for a request and for ever for a
-client to read, and queues pipelined requests. So a ``Connection`` stands between each socket and aiohttp's handler.
+aiohttp limits a line and a body. It accepts any number of connections, waits an hour for a request
+and for ever for a client to read, and queues pipelined requests. So a ``Connection`` stands between
+each socket and aiohttp's handler.
 
-Reading needs no token, and SGLang's decode has none. A client without it is therefore limited, but never refused for
-what other clients do.
+Reading needs no token, and SGLang's decode has none. A client without it is therefore limited, but
+never refused for what other clients do.
 """
 
 from __future__ import annotations
@@ -21,23 +23,35 @@ AUTHENTICATED_MAX: Final = 4096
 """The most connections that have shown the token."""
 
 ACCEPTED_AT_ONCE: Final = 16
-"""A request takes a few turns of the event loop, and the connections accepted meanwhile must not evict it."""
+"""A request takes a few turns of the event loop, and the connections accepted meanwhile must not
+evict it.
+"""
 
 HEAD_BYTES_MAX: Final = 16 * KIB
-"""What is read from a connection without the token in all its life, besides bodies whose length it has announced."""
+"""What is read from a connection without the token in all its life, besides bodies whose length it
+has announced.
+"""
 
 REQUESTS_MAX: Final = 32
-"""Without the token, the response to this request closes the connection, which bounds the responses left unread."""
+"""Without the token, the response to this request closes the connection, which bounds the responses
+left unread.
+"""
 
 IDLE_S: Final = 75.0
-"""How long a connection stays open after a response. It exceeds the usual intervals of heartbeats and scrapes."""
+"""How long a connection stays open after a response. It exceeds the usual intervals of heartbeats
+and scrapes.
+"""
 
 READ_BYTES: Final = 64 * KIB
 HEAD_READ_BYTES: Final = 512
-"""The size of one read, of an announced body and of anything else. Tiny headers and chunks are slow to parse."""
+"""The size of one read, of an announced body and of anything else. Tiny headers and chunks are slow
+to parse.
+"""
 
 LONG_READ_INTERVAL_S: Final = 0.001
-"""Of the connections without the token that have more to send than one read, one is read in this time."""
+"""Of the connections without the token that have more to send than one read, one is read in this
+time.
+"""
 
 
 class Connections:
@@ -70,11 +84,15 @@ class Connections:
             connection = next(iter(self.waiting_readers))
             del self.waiting_readers[connection]
             connection.update_reading()
-            self._next_read = asyncio.get_running_loop().call_later(LONG_READ_INTERVAL_S, self._resume_next_reader)
+            self._next_read = asyncio.get_running_loop().call_later(
+                LONG_READ_INTERVAL_S, self._resume_next_reader
+            )
 
 
 class _HandlerTransport:
-    """The transport as aiohttp sees it. aiohttp resumes reading after each piece of a body, whoever has paused it."""
+    """The transport as aiohttp sees it. aiohttp resumes reading after each piece of a body, whoever
+    has paused it.
+    """
 
     def __init__(self, transport: asyncio.BaseTransport, on_change: Callable[[], None]) -> None:
         self.is_paused = False
@@ -94,7 +112,9 @@ class _HandlerTransport:
 
 
 class Connection(asyncio.BufferedProtocol):
-    """One client's connection, which passes bytes to aiohttp's handler as far as the limits allow."""
+    """One client's connection, which passes bytes to aiohttp's handler as far as the
+    limits allow.
+    """
 
     def __init__(self, connections: Connections, handler: asyncio.Protocol) -> None:
         self._connections = connections
@@ -112,7 +132,9 @@ class Connection(asyncio.BufferedProtocol):
     # -- called by the server for each request
 
     def authenticate(self) -> None:
-        """Lift the limits on bytes and requests, and count the connection where other clients cannot evict it."""
+        """Lift the limits on bytes and requests, and count the connection where other clients
+        cannot evict it.
+        """
         self._is_authenticated = True
         self._connections.unauthenticated.discard(self)
         self._mark_as_newest()
@@ -128,8 +150,8 @@ class Connection(asyncio.BufferedProtocol):
 
     def update_reading(self) -> None:
         """Read from the socket only while both the limits and the handler permit it."""
-        # A client that has used up its bytes is paused and not closed, since they may hold a token or announce a body.
-        # If they do not, the deadline ends the connection.
+        # A client that has used up its bytes is paused and not closed, since they may hold a token
+        # or announce a body. If they do not, the deadline ends the connection.
         is_within_limits = self._allowed_bytes > 0 and self not in self._connections.waiting_readers
         is_wanted = self._is_discarding or not self._handler_transport.is_paused
         if self._transport.is_closing():
@@ -146,13 +168,17 @@ class Connection(asyncio.BufferedProtocol):
                 pass
 
     def discard_body(self, bytes_max: int) -> None:
-        """Drop the rest of a refused request. Most clients read the response only after they have sent it all."""
+        """Drop the rest of a refused request. Most clients read the response only after they have
+        sent it all.
+        """
         self._is_discarding = True
         self.allow_body(bytes_max)
 
     @contextlib.asynccontextmanager
     async def costly_turn(self) -> AsyncIterator[None]:
-        """Let the costly requests without the token take turns, so that cheap ones are served between any two."""
+        """Let the costly requests without the token take turns, so that cheap ones are served
+        between any two.
+        """
         if self._is_authenticated:
             yield
             return
@@ -166,13 +192,18 @@ class Connection(asyncio.BufferedProtocol):
         try:
             yield
         finally:
-            # A pause as long as the work leaves half of the thread, and of the engine's GIL, to everything else.
+            # A pause as long as the work leaves half of the thread, and of the engine's GIL, to
+            # everything else.
             asyncio.get_running_loop().call_later(clock.wall_s() - began_s, lock.release)
 
     def finish_request(self) -> bool:
-        """Record that a response is ready. Returns whether the connection may be used for another request."""
+        """Record that a response is ready. Returns whether the connection may be used for another
+        request.
+        """
         self._responses += 1
-        has_allowance = self._responses < REQUESTS_MAX and self._allowed_bytes >= HEAD_BYTES_MAX // 2
+        has_allowance = (
+            self._responses < REQUESTS_MAX and self._allowed_bytes >= HEAD_BYTES_MAX // 2
+        )
         may_continue = (self._is_authenticated or has_allowance) and not self._is_discarding
         if may_continue and not self._transport.is_closing():
             self._is_idle = True
@@ -214,7 +245,8 @@ class Connection(asyncio.BufferedProtocol):
             return
         try:
             self._handler.data_received(bytes(self._connections.buffer[:nbytes]))
-        except Exception as error:  # The parser lets some errors through, such as those of an invalid URL.
+        except Exception as error:
+            # The parser lets some errors through, such as those of an invalid URL.
             self._connections.on_malformed(error)
             self._transport.abort()
 
@@ -236,16 +268,22 @@ class Connection(asyncio.BufferedProtocol):
         if self._waiting_task is not None:
             self._waiting_task.cancel()  # It holds a body, and no longer counts against any limit.
         self._handler.connection_lost(exc)
-        self._handler_transport.on_change = lambda: None  # A reference cycle would keep the handler's buffers.
+        # A reference cycle would keep the handler's buffers.
+        self._handler_transport.on_change = lambda: None
 
     @property
     def _limit(self) -> ConnectionLimit[Connection]:
-        return self._connections.authenticated if self._is_authenticated else self._connections.unauthenticated
+        return (
+            self._connections.authenticated
+            if self._is_authenticated
+            else self._connections.unauthenticated
+        )
 
     def _mark_as_newest(self) -> None:
         evicted = self._limit.add(self, self._host)
         if evicted is not None:
-            evicted._transport.abort()  # close() would wait until the client has read its responses.
+            # close() would wait until the client has read its responses.
+            evicted._transport.abort()
 
     def _close_after(self, delay_s: float) -> None:
         if self._deadline is not None:

@@ -1,9 +1,10 @@
 """The request and response bodies of SGLang's bootstrap API.
 
-Names and meanings are those of SGLang 0.5.23, so either side may be SGLang's. kvpoll adds the optional fields
-``process_epoch``, ``rank_name``, ``node``, ``layers``, ``wire_version`` and ``features`` of a rank, and the server's
-``server_epoch``. A request is validated completely, types and bounds, before anything changes. (SGLang's server indexes
-the parsed body, so a mistake there is a 500 with half of the request stored.)
+Names and meanings are those of SGLang 0.5.23, so either side may be SGLang's. kvpoll adds the
+optional fields ``process_epoch``, ``rank_name``, ``node``, ``layers``, ``wire_version`` and
+``features`` of a rank, and the server's ``server_epoch``. A request is validated completely, types
+and bounds, before anything changes. (SGLang's server indexes the parsed body, so a mistake there is
+a 500 with half of the request stored.)
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ class Refused(Exception):
 
 
 class Coordinate(NamedTuple):
-    """The position of a prefill rank in its engine. ``dp`` is the replica, or the attention-DP rank."""
+    """The position of a prefill rank in its engine. ``dp`` is the replica, or the attention-DP
+    rank.
+    """
 
     dp: int
     cp: int
@@ -54,7 +57,9 @@ class Coordinate(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The rank's name in the registry's state machine and in metrics, such as ``dp0/pp0/cp0/tp1``."""
+        """The rank's name in the registry's state machine and in metrics, such as
+        ``dp0/pp0/cp0/tp1``.
+        """
         return f"dp{self.dp}/pp{self.pp}/cp{self.cp}/tp{self.tp}"
 
 
@@ -94,10 +99,11 @@ class Topology(Struct, frozen=True):
         return self.dp_size * self.attn_cp_size * self.attn_tp_size * self.pp_size
 
     def as_json(self) -> dict[str, Any]:
-        """The answer of SGLang's server, field by field; layouts only where they are set, and no field of ours.
+        """The answer of SGLang's server, field by field; layouts only where they are set, and no
+        field of ours.
 
-        SGLang's client passes the answer to a constructor: one unknown field and it would never learn the topology. The
-        mapping it computes itself; those fields are null on the wire.
+        SGLang's client passes the answer to a constructor: one unknown field and it would never
+        learn the topology. The mapping it computes itself; those fields are null on the wire.
         """
         fields = msgspec.to_builtins(self) | dict.fromkeys(
             (
@@ -109,14 +115,17 @@ class Topology(Struct, frozen=True):
                 "required_prefill_response_num",
             )
         )
-        left_out = {"server_epoch", *(name for name in ("dsv41_spec_layout", "kv_layout") if fields[name] is None)}
+        left_out = {
+            "server_epoch",
+            *(name for name in ("dsv41_spec_layout", "kv_layout") if fields[name] is None),
+        }
         return {name: value for name, value in fields.items() if name not in left_out}
 
 
 @decodable
 class Endpoint(Struct, frozen=True, omit_defaults=True):
-    """The control address of a prefill rank, and its epoch if it registered one. SGLang's client keeps the response as
-    a dictionary, and uses only the first two fields.
+    """The control address of a prefill rank, and its epoch if it registered one. SGLang's client
+    keeps the response as a dictionary, and uses only the first two fields.
     """
 
     rank_ip: str
@@ -133,11 +142,14 @@ class Endpoint(Struct, frozen=True, omit_defaults=True):
 class RankInfo(Struct, frozen=True, kw_only=True):
     """The body of ``PUT /route``. Sizes count ranks, and ranks count from 0.
 
-    * attn_dp_*, system_dp_*: data parallelism inside attention, and plain replicas. An engine has one of the two. A
-      rank's ``dp`` is its replica if there are several, otherwise its attention-DP rank.
+    * attn_dp_*, system_dp_*: data parallelism inside attention, and plain replicas. An engine has
+      one of the two. A rank's ``dp`` is its replica if there are several, otherwise its
+      attention-DP rank.
     * page_size: tokens in a page.
-    * process_epoch: grows with each restart. SGLang sends none, and such a registration always replaces the last.
-    * layers: the ids of the rank's layers, from which decode checks that each of its own has a writer.
+    * process_epoch: grows with each restart. SGLang sends none, and such a registration always
+      replaces the last.
+    * layers: the ids of the rank's layers, from which decode checks that each of its own has a
+      writer.
     """
 
     rank_ip: Host
@@ -183,7 +195,9 @@ class RankInfo(Struct, frozen=True, kw_only=True):
     @property
     def topology(self) -> Topology:
         """The engine as this rank sees it."""
-        same = {name: getattr(self, name) for name in Topology.__struct_fields__ if hasattr(self, name)}
+        same = {
+            name: getattr(self, name) for name in Topology.__struct_fields__ if hasattr(self, name)
+        }
         return Topology(
             dp_size=self.attn_dp_size if self.system_dp_size == 1 else self.system_dp_size,
             follow_bootstrap_room=self.load_balance_method == "follow_bootstrap_room",
@@ -201,10 +215,14 @@ class RankInfo(Struct, frozen=True, kw_only=True):
         return f"{self.rank_name or self.coordinate.name} at {self.rank_ip}:{self.rank_port}"
 
     def as_json(self) -> dict[str, Any]:
-        """The body of the PUT; fields that SGLang does not know are sent only where they are set."""
+        """The body of the PUT; fields that SGLang does not know are sent only where they
+        are set.
+        """
         own = Endpoint.__struct_fields__[2:]
         fields = msgspec.to_builtins(self)
-        return {name: value for name, value in fields.items() if value is not None or name not in own}
+        return {
+            name: value for name, value in fields.items() if value is not None or name not in own
+        }
 
 
 @decodable
@@ -230,7 +248,9 @@ def _require_rooms(field: str, rooms: list[int]) -> None:
 
 @decodable
 class RoomEntry(Struct, frozen=True):
-    """The body of ``POST /register_dp_rank``: the DP rank that runs a request. SGLang sends no attempt."""
+    """The body of ``POST /register_dp_rank``: the DP rank that runs a request. SGLang sends no
+    attempt.
+    """
 
     bootstrap_room: Room
     dp_rank: Index
@@ -242,7 +262,9 @@ class RoomEntry(Struct, frozen=True):
 
 @decodable
 class RoomQuery(Struct, frozen=True):
-    """The body of ``POST /query_dp_ranks``. epoch: decode's; with the attempt, it identifies decode's use of a room."""
+    """The body of ``POST /query_dp_ranks``. epoch: decode's; with the attempt, it identifies
+    decode's use of a room.
+    """
 
     bootstrap_rooms: list[Room]
     attempts: list[Number] | None = None
@@ -252,7 +274,9 @@ class RoomQuery(Struct, frozen=True):
         """Raises ValueError when not each room has its attempt."""
         _require_rooms("bootstrap_rooms", self.bootstrap_rooms)
         if self.attempts is not None and len(self.attempts) != len(self.bootstrap_rooms):
-            raise ValueError(f"attempts has {len(self.attempts)} numbers for {len(self.bootstrap_rooms)} rooms")
+            raise ValueError(
+                f"attempts has {len(self.attempts)} numbers for {len(self.bootstrap_rooms)} rooms"
+            )
 
     @property
     def asked(self) -> list[tuple[int, int | None]]:
@@ -275,14 +299,18 @@ class Place(Struct, frozen=True):
     @property
     def coordinate(self) -> Coordinate:
         """Which rank, or TOPOLOGY."""
-        return Coordinate(self.prefill_dp_rank, self.prefill_cp_rank, self.target_tp_rank, self.target_pp_rank)
+        return Coordinate(
+            self.prefill_dp_rank, self.prefill_cp_rank, self.target_tp_rank, self.target_pp_rank
+        )
 
 
 S = TypeVar("S")
 
 
 def read(form: type[S], data: Any) -> S:
-    """Parse and validate an untrusted body (bytes) or query string. Raises Refused, which names the field."""
+    """Parse and validate an untrusted body (bytes) or query string. Raises Refused, which names the
+    field.
+    """
     try:
         if isinstance(data, bytes):
             return msgspec.json.decode(data, type=form)
@@ -292,7 +320,9 @@ def read(form: type[S], data: Any) -> S:
 
 
 def query_token(token: str) -> str:
-    """Derive the token with which a decode rank can claim DP entries, but cannot register or remove anything."""
+    """Derive the token with which a decode rank can claim DP entries, but cannot register or remove
+    anything.
+    """
     return hashlib.blake2b(token.encode(), digest_size=32, person=b"kvpoll query").hexdigest()
 
 

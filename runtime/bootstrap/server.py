@@ -1,11 +1,13 @@
-"""The bootstrap server: SGLang's HTTP API on top of the protocol's state machines, embedded in prefill or standalone.
+"""The bootstrap server: SGLang's HTTP API on top of the protocol's state machines, embedded in
+prefill or standalone.
 
-This module only handles HTTP; ``table.RankTable`` and ``table.DpEntries`` hold the state. Responses with 200, 404 and
-503 match SGLang's field by field. Where SGLang's server answers 500 after a partial change, this one answers 4xx with
-``{"error": reason}`` and changes nothing.
+This module only handles HTTP; ``table.RankTable`` and ``table.DpEntries`` hold the state. Responses
+with 200, 404 and 503 match SGLang's field by field. Where SGLang's server answers 500 after a
+partial change, this one answers 4xx with ``{"error": reason}`` and changes nothing.
 
-Every response has the server's epoch in the header ``X-Kvpoll-Epoch``. The topology includes it as ``server_epoch``
-only on request (``&server_epoch=1``), since SGLang's client cannot read a topology with an unknown field.
+Every response has the server's epoch in the header ``X-Kvpoll-Epoch``. The topology includes it as
+``server_epoch`` only on request (``&server_epoch=1``), since SGLang's client cannot read a topology
+with an unknown field.
 """
 
 from __future__ import annotations
@@ -25,7 +27,13 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
-from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, Counter, Gauge, generate_latest
+from prometheus_client import (
+    CONTENT_TYPE_LATEST,
+    CollectorRegistry,
+    Counter,
+    Gauge,
+    generate_latest,
+)
 
 from kvpoll.runtime.bootstrap.connections import ACCEPTED_AT_ONCE, Connection, Connections
 from kvpoll.runtime.bootstrap.rows import (
@@ -81,9 +89,11 @@ _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class Limits(NamedTuple):
-    """What a server accepts at most: ranks of the engine, stored DP ranks, bytes of a request, rooms in a query.
+    """What a server accepts at most: ranks of the engine, stored DP ranks, bytes of a request,
+    rooms in a query.
 
-    By default the last two are lower for a client without the token. Any other value applies to all clients.
+    By default the last two are lower for a client without the token. Any other value applies to all
+    clients.
     """
 
     ranks: int = RANKS_MAX
@@ -93,16 +103,20 @@ class Limits(NamedTuple):
 
 
 def _drop_traceback(error: BaseException | None) -> None:
-    """Break the reference cycle between a failed request and the exception that aiohttp stores for it.
+    """Break the reference cycle between a failed request and the exception that aiohttp stores for
+    it.
 
-    The client's bytes would otherwise stay until a full garbage collection, which an engine rarely runs.
+    The client's bytes would otherwise stay until a full garbage collection, which an engine rarely
+    runs.
     """
     if error is not None:
         error.__traceback__ = None
 
 
 class _Seldom(logging.Filter):
-    """Reduces aiohttp's tracebacks for malformed HTTP, which anyone can send, to one rate-limited line."""
+    """Reduces aiohttp's tracebacks for malformed HTTP, which anyone can send, to one rate-limited
+    line.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -112,7 +126,11 @@ class _Seldom(logging.Filter):
         """Is it time for another line?"""
         error = record.exc_info[1] if record.exc_info else None
         if isinstance(error, HttpProcessingError | web.RequestPayloadError):
-            record.msg, record.args, record.exc_info = "malformed HTTP request: %s", (one_line(error),), None
+            record.msg, record.args, record.exc_info = (
+                "malformed HTTP request: %s",
+                (one_line(error),),
+                None,
+            )
             record.levelno, record.levelname = logging.WARNING, "WARNING"
             record.exc_text = None
             _drop_traceback(error)
@@ -128,8 +146,8 @@ def _log_malformed(error: BaseException) -> None:
 
 
 def _note(loop: asyncio.AbstractEventLoop, about: dict[str, Any]) -> None:
-    """Handle an event loop error. Out of file descriptors, asyncio retries each second and would log a hundred
-    tracebacks each time, and as many if the listener has been closed meanwhile.
+    """Handle an event loop error. Out of file descriptors, asyncio retries each second and would
+    log a hundred tracebacks each time, and as many if the listener has been closed meanwhile.
     """
     error = about.get("exception")
     if isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE):
@@ -141,18 +159,21 @@ def _note(loop: asyncio.AbstractEventLoop, about: dict[str, Any]) -> None:
 
 
 class BootstrapServer:
-    """The bootstrap server of one prefill engine, in its own thread. Use ``start`` and ``close``, or a ``with`` block.
+    """The bootstrap server of one prefill engine, in its own thread. Use ``start`` and ``close``,
+    or a ``with`` block.
 
     * protocol, profile: by default ``load()``, and the protocol's profile "reference".
-    * host, port: where to listen. Port 0 picks a free one, which the attribute ``port`` has after ``start``.
-    * token: writes (PUT and DELETE /route, POST /register_dp_rank) need ``Authorization: Bearer <token>``. On loopback
-      it defaults to a token that the same user's ranks send automatically. A query without it claims no DP entry.
-    * is_open: writes need no token. SGLang's prefill ranks send none, so they can register only at an open server.
-      SGLang's decode always works.
+    * host, port: where to listen. Port 0 picks a free one, which the attribute ``port`` has after
+      ``start``.
+    * token: writes (PUT and DELETE /route, POST /register_dp_rank) need
+      ``Authorization: Bearer <token>``. On loopback it defaults to a token that the same user's
+      ranks send automatically. A query without it claims no DP entry.
+    * is_open: writes need no token. SGLang's prefill ranks send none, so they can register only at
+      an open server. SGLang's decode always works.
     * epoch: must differ from that of every earlier server at this address; generated by default.
     * clock: seconds, for the expiry of DP entries.
-    * emit, now, node: ``emit`` receives the trace events NodeStarted and NodeStopped in the server's thread, with
-      ``now()`` as their time and ``node`` as their name.
+    * emit, now, node: ``emit`` receives the trace events NodeStarted and NodeStopped in the
+      server's thread, with ``now()`` as their time and ``node`` as their name.
     * limits: see ``Limits``.
 
     Raises BadInput for an unusable host, port or token, before anything is started.
@@ -183,7 +204,9 @@ class BootstrapServer:
                 f"host {host}: other hosts could register ranks; set a token: "
                 "`openssl rand -hex 32 > token`, then --token-file token"
             )
-        if token is not None and not (token.isascii() and token.isprintable() and token and " " not in token):
+        if token is not None and not (
+            token.isascii() and token.isprintable() and token and " " not in token
+        ):
             raise BadInput("the token must be printable ASCII without spaces, and not empty")
         protocol = protocol or load()
         profile = profile or protocol.profile(REFERENCE)
@@ -197,13 +220,21 @@ class BootstrapServer:
         self.entries = DpEntries(Machine("dp_entry", profile), profile, limits.dp_entries, clock)
         self.metrics = CollectorRegistry()
         self._requests = Counter(
-            "kvpoll_bootstrap_requests", "HTTP requests by route and status.", ["route", "code"], registry=self.metrics
+            "kvpoll_bootstrap_requests",
+            "HTTP requests by route and status.",
+            ["route", "code"],
+            registry=self.metrics,
         )
         self._refused = Counter(
-            "kvpoll_bootstrap_refused", "Requests that changed nothing, by reason.", ["reason"], registry=self.metrics
+            "kvpoll_bootstrap_refused",
+            "Requests that changed nothing, by reason.",
+            ["reason"],
+            registry=self.metrics,
         )
         self._token = None if is_open else token or own_token()
-        self._accepted_tokens = () if self._token is None else (self._token, query_token(self._token))
+        self._accepted_tokens = (
+            () if self._token is None else (self._token, query_token(self._token))
+        )
         self._emit = emit or (lambda event: None)
         self._now = now or runtime_clock.now_s
         self._listener: socket.socket | None = None
@@ -223,12 +254,15 @@ class BootstrapServer:
         return str(Address(self.host, self.port))
 
     def listen(self) -> None:
-        """Bind the port before ``start``. Clients that connect meanwhile are served afterwards. Raises BadInput."""
+        """Bind the port before ``start``. Clients that connect meanwhile are served afterwards.
+        Raises BadInput.
+        """
         self._listener = self._listener or self._bind()
 
     def start(self) -> BootstrapServer:
-        """Start to serve, and return the server. Raises BadInput if it cannot listen, and leaves no thread or socket
-        then. Raises RuntimeError on a second call, or if the thread fails to start.
+        """Start to serve, and return the server. Raises BadInput if it cannot listen, and leaves no
+        thread or socket then. Raises RuntimeError on a second call, or if the thread fails to
+        start.
         """
         if self._thread is not None:
             raise RuntimeError("this server was already started; create a new one")
@@ -240,11 +274,15 @@ class BootstrapServer:
         self._thread.start()
         if not started.wait(START_LIMIT_S) or self._failure is not None:
             self.close()
-            raise RuntimeError(f"the bootstrap server at {self.address} did not start") from self._failure
+            raise RuntimeError(
+                f"the bootstrap server at {self.address} did not start"
+            ) from self._failure
         return self
 
     def _run_thread(self, listener: socket.socket, started: threading.Event) -> None:
-        """Serve until ``close``. An event loop that dies is replaced, and the port and the tables stay."""
+        """Serve until ``close``. An event loop that dies is replaced, and the port and the tables
+        stay.
+        """
 
         def serve() -> None:
             try:
@@ -277,11 +315,15 @@ class BootstrapServer:
         self.close()
 
     def _bind(self) -> socket.socket:
-        """A listening socket, made before anything is started, so that a bad address leaves nothing behind."""
+        """A listening socket, made before anything is started, so that a bad address leaves nothing
+        behind.
+        """
         try:
             listener = listen_for_requests(self.host, self.port, BOOTSTRAP)
         except socket.gaierror:
-            raise BadInput(f"{self.host!r}: is not an address or name of this machine; try 127.0.0.1") from None
+            raise BadInput(
+                f"{self.host!r}: is not an address or name of this machine; try 127.0.0.1"
+            ) from None
         except OSError as error:
             cause = os.strerror(error.errno) if error.errno is not None else str(error)
             fix = "choose another port, or stop the process that uses it"
@@ -312,10 +354,15 @@ class BootstrapServer:
             ]
         )
         runner = web.AppRunner(
-            app, logger=_http, access_log=None, shutdown_timeout=HANDLERS_LIMIT_S, auto_decompress=False
+            app,
+            logger=_http,
+            access_log=None,
+            shutdown_timeout=HANDLERS_LIMIT_S,
+            auto_decompress=False,
         )
         async with contextlib.AsyncExitStack() as last:
-            own = last.enter_context(listener.dup())  # asyncio closes it, and the port must outlive this event loop
+            # asyncio closes it, and the port must outlive this event loop
+            own = last.enter_context(listener.dup())
             last.push_async_callback(runner.cleanup)
             await runner.setup()
             assert runner.server is not None
@@ -323,7 +370,8 @@ class BootstrapServer:
                 partial(self._accept, runner.server), sock=own, backlog=ACCEPTED_AT_ONCE
             )
             last.callback(accept.close)
-            listener.listen(BACKLOG)  # asyncio uses one number for the kernel's queue and for the accepts of a turn.
+            # asyncio uses one number for the kernel's queue and for the accepts of a turn.
+            listener.listen(BACKLOG)
             if not started.is_set():
                 self._tell(NodeStarted(self._now(), self.node, epoch))
                 started.set()
@@ -347,10 +395,20 @@ class BootstrapServer:
             Gauge(f"kvpoll_bootstrap_{name}", help_text, registry=self.metrics).set_function(read)
 
         watch("ranks_registered", "Distinct ranks in the table.", lambda: len(self.table))
-        watch("ranks_expected", "Ranks of the engine; 0 before the first registered.", lambda: self.table.expected or 0)
-        watch("ready", "1 when every expected distinct rank is registered.", lambda: float(self._is_complete()))
+        watch(
+            "ranks_expected",
+            "Ranks of the engine; 0 before the first registered.",
+            lambda: self.table.expected or 0,
+        )
+        watch(
+            "ready",
+            "1 when every expected distinct rank is registered.",
+            lambda: float(self._is_complete()),
+        )
         watch("dp_entries", "Rooms with a registered DP rank.", lambda: len(self.entries))
-        watch("defects", "Unexpected exceptions in this server.", lambda: self.defects.counts.total())
+        watch(
+            "defects", "Unexpected exceptions in this server.", lambda: self.defects.counts.total()
+        )
         watch("epoch", "Process epoch of this server.", lambda: self.epoch or 0)
 
     # -- every request
@@ -383,11 +441,15 @@ class BootstrapServer:
         self._finish(request, response)
         response.headers[EPOCH_HEADER] = str(self.epoch)
         resource = request.match_info.route.resource
-        self._requests.labels(resource.canonical if resource else "other", str(response.status)).inc()
+        self._requests.labels(
+            resource.canonical if resource else "other", str(response.status)
+        ).inc()
         return response
 
     def _finish(self, request: web.Request, response: web.StreamResponse) -> None:
-        """Make a response close its connection if that has reached a limit, or has not sent its whole body."""
+        """Make a response close its connection if that has reached a limit, or has not sent its
+        whole body.
+        """
         connection = self._connections.by_handler.get(request.protocol)
         if connection is None:
             return
@@ -414,7 +476,8 @@ class BootstrapServer:
             raise Refused(413, "too_large", too_large)
         self._connection(request).allow_body(announced_bytes)
         try:
-            # The client has given up after this time; one that sends a byte a minute must not keep us.
+            # The client has given up after this time; one that sends a byte a minute must not keep
+            # us.
             async with asyncio.timeout(self.profile.number("http_timeout_s")):
                 return await request.read()
         except TimeoutError:
@@ -429,11 +492,15 @@ class BootstrapServer:
             _drop_traceback(request.content.exception())
 
     def _is_authenticated(self, request: web.Request) -> bool:
-        """Return whether a request shows the token, or the one for queries that is derived from it."""
+        """Return whether a request shows the token, or the one for queries that is derived
+        from it.
+        """
         return any(_shows(request, token) for token in self._accepted_tokens)
 
     def _is_trusted(self, request: web.Request) -> bool:
-        """Return whether a request may claim DP entries and be of the full size, as any may at an open server."""
+        """Return whether a request may claim DP entries and be of the full size, as any may at an
+        open server.
+        """
         return self._token is None or self._is_authenticated(request)
 
     def _require_token(self, request: web.Request) -> None:
@@ -443,7 +510,9 @@ class BootstrapServer:
     # -- routes
 
     async def _health(self, request: web.Request) -> web.Response:
-        """SGLang's heartbeat. A rank that names itself in the query gets 404 unless that instance is registered."""
+        """SGLang's heartbeat. A rank that names itself in the query gets 404 unless that instance
+        is registered.
+        """
         if request.query:
             asked = read(Place, request.query)
             if not self.table.lists(asked.coordinate, asked.process_epoch):
@@ -466,7 +535,9 @@ class BootstrapServer:
 
     async def _metrics(self, request: web.Request) -> web.Response:
         async with self._connection(request).costly_turn():
-            return web.Response(body=generate_latest(self.metrics), headers={"Content-Type": CONTENT_TYPE_LATEST})
+            return web.Response(
+                body=generate_latest(self.metrics), headers={"Content-Type": CONTENT_TYPE_LATEST}
+            )
 
     async def _get_route(self, request: web.Request) -> web.Response:
         place = read(Place, request.query).coordinate
@@ -482,7 +553,11 @@ class BootstrapServer:
         info = read(Registration, await self._body(request))
         count = info.topology.rank_count
         if count > self.limits.ranks:
-            raise Refused(400, "malformed", f"an engine of {count} ranks; a server takes {self.limits.ranks} at most")
+            raise Refused(
+                400,
+                "malformed",
+                f"an engine of {count} ranks; a server takes {self.limits.ranks} at most",
+            )
         self.table.register(info)
         return web.Response(text="OK")
 
@@ -513,12 +588,15 @@ class BootstrapServer:
             rooms_max = QUERY_ROOMS_MAX if is_trusted else UNAUTHENTICATED_QUERY_ROOMS_MAX
         if len(query.bootstrap_rooms) > rooms_max:
             raise Refused(413, "too_large", f"a query may name {rooms_max} rooms at most")
-        # A query with an epoch claims its entries, which hides them from every other decode replica.
+        # A query with an epoch claims its entries, which hides them from every other decode
+        # replica.
         if query.epoch is not None and not is_trusted:
             ranks = {pair: self.entries.peek(pair) for pair in query.asked}
         else:
             ranks = {pair: self.entries.rank(pair, query.epoch) for pair in query.asked}
-        return web.json_response({_shown(pair): rank for pair, rank in ranks.items() if rank is not None})
+        return web.json_response(
+            {_shown(pair): rank for pair, rank in ranks.items() if rank is not None}
+        )
 
     def _is_complete(self) -> bool:
         return self.table.is_ready and not self.table.missing(1)
@@ -533,7 +611,9 @@ def _shows(request: web.Request, token: str) -> bool:
 
 
 def _shown(pair: tuple[int, int | None]) -> str:
-    """A room as SGLang's clients read it; with the attempt where the client named it, as one room may occur twice."""
+    """A room as SGLang's clients read it; with the attempt where the client named it, as one room
+    may occur twice.
+    """
     room, attempt = pair
     return str(room) if attempt is None else f"{room}/{attempt}"
 

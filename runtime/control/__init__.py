@@ -1,1 +1,3 @@
-"""Control messages between ranks: their format (messages), their delivery (plane), and liveness probes (heartbeat)."""
+"""Control messages between ranks: their format (messages), their delivery (plane), and liveness
+probes (heartbeat).
+"""

@@ -12,7 +12,9 @@ import zmq
 from kvpoll.runtime.control.messages import Message
 
 FAILED: Final = (
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
+    | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
 
 SWITCH_PAUSE_MIN_S: Final = 0.05
@@ -23,9 +25,10 @@ SWITCH_PAUSE_MAX_S: Final = 1.0
 class FamilySearch:
     """Finds the address family in which a peer that advertises a host name listens.
 
-    A ZeroMQ socket looks a name up in one family only. So while there is no connection, the channel alternates between
-    IPv4 and IPv6, with a new socket each time. ``unsent`` has copies of the frames that were queued meanwhile, for the
-    next socket; it is None while there is a connection. The socket's own queue limit bounds it.
+    A ZeroMQ socket looks a name up in one family only. So while there is no connection, the channel
+    alternates between IPv4 and IPv6, with a new socket each time. ``unsent`` has copies of the
+    frames that were queued meanwhile, for the next socket; it is None while there is a connection.
+    The socket's own queue limit bounds it.
     """
 
     def __init__(self) -> None:
@@ -54,7 +57,9 @@ class FamilySearch:
         self.unsent, self._pause_s, self._switch_s = None, 0.0, 0.0
 
     def retried(self) -> bool:
-        """The socket is about to connect again. True if an attempt has failed, False if a connection has ended."""
+        """The socket is about to connect again. True if an attempt has failed, False if a
+        connection has ended.
+        """
         if self.unsent is None:
             self.unsent = []
             return False
@@ -73,10 +78,10 @@ class FamilySearch:
 class Channel:
     """One PUSH socket to a peer.
 
-    monitor: reports the socket's connection events. A channel to a name always has one, any other only while its peer
-    is silent. serial: the last one used. heard: when the peer last sent something, or the channel was opened. waiting,
-    target: the messages of the next frame, and whom they are for. is_refused, rejections: see
-    ``ControlPlane.is_refused`` and ``is_rejected``.
+    monitor: reports the socket's connection events. A channel to a name always has one, any other
+    only while its peer is silent. serial: the last one used. heard: when the peer last sent
+    something, or the channel was opened. waiting, target: the messages of the next frame, and whom
+    they are for. is_refused, rejections: see ``ControlPlane.is_refused`` and ``is_rejected``.
     """
 
     socket: zmq.Socket[bytes]
@@ -91,7 +96,9 @@ class Channel:
     failed_handshakes: int = 0
 
     def observe(self, now_s: float) -> bool:
-        """Read the monitor's events. True if the channel should move to a socket of the other address family."""
+        """Read the monitor's events. True if the channel should move to a socket of the other
+        address family.
+        """
         has_failed = False
         while self.monitor is not None and self.monitor.poll(0):
             event, _ = struct.unpack("=HI", self.monitor.recv_multipart()[0])
@@ -119,7 +126,9 @@ class Channel:
 
 
 def watch(socket: zmq.Socket[bytes], number: int) -> zmq.Socket[bytes]:
-    """A monitor of a socket's connection. number: unique in its context. Raises ZMQError when no files are left."""
+    """A monitor of a socket's connection. number: unique in its context. Raises ZMQError when no
+    files are left.
+    """
     address = f"inproc://channel-{number}"
     monitor: zmq.Socket[bytes] = socket.context.socket(zmq.PAIR)
     try:

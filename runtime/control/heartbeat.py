@@ -1,14 +1,15 @@
 """The schedule of heartbeats: when each peer is probed, and when a probe counts as missed.
 
-What a missed probe means is decided by the peer table (``statemachine/ranks/peers.py``). Any message from a peer
-counts as an answer, since the peer's loop has sent it.
+What a missed probe means is decided by the peer table (``statemachine/ranks/peers.py``). Any
+message from a peer counts as an answer, since the peer's loop has sent it.
 
-A process that was itself paused has received nothing, and must not blame its peers. It notices that from its own
-clock: the ticks of a healthy loop are less than an interval apart. After such a gap each open probe is repeated instead
-of being counted as missed. This happens only once in a row, or a loop that is always slow would never detect a death.
+A process that was itself paused has received nothing, and must not blame its peers. It notices that
+from its own clock: the ticks of a healthy loop are less than an interval apart. After such a gap
+each open probe is repeated instead of being counted as missed. This happens only once in a row, or
+a loop that is always slow would never detect a death.
 
-There is no I/O and no clock here: ``now`` is any monotonic number of seconds. Receive before you tick, so that an
-answer that has already arrived is counted.
+There is no I/O and no clock here: ``now`` is any monotonic number of seconds. Receive before you
+tick, so that an answer that has already arrived is counted.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ P = TypeVar("P", bound=Hashable)
 
 @dataclass(slots=True)
 class _Watched:
-    """When a peer is probed next, whether a probe is open, and whether that one was repeated after a gap."""
+    """When a peer is probed next, whether a probe is open, and whether that one was repeated after
+    a gap.
+    """
 
     due: float
     asked: bool = False
@@ -34,12 +37,20 @@ class _Watched:
 
 
 class Heartbeats(Generic[P]):
-    """The probes of one process to all peers that it watches. ``gaps`` counts how often it was paused itself."""
+    """The probes of one process to all peers that it watches. ``gaps`` counts how often it was
+    paused itself.
+    """
 
     def __init__(
-        self, interval_s: float, now: float, send_ping: Callable[[P, int], None], on_missed: Callable[[P], None]
+        self,
+        interval_s: float,
+        now: float,
+        send_ping: Callable[[P, int], None],
+        on_missed: Callable[[P], None],
     ) -> None:
-        """send_ping(peer, serial): send a probe. on_missed(peer): the last one was not answered within an interval."""
+        """send_ping(peer, serial): send a probe. on_missed(peer): the last one was not answered
+        within an interval.
+        """
         self.gaps = 0
         self._interval_s = interval_s
         self._send_ping = send_ping
@@ -88,7 +99,9 @@ class Heartbeats(Generic[P]):
                 if self._watched.get(peer) is watched:
                     watched.excused = False
                     self._ask(peer, watched, now)
-        soonest = min((watched.due for watched in self._watched.values()), default=now + self._interval_s)
+        soonest = min(
+            (watched.due for watched in self._watched.values()), default=now + self._interval_s
+        )
         return min(soonest, now + self._interval_s / TICKS_AN_INTERVAL)
 
     def _ask(self, peer: P, watched: _Watched, now: float) -> None:

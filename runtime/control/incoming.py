@@ -1,14 +1,17 @@
-"""The connections to a control port: limits those that are still in their handshake, and reports those that end.
+"""The connections to a control port: limits those that are still in their handshake, and reports
+those that end.
 
-ZeroMQ has one size limit for the handshake and for messages, so by itself it buffers up to 64 MiB for every client
-without the secret. It has no limit on connections either, and does not report which of them has passed the handshake.
+ZeroMQ has one size limit for the handshake and for messages, so by itself it buffers up to 64 MiB
+for every client without the secret. It has no limit on connections either, and does not report
+which of them has passed the handshake.
 
-The kernel's byte counts tell that. The server's side of a handshake has fixed sizes, and it sends the last part only
-to a client that has proved the secret. So a connection that has received much, and has not been sent that part, is not
-a peer's. A thread checks this while any handshake is open, and sleeps otherwise. It is not the rank's loop, because a
-turn of that can be long.
+The kernel's byte counts tell that. The server's side of a handshake has fixed sizes, and it sends
+the last part only to a client that has proved the secret. So a connection that has received much,
+and has not been sent that part, is not a peer's. A thread checks this while any handshake is open,
+and sleeps otherwise. It is not the rank's loop, because a turn of that can be long.
 
-The check needs the GIL once per pass. While a native call holds the GIL, only ZeroMQ's own limits apply.
+The check needs the GIL once per pass. While a native call holds the GIL, only ZeroMQ's own limits
+apply.
 """
 
 from __future__ import annotations
@@ -40,13 +43,14 @@ READY_BYTES_MIN: Final = 8
 UNFINISHED_HELLOS_MAX: Final = 32
 """How many connections may stay in the middle of their first command for a whole check interval.
 
-ZeroMQ allocates the announced size at once, so with transparent huge pages the first byte can cost 2 MiB. A peer sends
-that command in one packet.
+ZeroMQ allocates the announced size at once, so with transparent huge pages the first byte can cost
+2 MiB. A peer sends that command in one packet.
 """
 
 
 class IncomingConnections:
-    """Watches the connections of a listening socket until ``close``. Create it before the socket is bound.
+    """Watches the connections of a listening socket until ``close``. Create it before the socket is
+    bound.
 
     connections_max: returns how many handshakes may be open.
 
@@ -59,13 +63,17 @@ class IncomingConnections:
     * rejected: how many handshakes have failed so far.
     """
 
-    def __init__(self, listener: zmq.Socket[bytes], *, has_secret: bool, connections_max: Callable[[], int]) -> None:
+    def __init__(
+        self, listener: zmq.Socket[bytes], *, has_secret: bool, connections_max: Callable[[], int]
+    ) -> None:
         self.unnamed: set[int] = set()
         self.hang_ups: deque[str] = deque()
         self.rejected = 0
         self._listener = listener
         self._connections_max = connections_max
-        self._handshake_bytes = GREETING_BYTES + (WELCOME_BYTES if has_secret else 0) + READY_BYTES_MIN
+        self._handshake_bytes = (
+            GREETING_BYTES + (WELCOME_BYTES if has_secret else 0) + READY_BYTES_MIN
+        )
         self._handshakes: ConnectionLimit[int] = ConnectionLimit(connections_max())
         self._unfinished_hellos: set[int] = set()
         self._senders: dict[int, str] = {}
@@ -103,7 +111,9 @@ class IncomingConnections:
         self._monitor.close(linger=0)
 
     def catch_up(self) -> None:
-        """Read the events in the plane's thread, so that a connection is in ``unnamed`` before its first frame."""
+        """Read the events in the plane's thread, so that a connection is in ``unnamed`` before its
+        first frame.
+        """
         with self._lock:
             self._read_events()
         wakeups.signal(self._wake)  # The thread may have missed that the monitor was readable.
@@ -115,7 +125,8 @@ class IncomingConnections:
         with self._lock:
             self.unnamed.discard(file)
             self._senders[file] = endpoint
-            # A kernel without byte counts, such as a sandbox's, leaves a frame as the only proof of the secret.
+            # A kernel without byte counts, such as a sandbox's, leaves a frame as the only proof of
+            # the secret.
             traffic = socket_calls.traffic(file)
             if traffic is None or not traffic.received_bytes:
                 self._handshakes.discard(file)
@@ -125,7 +136,8 @@ class IncomingConnections:
         poll.register(self.file, select.POLLIN)
         poll.register(self._wake, select.POLLIN)
         if self._has_unread_events:
-            poll.poll(0)  # The monitor's descriptor signals again only after all its events have been read.
+            # The monitor's descriptor signals again only after all its events have been read.
+            poll.poll(0)
         else:
             poll.poll(CHECK_INTERVAL_MS if self._handshakes else None)
         wakeups.clear(self._wake)
@@ -167,7 +179,9 @@ class IncomingConnections:
             wakeups.signal(self.news_file)
 
     def _check_handshakes(self) -> None:
-        """End the connections that have sent more than a handshake, and forget those that have passed it."""
+        """End the connections that have sent more than a handshake, and forget those that have
+        passed it.
+        """
         unfinished = []
         for file in self._handshakes.oldest_first():
             traffic = socket_calls.traffic(file)

@@ -4,15 +4,16 @@ Messages travel in one ZeroMQ frame, so that they arrive whole or not at all:
 
     KVP | version, 1 byte | MessagePack of [envelope, [message, ...]]
 
-The *envelope* names the sender, its epoch, its reply address and the receiver. A *message* is an instance of one
-of the classes below, identified by the number of its tag. Both are arrays without field names. Every field has a type,
-and ``decode`` takes nothing that does not fit: it raises ``MalformedMessage``, never anything else. Senders are
-authenticated by the sockets of ``plane``.
+The *envelope* names the sender, its epoch, its reply address and the receiver. A *message* is an
+instance of one of the classes below, identified by the number of its tag. Both are arrays without
+field names. Every field has a type, and ``decode`` takes nothing that does not fit: it raises
+``MalformedMessage``, never anything else. Senders are authenticated by the sockets of ``plane``.
 
-A tag number is never given to another class, and a class never changes under its number: a message that needs more
-fields gets a new class and number, or all get the next ``VERSION``. The exception is a *hint*: a message that a peer
-may ignore without harm. It travels inside a ``Command``, which endpoints of every release skip if they do not know its
-kind, so that releases can be mixed during an upgrade.
+A tag number is never given to another class, and a class never changes under its number: a message
+that needs more fields gets a new class and number, or all get the next ``VERSION``. The exception
+is a *hint*: a message that a peer may ignore without harm. It travels inside a ``Command``, which
+endpoints of every release skip if they do not know its kind, so that releases can be mixed during
+an upgrade.
 """
 
 from __future__ import annotations
@@ -36,7 +37,9 @@ ASKS: Final = "asks_before_writing"
 SEES_STALLS: Final = "sees_stalls"
 TAKES_DIGESTS: Final = "takes_digests"
 FEATURES: Final = (ASKS, SEES_STALLS, TAKES_DIGESTS)
-"""What this release adds to its wire version. A prefill rank registers them with the bootstrap server."""
+"""What this release adds to its wire version. A prefill rank registers them with the bootstrap
+server.
+"""
 
 _OURS: Final = b"KVP" + bytes([VERSION])
 
@@ -54,9 +57,13 @@ Index = Annotated[int, Meta(ge=0, le=65_535)]
 Count = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Side = Literal["prefill", "decode"]
 
-_PORT: Final = "[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]"
+_PORT: Final = (
+    "[1-9][0-9]{0,3}|[1-5][0-9]{4}|6[0-4][0-9]{3}|65[0-4][0-9]{2}|655[0-2][0-9]|6553[0-5]"
+)
 ENDPOINT: Final = rf"^tcp://(?:\[[0-9A-Fa-f:.%]+\]|[A-Za-z0-9_.-]+):(?:{_PORT})\Z"
-"""A reply address. The receiver connects to it, so it must not name a file, a device or another scheme."""
+"""A reply address. The receiver connects to it, so it must not name a file, a device or another
+scheme.
+"""
 Endpoint = Annotated[str, Meta(max_length=270, pattern=ENDPOINT)]
 
 
@@ -69,15 +76,19 @@ class MalformedMessage(Exception):
 
 
 class _Array(msgspec.Struct, array_like=True, frozen=True, gc=False, forbid_unknown_fields=True):
-    """Written as an array of its fields in order; never part of a reference cycle, so not tracked for one."""
+    """Written as an array of its fields in order; never part of a reference cycle, so not tracked
+    for one.
+    """
 
 
 class Envelope(_Array, frozen=True):
     """The sender and the receiver of a frame.
 
     * node, epoch, endpoint: the sender's name, its epoch, and the address of its PULL socket.
-    * serial: that of the frame's first message. It rises by one with each message of a channel, so a gap is a loss.
-    * target, target_epoch: the receiver, and its epoch as the sender knows it. None matches any epoch, as in a probe.
+    * serial: that of the frame's first message. It rises by one with each message of a channel, so
+      a gap is a loss.
+    * target, target_epoch: the receiver, and its epoch as the sender knows it. None matches any
+      epoch, as in a probe.
     """
 
     node: Name
@@ -90,20 +101,24 @@ class Envelope(_Array, frozen=True):
 
 @decodable
 class _OfRoom(_Array, frozen=True):
-    """A message about one room. ``incarnation`` carries the epoch of its receiver, as ``spec.vocabulary`` says."""
+    """A message about one room. ``incarnation`` carries the epoch of its receiver, as
+    ``spec.vocabulary`` says.
+    """
 
     incarnation: Incarnation
 
 
 class Metadata(_OfRoom, frozen=True, tag=1):
-    """Decode to prefill: the destination of a room. The decode rank's node and endpoint are the envelope's.
+    """Decode to prefill: the destination of a room. The decode rank's node and endpoint are the
+    envelope's.
 
     index: decode's bit. required: how many destinations the prefill rank must wait for. owner:
-    decode's own incarnation of the room. pages: int32 little-endian page numbers in prompt order, see
-    ``pack_pages``; empty for a dummy. row: aux row, -1 for none. descriptor: of the owner's memory, as its transport
-    wrote it. layout: how that memory is laid out, as the pools wrote it. Page numbers are untrusted until they
-    have been compared with the size of the pool that ``layout`` states. For a rank that registers ``TAKES_DIGESTS``, a
-    repeated descriptor or layout is replaced by its digest (``hosting/repeats.py``).
+    decode's own incarnation of the room. pages: int32 little-endian page numbers in prompt order,
+    see ``pack_pages``; empty for a dummy. row: aux row, -1 for none. descriptor: of the owner's
+    memory, as its transport wrote it. layout: how that memory is laid out, as the pools wrote it.
+    Page numbers are untrusted until they have been compared with the size of the pool that
+    ``layout`` states. For a rank that registers ``TAKES_DIGESTS``, a repeated descriptor or layout
+    is replaced by its digest (``hosting/repeats.py``).
     """
 
     index: Index
@@ -116,11 +131,15 @@ class Metadata(_OfRoom, frozen=True, tag=1):
 
 
 class AskingMetadata(Metadata, frozen=True, tag=11):
-    """``Metadata`` whose pages may be written only after a ``WriteGrant``. Only for ranks that register ``ASKS``."""
+    """``Metadata`` whose pages may be written only after a ``WriteGrant``. Only for ranks that
+    register ``ASKS``.
+    """
 
 
 class Abort(_OfRoom, frozen=True, tag=2):
-    """Decode to prefill: this room is given up. ``owner`` is the incarnation to acknowledge; index: decode's bit."""
+    """Decode to prefill: this room is given up. ``owner`` is the incarnation to acknowledge; index:
+    decode's bit.
+    """
 
     index: Index
     owner: Incarnation
@@ -128,7 +147,9 @@ class Abort(_OfRoom, frozen=True, tag=2):
 
 
 class Status(_OfRoom, frozen=True, tag=3):
-    """Prefill to decode: how this rank's part of the room ended. index: the prefill rank's unique rank."""
+    """Prefill to decode: how this rank's part of the room ended. index: the prefill rank's unique
+    rank.
+    """
 
     index: Index
     outcome: Literal["Success", "Failed"]
@@ -136,7 +157,9 @@ class Status(_OfRoom, frozen=True, tag=3):
 
 
 class AbortAck(_OfRoom, frozen=True, tag=4):
-    """Prefill to decode: no write of this room runs and none will start. index: the prefill rank's unique rank."""
+    """Prefill to decode: no write of this room runs and none will start. index: the prefill rank's
+    unique rank.
+    """
 
     index: Index
 
@@ -148,13 +171,17 @@ class Ping(_Array, frozen=True, tag=5):
 
 
 class Pong(_Array, frozen=True, tag=6):
-    """The answer to the Ping with this serial. The envelope has the epoch of the instance that answered."""
+    """The answer to the Ping with this serial. The envelope has the epoch of the instance that
+    answered.
+    """
 
     serial: Count
 
 
 class Goodbye(_Array, frozen=True, tag=7):
-    """The sender shuts down as planned (scale-down): nothing that it sent is lost, and nothing more will come."""
+    """The sender shuts down as planned (scale-down): nothing that it sent is lost, and nothing more
+    will come.
+    """
 
     reason: Cause = None
 
@@ -175,19 +202,25 @@ class Reply(_Array, frozen=True, tag=9):
 
 
 class Missed(_Array, frozen=True, tag=10):
-    """This many messages between the two were lost. The receiver resends what still matters (LinkRestored)."""
+    """This many messages between the two were lost. The receiver resends what still matters
+    (LinkRestored).
+    """
 
     count: Count
 
 
 class KeepAlive(_OfRoom, frozen=True):
-    """Hint, decode to prefill: this request is still wanted. ``owner`` is the incarnation to answer."""
+    """Hint, decode to prefill: this request is still wanted. ``owner`` is the incarnation to
+    answer.
+    """
 
     owner: Incarnation
 
 
 class PublishedKeepAlive(KeepAlive, frozen=True):
-    """Hint: a ``KeepAlive`` of a rank that has sent its pages. Only for a prefill with the feature ``SEES_STALLS``."""
+    """Hint: a ``KeepAlive`` of a rank that has sent its pages. Only for a prefill with the feature
+    ``SEES_STALLS``.
+    """
 
 
 class KeepAliveAck(_OfRoom, frozen=True):
@@ -195,23 +228,31 @@ class KeepAliveAck(_OfRoom, frozen=True):
 
 
 class Leaving(_OfRoom, frozen=True):
-    """Hint, prefill to decode: this rank has unregistered, so look it up again for new requests. The room is 0."""
+    """Hint, prefill to decode: this rank has unregistered, so look it up again for new requests.
+    The room is 0.
+    """
 
 
 class WriteRequest(_OfRoom, frozen=True):
-    """Hint, prefill to decode: may this rank start to write? ``owner`` is the incarnation to answer."""
+    """Hint, prefill to decode: may this rank start to write? ``owner`` is the incarnation to
+    answer.
+    """
 
     owner: Incarnation
 
 
 class WriteGrant(_OfRoom, frozen=True):
-    """Hint, decode to prefill: the answer to a ``WriteRequest``. ``owner`` is the incarnation that was asked for."""
+    """Hint, decode to prefill: the answer to a ``WriteRequest``. ``owner`` is the incarnation that
+    was asked for.
+    """
 
     owner: Incarnation
 
 
 class Closed(_Array, frozen=True):
-    """Hint, decode to prefill: the generations of the sender's transport below this one are closed."""
+    """Hint, decode to prefill: the generations of the sender's transport below this one
+    are closed.
+    """
 
     below: Count
 
@@ -223,14 +264,18 @@ class Probe(_Array, frozen=True):
 
 
 class ProbeResult(_Array, frozen=True):
-    """Hint, the answer to a ``Probe``: the rank's transport, and why the write has failed, if it has."""
+    """Hint, the answer to a ``Probe``: the rank's transport, and why the write has failed, if it
+    has.
+    """
 
     transport: Name
     problem: Cause = None
 
 
 class Hello(_Array, frozen=True):
-    """Hint, to a new peer and to ``kvpoll doctor``: the sender's kvpoll release. Releases before 0.2.0 send none."""
+    """Hint, to a new peer and to ``kvpoll doctor``: the sender's kvpoll release. Releases before
+    0.2.0 send none.
+    """
 
     release: Name
 
@@ -247,7 +292,19 @@ Hint = (
     | ProbeResult
     | Hello
 )
-Message = Metadata | AskingMetadata | Abort | Status | AbortAck | Ping | Pong | Goodbye | Command | Reply | Missed
+Message = (
+    Metadata
+    | AskingMetadata
+    | Abort
+    | Status
+    | AbortAck
+    | Ping
+    | Pong
+    | Goodbye
+    | Command
+    | Reply
+    | Missed
+)
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _Messages = Annotated[tuple[Message, ...], Meta(min_length=1)]
@@ -255,7 +312,9 @@ _decode: Final = msgspec.msgpack.Decoder(tuple[Envelope, _Messages]).decode
 
 
 def encode(envelope: Envelope, messages: Sequence[Message]) -> bytes:
-    """Build the frame of these messages. Raises ValueError if it is too long, or MessagePack cannot encode a field."""
+    """Build the frame of these messages. Raises ValueError if it is too long, or MessagePack cannot
+    encode a field.
+    """
     try:
         frame = _OURS + _encode((envelope, messages))
     except (TypeError, OverflowError) as error:
@@ -266,14 +325,21 @@ def encode(envelope: Envelope, messages: Sequence[Message]) -> bytes:
 
 
 def decode(frame: bytes) -> tuple[Envelope, tuple[Message, ...]]:
-    """The messages in this frame. Raises MalformedMessage, and nothing else, for whatever it holds."""
+    """The messages in this frame. Raises MalformedMessage, and nothing else, for whatever
+    it holds.
+    """
     if frame[:4] != _OURS:
         if frame[:3] == _OURS[:3] and len(frame) > len(_OURS):
-            raise MalformedMessage("wrong_version", f"version {frame[3]}, this is version {VERSION}")
-        raise MalformedMessage("malformed", f"{len(frame)} bytes that do not begin like a message of kvpoll")
+            raise MalformedMessage(
+                "wrong_version", f"version {frame[3]}, this is version {VERSION}"
+            )
+        raise MalformedMessage(
+            "malformed", f"{len(frame)} bytes that do not begin like a message of kvpoll"
+        )
     try:
         return _decode(memoryview(frame)[4:])
-    except (ValueError, RecursionError) as error:  # msgspec.DecodeError and UnicodeDecodeError are ValueErrors
+    except (ValueError, RecursionError) as error:
+        # msgspec.DecodeError and UnicodeDecodeError are ValueErrors
         raise MalformedMessage("malformed", str(error)) from None
 
 
@@ -300,11 +366,16 @@ def version_problem(rank: str, version: int | None) -> str | None:
     """Why this process cannot talk to a rank that has registered this wire version, or None."""
     if version in (None, VERSION):
         return None
-    return f"{rank} has wire version {version}, this process version {VERSION}; run the same kvpoll on both sides"
+    return (
+        f"{rank} has wire version {version}, this process version {VERSION}; "
+        "run the same kvpoll on both sides"
+    )
 
 
 def shortened(cause: str) -> str:
-    """Truncate a failure cause so that it can always be sent. Losing the end of a text beats losing the notice."""
+    """Truncate a failure cause so that it can always be sent. Losing the end of a text beats losing
+    the notice.
+    """
     return cause[:CAUSE_CHARS_MAX].encode("utf-8", "replace").decode()
 
 
@@ -316,7 +387,9 @@ def pack_pages(numbers: Sequence[int]) -> bytes:
 
 
 def unpack_pages(pages: bytes) -> Sequence[int]:
-    """The page numbers in ``Metadata.pages``, as a tuple or an array. A peer's numbers may be negative."""
+    """The page numbers in ``Metadata.pages``, as a tuple or an array. A peer's numbers may be
+    negative.
+    """
     if len(pages) > 4 * TUPLE_PAGES_MAX and len(pages) % 4 == 0:
         return PageList(np.frombuffer(pages, "<i4"))
     return struct.unpack(f"<{len(pages) // 4}i", pages)

@@ -1,25 +1,29 @@
-"""The control plane of one rank: one ZeroMQ PULL socket that all peers send to, and one PUSH socket for each peer.
+"""The control plane of one rank: one ZeroMQ PULL socket that all peers send to, and one PUSH socket
+for each peer.
 
-A plane belongs to one thread, the rank's loop. Other threads may call only ``wake``, and get a RuntimeError otherwise,
-since two threads on one socket mix their frames. Nothing here waits for a peer: ``send`` queues a message or drops it,
-``receive`` takes what has arrived, and only ``wait`` sleeps. A peer that hangs, is paused or never existed costs only
-its own queue.
+A plane belongs to one thread, the rank's loop. Other threads may call only ``wake``, and get a
+RuntimeError otherwise, since two threads on one socket mix their frames. Nothing here waits for a
+peer: ``send`` queues a message or drops it, ``receive`` takes what has arrived, and only ``wait``
+sleeps. A peer that hangs, is paused or never existed costs only its own queue.
 
-A message that is malformed, misaddressed or a duplicate is dropped and counted under one of ``DROPPED``. The epoch of
-an *incarnation* is not checked: the state machine decides whether a message is late.
+A message that is malformed, misaddressed or a duplicate is dropped and counted under one of
+``DROPPED``. The epoch of an *incarnation* is not checked: the state machine decides whether a
+message is late.
 
-Messages that may wait are batched, up to ``FRAME_MESSAGES`` in a frame. That shares their cost under load, and delays
-none beyond the end of the loop's turn.
+Messages that may wait are batched, up to ``FRAME_MESSAGES`` in a frame. That shares their cost
+under load, and delays none beyond the end of the loop's turn.
 
-A channel keeps its order. Serials rise, and a message that was overtaken, as can happen on a reconnect, is dropped like
-a duplicate. Both ends notice a loss: a gap in the serials (``statemachine/serials.py``) inserts a ``Missed`` before the
-message that revealed it, and sends one to the peer.
+A channel keeps its order. Serials rise, and a message that was overtaken, as can happen on a
+reconnect, is dropped like a duplicate. Both ends notice a loss: a gap in the serials
+(``statemachine/serials.py``) inserts a ``Missed`` before the message that revealed it, and sends
+one to the peer.
 
-All tables are bounded, and so are ZeroMQ's queues for each connection. Every plane derives its key pair from the
-cluster's secret, so a process without it fails the handshake (CurveZMQ) in either direction, before its first frame. A
-plane without a secret accepts anyone, under any name. ZeroMQ resolves host names in its one I/O thread, where a slow
-name server delays every channel, so prefer to advertise IP addresses. A name is tried in both address families
-(``channel.FamilySearch``). ``incoming.py`` limits the clients that have not passed the handshake.
+All tables are bounded, and so are ZeroMQ's queues for each connection. Every plane derives its key
+pair from the cluster's secret, so a process without it fails the handshake (CurveZMQ) in either
+direction, before its first frame. A plane without a secret accepts anyone, under any name. ZeroMQ
+resolves host names in its one I/O thread, where a slow name server delays every channel, so prefer
+to advertise IP addresses. A name is tried in both address families (``channel.FamilySearch``).
+``incoming.py`` limits the clients that have not passed the handshake.
 """
 
 from __future__ import annotations
@@ -72,26 +76,33 @@ CLOSE_BOUND_S: Final = 2.0
 """``close`` ends within this time: sockets do not linger."""
 
 QUEUE_MESSAGES: Final = 4096
-"""Longest queue of one channel, at each end. ZeroMQ learns in strides of half of it what has left, so only half is
-certain to be free when everything has been sent."""
+"""Longest queue of one channel, at each end. ZeroMQ learns in strides of half of it what has left,
+so only half is certain to be free when everything has been sent.
+"""
 
 FILES_A_PEER: Final = 4
-"""File descriptors budgeted for each peer: two for the channel, one for the peer's connection, and one spare. So
-``ulimit -n`` bounds the number of channels.
+"""File descriptors budgeted for each peer: two for the channel, one for the peer's connection, and
+one spare. So ``ulimit -n`` bounds the number of channels.
 """
 
 CHANNEL_BUSY_S: Final = 10.0
 CONNECT_LIMIT_MS: Final = 2_000
 RECONNECT_MAX_MS: Final = 1_000
-"""A connection attempt is given up after the first of these, and the next one starts within the second."""
+"""A connection attempt is given up after the first of these, and the next one starts within the
+second.
+"""
 
 SENDERS_MAX: Final = 4096
 
 SILENT_MAX: Final = CONTROL.connections
-"""The most connections in their handshake. Beyond it an old one is closed; a real peer reconnects."""
+"""The most connections in their handshake. Beyond it an old one is closed; a real
+peer reconnects.
+"""
 
 RECEIVE_LIMIT: Final = 32
-"""Frames taken in one turn. ZeroMQ serves connections round-robin, so a flood delays the others by at most this."""
+"""Frames taken in one turn. ZeroMQ serves connections round-robin, so a flood delays the others by
+at most this.
+"""
 
 RECEIVE_BYTES: Final = 1 << 20
 """A turn takes no further frame after this many bytes, so at most one long frame."""
@@ -101,7 +112,14 @@ FRAME_MESSAGES: Final = 8
 
 SECRET_BYTES_MAX: Final = 64
 
-RECEIVED_DROPS: Final = (*REASONS, "stranger", "wrong_target", "stale_sender", "duplicate", "too_many_rooms")
+RECEIVED_DROPS: Final = (
+    *REASONS,
+    "stranger",
+    "wrong_target",
+    "stale_sender",
+    "duplicate",
+    "too_many_rooms",
+)
 """Why a received message is dropped.
 
 * stranger: a connection without the secret.
@@ -112,8 +130,8 @@ RECEIVED_DROPS: Final = (*REASONS, "stranger", "wrong_target", "stale_sender", "
 """
 
 SENT_DROPS: Final = ("queue_full", "too_many_peers", "unusable_endpoint", "unencodable", "closed")
-"""Why a message is not sent. queue_full: the peer does not read. too_many_peers: no file descriptors are left, and
-every peer has sent something in the last ``CHANNEL_BUSY_S``.
+"""Why a message is not sent. queue_full: the peer does not read. too_many_peers: no file
+descriptors are left, and every peer has sent something in the last ``CHANNEL_BUSY_S``.
 """
 
 DROPPED: Final = (*RECEIVED_DROPS, *SENT_DROPS)
@@ -124,8 +142,8 @@ _is_endpoint = re.compile(ENDPOINT).match
 
 
 class _WakeFile(int):
-    """An eventfd that is closed with its last reference. A lock would not work: a signal handler may interrupt its
-    holder, and then wait for the plane to close.
+    """An eventfd that is closed with its last reference. A lock would not work: a signal handler
+    may interrupt its holder, and then wait for the plane to close.
     """
 
     def __del__(self) -> None:
@@ -135,10 +153,11 @@ class _WakeFile(int):
 class ControlPlane:
     """Sends and receives control messages as the instance ``epoch`` of ``node``.
 
-    ``endpoint`` is the address that peers send to; it travels in every envelope. ``sent`` and ``received`` count
-    messages, ``dropped`` counts by reason, ``missed`` counts what never arrived. ``wait`` calls ``on_hang_up``
-    with the endpoint of a peer whose connection to this plane has closed; that is a hint, and may be missed.
-    ``defects`` records the unexpected exceptions of its thread, and of the rank's other threads.
+    ``endpoint`` is the address that peers send to; it travels in every envelope. ``sent`` and
+    ``received`` count messages, ``dropped`` counts by reason, ``missed`` counts what never arrived.
+    ``wait`` calls ``on_hang_up`` with the endpoint of a peer whose connection to this plane has
+    closed; that is a hint, and may be missed. ``defects`` records the unexpected exceptions of its
+    thread, and of the rank's other threads.
     """
 
     def __init__(
@@ -158,7 +177,8 @@ class ControlPlane:
         """Listen on ``host``:``port`` (0 picks a free port). Raises BadInput if that fails.
 
         * advertise: the host that peers connect to. Required if ``host`` is a wildcard.
-        * secret: the cluster's, 1 to 64 bytes. Only processes that have it can send to this one or read its messages.
+        * secret: the cluster's, 1 to 64 bytes. Only processes that have it can send to this one or
+          read its messages.
         * channels_max: by default as many as the limit of file descriptors allows.
         * clock: returns seconds. By default it is the protocol time of ``system/clock.py``.
         """
@@ -179,10 +199,12 @@ class ControlPlane:
         self._clock = clock or runtime_clock.now_s
         self._channels: dict[str, Channel] = {}
         self._waiting: dict[str, Channel] = {}
-        self._named: dict[zmq.Socket[bytes], str] = {}  # the monitors of channels to host names, and their endpoints
+        # the monitors of channels to host names, and their endpoints
+        self._named: dict[zmq.Socket[bytes], str] = {}
         self._serials = Serials(senders_max)
         self._senders = self._serials.senders  # by name and address
-        self._retired: dict[str, int] = {}  # the last serial of closed channels; of those forgotten, the highest:
+        # the last serial of closed channels; of those forgotten, the highest:
+        self._retired: dict[str, int] = {}
         self._serial_floor = 0
         self._monitors = itertools.count()
         self.on_hang_up: Callable[[str], None] = lambda endpoint: None
@@ -227,32 +249,45 @@ class ControlPlane:
             pull.bind(_endpoint(host, port or "*"))
         except zmq.ZMQError as error:
             cause = zmq.strerror(error.errno or 0)
-            fix = "choose another port, or 0 for any" if port else "give a host address of this machine"
+            fix = (
+                "choose another port, or 0 for any"
+                if port
+                else "give a host address of this machine"
+            )
             raise BadInput(f"{_endpoint(host, port)}: cannot listen here: {cause}; {fix}") from None
         bound = urlsplit(pull.getsockopt_string(zmq.LAST_ENDPOINT))
         return bound.hostname or "", bound.port or 0
 
     def _channel(self, endpoint: str) -> Channel | str:
-        """The channel to an endpoint, made if need be; or why there is none, as one of ``SENT_DROPS``."""
+        """The channel to an endpoint, made if need be; or why there is none, as one of
+        ``SENT_DROPS``.
+        """
         channel = self._channels.get(endpoint)
         if channel is not None:
             return channel
         if not _is_endpoint(endpoint):
             return "unusable_endpoint"
-        if len(self._channels) >= (self._channels_max or _channels_for_files()) and not self._evict():
+        if (
+            len(self._channels) >= (self._channels_max or _channels_for_files())
+            and not self._evict()
+        ):
             return "too_many_peers"
         search = FamilySearch.of(endpoint)
         opened = self._open(endpoint, search)
         if isinstance(opened, str):
             return opened
-        channel = self._channels[endpoint] = Channel(*opened, self.serial_of(endpoint), self._clock(), search)
+        channel = self._channels[endpoint] = Channel(
+            *opened, self.serial_of(endpoint), self._clock(), search
+        )
         self._retired.pop(endpoint, None)
         return channel
 
     def _open(
         self, endpoint: str, search: FamilySearch | None
     ) -> tuple[zmq.Socket[bytes], zmq.Socket[bytes] | None] | str:
-        """A socket that connects to an endpoint, and its monitor if that is a name; or one of ``SENT_DROPS``."""
+        """A socket that connects to an endpoint, and its monitor if that is a name; or one of
+        ``SENT_DROPS``.
+        """
         try:
             socket = self._context.socket(zmq.PUSH)
         except zmq.ZMQError:  # others have taken the files
@@ -272,7 +307,9 @@ class ControlPlane:
         except zmq.ZMQError as error:
             unwatch(socket, monitor)
             socket.close(linger=0)
-            _log.warning("control plane of %s: cannot connect to %s: %s", self.node, endpoint, error.strerror)
+            _log.warning(
+                "control plane of %s: cannot connect to %s: %s", self.node, endpoint, error.strerror
+            )
             return "too_many_peers" if error.errno == errno.EMFILE else "unusable_endpoint"
         if monitor is not None:
             self._named[monitor] = endpoint
@@ -287,16 +324,24 @@ class ControlPlane:
         channel.socket.close(linger=linger_ms)
 
     def _observe(self, endpoint: str, channel: Channel) -> None:
-        """Read a channel's monitor. If a name cannot be reached in one address family, move to the other."""
-        if channel.observe(self._clock()) and not isinstance(opened := self._open(endpoint, channel.search), str):
+        """Read a channel's monitor. If a name cannot be reached in one address family, move to the
+        other.
+        """
+        if channel.observe(self._clock()) and not isinstance(
+            opened := self._open(endpoint, channel.search), str
+        ):
             self._shut(channel)
             channel.move_to(*opened)
 
     def _evict(self) -> bool:
-        """Close the channel whose peer has been silent longest, if for ``CHANNEL_BUSY_S`` or more. Outgoing messages do
-        not count as activity, since dead peers get heartbeats too.
+        """Close the channel whose peer has been silent longest, if for ``CHANNEL_BUSY_S`` or more.
+        Outgoing messages do not count as activity, since dead peers get heartbeats too.
         """
-        idle = {endpoint: channel.heard for endpoint, channel in self._channels.items() if not channel.waiting}
+        idle = {
+            endpoint: channel.heard
+            for endpoint, channel in self._channels.items()
+            if not channel.waiting
+        }
         silent = min(idle, key=idle.__getitem__, default=None)
         if silent is None or self._clock() - idle[silent] < CHANNEL_BUSY_S:
             return False
@@ -304,8 +349,9 @@ class ControlPlane:
         return True
 
     def retire(self, endpoint: str) -> None:
-        """Close the channel to a peer that is gone; what is queued for it is lost. A later ``send`` opens another,
-        whose serials go on from this one's: nothing is taken for a duplicate, and a loss is seen.
+        """Close the channel to a peer that is gone; what is queued for it is lost. A later ``send``
+        opens another, whose serials go on from this one's: nothing is taken for a duplicate, and a
+        loss is seen.
         """
         self._waiting.pop(endpoint, None)
         channel = self._channels.pop(endpoint, None)
@@ -315,9 +361,11 @@ class ControlPlane:
             self._serial_floor = max(self._serial_floor, evicted or 0)
 
     def is_refused(self, endpoint: str) -> bool:
-        """Has the connection to a silent peer closed, and can no new one be made? A paused process keeps it open.
+        """Has the connection to a silent peer closed, and can no new one be made? A paused process
+        keeps it open.
 
-        The channel is observed from the first call until its peer is heard again, so the first answer is False.
+        The channel is observed from the first call until its peer is heard again, so the first
+        answer is False.
         """
         channel = self._channels.get(endpoint)
         if channel is None:
@@ -330,31 +378,40 @@ class ControlPlane:
         return channel.is_refused
 
     def is_rejected(self, endpoint: str) -> bool:
-        """Between the last two calls of ``is_refused``, did the peer accept connections and then fail the handshake?
+        """Between the last two calls of ``is_refused``, did the peer accept connections and then
+        fail the handshake?
 
-        That is what a different secret looks like. It takes two failures: one may be the timeout of a paused peer.
+        That is what a different secret looks like. It takes two failures: one may be the timeout of
+        a paused peer.
         """
         channel = self._channels.get(endpoint)
         return channel is not None and channel.rejections >= 2
 
     @property
     def used_up(self) -> list[str]:
-        """Of ``BOUNDS`` those at which something was dropped in the last ``CHANNEL_BUSY_S``. Any thread."""
+        """Of ``BOUNDS`` those at which something was dropped in the last ``CHANNEL_BUSY_S``. Any
+        thread.
+        """
         since = self._clock() - CHANNEL_BUSY_S
         return [reason for reason in BOUNDS if self._dropped.get(reason, since) > since]
 
     def serial_of(self, endpoint: str) -> int:
         """The serial of the last message that was sent to an endpoint; for a trace."""
         channel = self._channels.get(endpoint)
-        return self._retired.get(endpoint, self._serial_floor) if channel is None else channel.serial
+        return (
+            self._retired.get(endpoint, self._serial_floor) if channel is None else channel.serial
+        )
 
     # -- sending
 
-    def send(self, endpoint: str, node: str, epoch: int | None, message: Message, may_wait: bool = False) -> bool:
+    def send(
+        self, endpoint: str, node: str, epoch: int | None, message: Message, may_wait: bool = False
+    ) -> bool:
         """Queue a message for the instance ``epoch`` of ``node`` (None: any). Never blocks.
 
-        may_wait: it may be batched with later ones until ``flush``, which the loop calls before it sleeps. Returns
-        False if it was dropped and counted. True guarantees only order; only an answer proves delivery.
+        may_wait: it may be batched with later ones until ``flush``, which the loop calls before it
+        sleeps. Returns False if it was dropped and counted. True guarantees only order; only an
+        answer proves delivery.
         """
         self._own()
         channel = "closed" if self._closed else self._channel(endpoint)
@@ -363,7 +420,8 @@ class ControlPlane:
         target = (node, epoch)
         if channel.waiting and channel.target != target:
             self._flush(endpoint, channel)
-        # A serial is used up even by what is dropped below: the peer then sees the gap and both ends know.
+        # A serial is used up even by what is dropped below: the peer then sees the gap and both
+        # ends know.
         channel.serial += 1
         channel.target = target
         channel.waiting.append(message)
@@ -384,7 +442,9 @@ class ControlPlane:
             return True
         first = channel.serial - len(messages) + 1
         try:
-            frame = encode(Envelope(self.node, self.epoch, self.endpoint, first, *channel.target), messages)
+            frame = encode(
+                Envelope(self.node, self.epoch, self.endpoint, first, *channel.target), messages
+            )
             channel.socket.send(frame, zmq.DONTWAIT)
         except (zmq.Again, ValueError) as error:
             reason = "queue_full" if isinstance(error, zmq.Again) else "unencodable"
@@ -409,8 +469,9 @@ class ControlPlane:
     def receive(self, limit: int = RECEIVE_LIMIT) -> list[tuple[Envelope, Message]]:
         """Return the messages that have arrived, in each channel's order. Never blocks.
 
-        It stops after ``limit`` frames, ``limit`` messages or ``RECEIVE_BYTES``. Pings are answered here, since the
-        caller is evidently alive. They are returned too, because any message from a peer counts as a heartbeat.
+        It stops after ``limit`` frames, ``limit`` messages or ``RECEIVE_BYTES``. Pings are answered
+        here, since the caller is evidently alive. They are returned too, because any message from a
+        peer counts as a heartbeat.
         """
         self._own()
         inbox: list[tuple[Envelope, Message]] = []
@@ -450,7 +511,9 @@ class ControlPlane:
         return inbox
 
     def _read(self) -> tuple[bytes | None, int | None]:
-        """The next frame if there is one, and the file of its connection if that may be a new one."""
+        """The next frame if there is one, and the file of its connection if that may be a
+        new one.
+        """
         if not self._pull.get(zmq.EVENTS):  # several times cheaper than zmq.Again
             return None, None
         if not self._incoming.unnamed:
@@ -459,8 +522,8 @@ class ControlPlane:
         return frame.bytes, int(frame.get(zmq.SRCFD))
 
     def _gap(self, envelope: Envelope, count: int) -> int | None:
-        """How many messages are missing before these. None if they are misaddressed, from a replaced instance, or not
-        new in their channel.
+        """How many messages are missing before these. None if they are misaddressed, from a
+        replaced instance, or not new in their channel.
         """
         name, epoch, serial = envelope.node, envelope.epoch, envelope.serial
         if envelope.target != self.node or envelope.target_epoch not in (None, self.epoch):
@@ -481,7 +544,9 @@ class ControlPlane:
         return gap
 
     def _report_connections(self) -> None:
-        """Count the handshakes that have failed, and report the peers whose connection has ended."""
+        """Count the handshakes that have failed, and report the peers whose connection
+        has ended.
+        """
         incoming = self._incoming
         wakeups.clear(incoming.news_file)
         for _ in range(incoming.rejected - self.dropped["stranger"]):
@@ -492,20 +557,26 @@ class ControlPlane:
     # -- waiting
 
     def wait_for(self, plane: ControlPlane) -> None:
-        """Make ``wait`` return for another plane's messages too. Both must belong to the same thread."""
+        """Make ``wait`` return for another plane's messages too. Both must belong to the same
+        thread.
+        """
         self._waits_for.append(plane)
         self._poller.register(plane._pull, zmq.POLLIN)
         self._poller.register(plane._incoming.file, zmq.POLLIN)
         self._poller.register(plane._incoming.news_file, zmq.POLLIN)
 
     def wait(self, timeout_s: float) -> bool:
-        """Sleep until a message arrives, ``wake`` is called, or the time is over. True unless the time was over."""
+        """Sleep until a message arrives, ``wake`` is called, or the time is over. True unless the
+        time was over.
+        """
         self._own()
         if self._closed:
             return False
         end_s = runtime_clock.wall_s() + timeout_s
         while True:
-            ready = dict(self._poller.poll(max(0, math.ceil((end_s - runtime_clock.wall_s()) * 1000))))
+            ready = dict(
+                self._poller.poll(max(0, math.ceil((end_s - runtime_clock.wall_s()) * 1000)))
+            )
             for plane in self._waits_for:
                 if ready.pop(plane._incoming.file, 0):
                     plane._incoming.catch_up()
@@ -528,7 +599,8 @@ class ControlPlane:
         self._is_woken = False
 
     def wake(self) -> None:
-        """End the ``wait`` that runs, or the next one. May be called from any thread, also after ``close``.
+        """End the ``wait`` that runs, or the next one. May be called from any thread, also after
+        ``close``.
 
         A system call only once between two waits.
         """
@@ -543,7 +615,8 @@ class ControlPlane:
     def close(self, linger_s: float = 0.0) -> None:
         """Close all sockets, within ``CLOSE_BOUND_S``. A second close does nothing.
 
-        linger_s: how long what is still queued (a Goodbye) may take to leave; at most ``CLOSE_BOUND_S`` / 2.
+        linger_s: how long what is still queued (a Goodbye) may take to leave; at most
+        ``CLOSE_BOUND_S`` / 2.
         """
         self._own()
         self.flush()
@@ -556,21 +629,28 @@ class ControlPlane:
         self._channels.clear()
         self._incoming.close()
         self._pull.close(linger=0)
-        self._context.term()  # returns when the last socket has gone, and none stays longer than linger_ms
+        # returns when the last socket has gone, and none stays longer than linger_ms
+        self._context.term()
         self._forget_port()
 
     def hand_over(self) -> None:
-        """Give the plane to the next thread that uses it. For its owner only, as the last thing it does with it."""
+        """Give the plane to the next thread that uses it. For its owner only, as the last thing it
+        does with it.
+        """
         self._own()
         self._owner = None
 
     def _own(self) -> None:
-        """The first thread that uses the sockets owns them. In another one ZeroMQ would mix frames or abort."""
+        """The first thread that uses the sockets owns them. In another one ZeroMQ would mix frames
+        or abort.
+        """
         here = threading.get_ident()
         if self._owner is None:
             self._owner = here
         elif self._owner != here:
-            raise RuntimeError(f"the control plane of {self.node} is used by two threads; only wake() may be")
+            raise RuntimeError(
+                f"the control plane of {self.node} is used by two threads; only wake() may be"
+            )
 
 
 def _channels_for_files() -> int:
@@ -580,7 +660,9 @@ def _channels_for_files() -> int:
 
 
 def _handshakes_for_files() -> int:
-    """Return how many connections may be in their handshake, so that they leave most file descriptors free."""
+    """Return how many connections may be in their handshake, so that they leave most file
+    descriptors free.
+    """
     return min(SILENT_MAX, _channels_for_files())
 
 
@@ -591,8 +673,9 @@ def _key_pair(secret: bytes) -> tuple[bytes, bytes]:
 
 
 def _settle(socket: zmq.Socket[bytes], keys: tuple[bytes, bytes] | None) -> None:
-    """Set the options of both socket types: the cluster's keys, no lingering, and TCP and ZMTP keep-alives. The
-    keep-alives are slower than any failure detector; they only free the connections of dead peers.
+    """Set the options of both socket types: the cluster's keys, no lingering, and TCP and ZMTP
+    keep-alives. The keep-alives are slower than any failure detector; they only free the
+    connections of dead peers.
     """
     if keys is not None:
         socket.setsockopt(zmq.CURVE_PUBLICKEY, keys[0])
@@ -609,16 +692,24 @@ def _settle(socket: zmq.Socket[bytes], keys: tuple[bytes, bytes] | None) -> None
         socket.setsockopt(option, value)
 
 
-def _check(node: str, epoch: int, secret: bytes | None, host: str, port: int, advertise: str | None) -> None:
+def _check(
+    node: str, epoch: int, secret: bytes | None, host: str, port: int, advertise: str | None
+) -> None:
     for is_wrong, problem in (
-        (not 0 < len(node) <= NAME_CHARS_MAX, f"a node name must have 1 to {NAME_CHARS_MAX} characters; shorten it"),
+        (
+            not 0 < len(node) <= NAME_CHARS_MAX,
+            f"a node name must have 1 to {NAME_CHARS_MAX} characters; shorten it",
+        ),
         (not 0 <= epoch < 2**63, f"epoch {epoch} must have 63 bits; count from 0"),
         (isinstance(secret, str), "the secret is text; give bytes, such as secret.encode()"),
         (
             secret is not None and not 0 < len(secret) <= SECRET_BYTES_MAX,
             f"the secret has {len(secret or b'')} bytes; give 1 to {SECRET_BYTES_MAX}",
         ),
-        (not 0 <= port < 65_536, f"port {port} does not exist; choose one up to 65535, or 0 for any"),
+        (
+            not 0 <= port < 65_536,
+            f"port {port} does not exist; choose one up to 65535, or 0 for any",
+        ),
         (
             host in ("0.0.0.0", "::", "*") and advertise is None,
             f"host {host} is no address to answer to; say which one to advertise",

@@ -1,7 +1,9 @@
-"""Reads ZeroMQ's connection events, and inspects and ends its TCP connections, without releasing the GIL.
+"""Reads ZeroMQ's connection events, and inspects and ends its TCP connections, without releasing
+the GIL.
 
-Every call of ``socket`` or pyzmq releases the GIL, and a busy engine then keeps it for a whole switch interval. One
-pass over a few hundred connections would take seconds, during which ZeroMQ's own thread keeps receiving.
+Every call of ``socket`` or pyzmq releases the GIL, and a busy engine then keeps it for a whole
+switch interval. One pass over a few hundred connections would take seconds, during which ZeroMQ's
+own thread keeps receiving.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ import zmq
 _LIBC: Final = ctypes.PyDLL(None)
 _EVENT: Final = struct.Struct("=HI")
 _TCP_INFO: Final = struct.Struct("=120xQQ64xQQ")
-"""The bytes acknowledged, received, sent and retransmitted in Linux's ``tcp_info``. The last two need Linux 4.19."""
+"""The bytes acknowledged, received, sent and retransmitted in Linux's ``tcp_info``. The last two
+need Linux 4.19.
+"""
 
 _RESET_ON_CLOSE: Final = struct.pack("ii", 1, 0)
 _ADDRESS_BYTES: Final = 28
@@ -50,16 +54,22 @@ def remote_host(file: int) -> bytes:
 
 
 def shut_down(file: int, port: int, only_if: Callable[[int], bool]) -> None:
-    """End a connection that was accepted on this port, if ``only_if`` holds for its descriptor. ZeroMQ closes it."""
-    # ZeroMQ may close the number at any moment, and any thread may reuse it. A duplicate stays the same socket.
+    """End a connection that was accepted on this port, if ``only_if`` holds for its descriptor.
+    ZeroMQ closes it.
+    """
+    # ZeroMQ may close the number at any moment, and any thread may reuse it. A duplicate stays the
+    # same socket.
     duplicate: int = _LIBC.dup(file)
     # If no descriptor is left for it, ending this connection is what frees one.
     checked = duplicate if duplicate >= 0 else file
     try:
         _, own_port = _address(_LIBC.getsockname, checked)
         if own_port == port and only_if(checked):
-            # Otherwise the kernel keeps the closed connection for a minute, and a blocked sender is not told.
-            _LIBC.setsockopt(checked, socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE, len(_RESET_ON_CLOSE))
+            # Otherwise the kernel keeps the closed connection for a minute, and a blocked sender is
+            # not told.
+            _LIBC.setsockopt(
+                checked, socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE, len(_RESET_ON_CLOSE)
+            )
             _LIBC.shutdown(checked, socket.SHUT_RDWR)
     finally:
         if duplicate >= 0:
@@ -67,7 +77,9 @@ def shut_down(file: int, port: int, only_if: Callable[[int], bool]) -> None:
 
 
 def _address(get_name: Callable[..., int], file: int) -> tuple[bytes, int]:
-    """Return the packed IP address and the port of one end of a socket. Both are empty for any other file."""
+    """Return the packed IP address and the port of one end of a socket. Both are empty for any
+    other file.
+    """
     address = ctypes.create_string_buffer(_ADDRESS_BYTES)
     get_name(file, address, ctypes.byref(ctypes.c_uint(_ADDRESS_BYTES)))
     family = int.from_bytes(address.raw[:2], sys.byteorder)
@@ -77,7 +89,9 @@ def _address(get_name: Callable[..., int], file: int) -> tuple[bytes, int]:
 
 
 def _find_zmq_recv() -> Callable[..., int] | None:
-    """Return ``zmq_recv`` of the libzmq that pyzmq has loaded, or None if this build of pyzmq hides it."""
+    """Return ``zmq_recv`` of the libzmq that pyzmq has loaded, or None if this build of pyzmq hides
+    it.
+    """
     backend = sys.modules[zmq.backend.Socket.__module__]
     try:
         receive = ctypes.PyDLL(backend.__file__).zmq_recv
@@ -91,14 +105,17 @@ _ZMQ_RECV: Final = _find_zmq_recv()
 
 
 def next_event(monitor: zmq.Socket[bytes]) -> tuple[int, int] | None:
-    """Return the kind and the value of a monitor's next event, or None if it has none. Never blocks."""
+    """Return the kind and the value of a monitor's next event, or None if it has none. Never
+    blocks.
+    """
     if not int(monitor.get(zmq.EVENTS)) & zmq.POLLIN:
         return None
     handle = getattr(monitor, "underlying", None)  # The fuzzer's virtual sockets have none.
     if _ZMQ_RECV is None or handle is None:
         return _EVENT.unpack(monitor.recv_multipart()[0])
     event = ctypes.create_string_buffer(_EVENT.size)
-    # Both parts are there, so only a signal can interrupt these calls. The second part is the listener's address.
+    # Both parts are there, so only a signal can interrupt these calls. The second part is the
+    # listener's address.
     for size in (_EVENT.size, 0):
         while _ZMQ_RECV(handle, event, size, zmq.DONTWAIT) < 0:
             monitor.get(zmq.EVENTS)  # This raises if the cause is not a signal.

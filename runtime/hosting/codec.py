@@ -60,7 +60,9 @@ def wire_types(kinds: Iterable[type[Message]]) -> frozenset[type[OfRank]]:
 
 
 class FailureReasons:
-    """The explanation of each room's failure. The rank knows only the cause; people and peers get "cause: reason"."""
+    """The explanation of each room's failure. The rank knows only the cause; people and peers get
+    "cause: reason".
+    """
 
     def __init__(self) -> None:
         self._reasons: dict[Pair, str] = {}
@@ -73,7 +75,9 @@ class FailureReasons:
         return shortened(escaped(text))
 
     def explain(self, own: Incarnation, reason: str) -> None:
-        """Keep the first reason given for a room's failure. "" forgets it, and a full table evicts the oldest."""
+        """Keep the first reason given for a room's failure. "" forgets it, and a full table evicts
+        the oldest.
+        """
         if not reason:
             self._reasons.pop(own.pair, None)
         elif own.pair not in self._reasons:
@@ -90,8 +94,8 @@ class FailureReasons:
 class Codec:
     """Encodes what one rank sends, and decodes what it receives. Only for the loop's thread.
 
-    features: what each prefill instance has registered, by (name, epoch). presumed: in monitored mode on decode, the
-    writes that prefill may have in flight.
+    features: what each prefill instance has registered, by (name, epoch). presumed: in monitored
+    mode on decode, the writes that prefill may have in flight.
     """
 
     def __init__(
@@ -113,7 +117,9 @@ class Codec:
         self._features = features
         self._presumed = presumed
         self._descriptors, self._layouts = Repeats(), Repeats()
-        self._sends_digests = sends_again(rank.host.profile) and believes_in_attempts(rank.host.profile)
+        self._sends_digests = sends_again(rank.host.profile) and believes_in_attempts(
+            rank.host.profile
+        )
         self._reported: dict[tuple[str, int], None] = {}
 
     def encode(self, peer: PeerInstance, message: Message) -> wire.Message:
@@ -128,15 +134,25 @@ class Codec:
             return wire.Abort(message.addressed, message.bit, message.sender, cause)
         if isinstance(message, AbortAck):
             return wire.AbortAck(message.addressed, message.bit)
-        return wire.Goodbye("closed") if isinstance(message, Goodbye) else wire.as_command(self._hint(peer, message))
+        return (
+            wire.Goodbye("closed")
+            if isinstance(message, Goodbye)
+            else wire.as_command(self._hint(peer, message))
+        )
 
     def _hint(
-        self, peer: PeerInstance, message: KeepAlive | KeepAliveAck | WriteRequest | WriteGrant | Leaving
+        self,
+        peer: PeerInstance,
+        message: KeepAlive | KeepAliveAck | WriteRequest | WriteGrant | Leaving,
     ) -> wire.Hint:
         match message:
             case KeepAlive():
                 sees_stalls = wire.SEES_STALLS in self._features.get((peer.name, peer.epoch), ())
-                form = wire.PublishedKeepAlive if message.has_published and sees_stalls else wire.KeepAlive
+                form = (
+                    wire.PublishedKeepAlive
+                    if message.has_published and sees_stalls
+                    else wire.KeepAlive
+                )
                 return form(message.addressed, message.sender)
             case KeepAliveAck():
                 return wire.KeepAliveAck(message.addressed)
@@ -147,7 +163,9 @@ class Codec:
             case Leaving():
                 return wire.Leaving(message.addressed)
 
-    def _encode_metadata(self, peer: PeerInstance, addressed: Incarnation, destination: Destination) -> wire.Metadata:
+    def _encode_metadata(
+        self, peer: PeerInstance, addressed: Incarnation, destination: Destination
+    ) -> wire.Metadata:
         """Also let the transport accept that peer's writes."""
         pages = pack_pages(destination.pages)
         invited = peer.own_name, destination.incarnation
@@ -158,21 +176,28 @@ class Codec:
             descriptor = self._can.fence.invite(*invited, destination.generation)
         elif destination.pages:
             descriptor = self._transport.invite(*invited)
-        if destination.row is not None and (self._has_generations or not self._transport.caps.one_sided):
-            # The first rank that gets the page list fills the row; the others write to the same pages.
+        if destination.row is not None and (
+            self._has_generations or not self._transport.caps.one_sided
+        ):
+            # The first rank that gets the page list fills the row; the others write to the same
+            # pages.
             allows = Published(self._layout, destination.pages, destination.row)
             self._transport.accept(destination.incarnation, allows)
         row = -1 if destination.row is None else destination.row
         position, own = (destination.bit, destination.siblings), destination.incarnation
         form = wire.AskingMetadata if destination.asks_first else wire.Metadata
         layout, instance = self._encoded_layout, (peer.own_name, peer.epoch)
-        if self._sends_digests and wire.TAKES_DIGESTS in self._features.get((peer.name, peer.epoch), ()):
+        if self._sends_digests and wire.TAKES_DIGESTS in self._features.get(
+            (peer.name, peer.epoch), ()
+        ):
             descriptor = self._descriptors.shorten(instance, descriptor)
             layout = self._layouts.shorten(instance, layout)
         return form(addressed, *position, own, pages, row, descriptor, layout)
 
     def send_in_full(self, node: str, epoch: int) -> None:
-        """Messages to or from a peer were lost, so it may not know this rank's descriptor and layout."""
+        """Messages to or from a peer were lost, so it may not know this rank's descriptor and
+        layout.
+        """
         if self._rank.role == "receiver":
             self._drop((node, epoch))
 
@@ -188,8 +213,11 @@ class Codec:
     def restore(
         self, envelope: Envelope, message: wire.Metadata, report_loss: Callable[[Envelope], None]
     ) -> wire.Metadata | None:
-        """Replace the digests in a message. None if one is unknown; the first of a series of those is reported."""
-        if message.incarnation.epoch != self._rank.epoch:  # the rank answers that its predecessor is gone
+        """Replace the digests in a message. None if one is unknown; the first of a series of those
+        is reported.
+        """
+        # the rank answers that its predecessor is gone
+        if message.incarnation.epoch != self._rank.epoch:
             return message
         instance = envelope.node, envelope.epoch
         descriptor = self._descriptors.restore(instance, message.descriptor)
@@ -219,14 +247,23 @@ class Codec:
                 cause = message.cause and self._reasons.cause_in(addressed, message.cause)
                 return Status(addressed, message.index, message.outcome, cause)
             case wire.Abort():
-                cause, _, reason = message.cause.partition(": ") if message.cause else (None, "", "")
-                return Abort(addressed, message.index, node, _sender(message.owner, epoch), cause, reason)
+                cause, _, reason = (
+                    message.cause.partition(": ") if message.cause else (None, "", "")
+                )
+                return Abort(
+                    addressed, message.index, node, _sender(message.owner, epoch), cause, reason
+                )
             case wire.AbortAck():
                 if self._presumed is not None:
                     self._presumed.quiet(addressed, message.index, epoch)
                 return AbortAck(addressed, message.index, epoch)
             case wire.KeepAlive():
-                return KeepAlive(addressed, node, _sender(message.owner, epoch), type(message) is not wire.KeepAlive)
+                return KeepAlive(
+                    addressed,
+                    node,
+                    _sender(message.owner, epoch),
+                    type(message) is not wire.KeepAlive,
+                )
             case wire.KeepAliveAck():
                 return KeepAliveAck(addressed)
             case wire.WriteRequest():
@@ -241,12 +278,20 @@ class Codec:
         groups = self._writes.groups_in(message.layout)
         pages = unpack_pages(message.pages[: 4 * (self._writes.most_pages(groups) + 1)])
         memory = Reach(message.descriptor, message.layout, epoch)
-        nbytes = (40 if type(pages) is tuple else 4) * len(pages) + len(message.descriptor) + len(message.layout)
+        nbytes = (
+            (40 if type(pages) is tuple else 4) * len(pages)
+            + len(message.descriptor)
+            + len(message.layout)
+        )
         place = (message.index, pages, None if message.row < 0 else message.row, message.required)
         asks = type(message) is wire.AskingMetadata
-        return Destination(node, _sender(message.owner, epoch), *place, memory, nbytes, 0, asks, groups)
+        return Destination(
+            node, _sender(message.owner, epoch), *place, memory, nbytes, 0, asks, groups
+        )
 
 
 def _sender(owner: Incarnation, epoch: int) -> Incarnation:
-    """The sender's own incarnation in a message. Its epoch is the envelope's, by which the sender is known."""
+    """The sender's own incarnation in a message. Its epoch is the envelope's, by which the sender
+    is known.
+    """
     return owner if owner.epoch == epoch else owner._replace(epoch=epoch)

@@ -1,4 +1,6 @@
-"""The runtime's side of ``statemachine/ranks/fence.py``: the path from each peer, reads, and replacing agents."""
+"""The runtime's side of ``statemachine/ranks/fence.py``: the path from each peer, reads, and
+replacing agents.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,9 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class DataPath(NamedTuple):
-    """How pages are protected from one prefill rank, the reason in one line, and the facts that decide it."""
+    """How pages are protected from one prefill rank, the reason in one line, and the facts that
+    decide it.
+    """
 
     protection: Protection
     reason: str
@@ -37,7 +41,8 @@ class DataPath(NamedTuple):
 class Guard:
     """Opens and closes the generations of a transport in a background thread.
 
-    kind: the value of ``Host.write_guard``. closed_below: all generations below this one are closed.
+    kind: the value of ``Host.write_guard``. closed_below: all generations below this one are
+    closed.
     """
 
     def __init__(self, loop: Loop, transport: Transport) -> None:
@@ -51,12 +56,16 @@ class Guard:
         self._thread: Thread | None = None
 
     def serve(self, rank: Rank) -> None:
-        """Let prefill replace its own agent, and let decode replace an agent that lacks a restored link."""
+        """Let prefill replace its own agent, and let decode replace an agent that lacks a restored
+        link.
+        """
         transport, number = self._can.agents, rank.host.profile.number
         if transport is None:
             return
         if not isinstance(rank, Receiver):  # a living decode has time to report its fence first
-            transport.write_only((number("drain_timeout_s") + 2 * number("heartbeat_interval_s")) / self._loop.speed)
+            transport.write_only(
+                (number("drain_timeout_s") + 2 * number("heartbeat_interval_s")) / self._loop.speed
+            )
         elif rank.generations is not None:
             transport.on_link_restored = partial(self._loop.post, rank.generations.replace)
             if self._reader is not None:
@@ -64,7 +73,8 @@ class Guard:
                 self._reader.on_leftovers = partial(self._loop.post, renew)
 
     def _renew_later(self, generations: Generations, delay_s: float, generation: int) -> None:
-        """Replace an agent that has read from a process that is gone: its mapping keeps that GPU memory allocated.
+        """Replace an agent that has read from a process that is gone: its mapping keeps that GPU
+        memory allocated.
 
         The delay lets one replacement serve all ranks of the engine.
         """
@@ -81,14 +91,21 @@ class Guard:
     def registration(self, info: RankInfo) -> RankInfo:
         """A prefill rank's registration with what decode needs to know of its transport."""
         own = self._can.reads.features if self._can.reads else ()
-        return msgspec.structs.replace(info, features=(*(info.features or ()), *own)) if own else info
+        return (
+            msgspec.structs.replace(info, features=(*(info.features or ()), *own)) if own else info
+        )
 
     def path(self, features: Sequence[str], is_sliced: bool) -> DataPath:
-        """The path from a prefill rank with these features. is_sliced: it would write a slice of each token."""
+        """The path from a prefill rank with these features. is_sliced: it would write a slice of
+        each token.
+        """
         transport, path = self._can.reads, Path(False, False, ASKS in features)
         reason = f"{self._transport.name} has one path"
         if transport is not None:
-            mapper, can_offer = transport.mapped_by(features), self._reader is not None and OFFERS in features
+            mapper, can_offer = (
+                transport.mapped_by(features),
+                self._reader is not None and OFFERS in features,
+            )
             prefers_reads = transport.always_reads or (is_sliced and transport.has_gpu_memory)
             path = Path(mapper is not None, can_offer, path.can_ask, prefers_reads)
             if mapper is not None:
@@ -96,17 +113,27 @@ class Guard:
                     "" if OFFERS in features else ", and prefill is too old to offer"
                 )
             elif can_offer and prefers_reads:
-                reason = "the option reads is set" if transport.always_reads else "prefill has a larger TP size"
+                reason = (
+                    "the option reads is set"
+                    if transport.always_reads
+                    else "prefill has a larger TP size"
+                )
             else:
                 reason = "the bytes pass through a NIC"
         return DataPath(protection(self.kind, path), reason, path)
 
     def refuse(self, own: Incarnation) -> bool:
-        """Take no more bytes or offers for a room. True proves that none of its bytes is placed any more."""
-        return (self._reader is not None or not self._transport.caps.one_sided) and bool(self._transport.revoke(own))
+        """Take no more bytes or offers for a room. True proves that none of its bytes is placed any
+        more.
+        """
+        return (self._reader is not None or not self._transport.caps.one_sided) and bool(
+            self._transport.revoke(own)
+        )
 
     def stop_reads(self, own: Incarnation, then: Callable[[], None]) -> None:
-        """Start no more reads for a room. ``then`` is called in the loop's thread once all have drained."""
+        """Start no more reads for a room. ``then`` is called in the loop's thread once all have
+        drained.
+        """
         assert self._reader is not None
         self._reader.stop_reads(own, partial(self._loop.post, then))
 
@@ -129,9 +156,13 @@ class Guard:
         self._can.fence.close_generation(generation)
         self.closed_below = generation + 1
 
-    def _run(self, change: Callable[[int], None], generation: int, then: Callable[[bool], None]) -> None:
+    def _run(
+        self, change: Callable[[int], None], generation: int, then: Callable[[bool], None]
+    ) -> None:
         def failed(reason: str) -> None:
-            _log.error("%s: the fence failed, so pages stay quarantined: %s", self._loop.plane.node, reason)
+            _log.error(
+                "%s: the fence failed, so pages stay quarantined: %s", self._loop.plane.node, reason
+            )
             self._loop.post(then, False)
 
         def work() -> None:

@@ -1,9 +1,10 @@
-"""The host of a rank in a real process: it connects the rank to the clock, the control plane, the transport and the
-trace.
+"""The host of a rank in a real process: it connects the rank to the clock, the control plane, the
+transport and the trace.
 
-It implements ``statemachine.ranks.host.Host``, as the simulator does in virtual time. It carries out the rank's actions
-and reports what it observes; the rank and its peer table decide what that means. Four parts do the detailed work:
-``codec`` (control messages), ``lookups`` (HTTP), ``peer_watch`` (heartbeats) and ``writes`` (KV transfers).
+It implements ``statemachine.ranks.host.Host``, as the simulator does in virtual time. It carries
+out the rank's actions and reports what it observes; the rank and its peer table decide what that
+means. Four parts do the detailed work: ``codec`` (control messages), ``lookups`` (HTTP),
+``peer_watch`` (heartbeats) and ``writes`` (KV transfers).
 """
 
 from __future__ import annotations
@@ -67,18 +68,26 @@ TICK_S: Final = 0.05
 """How often the invariant monitors check for overdue events."""
 
 PLACED_S: Final = 5.0
-"""How long after a writer's exit its bytes may still land. With NIXL, bytes buffered in sockets landed 80 ms late."""
+"""How long after a writer's exit its bytes may still land. With NIXL, bytes buffered in sockets
+landed 80 ms late.
+"""
 
 EXIT_GRACE_S: Final = 0.1
-"""The delay before a transport's report of a closed peer takes effect: its last messages use another socket."""
+"""The delay before a transport's report of a closed peer takes effect: its last messages use
+another socket.
+"""
 
 SHARED_FRAME_BYTES: Final = 4096
-"""A message with a longer page list ends its frame, so that a burst of long prompts stays below the frame limit."""
+"""A message with a longer page list ends its frame, so that a burst of long prompts stays below the
+frame limit.
+"""
 
 ENDED_MAX: Final = 4096
 
 ASKS: Final = wire_types(get_args(Inquiry))
-"""The messages that make a decode rank a peer. Other senders are never answered, so they are not remembered."""
+"""The messages that make a decode rank a peer. Other senders are never answered, so they are not
+remembered.
+"""
 
 
 class Host:
@@ -153,7 +162,9 @@ class Host:
             self._probes = Probes(loop, self.transport, probe_at)
             self._guard = Guard(loop, self.transport)
             self.write_guard = self._guard.kind
-            self.writes: Writes = Writes(self, self.pool, self.transport, info is not None and info.pp_size == 1)
+            self.writes: Writes = Writes(
+                self, self.pool, self.transport, info is not None and info.pp_size == 1
+            )
             self.capabilities = self.writes.can
             self.problem = self.writes.problem
             self.rank = make_rank(self)
@@ -161,10 +172,20 @@ class Host:
             if isinstance(self.rank, Sender):
                 self.writes.rank = self.rank
             self.peer_watch = PeerWatch(self.rank, profile, loop, is_decode=info is None)
-            self.peer_watch.on_lost = self.writes.forget  # its rooms may keep it watched for minutes
+            # its rooms may keep it watched for minutes
+            self.peer_watch.on_lost = self.writes.forget
             info = self.info = info and self._guard.registration(info)
-            self.lookups = Lookups(self.rank, profile, loop, self.pool.layout, servers, token, info, fits)
-            self._codec = Codec(self.rank, self.writes, self.write_guard, reasons, self.lookups.features, self.presumed)
+            self.lookups = Lookups(
+                self.rank, profile, loop, self.pool.layout, servers, token, info, fits
+            )
+            self._codec = Codec(
+                self.rank,
+                self.writes,
+                self.write_guard,
+                reasons,
+                self.lookups.features,
+                self.presumed,
+            )
             undo.pop_all()
 
     def start(self) -> None:
@@ -175,13 +196,17 @@ class Host:
         self.lookups.start()
 
     def fetch(self, pages: Pages) -> None:
-        """Copy pages that the engine has filled to the transport's mirror of the pool, if there is one."""
+        """Copy pages that the engine has filled to the transport's mirror of the pool, if there is
+        one.
+        """
         if self._behind is not None:
             with self._behind.beside_model():
                 self.pool.copy(self._behind, pages)
 
     def bring(self, pages: Pages) -> None:
-        """Copy pages that the transport has filled from its mirror to the engine's pool, if there is a mirror."""
+        """Copy pages that the transport has filled from its mirror to the engine's pool, if there
+        is a mirror.
+        """
         if self._behind is not None:
             with self._behind.beside_model():
                 self._behind.copy(self.pool, pages)
@@ -206,7 +231,9 @@ class Host:
 
     # -- time
 
-    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+    def timers(
+        self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+    ) -> Timers:
         """Create the deadlines of a rank."""
         return UntrackingTimers(
             self,
@@ -227,17 +254,28 @@ class Host:
         if peer is not None and (not peer.has_ended or peer.answers_again):
             encoded = self._codec.encode(peer, message)
             is_long = isinstance(encoded, wire.Metadata) and len(encoded.pages) > SHARED_FRAME_BYTES
-            may_wait = not (self.stream.recording or is_long)  # a trace records whether each message was sent
+            # a trace records whether each message was sent
+            may_wait = not (self.stream.recording or is_long)
             is_sent = self.plane.send(peer.address, peer.own_name, None, encoded, may_wait)
             if peer.has_ended:
                 self.peer_watch.hang_up_later(peer.address)
             elif not is_sent:
                 self.peer_watch.unsent.add(peer)
         if self.stream.recording:
-            self.trace_sent(to, None if peer is None else peer.address, trace_name(message), message.addressed, is_sent)
+            self.trace_sent(
+                to,
+                None if peer is None else peer.address,
+                trace_name(message),
+                message.addressed,
+                is_sent,
+            )
 
-    def trace_sent(self, to: str, address: str | None, message: str, incarnation: Incarnation, is_sent: bool) -> None:
-        """Trace the message that was last sent to an address, and its loss if the channel refused it."""
+    def trace_sent(
+        self, to: str, address: str | None, message: str, incarnation: Incarnation, is_sent: bool
+    ) -> None:
+        """Trace the message that was last sent to an address, and its loss if the channel refused
+        it.
+        """
         serial = 0 if address is None else self.plane.serial_of(address)
         self.emit(Sent(self.now, self.node, to, message, incarnation, serial))
         if not is_sent:
@@ -248,8 +286,8 @@ class Host:
     def receive(self) -> None:
         """Handle the messages that have arrived.
 
-        The engine's earlier calls run first. Decode may publish for a reused room as soon as prefill's engine has
-        admitted it, so the message must not overtake that ``admit``.
+        The engine's earlier calls run first. Decode may publish for a reused room as soon as
+        prefill's engine has admitted it, so the message must not overtake that ``admit``.
         """
         inbox = self.plane.receive()
         call = self.loop.contain if self.loop.call_posted() else self.loop.post
@@ -257,7 +295,9 @@ class Host:
             call(self.take, envelope, message)
 
     def take(self, envelope: Envelope, message: Any) -> None:
-        """Handle one message. Any message counts as a heartbeat, under each name by which its sender is known."""
+        """Handle one message. Any message counts as a heartbeat, under each name by which its
+        sender is known.
+        """
         if type(message) is wire.Command:
             hint = wire.hint_in(message)
             if hint is None:
@@ -275,7 +315,8 @@ class Host:
             kind = wire.Metadata
         elif kind is wire.PublishedKeepAlive:
             kind = wire.KeepAlive
-        elif kind is wire.Ping and self._guard.closed_below:  # repeated with every heartbeat, so a loss does no harm
+        elif kind is wire.Ping and self._guard.closed_below:
+            # repeated with every heartbeat, so a loss does no harm
             closed = wire.as_command(wire.Closed(self._guard.closed_below))
             self.plane.send(envelope.endpoint, envelope.node, epoch, closed)
         elif kind is wire.Closed:
@@ -284,7 +325,9 @@ class Host:
             self._codec.send_in_full(envelope.node, epoch)
         names = peers.names_of(envelope.node)
         for name in names:
-            peer = peers.heard(name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata)
+            peer = peers.heard(
+                name, epoch, envelope.endpoint, kind is wire.Pong or kind is wire.Metadata
+            )
             if peer is not None:
                 self.peer_watch.heard(peer)
             elif kind in ASKS and kind in self._received:
@@ -295,13 +338,20 @@ class Host:
                 self._codec.deliver(name, envelope, message)
         if kind is wire.Metadata and kind in self._received:
             message = self._codec.restore(envelope, message, self._report_loss)
-        if kind is not wire.Goodbye and kind is not wire.Leaving and kind in self._received and message is not None:
+        if (
+            kind is not wire.Goodbye
+            and kind is not wire.Leaving
+            and kind in self._received
+            and message is not None
+        ):
             self._deliver(names[-1], envelope, kind, message)
 
     def _deliver(self, name: str, envelope: Envelope, kind: type, message: Any) -> None:
         if self.stream.recording:
             label = f"Status {message.outcome}" if kind is wire.Status else kind.__name__
-            self.emit(Delivered(self.now, self.node, name, label, message.incarnation, envelope.serial))
+            self.emit(
+                Delivered(self.now, self.node, name, label, message.incarnation, envelope.serial)
+            )
         if kind is wire.Status:
             self._note_outcome(name, message)
         self._sender = name
@@ -318,14 +368,20 @@ class Host:
         self.refusals.failed(engine_of(self._sender), has_lasted=True)
 
     def _note_outcome(self, name: str, status: wire.Status) -> None:
-        """Decode sees no write that fails to reach it, so it learns of its data path from prefill."""
+        """Decode sees no write that fails to reach it, so it learns of its data path
+        from prefill.
+        """
         if status.outcome == "Success":
             self.writes.outages.worked(engine_of(name))
-        elif (cause := status.cause) and cause.startswith("transfer_error") and REVOKED not in cause:
+        elif (
+            (cause := status.cause) and cause.startswith("transfer_error") and REVOKED not in cause
+        ):
             self.writes.outages.failed(engine_of(name), SILENT in cause)
 
     def _for_room(self, room: int, function: Callable[..., None], *arguments: Any) -> None:
-        """Handle a message or a deadline. If that raises, fail the room's requests, which would wait for it in vain."""
+        """Handle a message or a deadline. If that raises, fail the room's requests, which would
+        wait for it in vain.
+        """
         try:
             function(*arguments)
         except BaseException:
@@ -342,7 +398,8 @@ class Host:
             self.on_tick()
             if self._watch is None:
                 due = wanted
-            elif self.loop.has_reached(now := self.now):  # after a pause, the overdue timers must run first
+            elif self.loop.has_reached(now := self.now):
+                # after a pause, the overdue timers must run first
                 self._watch.advance(now)
         finally:
             self.after(max(0.0, due - self.now), self._tick)
@@ -364,11 +421,16 @@ class Host:
         self.peer_watch.probe(peer)
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
-        """Whether the peer's process has exited on this host at least ``PLACED_S`` ago. With ``fence`` and a one-sided
-        transport, also whether the transport has locked it out.
+        """Whether the peer's process has exited on this host at least ``PLACED_S`` ago. With
+        ``fence`` and a one-sided transport, also whether the transport has locked it out.
         """
         instance = peer.own_name, peer.epoch
-        if fence and self.info is None and self.transport.caps.one_sided and self.transport.fence(*instance):
+        if (
+            fence
+            and self.info is None
+            and self.transport.caps.one_sided
+            and self.transport.fence(*instance)
+        ):
             return True
         if instance not in self._ended and has_ended(*instance):
             put_newest(self._ended, instance, clock.now_s(), ENDED_MAX)
@@ -380,18 +442,26 @@ class Host:
         self.after(EXIT_GRACE_S * self.loop.speed, self.saw_end, own_name, epoch)
 
     def saw_end(self, name: str, epoch: int) -> None:
-        """Report that the transport or a supervisor has seen an instance of a rank or of an engine exit."""
+        """Report that the transport or a supervisor has seen an instance of a rank or of an engine
+        exit.
+        """
         for each in self.rank.peers.names_of(name):
             self.rank.peers.ended(each, epoch)
 
     def true_epoch(self, engine: str) -> int:
-        """The newest epoch of an engine that this process knows. A merged trace may know a newer one."""
+        """The newest epoch of an engine that this process knows. A merged trace may know a newer
+        one.
+        """
         return max((peer.epoch for peer in self.rank.peers.instances(engine)), default=0)
 
     # -- HTTP
 
-    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
-        """Send an HTTP request to the bootstrap server of a prefill engine; a thread waits for the answer."""
+    def request(
+        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+    ) -> None:
+        """Send an HTTP request to the bootstrap server of a prefill engine; a thread waits for the
+        answer.
+        """
         name = server_name(engine)
         self.emit(Requested(self.now, node, name, route, repeat))
 
@@ -435,7 +505,9 @@ class Host:
         self.writes.abort(own.pair)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        """Reject all further bytes for a room. Returns False unless this process places the bytes itself (tcp)."""
+        """Reject all further bytes for a room. Returns False unless this process places the bytes
+        itself (tcp).
+        """
         return self._guard.refuse(own)
 
     def path_to(self, peer: str, epoch: int) -> Path:
@@ -443,7 +515,9 @@ class Host:
         return self.data_path(peer, epoch).path
 
     def data_path(self, peer: str, epoch: int) -> DataPath:
-        """The path from a prefill instance that has been looked up, with its protection and the reason."""
+        """The path from a prefill instance that has been looked up, with its protection and the
+        reason.
+        """
         plan = self.lookups.plans.get(engine_of(peer))
         is_sliced = plan is not None and is_finely_sliced(self.pool.layout, plan.sizes.tp)
         return self._guard.path(self.lookups.features.get((peer, epoch), ()), is_sliced)
@@ -456,7 +530,9 @@ class Host:
         """Start another agent of the transport."""
         self._guard.open(generation, then)
 
-    def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
+    def close_generation(
+        self, node: str, epoch: int, generation: int, then: Callable[[bool], None]
+    ) -> None:
         """Destroy an agent of the transport."""
         self.log("fencing", generation=generation)
         self._guard.close(generation, then)

@@ -1,12 +1,13 @@
 """Monitored mode: checks at run time the invariants that one rank can check from its own events.
 
-The others compare both sides of a request (L2, L7 of prefill), follow a request from the router's admission to its
-answer (L1, L4, S6, S9), or concern a group (S7). They are left to ``kvpoll validate`` on a merged trace.
+The others compare both sides of a request (L2, L7 of prefill), follow a request from the router's
+admission to its answer (L1, L4, S6, S9), or concern a group (S7). They are left to
+``kvpoll validate`` on a merged trace.
 
-S1 matters most, but decode does not see the writes to its pages, so it presumes them. A prefill rank that was sent an
-address may write there until it reports its last write complete, acknowledges the abort, has provably exited, or has
-its bytes refused (tcp). This is derived from the messages alone, not from the room's state machine, so it catches a
-defect that frees pages too early.
+S1 matters most, but decode does not see the writes to its pages, so it presumes them. A prefill
+rank that was sent an address may write there until it reports its last write complete, acknowledges
+the abort, has provably exited, or has its bytes refused (tcp). This is derived from the messages
+alone, not from the room's state machine, so it catches a defect that frees pages too early.
 """
 
 from __future__ import annotations
@@ -15,7 +16,15 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvpoll.spec.invariants import Bounds, Watch
-from kvpoll.spec.trace import Addressed, Fenced, Released, Stream, Violated, WritePosted, WriteSettled
+from kvpoll.spec.trace import (
+    Addressed,
+    Fenced,
+    Released,
+    Stream,
+    Violated,
+    WritePosted,
+    WriteSettled,
+)
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.receiver import Receiver
 
@@ -23,11 +32,15 @@ JUDGED: Final = ("S1", "S2", "S3", "S4", "S5", "S8", "S10", "S11", "S12", "L6", 
 
 
 class LiveWatch(Watch):
-    """The monitors of one rank's events. Only for the loop's thread; the host advances their clock."""
+    """The monitors of one rank's events. Only for the loop's thread; the host advances
+    their clock.
+    """
 
     COUNTS_COVERAGE = False
 
-    def __init__(self, stream: Stream, bounds: Bounds, violated: Callable[[Violated], None]) -> None:
+    def __init__(
+        self, stream: Stream, bounds: Bounds, violated: Callable[[Violated], None]
+    ) -> None:
         super().__init__(stream, bounds, JUDGED)
         stream.subscribe(Violated, violated)
 
@@ -37,7 +50,9 @@ class LiveWatch(Watch):
 
 
 class PresumedWrites:
-    """The writes that prefill ranks may have in flight to one decode rank's pages, for the monitor of S1."""
+    """The writes that prefill ranks may have in flight to one decode rank's pages, for the monitor
+    of S1.
+    """
 
     def __init__(self, rank: Receiver, monitor: Any) -> None:
         self.rank = rank
@@ -54,10 +69,14 @@ class PresumedWrites:
         return sum(map(len, self._open.values()))
 
     def _addressed(self, event: Addressed) -> None:
-        """Presume a write when a prefill rank is sent its destination. A repeated message adds none."""
+        """Presume a write when a prefill rank is sent its destination. A repeated message adds
+        none.
+        """
         rank, own = self.rank, event.incarnation
         entry = rank.entries.get(own.pair)
-        peer = next((each for each in rank.routes.get(rank.key(own), ()) if each.node == event.peer), None)
+        peer = next(
+            (each for each in rank.routes.get(rank.key(own), ()) if each.node == event.peer), None
+        )
         addressed = self._addressed_bits.setdefault(own, set())
         if entry is None or peer is None or peer.dummy or peer.bit in addressed:
             return
@@ -65,7 +84,9 @@ class PresumedWrites:
         self._serial += 1
         self._open.setdefault(own, {})[peer.bit] = (self._serial, peer.node, peer.epoch)
         pages, row = tuple(entry.pages), entry.row
-        posted = WritePosted(event.t, peer.node, self._serial, own, rank.node, 0, True, (), pages, row)
+        posted = WritePosted(
+            event.t, peer.node, self._serial, own, rank.node, 0, True, (), pages, row
+        )
         self._monitor.on_write_posted(posted)
 
     def _released(self, event: Released) -> None:
@@ -78,8 +99,8 @@ class PresumedWrites:
             self._settle(event.incarnation, bit)
 
     def quiet(self, own: Incarnation, bit: int, epoch: int | None = None) -> None:
-        """Settle the writes of a prefill rank that reports none in flight. The report must come from the instance that
-        wrote; ``epoch=None`` assumes so.
+        """Settle the writes of a prefill rank that reports none in flight. The report must come
+        from the instance that wrote; ``epoch=None`` assumes so.
         """
         _, _, writer_epoch = self._open.get(own, {}).get(bit, (0, "", None))
         if writer_epoch is not None and epoch in (None, writer_epoch):

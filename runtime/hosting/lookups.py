@@ -1,4 +1,6 @@
-"""A rank's HTTP calls to bootstrap servers (registration, routes, health checks), and what it has learned from them."""
+"""A rank's HTTP calls to bootstrap servers (registration, routes, health checks), and what it has
+learned from them.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +36,10 @@ ENTRIES_MAX: Final = 4096
 """The limit of the tables of features and misfits; the oldest entry is evicted."""
 
 UNLISTED_LAYERS: Final = (
-    "prefill has pipeline stages, and SGLang's own bootstrap server does not list their layers, so a layer of decode "
-    'could stay unwritten; use `kvpoll serve`, or give both sides the same layers and set skip_checks to ["layers"]'
+    "prefill has pipeline stages, and SGLang's own bootstrap server does not list their layers, "
+    "so a layer of decode "
+    "could stay unwritten; use `kvpoll serve`, "
+    'or give both sides the same layers and set skip_checks to ["layers"]'
 )
 
 _log = logging.getLogger("kvpoll.runtime")
@@ -78,14 +82,18 @@ def rank_info(
 
 
 class Lookups:
-    """The bootstrap calls of one rank. Only for the loop's thread; the calls themselves wait in another thread.
+    """The bootstrap calls of one rank. Only for the loop's thread; the calls themselves wait in
+    another thread.
 
-    servers: engine name -> bootstrap address, where the two differ. info: the registration of a prefill rank.
+    servers: engine name -> bootstrap address, where the two differ. info: the registration of a
+        prefill rank.
     fits: returns why a prefill topology cannot serve this rank, or None.
 
-    plans: each prefill engine's topology. features: what each prefill instance has registered, by (name, epoch).
+    plans: each prefill engine's topology. features: what each prefill instance has registered, by
+        (name, epoch).
     misfits: why an engine cannot be used. last_answer: the route and status of the latest response.
-    server_problems: by engine, how the latest call to its bootstrap server has failed. Any thread may read it.
+    server_problems: by engine, how the latest call to its bootstrap server has failed. Any thread
+        may read it.
     """
 
     def __init__(
@@ -109,15 +117,22 @@ class Lookups:
         self._own_server: ServerWatch | None = None
         self._server_watches: dict[str, ServerWatch] = {}
         self._profile = profile
-        wall_profile = profile.with_values({"http_timeout_s": profile.number("http_timeout_s") / loop.speed})
+        wall_profile = profile.with_values(
+            {"http_timeout_s": profile.number("http_timeout_s") / loop.speed}
+        )
         self.caller = Caller(
-            loop.post, lambda address: BootstrapClient(address, wall_profile, token or self._default_token(address))
+            loop.post,
+            lambda address: BootstrapClient(
+                address, wall_profile, token or self._default_token(address)
+            ),
         )
 
     def _default_token(self, address: str) -> str | None:
-        """Return the token of a rank that was given none: on this host, one with which it can claim DP entries.
+        """Return the token of a rank that was given none: on this host, one with which it can claim
+        DP entries.
 
-        It is not the user's full token, because a request can name any port as its bootstrap server.
+        It is not the user's full token, because a request can name any port as its bootstrap
+        server.
         """
         return self._own_query_token if is_loopback(parse_address(address).host) else None
 
@@ -125,11 +140,14 @@ class Lookups:
     def _own_query_token(self) -> str | None:
         try:
             return query_token(own_token())
-        except BadInput:  # Without a state folder, no server of this user has a default token either.
+        except BadInput:
+            # Without a state folder, no server of this user has a default token either.
             return None
 
     def start(self) -> None:
-        """Register a prefill rank, and start the health checks of the bootstrap servers that are known."""
+        """Register a prefill rank, and start the health checks of the bootstrap servers that are
+        known.
+        """
         if isinstance(self._rank, Sender):
             self._rank.registrar.register("Started")
             if watches_server(self._profile):
@@ -140,7 +158,9 @@ class Lookups:
                 self.watch_server(engine)
 
     def dp_ranks(self, engine: str) -> int:
-        """How many DP ranks a prefill engine had at its latest lookup; 0 before the first. Any thread."""
+        """How many DP ranks a prefill engine had at its latest lookup; 0 before the first. Any
+        thread.
+        """
         plan = self.plans.get(engine)
         return 0 if plan is None else plan.sizes.dp
 
@@ -152,7 +172,9 @@ class Lookups:
         return self._own_server is not None and self._own_server.is_down
 
     def watch_server(self, engine: str) -> None:
-        """Start health checks of a prefill engine's bootstrap server, if the profile does not probe its ranks."""
+        """Start health checks of a prefill engine's bootstrap server, if the profile does not probe
+        its ranks.
+        """
         if not probes_ranks(self._profile) and engine not in self._server_watches:
             self._server_watches[engine] = ServerWatch(self._rank, engine)
             self._check_server(self._server_watches[engine])
@@ -167,14 +189,20 @@ class Lookups:
     # -- the rank's requests
 
     def request(self, engine: str, route: str, detail: Any, reply: Reply) -> None:
-        """Send a request to an engine's bootstrap server. ``reply(status, body)`` is called later, in this thread."""
+        """Send a request to an engine's bootstrap server. ``reply(status, body)`` is called later,
+        in this thread.
+        """
         if not self._call(
-            engine, partial(self._act, route, detail), partial(self._answered, engine, route, detail, reply)
+            engine,
+            partial(self._act, route, detail),
+            partial(self._answered, engine, route, detail, reply),
         ):
             self._loop.soon(reply, "timeout", None)
 
     def _call(self, engine: str, act: Act, then: Callable[[HttpReply], None]) -> bool:
-        """Queue a call to an engine's bootstrap server. Returns False if too many calls are queued for it."""
+        """Queue a call to an engine's bootstrap server. Returns False if too many calls are queued
+        for it.
+        """
         return self.caller.submit(self._servers.get(engine, engine), act, then)
 
     def _act(self, route: str, detail: Any, client: BootstrapClient) -> Awaitable[HttpReply]:
@@ -190,10 +218,15 @@ class Lookups:
         if route == "POST /register_dp_rank":
             return client.register_dp_rank(*detail)
         keys, (engine, dp, epoch) = detail
-        is_alone = self._rank.config.sizes[1:] == (1, 1, 1)  # the ranks of a group share only their epoch, not a name
-        return client.query_dp_ranks(keys, (epoch + dp) ^ (crc32(engine.encode()) if is_alone else 0))
+        # the ranks of a group share only their epoch, not a name
+        is_alone = self._rank.config.sizes[1:] == (1, 1, 1)
+        return client.query_dp_ranks(
+            keys, (epoch + dp) ^ (crc32(engine.encode()) if is_alone else 0)
+        )
 
-    def _answered(self, engine: str, route: str, detail: Any, answered: Reply, reply: HttpReply) -> None:
+    def _answered(
+        self, engine: str, route: str, detail: Any, answered: Reply, reply: HttpReply
+    ) -> None:
         status: int | str = reply.status
         body = reply.body
         self.last_answer = f"{route} {status}" + (f": {body}" if isinstance(body, str) else "")
@@ -203,17 +236,31 @@ class Lookups:
             failure = _describe_failure(self._servers.get(engine, engine), route, reply)
             put_newest(self.server_problems, engine, failure, ENTRIES_MAX)
         if status == 200 and isinstance(body, Topology):
-            self.plans[engine] = plan_of(body, all(group.kind == "mla" for _, group in self._layout.groups))
+            self.plans[engine] = plan_of(
+                body, all(group.kind == "mla" for _, group in self._layout.groups)
+            )
             problem = self._fits(body)
             if problem is not None:
-                _log.error("%s: prefill engine %s cannot be used: %s", self._loop.plane.node, engine, problem)
+                _log.error(
+                    "%s: prefill engine %s cannot be used: %s",
+                    self._loop.plane.node,
+                    engine,
+                    problem,
+                )
                 put_newest(self.misfits, engine, problem, ENTRIES_MAX)
                 status = MISMATCH
         elif status == 200 and route == "GET /route":
-            put_newest(self.features, (detail, body.process_epoch or 0), tuple(body.features or ()), ENTRIES_MAX)
+            put_newest(
+                self.features,
+                (detail, body.process_epoch or 0),
+                tuple(body.features or ()),
+                ENTRIES_MAX,
+            )
             body = {detail: listing_of(body)}
         elif route == "GET /route":
-            problem = f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
+            problem = (
+                f"GET {engine}/route: {status}; is this the address of prefill's bootstrap server?"
+            )
             put_newest(self.misfits, engine, problem, ENTRIES_MAX)
         answered(status, body)
 
@@ -232,7 +279,9 @@ def listing_of(listed: Endpoint) -> Listing:
     address = f"tcp://{listed.rank_ip}:{listed.rank_port}"
     problem = wire.version_problem(str(listed.rank_name), listed.wire_version)
     unusable = None if problem is None else Problem(problem, "wrong_version")
-    return Listing(listed.process_epoch or 0, address, listed.rank_name, listed.layers or (), unusable)
+    return Listing(
+        listed.process_epoch or 0, address, listed.rank_name, listed.layers or (), unusable
+    )
 
 
 def server_name(engine: str) -> str:
@@ -247,6 +296,8 @@ def coordinate(node: str) -> Coordinate:
 
 
 def plan_of(topology: Topology, mla: bool) -> Plan:
-    """The input of decode's rank mapping. ``mla`` comes from decode's own layout, since no server reports it."""
+    """The input of decode's rank mapping. ``mla`` comes from decode's own layout, since no server
+    reports it.
+    """
     sizes = Sizes(topology.dp_size, topology.pp_size, topology.attn_tp_size, topology.attn_cp_size)
     return Plan(sizes, topology.follow_bootstrap_room, mla)

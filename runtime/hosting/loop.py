@@ -1,8 +1,9 @@
 """The event loop of one rank: clock, timers, and calls posted by other threads. One thread runs it.
 
-``after`` means the same here as in the simulator. Time is the protocol time of ``system/clock.py``, in seconds since an
-origin that all processes of a cluster share. ``speed`` makes it run faster than wall time, so that a scenario with
-deadlines of minutes runs in seconds, while messages and bytes take their real time.
+``after`` means the same here as in the simulator. Time is the protocol time of ``system/clock.py``,
+in seconds since an origin that all processes of a cluster share. ``speed`` makes it run faster than
+wall time, so that a scenario with deadlines of minutes runs in seconds, while messages and bytes
+take their real time.
 """
 
 from __future__ import annotations
@@ -22,18 +23,26 @@ WAIT_MAX_S: Final = 1.0
 """The longest sleep, in wall seconds. It only bounds the cost of a missed wake-up."""
 
 CALLS_MAX: Final = 64
-"""How many posted calls, or timers, run in a row. Then messages are read, and the engine sees what has changed."""
+"""How many posted calls, or timers, run in a row. Then messages are read, and the engine sees what
+has changed.
+"""
 
 
 class Loop:
     """Timers and posted calls of one process, around its control plane."""
 
-    def __init__(self, plane: ControlPlane, origin: float | None = None, speed: float = 1.0) -> None:
-        """origin: the monotonic time of the trace's start; by default now. speed: loop seconds per wall second."""
+    def __init__(
+        self, plane: ControlPlane, origin: float | None = None, speed: float = 1.0
+    ) -> None:
+        """origin: the monotonic time of the trace's start; by default now. speed: loop seconds per
+        wall second.
+        """
         self.plane = plane
-        self.clock = (clock.now_s() if origin is None else origin, speed)  # other threads read it atomically
+        # other threads read it atomically
+        self.clock = (clock.now_s() if origin is None else origin, speed)
         self.stopped = False
-        # The plane has a thread of its own. The stand-in on which a test cluster's engine sleeps has none.
+        # The plane has a thread of its own. The stand-in on which a test cluster's engine sleeps
+        # has none.
         self.defects: Defects = getattr(plane, "defects", None) or Defects(plane.node)
         self.failed = self.defects.counts
         self._due: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
@@ -63,8 +72,9 @@ class Loop:
         return self.clock[1]
 
     def change_speed(self, at: float, speed: float) -> None:
-        """Change the speed from monotonic time ``at`` on, without a jump. Processes that get the same arguments agree
-        again, however late each gets them, provided that ``at`` is in the past and the speed does not fall.
+        """Change the speed from monotonic time ``at`` on, without a jump. Processes that get the
+        same arguments agree again, however late each gets them, provided that ``at`` is in the past
+        and the speed does not fall.
         """
         origin, former = self.clock
         self.clock = (at - (at - origin) * former / speed, speed)
@@ -84,7 +94,8 @@ class Loop:
     def post(self, function: Callable[..., Any], *arguments: Any) -> None:
         """Have the loop call a function, and wake it."""
         self._posted.append((function, arguments))
-        if threading.get_ident() != self._thread:  # the loop looks at what was posted before it sleeps
+        # the loop looks at what was posted before it sleeps
+        if threading.get_ident() != self._thread:
             self.plane.wake()
 
     def stop(self) -> None:
@@ -100,8 +111,8 @@ class Loop:
             repeat(lambda: self.turn(receive), lambda: not self.stopped)
 
     def has_reached(self, t: float) -> bool:
-        """Whether time ``t`` has come and all timers due by then have run. They are late in a process
-        starved of CPU.
+        """Whether time ``t`` has come and all timers due by then have run. They are late in a
+        process starved of CPU.
         """
         return self.now >= t and not (self._due and self._due[0][0] <= t)
 
@@ -112,7 +123,8 @@ class Loop:
         """
         self._thread = threading.get_ident()
         self.contain(receive)
-        self._call(self._soon)  # callbacks for what has arrived, so that what they post needs no further turn
+        # callbacks for what has arrived, so that what they post needs no further turn
+        self._call(self._soon)
         self.call_posted()
         self._call(self._soon)
         now, left = self.now, CALLS_MAX
@@ -128,14 +140,20 @@ class Loop:
         self._thread = None
 
     def call_posted(self) -> bool:
-        """Run the calls that have been posted so far, up to ``CALLS_MAX``. Returns whether those were all."""
+        """Run the calls that have been posted so far, up to ``CALLS_MAX``. Returns whether those
+        were all.
+        """
         count = len(self._posted)
         if count:
             self._call(self._posted, min(count, CALLS_MAX))
         return count <= CALLS_MAX
 
-    def _call(self, queue: deque[tuple[Callable[..., Any], tuple[Any, ...]]], count: int = 0) -> None:
-        """Run the calls that are in a queue now, or the first ``count``. Those added meanwhile wait."""
+    def _call(
+        self, queue: deque[tuple[Callable[..., Any], tuple[Any, ...]]], count: int = 0
+    ) -> None:
+        """Run the calls that are in a queue now, or the first ``count``. Those added meanwhile
+        wait.
+        """
         for _ in range(count or len(queue)):
             function, arguments = queue.popleft()
             try:  # as ``contain``, without the call
@@ -144,7 +162,9 @@ class Loop:
                 self.note(error)
 
     def contain(self, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function now. An exception is counted, and affects neither the loop nor another request (S10)."""
+        """Call a function now. An exception is counted, and affects neither the loop nor another
+        request (S10).
+        """
         try:
             function(*arguments)
         except BaseException as error:  # including a callback's SystemExit or CancelledError

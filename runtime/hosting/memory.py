@@ -19,13 +19,16 @@ from kvpoll.runtime.transports.shm.or_tcp import FOLLOWED, ShmOrTcpWriter
 from kvpoll.spec.source import BadInput
 
 PROBE: Final = bytes(range(251)) * 256
-"""The test pattern that a prefill rank writes to ``kvpoll doctor --peer``. It lies outside the pool, so no KV leaks."""
+"""The test pattern that a prefill rank writes to ``kvpoll doctor --peer``. It lies outside the
+pool, so no KV leaks.
+"""
 
 _log = logging.getLogger("kvpoll.runtime")
 
 
 class Memory(NamedTuple):
-    """A rank's pages: their layout, the transport and its options, and the engine's own pool if it has one.
+    """A rank's pages: their layout, the transport and its options, and the engine's own pool if it
+    has one.
 
     listens: the host and advertised address, for tcp where it stands in for shm.
     """
@@ -40,7 +43,8 @@ class Memory(NamedTuple):
 class Opened(NamedTuple):
     """A transport, and the pool that is registered with it.
 
-    mirrored: the engine's pool, if a transport of the user's own cannot reach it; ``pool`` is then a copy on the host.
+    mirrored: the engine's pool, if a transport of the user's own cannot reach it; ``pool`` is then
+        a copy on the host.
     probe_at: the offset of ``PROBE``, where there is one.
     """
 
@@ -50,12 +54,18 @@ class Opened(NamedTuple):
     probe_at: int | None
 
 
-def open_memory(memory: Memory, node: str, epoch: int, writes: bool, wake: Wake, on_death: Death) -> Opened:
-    """Start the transport and register the pool. writes: this is a prefill rank. Raises BadInput."""
+def open_memory(
+    memory: Memory, node: str, epoch: int, writes: bool, wake: Wake, on_death: Death
+) -> Opened:
+    """Start the transport and register the pool. writes: this is a prefill rank.
+    Raises BadInput.
+    """
     kind, options = memory.transport, memory.options
     checked(kind, options)
     if kind == "shm" and not writes and memory.pool is not None and not _is_shareable(memory.pool):
-        _log.info("%s: this KV memory cannot be shared, so it is written over tcp in place of shm", node)
+        _log.info(
+            "%s: this KV memory cannot be shared, so it is written over tcp in place of shm", node
+        )
         kind, options = "tcp", memory.listens
     try:
         with ExitStack() as undo:
@@ -65,7 +75,9 @@ def open_memory(memory: Memory, node: str, epoch: int, writes: bool, wake: Wake,
             else:
                 transport = make(kind, node, epoch, wake, on_death, **options)
             undo.callback(transport.close)
-            pool = memory.pool or KVPool.on_host(memory.layout, allocate(kind, memory.layout.total_bytes))
+            pool = memory.pool or KVPool.on_host(
+                memory.layout, allocate(kind, memory.layout.total_bytes)
+            )
             opened = _register(transport, kind, pool, node, writes)
             undo.pop_all()
     except (TransportError, OSError) as error:
@@ -83,14 +95,18 @@ def _is_shareable(pool: KVPool) -> bool:
     return all(region.file is not None for region in pool.regions())
 
 
-def _register(transport: Transport, kind: str | type, pool: KVPool, node: str, writes: bool) -> Opened:
+def _register(
+    transport: Transport, kind: str | type, pool: KVPool, node: str, writes: bool
+) -> Opened:
     mirrored = probe_at = None
     can = capabilities_of(transport)
     is_mapped = not writes and can.needs_shared_memory
     if pool.kind not in transport.caps.memory or (is_mapped and not _is_shareable(pool)):
         mirrored, nbytes = pool, sum(region.nbytes for region in pool.regions())
         pool = KVPool(pool.layout, [allocate(kind, nbytes) or zeros(nbytes)])
-        text = "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
+        text = (
+            "%s: %s does not reach this %s memory: KV goes through a copy of it on the host, %d MiB"
+        )
         _log.warning(text, node, kind, mirrored.kind, nbytes >> 20)
     elif "host" not in transport.caps.memory:
         pool = pool.all_on_device()

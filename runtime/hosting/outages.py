@@ -1,4 +1,6 @@
-"""Tells a fault of this rank from a sick peer: it is this rank's if it lasts, and affects every peer that is alive."""
+"""Tells a fault of this rank from a sick peer: it is this rank's if it lasts, and affects every
+peer that is alive.
+"""
 
 from __future__ import annotations
 
@@ -13,13 +15,16 @@ LASTING_S: Final = 10.0
 """Failures that have gone on for this long, without a success, are an outage."""
 
 REMEMBERED_S: Final = 20.0
-"""An outage ends this long after its last failure. A rank that is not ok gets no requests that could end it sooner."""
+"""An outage ends this long after its last failure. A rank that is not ok gets no requests that
+could end it sooner.
+"""
 
 ENGINES_MAX: Final = 4096
 
 
 class Outages:
-    """One kind of failure, by the name of the peer's engine. Only for the loop's thread, except ``affect_all``.
+    """One kind of failure, by the name of the peer's engine. Only for the loop's thread, except
+    ``affect_all``.
 
     engines_min: how many engines must be affected before this rank is to blame.
     """
@@ -48,5 +53,9 @@ class Outages:
         """Is there an outage with each of these engines, and are they enough to blame this rank?"""
         since_s = self._clock() - REMEMBERED_S
         failing = self._failing.copy().items()
-        out = {engine for engine, (first_s, last_s) in failing if last_s >= max(since_s, first_s + LASTING_S)}
+        out = {
+            engine
+            for engine, (first_s, last_s) in failing
+            if last_s >= max(since_s, first_s + LASTING_S)
+        }
         return len(engines) >= self._engines_min and engines <= out

@@ -1,4 +1,6 @@
-"""Watches a rank's peers through heartbeats and closed connections. The rank's peer table decides what a miss means."""
+"""Watches a rank's peers through heartbeats and closed connections. The rank's peer table decides
+what a miss means.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ from kvpoll.statemachine.ranks.host import PeerInstance, Problem, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 
 LINGER_S: Final = 2.0
-"""How long a channel stays open that was opened for a single message to a process that has ended."""
+"""How long a channel stays open that was opened for a single message to a process that
+has ended.
+"""
 
 RELEASES_MAX: Final = 4096
 
@@ -28,12 +32,15 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class PeerWatch:
-    """The heartbeats of one rank. Only for the loop's thread, except ``watched`` and ``releases``, which any may copy.
+    """The heartbeats of one rank. Only for the loop's thread, except ``watched`` and ``releases``,
+    which any may copy.
 
     watched: the address under which each peer is indexed.
     releases: the kvpoll release of each watched peer by its name, or None if it has reported none.
-    unsent: the peers to which a message was dropped. Without a channel, no gap in the serial numbers reveals that.
-    on_lost: is called with the name and the epoch of a peer that has just missed its last heartbeat.
+    unsent: the peers to which a message was dropped. Without a channel, no gap in the serial
+        numbers reveals that.
+    on_lost: is called with the name and the epoch of a peer that has just missed its last
+        heartbeat.
     """
 
     def __init__(self, rank: Rank, profile: Profile, loop: Loop, is_decode: bool) -> None:
@@ -45,8 +52,12 @@ class PeerWatch:
         self.releases: dict[str, str | None] = {}
         self.unsent: set[PeerInstance] = set()
         self.on_lost: Callable[[str, int], None] = lambda name, epoch: None
-        self.heartbeats = Heartbeats(profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed)
-        self._retries = QuickRetries(rank, lambda peer: self._plane.is_refused(peer.address), self._missed)
+        self.heartbeats = Heartbeats(
+            profile.number("heartbeat_interval_s"), loop.now, self._ping, self._missed
+        )
+        self._retries = QuickRetries(
+            rank, lambda peer: self._plane.is_refused(peer.address), self._missed
+        )
 
     def note_release(self, envelope: Envelope, release: str) -> None:
         """Remember the kvpoll release that a process has reported in its Hello."""
@@ -62,11 +73,15 @@ class PeerWatch:
             self.releases.pop(name, None)
 
     def with_releases(self, envelope: Envelope, status: wire.Status) -> wire.Status:
-        """Name both releases in a refusal of this rank's layout by another release. 0.1.0 sends no Hello."""
+        """Name both releases in a refusal of this rank's layout by another release. 0.1.0 sends no
+        Hello.
+        """
         cause, theirs = status.cause, self._releases.get((envelope.node, envelope.epoch), "0.1.0")
         if theirs == RELEASE or cause is None or not cause.startswith("layout_mismatch: "):
             return status
-        return msgspec.structs.replace(status, cause=f"{cause} (prefill runs kvpoll {theirs}, decode {RELEASE})")
+        return msgspec.structs.replace(
+            status, cause=f"{cause} (prefill runs kvpoll {theirs}, decode {RELEASE})"
+        )
 
     def watch(self, peer: PeerInstance) -> None:
         """Start to send heartbeats to a peer, and report this rank's release to it."""
@@ -92,14 +107,18 @@ class PeerWatch:
         self._update_release(peer.name)
 
     def unwatch(self, peer: PeerInstance) -> None:
-        """Stop the heartbeats to a peer, and close its channel unless another peer has the same address."""
+        """Stop the heartbeats to a peer, and close its channel unless another peer has the same
+        address.
+        """
         self.heartbeats.unwatch(peer)
         self.unsent.discard(peer)
         self._index(peer, None)
         self._hang_up(peer.address)
 
     def hang_up_later(self, address: str) -> None:
-        """Close the channel to an address after ``LINGER_S``, unless a watched peer uses it then."""
+        """Close the channel to an address after ``LINGER_S``, unless a watched peer uses
+        it then.
+        """
         self._loop.after(LINGER_S, self._hang_up, address)
 
     def _hang_up(self, address: str) -> None:
@@ -112,14 +131,21 @@ class PeerWatch:
         self.hang_up_later(peer.address)
 
     def _ping(self, peer: PeerInstance, serial: int) -> None:
-        """The probe names no epoch, so that a successor at the same address answers with its own."""
-        if self._plane.send(peer.address, peer.own_name, None, wire.Ping(serial)) and peer in self.unsent:
+        """The probe names no epoch, so that a successor at the same address answers with
+        its own.
+        """
+        if (
+            self._plane.send(peer.address, peer.own_name, None, wire.Ping(serial))
+            and peer in self.unsent
+        ):
             self.unsent.remove(peer)
             self._plane.send(peer.address, peer.own_name, None, wire.Missed(1))
             self._rank.peers.restored(peer.name)
 
     def connection_closed(self, address: str) -> None:
-        """Probe a peer that has closed its connection. If it is alive, its answer reveals which messages were lost."""
+        """Probe a peer that has closed its connection. If it is alive, its answer reveals which
+        messages were lost.
+        """
         for peer in tuple(self._at.get(address, ())):
             self._ping(peer, 0)
             if self._retries.closed(peer):
@@ -137,7 +163,9 @@ class PeerWatch:
             self.on_lost(peer.name, peer.epoch)
 
     def _explain_silence(self, peer: PeerInstance) -> None:
-        """Diagnose a prefill rank that has never answered, which points to a configuration error."""
+        """Diagnose a prefill rank that has never answered, which points to a
+        configuration error.
+        """
         if self._plane.is_rejected(peer.address):
             text = f"{peer.name} rejects this rank's secret; give both sides the same one"
             self._rank.refuse_peer(peer, Problem(text, "wrong_secret"))

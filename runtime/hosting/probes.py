@@ -1,4 +1,6 @@
-"""A prefill rank's part in ``kvpoll doctor --peer``: it writes a test pattern through its real transport."""
+"""A prefill rank's part in ``kvpoll doctor --peer``: it writes a test pattern through its real
+transport.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +8,14 @@ from typing import Final
 
 import numpy as np
 
-from kvpoll.runtime.control.messages import HELLO, Envelope, Probe, ProbeResult, as_command, shortened
+from kvpoll.runtime.control.messages import (
+    HELLO,
+    Envelope,
+    Probe,
+    ProbeResult,
+    as_command,
+    shortened,
+)
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.hosting.memory import PROBE
 from kvpoll.runtime.system import clock
@@ -22,7 +31,9 @@ LINGER_S: Final = 30.0
 
 
 class Probes:
-    """The probes that one rank is answering. probe_at: the offset of ``PROBE`` in its memory, where it has one."""
+    """The probes that one rank is answering. probe_at: the offset of ``PROBE`` in its memory, where
+    it has one.
+    """
 
     def __init__(self, loop: Loop, transport: Transport, probe_at: int | None) -> None:
         self._loop, self._transport, self._probe_at = loop, transport, probe_at
@@ -57,7 +68,12 @@ class Probes:
         self._transport.abort(handle)
         self._transport.forget(handle)
         self._transport.let_go(asker.node)
-        self._reply(asker, None if progress.state == "done" else progress.reason or f"not done after {LIMIT_S:g} s")
+        self._reply(
+            asker,
+            None
+            if progress.state == "done"
+            else progress.reason or f"not done after {LIMIT_S:g} s",
+        )
 
     def _reply(self, asker: Envelope, problem: str | None) -> None:
         result = ProbeResult(self._transport.name, problem and shortened(problem))

@@ -1,7 +1,9 @@
-"""Sends a decode rank's descriptor and layout to each prefill rank once, and then only their digests.
+"""Sends a decode rank's descriptor and layout to each prefill rank once, and then only their
+digests.
 
-Prefill may lack what a digest stands for, because the first message was lost or its entry was evicted. The message
-then counts as lost: prefill answers with ``Missed``, and decode sends its open rooms again, the first of them in full.
+Prefill may lack what a digest stands for, because the first message was lost or its entry was
+evicted. The message then counts as lost: prefill answers with ``Missed``, and decode sends its open
+rooms again, the first of them in full.
 """
 
 from __future__ import annotations
@@ -14,10 +16,14 @@ from kvpoll.spec.bounded import put_newest
 
 PREFIX: Final = b"\xc1kvpoll="
 DIGEST_BYTES: Final = 16
-"""A reference is the prefix and a BLAKE2b digest. Neither MessagePack nor UTF-8 text can begin with that prefix."""
+"""A reference is the prefix and a BLAKE2b digest. Neither MessagePack nor UTF-8 text can begin with
+that prefix.
+"""
 
 LENGTHS: Final = range(64, 1 << 20)
-"""The lengths of the fields that are replaced. A shorter one saves nothing, and a longer one is not kept."""
+"""The lengths of the fields that are replaced. A shorter one saves nothing, and a longer one is not
+kept.
+"""
 
 PEERS_MAX: Final = 4096
 
@@ -42,7 +48,9 @@ class Repeats:
         return value
 
     def restore(self, peer: Hashable, received: bytes) -> bytes | None:
-        """The value of a received field; None for an unknown reference. Repeated values share their memory."""
+        """The value of a received field; None for an unknown reference. Repeated values share their
+        memory.
+        """
         last = self._last.get(peer)
         if last is not None and received in last:
             return last.value

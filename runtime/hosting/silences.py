@@ -1,7 +1,9 @@
-"""How long a decode rank may leave writes unanswered, whatever the transport and however many writes wait.
+"""How long a decode rank may leave writes unanswered, whatever the transport and however many
+writes wait.
 
-Heartbeats cannot tell, because they use another port. A write holds its source pages and its aux row, so a peer whose
-data path is cut must not keep each new write for the whole limit: together they would fill prefill's memory.
+Heartbeats cannot tell, because they use another port. A write holds its source pages and its aux
+row, so a peer whose data path is cut must not keep each new write for the whole limit: together
+they would fill prefill's memory.
 """
 
 from __future__ import annotations
@@ -17,7 +19,9 @@ LIMIT_S: Final = 30.0
 """A peer is unreachable once writes have waited this long in total since its last sign of life."""
 
 GRACE_S: Final = 2.0
-"""How long a write to an unreachable peer waits. That is enough for a new connection, so a repair shows at once."""
+"""How long a write to an unreachable peer waits. That is enough for a new connection, so a repair
+shows at once.
+"""
 
 LOOK_S: Final = 0.25
 """The interval at which waiting writes are looked at."""
@@ -33,7 +37,9 @@ class _Silence:
 
 
 class Silences:
-    """The silence of each peer. Only time counts in which a write waits for it and this process runs."""
+    """The silence of each peer. Only time counts in which a write waits for it and this process
+    runs.
+    """
 
     def __init__(self) -> None:
         self._of: dict[Instance, _Silence] = {}

@@ -1,8 +1,9 @@
 """Keeps the records of finished requests out of the engine's garbage collections.
 
-A busy rank has tens of thousands of tombstones, and a full collection stops every thread while it visits them. CPython
-stops tracking a plain tuple that cannot be part of a cycle, but never a named one. This module applies the same rule to
-the records of a tombstone. They stay the same objects, and reference counting frees them.
+A busy rank has tens of thousands of tombstones, and a full collection stops every thread while it
+visits them. CPython stops tracking a plain tuple that cannot be part of a cycle, but never a named
+one. This module applies the same rule to the records of a tombstone. They stay the same objects,
+and reference counting frees them.
 """
 
 from __future__ import annotations
@@ -22,17 +23,23 @@ from kvpoll.statemachine.ranks.timers import Timers
 BATCH: Final = 16
 """How many tombstones are handled at once. That is cheaper for each than one at a time."""
 
-_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(("PyObject_GC_UnTrack", ctypes.pythonapi))
+_untrack: Final = ctypes.PYFUNCTYPE(None, ctypes.py_object)(
+    ("PyObject_GC_UnTrack", ctypes.pythonapi)
+)
 
 
 def untrack(values: Iterable[Any]) -> bool:
-    """Stop tracking the tuples and dictionaries that contain nothing tracked. Returns whether all values are such."""
+    """Stop tracking the tuples and dictionaries that contain nothing tracked. Returns whether all
+    values are such.
+    """
     are_all = True
     for value in filter(is_tracked, values):
         if type(value) is dict:
             is_plain = untrack(value) and untrack(value.values())
         else:
-            is_plain = isinstance(value, tuple) and not type(value).__dictoffset__ and untrack(value)
+            is_plain = (
+                isinstance(value, tuple) and not type(value).__dictoffset__ and untrack(value)
+            )
         if is_plain:
             _untrack(value)
         else:
@@ -52,7 +59,9 @@ def records_of(rank: Rank, own: Incarnation) -> tuple[object, ...]:
 
 
 class UntrackingTimers(Timers):
-    """The timers of a rank, which untrack a room's records some time after its tombstone timer has started."""
+    """The timers of a rank, which untrack a room's records some time after its tombstone timer has
+    started.
+    """
 
     def __init__(
         self,

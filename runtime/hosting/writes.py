@@ -1,9 +1,11 @@
-"""The writes of one prefill rank: posts them to the transport, and reports their outcome to the rank.
+"""The writes of one prefill rank: posts them to the transport, and reports their outcome to the
+rank.
 
-A write is reported as "completed"; or as "failed" and, perhaps much later, as "settled" once no byte can move any more
-(``transports.interface``). A write whose agent was destroyed is "dropped" instead. Until then it is kept here, and its
-source pages stay in use. The rank decides which write gets an aux row (``statemachine.prefill.aux_rows``). Writes to a
-peer that has become unreachable are failed here (``silences``).
+A write is reported as "completed"; or as "failed" and, perhaps much later, as "settled" once no
+byte can move any more (``transports.interface``). A write whose agent was destroyed is "dropped"
+instead. Until then it is kept here, and its source pages stay in use. The rank decides which write
+gets an aux row (``statemachine.prefill.aux_rows``). Writes to a peer that has become unreachable
+are failed here (``silences``).
 """
 
 from __future__ import annotations
@@ -50,7 +52,9 @@ class WriteHost(Host, Protocol):
 
 
 class Reach(NamedTuple):
-    """How to reach a decode rank's memory (``Destination.memory``): transport descriptor, encoded layout, epoch."""
+    """How to reach a decode rank's memory (``Destination.memory``): transport descriptor, encoded
+    layout, epoch.
+    """
 
     descriptor: bytes
     layout: bytes
@@ -58,7 +62,9 @@ class Reach(NamedTuple):
 
 
 class _Write(NamedTuple):
-    """One write: its number in the trace, this rank's room, where it goes, and to whom its end is reported."""
+    """One write: its number in the trace, this rank's room, where it goes, and to whom its end is
+    reported.
+    """
 
     serial: int
     own: Incarnation
@@ -84,7 +90,9 @@ class Writes:
     rank: Sender
     """The rank that has posted them."""
 
-    def __init__(self, host: WriteHost, pool: KVPool, transport: Transport, has_all_layers: bool = False) -> None:
+    def __init__(
+        self, host: WriteHost, pool: KVPool, transport: Transport, has_all_layers: bool = False
+    ) -> None:
         """has_all_layers: no other pipeline stage writes the layers that this rank lacks."""
         self.has_all_layers = has_all_layers
         self.host = host
@@ -96,10 +104,14 @@ class Writes:
         self._pending: dict[int, _Write] = {}
         self._unsettled: dict[int, _Write] = {}
         self._of_room: dict[Pair, dict[int, _Write]] = {}  # the pending writes
-        self._of_peer: dict[object, dict[int, _Write]] = {}  # those of them whose peer reports signs of life
+        # those of them whose peer reports signs of life
+        self._of_peer: dict[object, dict[int, _Write]] = {}
         self._failed_to: dict[silences.Instance, dict[int, _Write]] = {}
-        self._open: dict[silences.Instance | str, int] = {}  # writes that have not settled, by instance and node
-        self._copier = lru_cache(PEERS_KEPT)(lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded)))
+        # writes that have not settled, by instance and node
+        self._open: dict[silences.Instance | str, int] = {}
+        self._copier = lru_cache(PEERS_KEPT)(
+            lambda encoded: Copier(pool.layout, Layout.from_bytes(encoded))
+        )
         self.groups_in = lru_cache(PEERS_KEPT)(_groups_in)
         self._checked_memory = lru_cache(PEERS_KEPT)(self._check_memory)
         self._poll_again: list[int] = []
@@ -123,14 +135,21 @@ class Writes:
         return self.rank.rows.waiting_count if hasattr(self, "rank") else 0
 
     def problem(self, destination: Destination) -> str | None:
-        """Why this rank cannot write to a destination's memory: one line, or None. Nothing is sent."""
+        """Why this rank cannot write to a destination's memory: one line, or None. Nothing
+        is sent.
+        """
         reach: Reach = destination.memory
         if len(destination.pages) > self.most_pages(destination.groups):
-            return f"decode published more pages than the {self.pool.layout.page_count} of this prefill rank"
+            return (
+                f"decode published more pages than the {self.pool.layout.page_count} of this "
+                "prefill rank"
+            )
         return self._checked_memory(destination.node, reach.descriptor, reach.layout, reach.epoch)
 
     def most_pages(self, theirs: tuple[Group, ...]) -> int:
-        """How many pages a decode rank with these groups may publish. It may have groups that this rank lacks."""
+        """How many pages a decode rank with these groups may publish. It may have groups that this
+        rank lacks.
+        """
         return self.pool.layout.page_count * (1 + sum(bool(each.name) for each in theirs))
 
     def _check_memory(self, node: str, descriptor: bytes, layout: bytes, epoch: int) -> str | None:
@@ -138,15 +157,17 @@ class Writes:
             ours, theirs = self.pool.layout, Layout.from_bytes(layout)
             found = mismatch(ours, theirs)
             if found is None and self.has_all_layers:
-                found = unwritten_layers(required_layers(theirs.outline, [ours.all_layers]), [ours.all_layers])
+                found = unwritten_layers(
+                    required_layers(theirs.outline, [ours.all_layers]), [ours.all_layers]
+                )
             self.transport.connect(descriptor, node, epoch)
         except (BadInput, TransportError, ValueError) as error:
             return str(error)
         return found
 
     def abort(self, pair: Pair) -> None:
-        """Ask the transport to stop the writes of a failed request. They are reported as usual when they
-        have stopped.
+        """Ask the transport to stop the writes of a failed request. They are reported as usual when
+        they have stopped.
         """
         for handle in self._of_room.get(pair, ()):
             self._given_up.add(handle)
@@ -158,12 +179,16 @@ class Writes:
             self._drained(handle, write)
 
     def fenced(self, node: str, epoch: int, below: int) -> None:
-        """A decode rank has closed its generations below this one, so the writes through them settle."""
+        """A decode rank has closed its generations below this one, so the writes through them
+        settle.
+        """
         if self.can.agents is not None:
             self.can.agents.generations_closed(node, epoch, below)
 
     def forget(self, node: str, epoch: int) -> None:
-        """Disconnect from an instance that is lost or has ended, as soon as all writes to it have settled."""
+        """Disconnect from an instance that is lost or has ended, as soon as all writes to it have
+        settled.
+        """
         self._departed.add((node, epoch))
         self._poll()
         self._disconnect_if_idle((node, epoch))
@@ -196,20 +221,39 @@ class Writes:
         row = writer.row if isinstance(writer, RowWrite) else None
         if host.wants(WritePosted):
             target_row = destination.row if last else None
-            posted = (destination.incarnation, destination.node, chunk, last, (*pages,), (*targets,), target_row)
+            posted = (
+                destination.incarnation,
+                destination.node,
+                chunk,
+                last,
+                (*pages,),
+                (*targets,),
+                target_row,
+            )
             host.emit(WritePosted(host.now, host.node, serial, *posted))
         ranges = None
         try:
-            sent = sum(span.pages for span in destination.spans if span) if destination.spans else first + len(pages)
+            sent = (
+                sum(span.pages for span in destination.spans if span)
+                if destination.spans
+                else first + len(pages)
+            )
             peer, ranges = self._ranges(own, destination, pages, targets, row, sent, aux)
             handle = self.transport.post(peer, ranges, Tag(destination.incarnation, serial))
         except Exception as error:
             if not isinstance(error, BadInput | TransportError | ValueError | LookupError):
-                if ranges is not None:  # the transport may have begun the write, so its pages must stay held
+                # the transport may have begun the write, so its pages must stay held
+                if ranges is not None:
                     host.loop.soon(self.rank.abort, own.pair, "internal_error")
                     raise
                 host.loop.note(error)
-            _log.warning("%s: write %d to %s cannot be posted: %s", host.node, serial, destination.node, error)
+            _log.warning(
+                "%s: write %d to %s cannot be posted: %s",
+                host.node,
+                serial,
+                destination.node,
+                error,
+            )
             host.explain(own, str(error))
             host.loop.soon(self._refused, writer, own, serial)
             return
@@ -233,7 +277,9 @@ class Writes:
 
     def _look_later(self) -> None:
         self._is_looking = True
-        self.host.loop.after(silences.LOOK_S * self.host.loop.speed, self._fail_overdue, clock.now_s())
+        self.host.loop.after(
+            silences.LOOK_S * self.host.loop.speed, self._fail_overdue, clock.now_s()
+        )
 
     def _fail_overdue(self, looked_s: float) -> None:
         """Fail the writes that have had their time with an unreachable peer."""
@@ -243,9 +289,13 @@ class Writes:
         if self._pending:
             self._look_later()
         heard_s: dict[silences.Instance, float] = {}
-        instances = {peer: next(iter(writes.values())).instance for peer, writes in self._of_peer.items()}
+        instances = {
+            peer: next(iter(writes.values())).instance for peer, writes in self._of_peer.items()
+        }
         for peer, instance in instances.items():
-            heard_s[instance] = max(heard_s.get(instance, 0.0), min(wall_s, self.can.heard_s(peer) or 0.0))
+            heard_s[instance] = max(
+                heard_s.get(instance, 0.0), min(wall_s, self.can.heard_s(peer) or 0.0)
+            )
         unreachable = self._silences.look(heard_s, now_s - looked_s)
         for peer, instance in instances.items():
             for handle, write in self._of_peer[peer].items() if instance in unreachable else ():
@@ -297,7 +347,9 @@ class Writes:
 
     def _poll(self) -> None:
         self._is_polling = False
-        changed = [*self._pending, *self._unsettled] if self.can.changed is None else self.can.changed()
+        changed = (
+            [*self._pending, *self._unsettled] if self.can.changed is None else self.can.changed()
+        )
         again, self._poll_again = self._poll_again, []
         for handle in dict.fromkeys([*again, *changed]):
             if (write := self._pending.get(handle) or self._unsettled.get(handle)) is None:
@@ -347,7 +399,15 @@ class Writes:
         self._silences.forget(write.instance)
         self.outages.worked(engine_of(destination.node))
         if host.wants(WriteLanded):
-            host.emit(WriteLanded(host.now, destination.node, write.serial, destination.incarnation, (*write.pages,)))
+            host.emit(
+                WriteLanded(
+                    host.now,
+                    destination.node,
+                    write.serial,
+                    destination.incarnation,
+                    (*write.pages,),
+                )
+            )
         self._settle(write.serial, True)
         write.writer.write_ended(write.own, "completed")
         if self._departed:
@@ -356,10 +416,19 @@ class Writes:
     def _failed(self, handle: int, write: _Write, reason: str | None, drained: bool) -> None:
         self.failed += 1
         level = logging.DEBUG if handle in self._given_up else logging.WARNING
-        _log.log(level, "%s: write %d to %s failed: %s", self.host.node, write.serial, write.destination.node, reason)
+        _log.log(
+            level,
+            "%s: write %d to %s failed: %s",
+            self.host.node,
+            write.serial,
+            write.destination.node,
+            reason,
+        )
         self._unsettled[handle] = self._failed_to.setdefault(write.instance, {})[handle] = write
         if handle not in self._given_up and reason != REVOKED:
-            self.outages.failed(engine_of(write.destination.node), silences.SILENT in (reason or ""))
+            self.outages.failed(
+                engine_of(write.destination.node), silences.SILENT in (reason or "")
+            )
         if reason is not None:
             self.host.explain(write.own, reason)
         write.writer.write_ended(write.own, "failed")

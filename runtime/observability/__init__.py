@@ -1,1 +1,3 @@
-"""What an operator sees of an endpoint: its health, its traces, and the HTTP server for its metrics."""
+"""What an operator sees of an endpoint: its health, its traces, and the HTTP server for its
+metrics.
+"""

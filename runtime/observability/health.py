@@ -18,8 +18,9 @@ from kvpoll.statemachine.ranks.host import engine_of
 class Status(NamedTuple):
     """A rank and its host at one moment. ``Health`` describes most fields.
 
-    last_answer: of a bootstrap server. rooms, writes: how many are kept. The fields from ``ending`` to
-    ``obstacles`` do not depend on the endpoint's thread, so they are current even if it is stuck or gone.
+    last_answer: of a bootstrap server. rooms, writes: how many are kept. The fields from ``ending``
+    to ``obstacles`` do not depend on the endpoint's thread, so they are current even if it is stuck
+    or gone.
     lost_rows: the number of decode's aux rows, if dropped transfers hold them all.
     """
 
@@ -95,14 +96,22 @@ def completed(status: Status, host: Host) -> Status:
     used_up = (*host.plane.used_up, *["aux_rows"] * lacks_rows, *["quarantine"] * status.is_blocked)
     versions, obstacles = host.peer_watch.releases.copy(), tuple(_obstacles(host))
     if status.lost_rows:
-        obstacles += (f"all {status.lost_rows} aux rows are held by transfers that were dropped without release()",)
+        obstacles += (
+            f"all {status.lost_rows} aux rows are held by transfers that were dropped without "
+            "release()",
+        )
     return status._replace(
-        used_up=used_up, peer_versions=versions, obstacles=obstacles, paths=host.capabilities.paths()
+        used_up=used_up,
+        peer_versions=versions,
+        obstacles=obstacles,
+        paths=host.capabilities.paths(),
     )
 
 
 def _obstacles(host: Host) -> Iterator[str]:
-    """Why the rank refuses or cannot advance work. What affects only some of its living peers is their fault."""
+    """Why the rank refuses or cannot advance work. What affects only some of its living peers is
+    their fault.
+    """
     if (obstacle := host.capabilities.obstacle()) is not None:
         yield obstacle
     if not can_open_file():
@@ -116,11 +125,16 @@ def _obstacles(host: Host) -> Iterator[str]:
         # Engines on one host, such as the DP ranks of a vLLM server, fail together.
         hosts = {peers[peer].rpartition(":")[0] for peer in answering}
         if len(hosts) > 1 and host.writes.outages.affect_all(living):
-            yield f"KV transfers fail with all {len(living)} peer engines, although they answer heartbeats"
+            yield (
+                f"KV transfers fail with all {len(living)} peer engines, "
+                "although they answer heartbeats"
+            )
 
 
 class WaitingFor(TypedDict):
-    """An engine and epoch for which pages are quarantined, as ``declare_dead`` takes them, and how many."""
+    """An engine and epoch for which pages are quarantined, as ``declare_dead`` takes them, and how
+    many.
+    """
 
     engine: str
     epoch: int
@@ -133,18 +147,23 @@ class Health(TypedDict):
     ok: bool
     """A request can finish here."""
     state: str
-    """Prefill's registration ("registered", "registering", "exhausted"), "serving", "draining" or "closed"."""
+    """Prefill's registration ("registered", "registering", "exhausted"), "serving", "draining" or
+    "closed".
+    """
     used_up: list[str]
-    """What is exhausted: "aux_rows" if a transfer waits for one, or dropped transfers hold them all; "quarantine" if
-    all aux rows or all pages wait for proof that a write has ended; and limits at which messages were just dropped.
-    With "too_many_peers" no file is left for another peer (``ulimit -n``).
+    """What is exhausted: "aux_rows" if a transfer waits for one, or dropped transfers hold them
+    all; "quarantine" if all aux rows or all pages wait for proof that a write has ended; and limits
+    at which messages were just dropped. With "too_many_peers" no file is left for another peer
+    (``ulimit -n``).
     """
     transfers: int
     """How many transfers are not over."""
     quarantined_pages: int
     """How many pages of failed transfers a write may still reach."""
     defects: list[str]
-    """The first unexpected exceptions in the endpoint's threads. Each failed only the requests that it affected."""
+    """The first unexpected exceptions in the endpoint's threads. Each failed only the requests that
+    it affected.
+    """
     broken_threads: list[str]
     """Threads that have died of one, or fail at every step."""
     obstacles: list[str]
@@ -164,13 +183,20 @@ class Health(TypedDict):
     paths: dict[str, PathTaken]
     """On decode with NIXL or Mooncake, how KV has arrived from each prefill rank, and why."""
     uncompared_weights: dict[str, int]
-    """On decode, by part of the weights: how many transfers were used although it could not be compared."""
+    """On decode, by part of the weights: how many transfers were used although it could not be
+    compared.
+    """
 
 
 def report(status: Status, uncompared: dict[str, int] | None = None) -> Health:
     """The result of ``Endpoint.health``."""
     is_stalled = status.is_stalled and status.transfers > 0
-    is_able = status.can_serve and not status.is_blocked and not is_stalled and "too_many_peers" not in status.used_up
+    is_able = (
+        status.can_serve
+        and not status.is_blocked
+        and not is_stalled
+        and "too_many_peers" not in status.used_up
+    )
     is_broken = bool(status.broken_threads or status.obstacles)
     return {
         "ok": is_able and status.ending is None and not is_broken,

@@ -1,4 +1,6 @@
-"""The small HTTP server behind ``/metrics`` and the admin routes, within the limits of ``port_limits.METRICS``."""
+"""The small HTTP server behind ``/metrics`` and the admin routes, within the limits of
+``port_limits.METRICS``.
+"""
 
 from __future__ import annotations
 
@@ -14,31 +16,44 @@ from wsgiref.simple_server import WSGIRequestHandler
 
 from kvpoll.runtime.system import clock, threads
 from kvpoll.runtime.system.forks import keep_port_from_children
-from kvpoll.runtime.system.port_limits import METRICS, ConnectionLimit, client_host, listen_for_requests
+from kvpoll.runtime.system.port_limits import (
+    METRICS,
+    ConnectionLimit,
+    client_host,
+    listen_for_requests,
+)
 from kvpoll.runtime.transports.writing.writer_thread import accept
 
 CONNECTIONS_MAX: Final = METRICS.connections
 """Each connection has a thread. When there are more, an old one is closed."""
 
 SCRAPES_PER_S: Final = 50
-"""A scrape holds the engine's GIL for milliseconds. Clients beyond this rate wait in the kernel's queue."""
+"""A scrape holds the engine's GIL for milliseconds. Clients beyond this rate wait in the kernel's
+queue.
+"""
 
 BURST_S: Final = 2.0
 """After a quiet time, the requests of this many seconds are served without a pause."""
 
 QUEUE_S: Final = 5.0
-"""The kernel queues the connections of this many seconds. The clients in a longer queue would have given up."""
+"""The kernel queues the connections of this many seconds. The clients in a longer queue would have
+given up.
+"""
 
 EVICTION_GRACE_S: Final = 0.05
 CLOSE_LIMIT_S: Final = 1.0
 
 
 class _RequestCut(ConnectionAbortedError):
-    """A request has ended early or has reached a limit. wsgiref closes its connection without a response."""
+    """A request has ended early or has reached a limit. wsgiref closes its connection without a
+    response.
+    """
 
 
 class _LimitedRequest(io.RawIOBase):
-    """The bytes of one request. Reading raises _RequestCut once it is too long or has taken too long."""
+    """The bytes of one request. Reading raises _RequestCut once it is too long or has taken too
+    long.
+    """
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
@@ -57,7 +72,8 @@ class _LimitedRequest(io.RawIOBase):
             received = self._connection.recv_into(buffer, min(len(buffer), self._left_bytes))
         except TimeoutError:
             raise _RequestCut("the request is too slow") from None
-        if not received:  # http.server would take this for the end of the headers, and serve half a request.
+        # http.server would take this for the end of the headers, and serve half a request.
+        if not received:
             raise _RequestCut("the request is incomplete")
         self._left_bytes -= received
         return received
@@ -68,12 +84,15 @@ class _Client(NamedTuple):
     thread: threading.Thread
 
     def evict(self) -> None:
-        """End the connection, but give a request that has arrived completely a moment to be answered."""
+        """End the connection, but give a request that has arrived completely a moment to be
+        answered.
+        """
         with suppress(OSError):
             self.connection.shutdown(socket.SHUT_RD)
         self.thread.join(EVICTION_GRACE_S)
         self.hang_up()
-        self.thread.join(CLOSE_LIMIT_S)  # Otherwise the limit would bound the sockets, but not the threads.
+        # Otherwise the limit would bound the sockets, but not the threads.
+        self.thread.join(CLOSE_LIMIT_S)
 
     def hang_up(self) -> None:
         with suppress(OSError):
@@ -88,7 +107,9 @@ class _QuietHandler(WSGIRequestHandler):
         self.rfile = io.BufferedReader(_LimitedRequest(self.connection))
 
     def get_stderr(self) -> io.StringIO:
-        """Discard wsgiref's traceback for a response that could not be sent. ``_respond`` records all others."""
+        """Discard wsgiref's traceback for a response that could not be sent. ``_respond`` records
+        all others.
+        """
         return io.StringIO()
 
     def log_message(self, format: str, *arguments: Any) -> None:
@@ -96,7 +117,9 @@ class _QuietHandler(WSGIRequestHandler):
 
 
 class MetricsServer:
-    """Serves a WSGI application until ``close``. port: the real one, where 0 asked for any. Raises OSError."""
+    """Serves a WSGI application until ``close``. port: the real one, where 0 asked for any. Raises
+    OSError.
+    """
 
     def __init__(
         self,
@@ -111,7 +134,8 @@ class MetricsServer:
         self._listener = listen_for_requests(host, port, METRICS)
         self._listener.listen(int(QUEUE_S * requests_per_s))
         ip, self.port = self._listener.getsockname()[:2]
-        self.base_environ = {"SERVER_NAME": ip, "SERVER_PORT": str(self.port), "SCRIPT_NAME": ""}  # wsgiref reads it
+        # wsgiref reads it
+        self.base_environ = {"SERVER_NAME": ip, "SERVER_PORT": str(self.port), "SCRIPT_NAME": ""}
         self._forget_port = keep_port_from_children(ip, self.port)
         self._clients: ConnectionLimit[_Client] = ConnectionLimit(METRICS.connections)
         self._request_interval_s = 1 / requests_per_s
@@ -143,7 +167,9 @@ class MetricsServer:
             self._closed.wait(pause_s)
         if (connection := accept(self._listener)) is None:
             return
-        thread = threads.Thread("kvpoll-metrics-request", partial(self._serve, connection), threads.no_recovery)
+        thread = threads.Thread(
+            "kvpoll-metrics-request", partial(self._serve, connection), threads.no_recovery
+        )
         client = _Client(connection=connection, thread=thread)
         host = client_host(connection)
         with self._lock:
@@ -171,10 +197,13 @@ class MetricsServer:
 
     def _respond(self, request: dict[str, Any], start: Callable[..., Any]) -> Any:
         with self._lock:
-            self._next_accept_s = max(self._next_accept_s, clock.wall_s() - BURST_S) + self._request_interval_s
+            self._next_accept_s = (
+                max(self._next_accept_s, clock.wall_s() - BURST_S) + self._request_interval_s
+            )
         try:
             return self._app(request, start)
-        except _RequestCut:  # The client's body has not arrived, which is no defect of the application.
+        except _RequestCut:
+            # The client's body has not arrived, which is no defect of the application.
             raise
         except BaseException as error:
             threads.note(error)

@@ -1,4 +1,6 @@
-"""Trace events for an endpoint's KV pages. The engine allocates them, so they are traced as the rank takes them."""
+"""Trace events for an endpoint's KV pages. The engine allocates them, so they are traced as the
+rank takes them.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +11,9 @@ from kvpoll.statemachine.ranks.host import Host
 
 
 class PageTrace:
-    """Emits Reserved and Released. Several requests may read one source page, as they do with a common prefix; a trace
-    knows one owner of a page, which is the first reader until the last one has left.
+    """Emits Reserved and Released. Several requests may read one source page, as they do with a
+    common prefix; a trace knows one owner of a page, which is the first reader until the last one
+    has left.
     """
 
     def __init__(self, host: Host, node: str, size: int) -> None:

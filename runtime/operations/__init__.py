@@ -1,1 +1,3 @@
-"""What an engine serves to its operator about its endpoints: the admin port, readiness and exported metrics."""
+"""What an engine serves to its operator about its endpoints: the admin port, readiness and exported
+metrics.
+"""

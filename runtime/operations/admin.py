@@ -1,4 +1,6 @@
-"""The operator's HTTP interface to the endpoints inside a serving engine: health, metrics and ``declare_dead``."""
+"""The operator's HTTP interface to the endpoints inside a serving engine: health, metrics and
+``declare_dead``.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +35,14 @@ class _Death(msgspec.Struct, forbid_unknown_fields=True):
 class Admin(Collector):
     """Serves the endpoints of one process from a background thread, until ``close()``.
 
-    ``/health`` and ``/declare_dead`` need ``Authorization: Bearer <token>``, and are refused if there is no token. Port
-    0 picks a free one; the attribute ``port`` has the result. Raises BadInput if it cannot listen.
+    ``/health`` and ``/declare_dead`` need ``Authorization: Bearer <token>``, and are refused if
+    there is no token. Port 0 picks a free one; the attribute ``port`` has the result. Raises
+    BadInput if it cannot listen.
     """
 
-    def __init__(self, endpoints: Sequence[Endpoint], token: str | None, port: int, host: str = "127.0.0.1") -> None:
+    def __init__(
+        self, endpoints: Sequence[Endpoint], token: str | None, port: int, host: str = "127.0.0.1"
+    ) -> None:
         self._endpoints, self._token = endpoints, token
         registry = CollectorRegistry(auto_describe=True)
         registry.register(self)
@@ -66,18 +71,27 @@ class Admin(Collector):
         if ROUTES[path] != request["REQUEST_METHOD"]:
             return HTTPStatus.METHOD_NOT_ALLOWED, {"error": f"use {ROUTES[path]} {path}"}
         if self._token is None:
-            return HTTPStatus.FORBIDDEN, {"error": f"{path} needs a token; start the server with the option token_file"}
+            return HTTPStatus.FORBIDDEN, {
+                "error": f"{path} needs a token; start the server with the option token_file"
+            }
         if not hmac.compare_digest(shown.encode(), f"Bearer {self._token}".encode()):
-            return HTTPStatus.UNAUTHORIZED, {"error": "send the contents of token_file as 'Authorization: Bearer ...'"}
+            return HTTPStatus.UNAUTHORIZED, {
+                "error": "send the contents of token_file as 'Authorization: Bearer ...'"
+            }
         if path == "/health":
             ranks = {each.node: each.health() for each in self._endpoints}
             is_ok = all(each["ok"] for each in ranks.values())
-            return HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE, {"ok": is_ok, "ranks": ranks}
+            return HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE, {
+                "ok": is_ok,
+                "ranks": ranks,
+            }
         try:
             length = min(max(0, int(request.get("CONTENT_LENGTH") or 0)), BODY_BYTES_MAX)
             death = msgspec.json.decode(request["wsgi.input"].read(length), type=_Death)
         except (ValueError, msgspec.MsgspecError) as error:
-            return HTTPStatus.BAD_REQUEST, {"error": f'{error}; send {{"engine": NAME, "epoch": NUMBER}}'}
+            return HTTPStatus.BAD_REQUEST, {
+                "error": f'{error}; send {{"engine": NAME, "epoch": NUMBER}}'
+            }
         return self._declare_dead(death)
 
     def _declare_dead(self, death: _Death) -> tuple[HTTPStatus, Any]:
@@ -88,7 +102,9 @@ class Admin(Collector):
             if any(named.items() <= peer.items() for peer in each.health()["waiting_for"])
         ]
         if not concerned:
-            return HTTPStatus.NOT_FOUND, {"error": "no page of this rank waits for that peer; see GET /health"}
+            return HTTPStatus.NOT_FOUND, {
+                "error": "no page of this rank waits for that peer; see GET /health"
+            }
         for endpoint in concerned:
             endpoint.declare_dead(death.engine, death.epoch)
         return HTTPStatus.ACCEPTED, named

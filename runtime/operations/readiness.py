@@ -1,11 +1,13 @@
-"""Two answers for a whole server: whether it can serve now (readiness), and whether it needs a restart (liveness).
+"""Two answers for a whole server: whether it can serve now (readiness), and whether it needs a
+restart (liveness).
 
-Each rank runs a ``Reporter``, which posts its endpoints' health to the server's ``Board``. The board answers probes
-from what it has, so a probe never waits for a rank.
+Each rank runs a ``Reporter``, which posts its endpoints' health to the server's ``Board``. The
+board answers probes from what it has, so a probe never waits for a rank.
 
-A server is ready while the health of every rank is ok, and no scheduler refuses requests. A rank that stops reporting
-counts as not ready. A server is live unless a rank that has been ready keeps reporting a ``fault_of`` its own.
-Supervisors end a server that is not live, so silence, load, a pause and sick peers must never count there.
+A server is ready while the health of every rank is ok, and no scheduler refuses requests. A rank
+that stops reporting counts as not ready. A server is live unless a rank that has been ready keeps
+reporting a ``fault_of`` its own. Supervisors end a server that is not live, so silence, load, a
+pause and sick peers must never count there.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ from kvpoll.runtime.system.decoding import decodable
 from kvpoll.spec.source import BadInput
 
 REPORT_S, SICK_REPORT_S = 1.0, 0.25
-"""The interval of a rank's reports while it is ready, and while it is not or its last report was lost."""
+"""The interval of a rank's reports while it is ready, and while it is not or its last report was
+lost.
+"""
 
 SILENCE_S: Final = 10.0
 """A rank is not ready after this long without a report."""
@@ -42,7 +46,9 @@ POST_LIMIT_S: Final = 2.0
 BODY_BYTES_MAX: Final = 4096
 RANKS_MAX: Final = 65_536
 REQUESTS_PER_S: Final = 4096
-"""The board serves this many reports and probes, which is enough for a thousand ranks that are not ready."""
+"""The board serves this many reports and probes, which is enough for a thousand ranks that are not
+ready.
+"""
 
 READY, LIVE = "/ready", "/live"
 PROBES: Final = (READY, "/health", LIVE)
@@ -52,8 +58,10 @@ _log = logging.getLogger("kvpoll.runtime")
 
 @decodable
 class _Report(msgspec.Struct):
-    """The body of ``POST /report``. ranks: how many the server has. problem: "" if the rank is ready.
-    fault: the part of the problem that only a restart cures. is_scheduler: it is from a ``RefusalReporter``.
+    """The body of ``POST /report``. ranks: how many the server has. problem: "" if the rank is
+    ready.
+    fault: the part of the problem that only a restart cures. is_scheduler: it is from a
+    ``RefusalReporter``.
     """
 
     rank: int
@@ -64,27 +72,36 @@ class _Report(msgspec.Struct):
 
 
 class Board:
-    """Serves ``GET /ready`` and ``GET /live`` (200 or 503, without a token) from a background thread, until ``close``.
+    """Serves ``GET /ready`` and ``GET /live`` (200 or 503, without a token) from a background
+    thread, until ``close``.
 
-    token: what the reporters must show. port: the real one, where 0 asked for any. Raises BadInput if it cannot listen.
+    token: what the reporters must show. port: the real one, where 0 asked for any. Raises BadInput
+    if it cannot listen.
     """
 
-    def __init__(self, address: Address, token: str, clock: Callable[[], float] | None = None) -> None:
+    def __init__(
+        self, address: Address, token: str, clock: Callable[[], float] | None = None
+    ) -> None:
         self._token = token
         self._clock = clock or runtime_clock.now_s
         self._ranks = 1
         self._reports: dict[int, tuple[float, str]] = {}
         self._refusals: dict[str, str] = {}
         self._were_ready: set[int] = set()
-        self._faults: dict[int, tuple[float, float, str]] = {}  # with the times of the first report and the last
+        # with the times of the first report and the last
+        self._faults: dict[int, tuple[float, float, str]] = {}
         try:
             server = MetricsServer(self._answer, *address, None, requests_per_s=REQUESTS_PER_S)
         except OSError as error:
-            raise BadInput(f"ready_port: cannot listen on {address}: {error.strerror}; choose another port") from None
+            raise BadInput(
+                f"ready_port: cannot listen on {address}: {error.strerror}; choose another port"
+            ) from None
         self.port, self.close = server.port, server.close
 
     def problems(self) -> dict[str, str]:
-        """Why the server is not ready, by the number of the rank; empty if it is. Any thread; never blocks."""
+        """Why the server is not ready, by the number of the rank; empty if it is. Any thread; never
+        blocks.
+        """
         now_s, found = self._clock(), {}
         for rank in range(self._ranks):
             at_s, problem = self._reports.get(rank, (now_s, "has not reported yet"))
@@ -95,7 +112,9 @@ class Board:
         return found | {name: why for name, why in self._refusals.copy().items() if why}
 
     def faults(self) -> dict[str, str]:
-        """Why the server needs a restart, by the number of the rank; empty if it is live. Any thread; never blocks."""
+        """Why the server needs a restart, by the number of the rank; empty if it is live. Any
+        thread; never blocks.
+        """
         return {
             f"rank {rank}": f"{fault} for {last_s - first_s:.0f} s"
             for rank, (first_s, last_s, fault) in self._faults.copy().items()
@@ -122,7 +141,9 @@ class Board:
             report = msgspec.json.decode(request["wsgi.input"].read(length), type=_Report)
         except (ValueError, msgspec.MsgspecError, RecursionError):
             return HTTPStatus.BAD_REQUEST
-        if not hmac.compare_digest(request.get("HTTP_AUTHORIZATION", "").encode(), _bearer(self._token).encode()):
+        if not hmac.compare_digest(
+            request.get("HTTP_AUTHORIZATION", "").encode(), _bearer(self._token).encode()
+        ):
             return HTTPStatus.UNAUTHORIZED
         if not 0 <= report.rank < report.ranks <= RANKS_MAX:
             return HTTPStatus.BAD_REQUEST
@@ -137,24 +158,29 @@ class Board:
     def _follow_fault(self, report: _Report) -> None:
         if not report.problem:
             self._were_ready.add(report.rank)
-        if not report.fault or report.rank not in self._were_ready:  # a restart would lead to the same state
+        # a restart would lead to the same state
+        if not report.fault or report.rank not in self._were_ready:
             self._faults.pop(report.rank, None)
             return
         now_s = self._clock()
         first_s, last_s, _ = self._faults.get(report.rank, (now_s, now_s, ""))
-        was_stopped = now_s - last_s > SILENCE_S  # a process that resumes takes its own threads for stuck
+        # a process that resumes takes its own threads for stuck
+        was_stopped = now_s - last_s > SILENCE_S
         self._faults[report.rank] = now_s if was_stopped else first_s, now_s, report.fault
 
 
 class Reporter:
-    """Reports the endpoints of one rank to the board at this address, from a background thread, until ``close``.
+    """Reports the endpoints of one rank to the board at this address, from a background thread,
+    until ``close``.
 
     rank: its number among the ``ranks`` of the server, from 0. The board may start later.
     """
 
     is_scheduler = False
 
-    def __init__(self, endpoints: Sequence[Endpoint], board: Address, token: str, rank: int, ranks: int) -> None:
+    def __init__(
+        self, endpoints: Sequence[Endpoint], board: Address, token: str, rank: int, ranks: int
+    ) -> None:
         self._endpoints, self._board, self._token = endpoints, board, token
         self._rank, self._ranks = rank, ranks
         self._closed = threading.Event()
@@ -173,19 +199,26 @@ class Reporter:
 
     def _step(self) -> None:
         healths = [each.health() for each in self._endpoints]
-        problem, fault = ("; ".join(filter(None, map(describe, healths))) for describe in (problem_of, fault_of))
+        problem, fault = (
+            "; ".join(filter(None, map(describe, healths))) for describe in (problem_of, fault_of)
+        )
         if (lost := self._post(problem, fault)) is None:
             self._heard_s, self._has_warned = runtime_clock.now_s(), False
         elif runtime_clock.now_s() > self._heard_s + SILENCE_S and not self._has_warned:
             self._has_warned = True
-            text = "rank %d cannot report its readiness to %s: %s; check the options host, ready_port and token_file"
+            text = (
+                "rank %d cannot report its readiness to %s: %s; check the options host, "
+                "ready_port and token_file"
+            )
             _log.warning(text, self._rank, self._board, lost)
         self._closed.wait(SICK_REPORT_S if problem or lost else REPORT_S)
 
     def _post(self, problem: str, fault: str = "") -> str | None:
         """Returns why the report was lost, or None."""
         connection = http.client.HTTPConnection(*self._board, timeout=POST_LIMIT_S)
-        body = msgspec.json.encode(_Report(self._rank, self._ranks, problem[:512], fault[:512], self.is_scheduler))
+        body = msgspec.json.encode(
+            _Report(self._rank, self._ranks, problem[:512], fault[:512], self.is_scheduler)
+        )
         try:
             connection.request("POST", "/report", body, {"Authorization": _bearer(self._token)})
             answer = connection.getresponse()
@@ -198,11 +231,15 @@ class Reporter:
 
 
 class RefusalReporter(Reporter):
-    """Reports when the scheduler of a DP rank begins or ceases to refuse all requests. refusal: returns why, or ""."""
+    """Reports when the scheduler of a DP rank begins or ceases to refuse all requests. refusal:
+    returns why, or "".
+    """
 
     is_scheduler = True
 
-    def __init__(self, refusal: Callable[[], str], board: Address, token: str, replica: int) -> None:
+    def __init__(
+        self, refusal: Callable[[], str], board: Address, token: str, replica: int
+    ) -> None:
         self._refusal = refusal
         self._reported: str | None = None
         super().__init__((), board, token, replica, RANKS_MAX)
@@ -217,19 +254,30 @@ def problem_of(health: Mapping[str, Any]) -> str:
     """An endpoint's health in a few words that name no peer and no request; "" if it is ok."""
     if health["ok"]:
         return ""
-    flags = [name for name, value in health.items() if value is True or (name == "broken_threads" and value)]
+    flags = [
+        name
+        for name, value in health.items()
+        if value is True or (name == "broken_threads" and value)
+    ]
     return ", ".join(
-        [health["state"], *flags, *health.get("obstacles", ()), *(f"used up: {each}" for each in health["used_up"])]
+        [
+            health["state"],
+            *flags,
+            *health.get("obstacles", ()),
+            *(f"used up: {each}" for each in health["used_up"]),
+        ]
     )
 
 
 def fault_of(health: Mapping[str, Any]) -> str:
-    """What is wrong inside an engine's own processes, so that restarting them cures it; "" if nothing is.
+    """What is wrong inside an engine's own processes, so that restarting them cures it; "" if
+    nothing is.
 
     Both engines run prefill's bootstrap server in one of those processes.
     """
     faults = {
-        "a thread of kvpoll has died or is stuck": health["broken_threads"] or health["state"] == "closed",
+        "a thread of kvpoll has died or is stuck": health["broken_threads"]
+        or health["state"] == "closed",
         "the bootstrap server does not answer": health["bootstrap_down"],
     }
     return ", ".join(text for text, is_there in faults.items() if is_there)

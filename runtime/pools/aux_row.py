@@ -1,4 +1,5 @@
-"""The aux row of a request: what decode must know besides the KV itself, in one row of the aux buffer.
+"""The aux row of a request: what decode must know besides the KV itself, in one row of the aux
+buffer.
 
     offset  bytes  field
     0       4      "KVAX"
@@ -13,11 +14,14 @@
     56      4      length of the payload
     60      4      CRC-32 of the 60 bytes before it and of the payload
     64             payload: bytes of the engine's own
-    then    4 + 4  only between layouts with ``stamped``: the length and the CRC-32 of the stamp, which follows
+    then    4 + 4  only between layouts with ``stamped``: the length and the CRC-32 of the stamp,
+                   which follows
 
-All little-endian. 64 bytes is the smallest efficient RDMA write, according to SGLang's MetadataBuffers.
-The row names its request, so decode can tell its own row from one that an older request left or overwrote
-(SGLang stores its room number in the metadata for the same reason), and the checksum tells a torn row from a whole one.
+All little-endian. 64 bytes is the smallest efficient RDMA write, according to SGLang's
+MetadataBuffers.
+The row names its request, so decode can tell its own row from one that an older request left or
+overwrote (SGLang stores its room number in the metadata for the same reason), and the checksum
+tells a torn row from a whole one.
 """
 
 from __future__ import annotations
@@ -54,7 +58,8 @@ class AuxRow(NamedTuple):
     * first_token: the id of the token that prefill sampled, or None.
     * prompt_tokens, cached_tokens: the prompt's length and its cached prefix, in tokens.
     * pages: how many pages prefill wrote.
-    * writer: the unique rank of the prefill rank that filled the row, which is in the last pipeline stage.
+    * writer: the unique rank of the prefill rank that filled the row, which is in the last pipeline
+      stage.
     * payload: the engine's own data.
     """
 
@@ -79,7 +84,8 @@ STAMP_DATA_BYTES: Final = STAMP_BYTES - _STAMP.size
 class Stamp(NamedTuple):
     """The engine's description of the weights that have computed a request's KV.
 
-    is_required: they are not those of the layout any more, so a decode that reads no stamps must not get the KV.
+    is_required: they are not those of the layout any more, so a decode that reads no stamps must
+    not get the KV.
     """
 
     data: bytes
@@ -93,14 +99,18 @@ class Stamp(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """A row, bytes that follow its payload only where decode's row has room for all of them, and a stamp."""
+    """A row, bytes that follow its payload only where decode's row has room for all of them, and a
+    stamp.
+    """
 
     row: AuxRow
     optional: bytes
     stamp: Stamp | None = None
 
     def trailer(self, reads_stamps: bool) -> bytes:
-        """What follows the payload for a decode that reads stamps, or does not. Raises BadInput if it has to."""
+        """What follows the payload for a decode that reads stamps, or does not. Raises BadInput if
+        it has to.
+        """
         if self.stamp is not None and self.stamp.is_required and not reads_stamps:
             raise BadInput(lacks_stamps("decode", "prefill"))
         return self.stamp.packed() if self.stamp is not None and reads_stamps else b""
@@ -112,7 +122,9 @@ class Offer(NamedTuple):
 
 
 def pack(row: AuxRow, row_bytes: int = ROW_BYTES) -> bytes:
-    """The row's bytes. Raises BadInput when a number does not fit into its field, or the payload into the row."""
+    """The row's bytes. Raises BadInput when a number does not fit into its field, or the payload
+    into the row.
+    """
     room, attempt, token, *counts, writer, payload = row
     if token is not None and token < 0:
         raise BadInput(f"aux row: first token {token} is negative; give None where there is none")
@@ -130,7 +142,9 @@ def pack(row: AuxRow, row_bytes: int = ROW_BYTES) -> bytes:
 
 
 def unpack(data: bytes | bytearray | memoryview) -> AuxRow | None:
-    """Decode the result of ``pack``. Returns None for a row that is unwritten, torn, or of another version."""
+    """Decode the result of ``pack``. Returns None for a row that is unwritten, torn, or of another
+    version.
+    """
     if len(data) < ROW_BYTES:
         return None
     magic, version, writer, room, attempt, token, *counts, length = _FIELDS.unpack_from(data)
@@ -139,11 +153,15 @@ def unpack(data: bytes | bytearray | memoryview) -> AuxRow | None:
     is_ours = magic == _MAGIC and version == _VERSION and len(payload) == length
     if not is_ours or checksum != zlib.crc32(payload, zlib.crc32(data[: _FIELDS.size])):
         return None
-    return AuxRow._make((room, attempt, None if token == _NO_TOKEN else token, *counts, writer, payload))
+    return AuxRow._make(
+        (room, attempt, None if token == _NO_TOKEN else token, *counts, writer, payload)
+    )
 
 
 def unpack_stamp(data: bytes | bytearray | memoryview, row: AuxRow) -> bytes | None:
-    """The stamp behind the row that was unpacked from ``data``. None if there is none, and b"" if it is torn."""
+    """The stamp behind the row that was unpacked from ``data``. None if there is none, and b"" if
+    it is torn.
+    """
     rest = bytes(data[ROW_BYTES + len(row.payload) :])
     length, checksum = _STAMP.unpack_from(rest.ljust(_STAMP.size, b"\0"))
     stamp = rest[_STAMP.size : _STAMP.size + length]
@@ -153,13 +171,17 @@ def unpack_stamp(data: bytes | bytearray | memoryview, row: AuxRow) -> bytes | N
 def lacks_stamps(peer: str, side: str) -> str:
     """Why a side whose weights were updated refuses a peer without stamps."""
     return (
-        f"the weights of {side} were updated, and {peer} runs kvpoll 0.2.0 or older, which cannot compare them; "
-        f"{side} runs {RELEASE}: upgrade {peer}"
+        f"the weights of {side} were updated, and {peer} runs kvpoll 0.2.0 or older, "
+        f"which cannot compare them; {side} runs {RELEASE}: upgrade {peer}"
     )
 
 
-def read_row(memory: KVPool, row: int, routes: Iterable[PeerRank]) -> tuple[Pair | None, str | None]:
-    """The request that an aux row names, and which of these prefill ranks has filled it; None for what is not known."""
+def read_row(
+    memory: KVPool, row: int, routes: Iterable[PeerRank]
+) -> tuple[Pair | None, str | None]:
+    """The request that an aux row names, and which of these prefill ranks has filled it; None for
+    what is not known.
+    """
     found = unpack(memory.get_row(row))
     if found is None:
         return None, None

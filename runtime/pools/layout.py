@@ -1,16 +1,20 @@
-"""How one rank's KV cache lies in memory: pages of planes, then aux rows, in one space of byte offsets.
+"""How one rank's KV cache lies in memory: pages of planes, then aux rows, in one space of byte
+offsets.
 
-A *plane* is one buffer of one layer: its keys, its values, both side by side, or for MLA its latent vectors. A page of
-it holds ``page_tokens`` tokens of the heads that this TP rank keeps, as ``[tokens, heads, head_dim]`` (order "NHD") or
-``[heads, tokens, head_dim]`` ("HND", where the slice of a head is one piece). A pool that is made here has its planes
-end to end, in order of layers, keys before values, and the aux rows behind them. Memory that an engine has allocated
-may lie otherwise: ``offsets`` says where each plane begins, and ``stride`` how far apart its pages are, which is a
-whole block where blocks are outermost.
+A *plane* is one buffer of one layer: its keys, its values, both side by side, or for MLA its latent
+vectors. A page of it holds ``page_tokens`` tokens of the heads that this TP rank keeps, as
+``[tokens, heads, head_dim]`` (order "NHD") or ``[heads, tokens, head_dim]`` ("HND", where the slice
+of a head is one piece). A pool that is made here has its planes end to end, in order of layers,
+keys before values, and the aux rows behind them. Memory that an engine has allocated may lie
+otherwise: ``offsets`` says where each plane begins, and ``stride`` how far apart its pages are,
+which is a whole block where blocks are outermost.
 
-A cache can have several *groups* (``statemachine/groups.py``): the layout itself, and further layouts in ``more``. Each
-has its own pages, page size and way of splitting over TP ranks. Page numbers run on from one group to the next.
+A cache can have several *groups* (``statemachine/groups.py``): the layout itself, and further
+layouts in ``more``. Each has its own pages, page size and way of splitting over TP ranks. Page
+numbers run on from one group to the next.
 
-A Layout travels in the descriptor that decode publishes, so it is plain data, and what arrives is checked.
+A Layout travels in the descriptor that decode publishes, so it is plain data, and what arrives is
+checked.
 """
 
 from __future__ import annotations
@@ -52,8 +56,8 @@ MAGIC: Final = b"KVL"
 VERSION: Final = 2
 
 DISTINCT_HEADS: Final = "distinct KV heads"
-"""A trait that corrects ``heads`` in a group with one head per rank. Release 0.2.0 gave such a group of vLLM the
-model's number instead of the layers', and its peers still compare that.
+"""A trait that corrects ``heads`` in a group with one head per rank. Release 0.2.0 gave such a
+group of vLLM the model's number instead of the layers', and its peers still compare that.
 """
 
 
@@ -70,45 +74,53 @@ class Plane(NamedTuple):
 
 @dataclass(frozen=True)
 class Layout:
-    """The layout of one rank's KV cache. Immutable. Raises BadInput if the fields contradict each other.
+    """The layout of one rank's KV cache. Immutable. Raises BadInput if the fields contradict each
+    other.
 
     Shape:
     * layers: the global ids of this PP stage's layers, ascending.
     * pages, page_tokens: pages in each plane, and tokens in each page.
     * heads: the model's KV heads over all TP ranks; 1 for "mla".
-    * head_dim: elements of one head of one token. For "kv", key and value together; for "mla", the latent vector with
-      its RoPE part.
+    * head_dim: elements of one head of one token. For "kv", key and value together; for "mla", the
+      latent vector with its RoPE part.
     * dtype: a key of ``ELEMENT_BYTES``.
-    * kind: "mha" (a key and a value plane for each layer), "kv" (both in one plane) or "mla" (one latent plane).
+    * kind: "mha" (a key and a value plane for each layer), "kv" (both in one plane) or "mla" (one
+      latent plane).
     * order: "NHD" for pages of [tokens, heads, head_dim], "HND" for [heads, tokens, head_dim].
-    * tp_rank, tp_size: this rank's slice of the heads. If tp_size exceeds heads, neighboring ranks replicate a head.
-    * rows: the number of aux rows; 0 on both sides if only KV is sent. On decode, a request holds one from ``publish``
-      until its pages are free, and waits if there is none. On prefill, the last write to each decode rank holds one
-      until it has ended, and the last quarter is kept for decode ranks that hold none.
-    * row_bytes: the size of an aux row, which may differ between the sides. Bytes beyond the first 64 hold the payload
-      and the stamp. With the default, ``KVPool.adopt`` and an endpoint's own pool add 256 bytes for them.
+    * tp_rank, tp_size: this rank's slice of the heads. If tp_size exceeds heads, neighboring ranks
+      replicate a head.
+    * rows: the number of aux rows; 0 on both sides if only KV is sent. On decode, a request holds
+      one from ``publish`` until its pages are free, and waits if there is none. On prefill, the
+      last write to each decode rank holds one until it has ended, and the last quarter is kept for
+      decode ranks that hold none.
+    * row_bytes: the size of an aux row, which may differ between the sides. Bytes beyond the first
+      64 hold the payload and the stamp. With the default, ``KVPool.adopt`` and an endpoint's own
+      pool add 256 bytes for them.
 
     Filled in by kvpoll:
-    * offsets, stride, rows_at: in bytes, the start of each plane, the distance between pages, and the start of the aux
-      rows.
+    * offsets, stride, rows_at: in bytes, the start of each plane, the distance between pages, and
+      the start of the aux rows.
     * tensor_shape: the shape of a plane's tensor.
     * widened_to: the size to which rows of the default size have grown.
 
     Settings that must match between prefill and decode, each compared only if both sides give it:
     * model, weights: human-readable descriptions.
     * traits: further settings, as (name, value).
-    * per_rank_traits: the names of the traits that describe one TP rank. They are compared only at equal TP sizes.
-    * stamped: for an engine that sends a stamp with each transfer, the names of the traits that describe weights. If
-      both sides have some, these traits and ``weights`` are not compared, since the weights may have been updated.
+    * per_rank_traits: the names of the traits that describe one TP rank. They are compared only at
+      equal TP sizes.
+    * stamped: for an engine that sends a stamp with each transfer, the names of the traits that
+      describe weights. If both sides have some, these traits and ``weights`` are not compared,
+      since the weights may have been updated.
 
     Cache groups:
     * more: the layouts of the further groups.
     * name: matches this group with the other side's. Unnamed groups are matched by position.
     * optional: the other side may lack this group, which is then not transferred.
-    * optional_layers: layers that the other side may lack, such as a draft model's that share the target's pages.
-    * segments: for a state that is not made of heads, the sizes in bytes of the pieces at the start of a page. Each is
-      this rank's even share of a tensor that is split over the TP ranks, and the rest of the page is padding. Such a
-      group has kind "kv" and ``heads = tp_size``.
+    * optional_layers: layers that the other side may lack, such as a draft model's that share the
+      target's pages.
+    * segments: for a state that is not made of heads, the sizes in bytes of the pieces at the start
+      of a page. Each is this rank's even share of a tensor that is split over the TP ranks, and the
+      rest of the page is padding. Such a group has kind "kv" and ``heads = tp_size``.
     """
 
     layers: tuple[int, ...]
@@ -140,7 +152,8 @@ class Layout:
     widened_to: int = 0
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "layers", tuple(map(int, self.layers)))  # also of a list, a range, an array
+        # also of a list, a range, an array
+        object.__setattr__(self, "layers", tuple(map(int, self.layers)))
         object.__setattr__(self, "segments", tuple(map(int, self.segments)))
         problem = _contradiction(self)
         if problem:
@@ -192,9 +205,15 @@ class Layout:
 
     @property
     def page_shape(self) -> tuple[int, int, int]:
-        """Elements of one page of one plane: tokens, heads, head_dim, the first two in the layout's order."""
+        """Elements of one page of one plane: tokens, heads, head_dim, the first two in the layout's
+        order.
+        """
         tokens, heads = self.page_tokens, self.local_heads
-        return (heads, tokens, self.head_dim) if self.order == "HND" else (tokens, heads, self.head_dim)
+        return (
+            (heads, tokens, self.head_dim)
+            if self.order == "HND"
+            else (tokens, heads, self.head_dim)
+        )
 
     @property
     def geometry(self) -> Geometry:
@@ -223,8 +242,14 @@ class Layout:
 
     @functools.cached_property
     def groups(self) -> tuple[tuple[int, Layout], ...]:
-        """For each group, this one first: its first page number, and its layout with the offsets filled in."""
-        found, page, at = [(0, replace(self, more=()))], self.pages, self.plane_bytes * len(self.planes)
+        """For each group, this one first: its first page number, and its layout with the offsets
+        filled in.
+        """
+        found, page, at = (
+            [(0, replace(self, more=()))],
+            self.pages,
+            self.plane_bytes * len(self.planes),
+        )
         for each in self.more:
             placed = each.offsets or tuple(at + start for start in each.starts)
             found.append((page, replace(each, offsets=placed)))
@@ -245,18 +270,26 @@ class Layout:
         return self.outline if self.more or self.name or self.optional_layers else ()
 
     def pages_of(self, name: str, indices: Iterable[int]) -> list[int]:
-        """The page numbers, for ``publish`` and ``send``, of these pages of a group. Raises BadInput."""
+        """The page numbers, for ``publish`` and ``send``, of these pages of a group. Raises
+        BadInput.
+        """
         return list(self.page_list_of(name, [*map(int, indices)]))
 
     def page_list_of(self, name: str, indices: Iterable[int]) -> Pages:
-        """As ``pages_of``, but a long list stays an array. ``statemachine.groups.joined`` concatenates such lists."""
+        """As ``pages_of``, but a long list stays an array. ``statemachine.groups.joined``
+        concatenates such lists.
+        """
         group = next((each for each in self.outline if each.name == name), None)
         if group is None:
-            raise BadInput(f"KV layout: no group {name!r}{nearest(name, [each.name for each in self.outline])}")
+            raise BadInput(
+                f"KV layout: no group {name!r}{nearest(name, [each.name for each in self.outline])}"
+            )
         found = page_list(indices)
         if not are_below(found, group.pages):
             outside = min(found) if min(found) < 0 else max(found)
-            raise BadInput(f"KV layout: page {outside} is outside the {group.pages} pages of group {name!r}")
+            raise BadInput(
+                f"KV layout: page {outside} is outside the {group.pages} pages of group {name!r}"
+            )
         return shifted(found, group.first)
 
     @functools.cached_property
@@ -287,11 +320,16 @@ class Layout:
     def with_payload_room(self) -> Layout:
         """This layout with room for a payload, if its rows have the default size.
 
-        A prefill of 0.1.0 refuses rows that are longer than its own. So the rows of 64 bytes stay where they were, and
-        peers are still given that size. One that knows ``widened_to`` writes to the longer rows behind them.
+        A prefill of 0.1.0 refuses rows that are longer than its own. So the rows of 64 bytes stay
+        where they were, and peers are still given that size. One that knows ``widened_to`` writes
+        to the longer rows behind them.
         """
         size = ROW_BYTES + PAYLOAD_BYTES
-        return replace(self, row_bytes=size, widened_to=size) if self.rows and self.row_bytes == ROW_BYTES else self
+        return (
+            replace(self, row_bytes=size, widened_to=size)
+            if self.rows and self.row_bytes == ROW_BYTES
+            else self
+        )
 
     @functools.cached_property
     def total_bytes(self) -> int:
@@ -302,18 +340,28 @@ class Layout:
         """The byte offset of a page of one plane. Raises BadInput if this rank has no such page."""
         plane = Plane(layer, part)
         if plane not in self.plane_index or not 0 <= page < self.pages:
-            raise BadInput(f"KV layout: this rank has no page {page} in plane {part!r} of layer {layer}")
+            raise BadInput(
+                f"KV layout: this rank has no page {page} in plane {part!r} of layer {layer}"
+            )
         return int(self.starts[self.plane_index[plane]] + page * self.page_stride)
 
     def row_offset(self, row: int) -> int:
         """The byte offset of an aux row. Raises BadInput if there is no such row."""
         if not 0 <= row < self.rows:
             raise BadInput(f"KV layout: aux row {row} is outside the pool of {self.rows} rows")
-        return (self.rows_at if self.offsets else self.kv_bytes) + self.short_rows_bytes + row * self.row_bytes
+        return (
+            (self.rows_at if self.offsets else self.kv_bytes)
+            + self.short_rows_bytes
+            + row * self.row_bytes
+        )
 
     def to_bytes(self) -> bytes:
         """The layout as bytes for a peer, with a version."""
-        sent = replace(self, row_bytes=ROW_BYTES, widened_to=self.row_bytes) if self.widened_to else self
+        sent = (
+            replace(self, row_bytes=ROW_BYTES, widened_to=self.row_bytes)
+            if self.widened_to
+            else self
+        )
         return MAGIC + bytes([VERSION]) + msgspec.msgpack.encode(sent)
 
     @classmethod
@@ -322,7 +370,10 @@ class Layout:
         if data[:3] != MAGIC or len(data) < 5:
             raise BadInput("KV layout of a peer: not a kvpoll layout; is the peer a kvpoll rank?")
         if data[3] != VERSION:
-            raise BadInput(f"KV layout of a peer: version {data[3]}, not {VERSION}; run the same kvpoll on both sides")
+            raise BadInput(
+                f"KV layout of a peer: version {data[3]}, not {VERSION}; "
+                "run the same kvpoll on both sides"
+            )
         try:
             found = _decode(data[4:])
         except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError, OverflowError) as error:
@@ -336,7 +387,8 @@ _decode: Final[Callable[[bytes], Layout]] = msgspec.msgpack.Decoder(Layout, stri
 def _contradiction(layout: Layout) -> str | None:
     """What is wrong with the numbers, or None."""
     counts: dict[str, Any] = {
-        name: getattr(layout, name) for name in ("pages", "page_tokens", "heads", "head_dim", "tp_size", "row_bytes")
+        name: getattr(layout, name)
+        for name in ("pages", "page_tokens", "heads", "head_dim", "tp_size", "row_bytes")
     }
     for name, value in counts.items():
         if not 0 < value <= COUNT_MAX:
@@ -344,19 +396,29 @@ def _contradiction(layout: Layout) -> str | None:
     layers = layout.layers
     if not 0 < len(layers) <= LAYERS_MAX:
         return f"{len(layers)} layers; a rank holds from 1 to {LAYERS_MAX}"
-    if layers[0] < 0 or layers[-1] > COUNT_MAX or any(a >= b for a, b in itertools.pairwise(layers)):
+    if (
+        layers[0] < 0
+        or layers[-1] > COUNT_MAX
+        or any(a >= b for a, b in itertools.pairwise(layers))
+    ):
         return "layer ids must be ascending, from 0"
     if layout.dtype not in ELEMENT_BYTES:
         return f"unknown dtype {layout.dtype!r}{nearest(layout.dtype, ELEMENT_BYTES)}"
     if layout.kind not in PARTS or layout.order not in ("NHD", "HND"):
-        return f'kind {layout.kind!r}, order {layout.order!r}; valid are "mha", "kv" or "mla", "NHD" or "HND"'
+        return (
+            f'kind {layout.kind!r}, order {layout.order!r}; valid are "mha", "kv" or "mla", '
+            '"NHD" or "HND"'
+        )
     if not 0 <= layout.tp_rank < layout.tp_size or not 0 <= layout.rows <= COUNT_MAX:
         return f"tp_rank {layout.tp_rank} of {layout.tp_size}, {layout.rows} rows: out of range"
     if layout.kind == "mla" and layout.heads != 1:
         return f"MLA has one latent head, not {layout.heads}; give heads = 1"
     few, many = sorted((layout.heads, layout.tp_size))
     if layout.kind != "mla" and many % few:
-        return f"{layout.heads} KV heads cannot be laid over TP {layout.tp_size}; one must divide the other"
+        return (
+            f"{layout.heads} KV heads cannot be laid over TP {layout.tp_size}; "
+            "one must divide the other"
+        )
     if layout.offsets and len(layout.offsets) != len(layout.planes):
         return f"{len(layout.offsets)} offsets for {len(layout.planes)} planes"
     places = (*layout.offsets, layout.stride, layout.rows_at)
@@ -364,22 +426,35 @@ def _contradiction(layout: Layout) -> str | None:
         return "offsets and stride are outside of any memory, or pages overlap"
     if max(len(layout.model), len(layout.weights)) > MODEL_CHARS_MAX:
         return f"model and weights are said in {MODEL_CHARS_MAX} characters at most"
-    if len(layout.traits) > TRAITS_MAX or any(len(text) > MODEL_CHARS_MAX for each in layout.traits for text in each):
-        return f"a layout has at most {TRAITS_MAX} traits, with names and values of up to {MODEL_CHARS_MAX} characters"
-    if any(each.more or each.tp_size != layout.tp_size or each.tp_rank != layout.tp_rank for each in layout.more):
+    if len(layout.traits) > TRAITS_MAX or any(
+        len(text) > MODEL_CHARS_MAX for each in layout.traits for text in each
+    ):
+        return (
+            f"a layout has at most {TRAITS_MAX} traits, "
+            f"with names and values of up to {MODEL_CHARS_MAX} characters"
+        )
+    if any(
+        each.more or each.tp_size != layout.tp_size or each.tp_rank != layout.tp_rank
+        for each in layout.more
+    ):
         return "further groups are of the same TP rank, and have none of their own"
     if (problem := _group_contradiction(layout)) is not None:
         return problem
     planes = [plane for group in (layout, *layout.more) for plane in group.planes]
     if len(set(planes)) < len(planes):
         return "two groups have the same layer; give each cache of a layer a layer id of its own"
-    return f"{layout.total_bytes} bytes; that is no memory" if layout.total_bytes > BYTES_MAX else None
+    return (
+        f"{layout.total_bytes} bytes; that is no memory" if layout.total_bytes > BYTES_MAX else None
+    )
 
 
 def _group_contradiction(layout: Layout) -> str | None:
     names = [each.name for each in (layout, *layout.more) if each.name]
     if len(layout.more) >= GROUPS_MAX or len(layout.name) > MODEL_CHARS_MAX:
-        return f"a layout has at most {GROUPS_MAX} groups, with names of up to {MODEL_CHARS_MAX} characters"
+        return (
+            f"a layout has at most {GROUPS_MAX} groups, "
+            f"with names of up to {MODEL_CHARS_MAX} characters"
+        )
     if len(set(names)) < len(names):
         return f"two groups are named {max(names, key=names.count)!r}; give each a name of its own"
     if layout.optional and not layout.name:
@@ -387,51 +462,76 @@ def _group_contradiction(layout: Layout) -> str | None:
     if not set(layout.optional_layers) <= set(layout.layers):
         return "optional_layers must be among the layers of their group"
     if layout.segments and (layout.kind, layout.heads) != ("kv", layout.tp_size):
-        return f'a group with segments has kind "kv" and heads = tp_size, not {layout.kind!r} and {layout.heads}'
+        return (
+            'a group with segments has kind "kv" and heads = tp_size, '
+            f"not {layout.kind!r} and {layout.heads}"
+        )
     if len(layout.segments) > SEGMENTS_MAX or min(layout.segments, default=1) < 1:
         return f"a page has at most {SEGMENTS_MAX} segments, of 1 byte or more"
     if len(layout.tensor_shape) > AXES_MAX or min(layout.tensor_shape, default=1) < 1:
         return f"tensor_shape has at most {AXES_MAX} axes, of size 1 or more"
     if sum(layout.segments) > layout.page_bytes:
-        return f"segments of {sum(layout.segments)} bytes do not fit into a page of {layout.page_bytes}"
+        return (
+            f"segments of {sum(layout.segments)} bytes do not fit into a page of "
+            f"{layout.page_bytes}"
+        )
     return None
 
 
 _MUST_AGREE: Final = (
     ("kind", "attention kind", "serve the same model on both sides"),
-    ("page_tokens", "page size (tokens)", "start both with the same --page-size (vLLM: --block-size)"),
+    (
+        "page_tokens",
+        "page size (tokens)",
+        "start both with the same --page-size (vLLM: --block-size)",
+    ),
     ("dtype", "KV dtype", "start both with the same --kv-cache-dtype"),
     ("order", "page order", "use an attention backend of the same KV layout on both sides"),
     ("heads", "number of KV heads", "serve the same model on both sides"),
     ("head_dim", "head dimension", "serve the same model on both sides"),
-    ("model", "model", "serve the same one with the same version and options of the engine on both sides"),
+    (
+        "model",
+        "model",
+        "serve the same one with the same version and options of the engine on both sides",
+    ),
     ("weights", "weights of the model", "serve the same model on both sides"),
 )
 
 
 def mismatch(prefill: Layout, decode: Layout) -> str | None:
-    """Return why this prefill rank's pages cannot be copied to this decode rank, and the fix; or None.
+    """Return why this prefill rank's pages cannot be copied to this decode rank, and the fix; or
+    None.
 
     Dtypes are compared by name, as in SGLang: an equal size is not enough.
     """
     if prefill.stamped and decode.stamped:
         prefill = _without_weights(prefill, prefill.stamped)
-    if (problem := _differing_trait(prefill, decode) or unmatched(prefill.outline, decode.outline, False)) is not None:
+    if (
+        problem := _differing_trait(prefill, decode)
+        or unmatched(prefill.outline, decode.outline, False)
+    ) is not None:
         return problem
     for (_, here), (_, there) in paired(prefill, decode):
         if (problem := _group_mismatch(here, there)) is not None:
-            return f"cache group {here.name!r}: {problem}" if here.name and prefill.more else problem
+            return (
+                f"cache group {here.name!r}: {problem}" if here.name and prefill.more else problem
+            )
     if bool(prefill.rows) != bool(decode.rows):
         return (
-            f"aux rows differ: prefill has {prefill.rows}, decode has {decode.rows}; give both sides some, or neither"
+            f"aux rows differ: prefill has {prefill.rows}, decode has {decode.rows}; "
+            "give both sides some, or neither"
         )
     return None
 
 
 def paired(prefill: Layout, decode: Layout) -> list[tuple[tuple[int, Layout], tuple[int, Layout]]]:
-    """The groups that both ranks have, each as in ``Layout.groups``, but in common terms (``_reconciled``)."""
+    """The groups that both ranks have, each as in ``Layout.groups``, but in common terms
+    (``_reconciled``).
+    """
     found = []
-    for (here, ours), partner in zip(prefill.groups, partners(prefill.outline, decode.outline), strict=True):
+    for (here, ours), partner in zip(
+        prefill.groups, partners(prefill.outline, decode.outline), strict=True
+    ):
         if partner is not None:
             there, theirs = decode.groups[partner]
             source, target = _reconciled(ours, theirs)
@@ -442,7 +542,8 @@ def paired(prefill: Layout, decode: Layout) -> list[tuple[tuple[int, Layout], tu
 def _reconciled(prefill: Layout, decode: Layout) -> tuple[Layout, Layout]:
     """Remove the differences between two groups that arise only because a rank has a single head.
 
-    Its pages are the same bytes in either order. If both ranks have one, the order may describe opaque pages and stays.
+    Its pages are the same bytes in either order. If both ranks have one, the order may describe
+    opaque pages and stays.
     """
     heads = _distinct_heads(prefill)
     if heads == _distinct_heads(decode) and not heads == prefill.heads == decode.heads:
@@ -454,7 +555,9 @@ def _reconciled(prefill: Layout, decode: Layout) -> tuple[Layout, Layout]:
 
 
 def _distinct_heads(group: Layout) -> int:
-    """``DISTINCT_HEADS`` if the group has it and it leaves the size of a page as it is; otherwise ``heads``."""
+    """``DISTINCT_HEADS`` if the group has it and it leaves the size of a page as it is; otherwise
+    ``heads``.
+    """
     given = dict(group.traits).get(DISTINCT_HEADS, "")
     count = int(given) if given.isdecimal() else 0
     has_one_head = group.local_heads == 1 and group.kind != "mla" and not group.segments
@@ -474,10 +577,15 @@ def _without_weights(layout: Layout, stamped: tuple[str, ...]) -> Layout:
 
 def _differing_trait(prefill: Layout, decode: Layout) -> str | None:
     skipped = prefill.per_rank_traits if prefill.tp_size != decode.tp_size else ()
-    traits = {name: value for name, value in decode.traits if name not in (*skipped, DISTINCT_HEADS)}
+    traits = {
+        name: value for name, value in decode.traits if name not in (*skipped, DISTINCT_HEADS)
+    }
     for name, value in prefill.traits:
         if traits.get(name, value) != value:
-            return f"{name} differs: prefill has {value}, decode has {traits[name]}; use the same on both sides"
+            return (
+                f"{name} differs: prefill has {value}, decode has {traits[name]}; "
+                "use the same on both sides"
+            )
     return None
 
 
@@ -491,12 +599,23 @@ def _group_mismatch(prefill: Layout, decode: Layout) -> str | None:
             return f"{what} differs: prefill has {ours}, decode has {theirs}; {fix}"
     ours, theirs = ([size * each.tp_size for size in each.segments] for each in (prefill, decode))
     if ours and theirs and ours != theirs:
-        text = f"state segments differ: over all TP ranks prefill has {ours} bytes, decode has {theirs}"
+        text = (
+            f"state segments differ: over all TP ranks prefill has {ours} bytes, "
+            f"decode has {theirs}"
+        )
         return f"{text}; serve the same model with the same TP size on both sides"
     few, many = sorted((prefill.tp_size, decode.tp_size))
     if many % few:
-        return f"TP size differs: prefill has {prefill.tp_size}, decode has {decode.tp_size}; one must divide the other"
-    lacking = ", ".join(map(str, sorted({*prefill.layers} - {*decode.layers, *prefill.optional_layers})))
+        return (
+            f"TP size differs: prefill has {prefill.tp_size}, decode has {decode.tp_size}; "
+            "one must divide the other"
+        )
+    lacking = ", ".join(
+        map(str, sorted({*prefill.layers} - {*decode.layers, *prefill.optional_layers}))
+    )
     if lacking:
-        return f"layers differ: decode lacks {lacking} of this prefill rank; give decode one stage, or prefill's split"
+        return (
+            f"layers differ: decode lacks {lacking} of this prefill rank; give decode one stage, "
+            "or prefill's split"
+        )
     return None if is_resharded(prefill, decode) else misreading(prefill.geometry, decode.geometry)

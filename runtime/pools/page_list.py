@@ -1,4 +1,6 @@
-"""Long lists of page numbers, kept as arrays from the engine to the transport. Short ones are faster as tuples."""
+"""Long lists of page numbers, kept as arrays from the engine to the transport. Short ones are
+faster as tuples.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +24,9 @@ BATCH_PAGES: Final = 1 << 15
 
 NO_PAGE: Final = -(1 << 31)
 NO_PAGES: Final = (NO_PAGE,)
-"""What a decode rank publishes for a request that needs no KV. To the ranks, an empty list means a prefill rank that
-has no part in the request. With this one they run an ordinary transfer of one page, of which nothing is copied.
+"""What a decode rank publishes for a request that needs no KV. To the ranks, an empty list means a
+prefill rank that has no part in the request. With this one they run an ordinary transfer of one
+page, of which nothing is copied.
 """
 
 
@@ -82,14 +85,18 @@ def _of(array: NDArray[np.int32]) -> Pages:
 
 
 def page_list(pages: Any) -> Pages:
-    """Copy an engine's list, range, array or tensor of pages. Raises TypeError for a list of non-integers."""
+    """Copy an engine's list, range, array or tensor of pages. Raises TypeError for a list of
+    non-integers.
+    """
     if type(pages) is PageList:
         return pages
     if hasattr(pages, "__len__") and len(pages) > TUPLE_PAGES_MAX:
         with suppress(ValueError):  # a ragged list, which gets its error below
             array = _as_array(pages)
             if array.ndim == 1 and array.dtype.kind in "iu" and _fits_int32(array):
-                return PageList(np.frombuffer(array.astype(np.int32, copy=False).tobytes(), np.int32))
+                return PageList(
+                    np.frombuffer(array.astype(np.int32, copy=False).tobytes(), np.int32)
+                )
     return tuple(pages.tolist() if hasattr(pages, "tolist") else map(index, pages))
 
 
@@ -107,7 +114,11 @@ def shifted(pages: Pages, first: int) -> Pages:
     """The pages of a cache group that begins at ``first``, as the pool numbers them."""
     if not first:
         return pages
-    return PageList(pages.array + first) if type(pages) is PageList else tuple(map(partial(add, first), pages))
+    return (
+        PageList(pages.array + first)
+        if type(pages) is PageList
+        else tuple(map(partial(add, first), pages))
+    )
 
 
 def are_below(pages: Pages, count: int) -> bool:
@@ -122,11 +133,15 @@ def breaks_of(array: NDArray[np.int32]) -> NDArray[np.bool_]:
     earlier, later = array[:-1], array[1:]
     if len(later) <= BATCH_PAGES:
         return np.asarray(later - earlier != 1)
-    return np.concatenate([breaks_of(array[at : at + BATCH_PAGES + 1]) for at in range(0, len(later), BATCH_PAGES)])
+    return np.concatenate(
+        [breaks_of(array[at : at + BATCH_PAGES + 1]) for at in range(0, len(later), BATCH_PAGES)]
+    )
 
 
 def are_distinct(pages: Pages) -> bool:
-    """Is no page listed twice? Allocators give runs of consecutive pages, so only the runs are compared."""
+    """Is no page listed twice? Allocators give runs of consecutive pages, so only the runs are
+    compared.
+    """
     if type(pages) is not PageList:
         return len(set(pages)) == len(pages)
     array = pages.array

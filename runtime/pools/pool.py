@@ -1,7 +1,7 @@
 """The memory behind a Layout: newly allocated, a given region, or an engine's own tensors in place.
 
-Host memory needs only numpy; torch is imported for tensors and CUDA memory. The pool gives access to the memory, but
-does not track which pages are free, reserved or quarantined.
+Host memory needs only numpy; torch is imported for tensors and CUDA memory. The pool gives access
+to the memory, but does not track which pages are free, reserved or quarantined.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ ALIGNMENT: Final = 64
 class KVPool:
     """All KV pages and aux rows of one rank. Create it with ``on_host``, ``on_cuda`` or ``adopt``.
 
-    layout: the layout, with the real offsets. kind: "host" or "cuda". Methods that take a layer and a part count pages
-    from 0 within that layer's group, and raise BadInput for a plane or page that does not exist. The pool has no lock.
+    layout: the layout, with the real offsets. kind: "host" or "cuda". Methods that take a layer and
+    a part count pages from 0 within that layer's group, and raise BadInput for a plane or page that
+    does not exist. The pool has no lock.
     """
 
     def __init__(self, layout: Layout, regions: Sequence[Region]) -> None:
@@ -62,15 +63,22 @@ class KVPool:
         at = layout.row_offset(0) if layout.rows else 0
         rows = self._table(at, layout.rows, layout.row_bytes, layout.row_bytes).reshape(-1)
         short_bytes = layout.short_rows_bytes
-        self._short_rows = self._table(at - short_bytes, layout.rows, ROW_BYTES, ROW_BYTES) if short_bytes else None
-        self._rows = rows.data if isinstance(rows, np.ndarray) else rows  # numpy is slow for 64 bytes
+        self._short_rows = (
+            self._table(at - short_bytes, layout.rows, ROW_BYTES, ROW_BYTES)
+            if short_bytes
+            else None
+        )
+        # numpy is slow for 64 bytes
+        self._rows = rows.data if isinstance(rows, np.ndarray) else rows
 
     def _table(self, start: int, count: int, stride: int, nbytes: int) -> Any:
         """Pieces of memory, uint8 [count, nbytes]: a numpy array, or a tensor on CUDA."""
         place = int(np.searchsorted(self._starts, start, side="right")) - 1
         block, at = self._blocks[place], start - int(self._starts[place])
         if count and at + (count - 1) * stride + nbytes > self._regions[place].nbytes:
-            raise BadInput(f"KV pool: {count} pages or rows from offset {start} on reach beyond their region")
+            raise BadInput(
+                f"KV pool: {count} pages or rows from offset {start} on reach beyond their region"
+            )
         if self._regions[place].kind == "cuda":
             return block.as_strided((count, nbytes), (stride, 1), block.storage_offset() + at)
         return np.lib.stride_tricks.as_strided(block[at:], (count, nbytes), (stride, 1))
@@ -84,14 +92,18 @@ class KVPool:
         if region is None:
             region = zeros(layout.total_bytes)
         if region.kind != "host":
-            raise BadInput(f"KV pool: a {region.kind} region cannot be a pool in host memory; use adopt")
+            raise BadInput(
+                f"KV pool: a {region.kind} region cannot be a pool in host memory; use adopt"
+            )
         if region.nbytes < layout.total_bytes:
             raise BadInput(
-                f"KV pool: {region.nbytes} bytes are too few for the layout, which takes {layout.total_bytes}; "
-                f"give more memory, or fewer than {layout.pages} pages"
+                f"KV pool: {region.nbytes} bytes are too few for the layout, which takes "
+                f"{layout.total_bytes}; give more memory, or fewer than {layout.pages} pages"
             )
         if region.address % ALIGNMENT:
-            raise BadInput(f"KV pool: address {region.address:#x} is not aligned to {ALIGNMENT} bytes")
+            raise BadInput(
+                f"KV pool: address {region.address:#x} is not aligned to {ALIGNMENT} bytes"
+            )
         return cls(layout, (region,))
 
     @classmethod
@@ -99,30 +111,49 @@ class KVPool:
         """Allocate a zeroed pool on a CUDA device. Raises BadInput if there is no such device."""
         torch = _torch()
         if not 0 <= device < torch.cuda.device_count():
-            raise BadInput(f"KV pool: torch {torch.__version__} sees no CUDA device {device}; use host memory")
+            raise BadInput(
+                f"KV pool: torch {torch.__version__} sees no CUDA device {device}; use host memory"
+            )
         tensors: dict[tuple[int, str], Any] = {}
         for _, group in layout.groups:
-            shape, dtype = (len(group.planes), group.pages, *group.page_shape), getattr(torch, group.dtype)
-            tensors.update(zip(group.planes, torch.zeros(shape, dtype=dtype, device=f"cuda:{device}"), strict=True))
+            shape, dtype = (
+                (len(group.planes), group.pages, *group.page_shape),
+                getattr(torch, group.dtype),
+            )
+            tensors.update(
+                zip(
+                    group.planes,
+                    torch.zeros(shape, dtype=dtype, device=f"cuda:{device}"),
+                    strict=True,
+                )
+            )
         pool = cls.adopt(layout, tensors)
         pool._finish_copies()
         return pool
 
     @classmethod
     def adopt(
-        cls, layout: Layout, tensors: Tensors, within: Sequence[Region] = (), *, axes: Axes | None = None
+        cls,
+        layout: Layout,
+        tensors: Tensors,
+        within: Sequence[Region] = (),
+        *,
+        axes: Axes | None = None,
     ) -> KVPool:
-        """Wrap an engine's own tensors without copying. Pass the pool's ``layout`` to ``Settings``: it has their
-        offsets and their ``order``.
+        """Wrap an engine's own tensors without copying. Pass the pool's ``layout`` to ``Settings``:
+        it has their offsets and their ``order``.
 
-        * tensors: for all groups, in one of these forms. A list with an entry for each of the layout's layers, or a
-          dictionary by layer id; an entry is a tensor or a pair (keys, values). A dictionary by (layer, part), where
-          the part is "k" or "v", "kv" or "latent", according to the layout's ``kind``. Or one tensor for all layers.
-        * axes: the names of the tensors' axes, such as "pages tokens heads dim". For groups that differ, a dictionary
-          by group name. Sizes, strides and dtype are checked against the layout.
-        * within: the memory that holds the tensors; by default their own storages. With ``shm``, prefill can map only
-          memory from ``transports.shm.allocate``, and writes to other memory over ``tcp``. Create the tensors as views
-          of ``transports.shm.as_tensor(region)``, and pass ``[region]``.
+        * tensors: for all groups, in one of these forms. A list with an entry for each of the
+          layout's layers, or a dictionary by layer id; an entry is a tensor or a pair (keys,
+          values). A dictionary by (layer, part), where the part is "k" or "v", "kv" or "latent",
+          according to the layout's ``kind``. Or one tensor for all layers.
+        * axes: the names of the tensors' axes, such as "pages tokens heads dim". For groups that
+          differ, a dictionary by group name. Sizes, strides and dtype are checked against the
+          layout.
+        * within: the memory that holds the tensors; by default their own storages. With ``shm``,
+          prefill can map only memory from ``transports.shm.allocate``, and writes to other memory
+          over ``tcp``. Create the tensors as views of ``transports.shm.as_tensor(region)``, and
+          pass ``[region]``.
 
         | Axis | Counts |
         |---|---|
@@ -134,15 +165,16 @@ class KVPool:
         | ``layers`` | The layout's layers |
         | ``batch`` | The sequences of a cache without pages. Pages are numbered through all of them. |
 
-        A page's tokens, heads and dim must be contiguous in memory, with dim innermost. The axes themselves may be in
-        any order, as in a transposed view.
+        A page's tokens, heads and dim must be contiguous in memory, with dim innermost. The axes
+        themselves may be in any order, as in a transposed view.
 
-        Without ``axes``, a tensor is either contiguous and of exactly the plane's size, or [pages, ...] with contiguous
-        pages. If its shape contradicts the layout, the transfers that would misread it fail: one to another TP size or
-        axis order, or one of a page that holds only a part of its tokens. Axes of equal size cannot be told apart.
+        Without ``axes``, a tensor is either contiguous and of exactly the plane's size, or [pages,
+        ...] with contiguous pages. If its shape contradicts the layout, the transfers that would
+        misread it fail: one to another TP size or axis order, or one of a page that holds only a
+        part of its tokens. Axes of equal size cannot be told apart.
 
-        The aux rows get separate host memory. Raises BadInput, which names the first tensor that does not fit and the
-        arguments that would.
+        The aux rows get separate host memory. Raises BadInput, which names the first tensor that
+        does not fit and the arguments that would.
         """
         _torch()
         layout = layout.with_payload_room()
@@ -150,13 +182,17 @@ class KVPool:
         planes = [tensor for _, own in found for tensor in own]
         devices = {str(tensor.device) for tensor in planes}
         if len(devices) > 1:
-            raise BadInput(f"KV pool: tensors on {' and '.join(sorted(devices))}; all must be on one device")
+            raise BadInput(
+                f"KV pool: tensors on {' and '.join(sorted(devices))}; all must be on one device"
+            )
         regions = [*(within or _storages(planes))]
         placed = [
-            replace(group, offsets=tuple(_offset(tensor.data_ptr(), regions) for tensor in own)) for group, own in found
+            replace(group, offsets=tuple(_offset(tensor.data_ptr(), regions) for tensor in own))
+            for group, own in found
         ]
         for group in placed:
-            if run_of(group.geometry) > 1:  # no error: an engine that always transfers whole runs gets the right bytes
+            # no error: an engine that always transfers whole runs gets the right bytes
+            if run_of(group.geometry) > 1:
                 _log.warning("KV pool: %s", partial_pages(group.geometry))
         rows_at = sum(region.nbytes for region in regions)
         if layout.rows:
@@ -164,11 +200,15 @@ class KVPool:
         return cls(replace(placed[0], more=tuple(placed[1:]), rows_at=rows_at), regions)
 
     def regions(self) -> tuple[Region, ...]:
-        """The memory, for ``Transport.register``. Laid end to end it has the offsets of the layout."""
+        """The memory, for ``Transport.register``. Laid end to end it has the offsets of
+        the layout.
+        """
         return self._regions
 
     def all_on_device(self) -> KVPool:
-        """The same pages with the aux rows on their GPU, for a transport that takes no host memory."""
+        """The same pages with the aux rows on their GPU, for a transport that takes no
+        host memory.
+        """
         *pages, rows = self._regions
         if self.kind == "host" or rows.kind == "cuda":
             return self
@@ -177,7 +217,9 @@ class KVPool:
         return KVPool(self.layout, [*pages, Region(moved.data_ptr(), rows.nbytes, "cuda", moved)])
 
     def get(self, layer: int, part: str, page: int) -> Bytes:
-        """The bytes of one page of one plane, uint8 [page_bytes]: a view on the host, a copy from CUDA."""
+        """The bytes of one page of one plane, uint8 [page_bytes]: a view on the host, a copy from
+        CUDA.
+        """
         return to_host(self._page(layer, part, page))
 
     def put(self, layer: int, part: str, page: int, data: Bytes) -> None:
@@ -197,7 +239,9 @@ class KVPool:
         self._finish_copies()
 
     def copy(self, other: KVPool, pages: Sequence[int]) -> None:
-        """Overwrite these pages, numbered through all groups, with those of another pool of this layout."""
+        """Overwrite these pages, numbered through all groups, with those of another pool of this
+        layout.
+        """
         first, numbers = 0, np.asarray(pages, np.int64)
         for group in self._groups:
             own = numbers[(numbers >= first) & (numbers < first + group.pages)] - first
@@ -213,11 +257,15 @@ class KVPool:
         self._finish_copies()
 
     def beside_model(self) -> AbstractContextManager[None]:
-        """Run a ``with`` block's GPU work on the pool's own stream, and wait for that stream only."""
+        """Run a ``with`` block's GPU work on the pool's own stream, and wait for that
+        stream only.
+        """
         return self._side.until_done()
 
     def _finish_copies(self) -> None:
-        """Wait for this thread's copies on the GPU: the engine and the transport read on other streams."""
+        """Wait for this thread's copies on the GPU: the engine and the transport read on other
+        streams.
+        """
         if self.kind == "cuda" and self._regions[0].keep.is_cuda:
             _torch().cuda.current_stream(self._regions[0].keep.device).synchronize()
 
@@ -236,9 +284,13 @@ class KVPool:
             return bytes(to_host(data))
 
     def put_row(self, row: int, data: bytes) -> None:
-        """Overwrite an aux row; what ``data`` leaves of it becomes zero. Raises BadInput when data is longer."""
+        """Overwrite an aux row; what ``data`` leaves of it becomes zero. Raises BadInput when data
+        is longer.
+        """
         if len(data) > self.layout.row_bytes:
-            raise BadInput(f"KV pool: {len(data)} bytes do not fit into an aux row of {self.layout.row_bytes}")
+            raise BadInput(
+                f"KV pool: {len(data)} bytes do not fit into an aux row of {self.layout.row_bytes}"
+            )
         padded = data.ljust(self.layout.row_bytes, b"\0")
         if isinstance(self._rows, memoryview):
             self._row(row)[:] = padded
@@ -259,7 +311,8 @@ class KVPool:
         return np.frombuffer(self._row(row), np.uint8)
 
     def tensors(self) -> dict[Plane, torch.Tensor]:
-        """Every plane as a torch tensor [pages, *layout.page_shape] of the layout's dtype, sharing the memory.
+        """Every plane as a torch tensor [pages, *layout.page_shape] of the layout's dtype, sharing
+        the memory.
 
         Raises BadInput where torch is not installed.
         """
@@ -268,7 +321,9 @@ class KVPool:
             for plane in group.planes:
                 table = self._planes[plane]
                 table = table if self.kind == "cuda" else torch.from_numpy(table)
-                found[plane] = table.view(getattr(torch, group.dtype)).unflatten(1, group.page_shape)
+                found[plane] = table.view(getattr(torch, group.dtype)).unflatten(
+                    1, group.page_shape
+                )
         return found
 
     def _page(self, layer: int, part: str, page: int) -> Any:
@@ -292,7 +347,9 @@ def _torch() -> Any:
     try:
         import torch
     except ImportError as error:
-        raise BadInput(f"KV pool: tensors need torch, which cannot be imported ({error}); pip install torch") from None
+        raise BadInput(
+            f"KV pool: tensors need torch, which cannot be imported ({error}); pip install torch"
+        ) from None
     return torch
 
 
@@ -301,7 +358,9 @@ def zeros(nbytes: int) -> Region:
     try:
         block = np.zeros(nbytes + ALIGNMENT, dtype=np.uint8)
     except MemoryError:
-        raise BadInput(f"KV pool: this machine has no room for {nbytes} bytes; give fewer pages") from None
+        raise BadInput(
+            f"KV pool: this machine has no room for {nbytes} bytes; give fewer pages"
+        ) from None
     return Region(block.ctypes.data + -block.ctypes.data % ALIGNMENT, nbytes, "host", block)
 
 

@@ -1,4 +1,6 @@
-"""The check that bytes go only to pages that decode has published, in memory proportional to the number of pages."""
+"""The check that bytes go only to pages that decode has published, in memory proportional to the
+number of pages.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ _BEFORE_ALL_PAGES: Final = np.array([-2], np.int64)
 
 
 class _Band(NamedTuple):
-    """Planes of one group whose spans do not overlap. Page n of each is ``width`` bytes at ``start + n * stride``."""
+    """Planes of one group whose spans do not overlap. Page n of each is ``width`` bytes at
+    ``start + n * stride``.
+    """
 
     group: int
     starts: Offsets
@@ -29,7 +33,9 @@ class _Band(NamedTuple):
 
 @functools.lru_cache(maxsize=16)
 def _bands(layout: Layout) -> list[_Band]:
-    """All planes as few bands. Planes that lie side by side within a block count as one wider plane."""
+    """All planes as few bands. Planes that lie side by side within a block count as one wider
+    plane.
+    """
     found = []
     for number, (_, group) in enumerate(layout.groups):
         stride, joined = group.page_stride, list[list[int]]()
@@ -40,7 +46,11 @@ def _bands(layout: Layout) -> list[_Band]:
                 joined.append([start, group.page_bytes])
         bands: list[tuple[int, list[int]]] = []
         for start, width in joined:
-            free = (starts for its, starts in bands if its == width and starts[-1] + group.plane_bytes <= start)
+            free = (
+                starts
+                for its, starts in bands
+                if its == width and starts[-1] + group.plane_bytes <= start
+            )
             if (starts := next(free, None)) is None:
                 bands.append((width, starts := []))
             starts.append(start)
@@ -49,14 +59,18 @@ def _bands(layout: Layout) -> list[_Band]:
 
 
 class Published:
-    """What a decode rank lets prefill write: these pages of every plane, and this aux row, where the layout has any."""
+    """What a decode rank lets prefill write: these pages of every plane, and this aux row, where
+    the layout has any.
+    """
 
     def __init__(self, layout: Layout, pages: Sequence[int] | Integers, row: int) -> None:
         self._layout, self._pages, self._row = layout, pages, row
 
     @functools.cached_property
     def _runs(self) -> list[tuple[Integers, Integers]]:
-        """For each group, the first page of each run of published pages, and the page behind its last."""
+        """For each group, the first page of each run of published pages, and the page behind its
+        last.
+        """
         pages, found = np.sort(np.asarray(self._pages, np.int32)), []
         for first, group in self._layout.groups:
             begin, end = np.searchsorted(pages, np.array([first, first + group.pages], np.int32))
@@ -69,7 +83,9 @@ class Published:
         return found
 
     def __call__(self, target: Offsets, nbytes: Offsets) -> bool:
-        """Do all of these ranges lie in it? What lies side by side may come as one: pages, planes, and the row."""
+        """Do all of these ranges lie in it? What lies side by side may come as one: pages, planes,
+        and the row.
+        """
         ends = target + nbytes
         while len(target):
             reach = self._reach(target)
@@ -80,16 +96,22 @@ class Published:
         return True
 
     def covers(self, target: Lattice, nbytes: int) -> bool:
-        """Do all ranges of a lattice lie in it? Its slices ascend, and none of its numbers is negative."""
+        """Do all ranges of a lattice lie in it? Its slices ascend, and none of its numbers is
+        negative.
+        """
         planes, end = set(target.planes.tolist()), int(target.slices[-1]) + nbytes
         return any(
             (target.pages < ends[np.searchsorted(firsts, target.pages, side="right") - 1]).all()
             for (_, group), (firsts, ends) in zip(self._layout.groups, self._runs, strict=True)
-            if target.stride == group.page_stride and end <= group.page_bytes and planes.issubset(group.starts)
+            if target.stride == group.page_stride
+            and end <= group.page_bytes
+            and planes.issubset(group.starts)
         )
 
     def _reach(self, at: Offsets) -> Offsets:
-        """How far published memory extends from each offset within one plane; the offset itself if it is outside."""
+        """How far published memory extends from each offset within one plane; the offset itself if
+        it is outside.
+        """
         layout, reach = self._layout, at
         for band in _bands(layout):
             firsts, ends = self._runs[band.group]
@@ -98,7 +120,9 @@ class Published:
             end = ends[np.searchsorted(firsts, page, side="right") - 1]
             is_published = (page >= 0) & (page < end)
             last = end - 1 if band.width == band.stride else page
-            reach = np.where(is_published, np.maximum(reach, start + last * band.stride + band.width), reach)
+            reach = np.where(
+                is_published, np.maximum(reach, start + last * band.stride + band.width), reach
+            )
         if layout.rows:
             row = layout.row_offset(self._row)
             reach = np.where(at >= row, np.maximum(reach, row + layout.row_bytes), reach)

@@ -10,8 +10,8 @@ from typing import Any
 class SideStream:
     """A CUDA stream on the GPU of ``tensor``. For anything that is not on a GPU, it does nothing.
 
-    A thread starts on the default stream, which an engine may use for its model. A copy from or to the host there would
-    block the thread until the forward pass has ended.
+    A thread starts on the default stream, which an engine may use for its model. A copy from or to
+    the host there would block the thread until the forward pass has ended.
     """
 
     def __init__(self, tensor: Any) -> None:
@@ -24,7 +24,9 @@ class SideStream:
 
     @contextmanager
     def until_done(self) -> Iterator[None]:
-        """Run the block's GPU work on this stream, and wait for it. No other stream may be using the same bytes."""
+        """Run the block's GPU work on this stream, and wait for it. No other stream may be using
+        the same bytes.
+        """
         if self._stream is None:
             yield
             return

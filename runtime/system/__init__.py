@@ -1,1 +1,3 @@
-"""What all parts of the runtime need from the operating system: addresses, threads, forks, files and logs."""
+"""What all parts of the runtime need from the operating system: addresses, threads, forks, files
+and logs.
+"""

@@ -1,15 +1,19 @@
 """The only place where the runtime reads the time.
 
-There are two readings, both in seconds. Outside tests they are the same function, ``time.monotonic``.
+There are two readings, both in seconds. Outside tests they are the same function,
+``time.monotonic``.
 
-* ``now_s`` is protocol time. Timeouts, heartbeats, silences and expiries are read from it. A test may replace it with
-  a clock that moves only when the test advances it, so that no test has to wait for a timeout.
-* ``wall_s`` is real time, which no test advances. It bounds real blocking: a caller's ``timeout_s``, joining a thread,
-  and a wait for a socket or a native library. It also measures how long real work takes. On a stopped clock such a wait
-  would never end, and on one that jumps it would end before the other thread had a chance to run.
+* ``now_s`` is protocol time. Timeouts, heartbeats, silences and expiries are read from it. A test
+  may replace it with a clock that moves only when the test advances it, so that no test has to wait
+  for a timeout.
+* ``wall_s`` is real time, which no test advances. It bounds real blocking: a caller's
+  ``timeout_s``, joining a thread, and a wait for a socket or a native library. It also measures how
+  long real work takes. On a stopped clock such a wait would never end, and on one that jumps it
+  would end before the other thread had a chance to run.
 
-Never compare a value of one with a value of the other. Write ``clock.now_s()``, since a function that was imported by
-name cannot be replaced. The readings are plain aliases, so that they add no Python call to the path of a request.
+Never compare a value of one with a value of the other. Write ``clock.now_s()``, since a function
+that was imported by name cannot be replaced. The readings are plain aliases, so that they add no
+Python call to the path of a request.
 """
 
 from __future__ import annotations
@@ -23,5 +27,7 @@ wall_s: Final[Callable[[], float]] = time.monotonic
 
 
 def calendar_us() -> int:
-    """Return the microseconds since 1970. An operator can set this time back, so it must not measure a duration."""
+    """Return the microseconds since 1970. An operator can set this time back, so it must not
+    measure a duration.
+    """
     return time.time_ns() // 1000

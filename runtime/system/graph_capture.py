@@ -2,8 +2,9 @@
 
 CUDA has two rules (see ``cuThreadExchangeStreamCaptureMode`` in its driver API):
 
-- During a capture in global mode, which is torch's default, no thread may query an event, wait or allocate, unless it
-  has relaxed its own mode. Our threads can do so safely, because none of their work belongs in a graph.
+- During a capture in global mode, which is torch's default, no thread may query an event, wait or
+  allocate, unless it has relaxed its own mode. Our threads can do so safely, because none of their
+  work belongs in a graph.
 - No mode allows a wait for the whole device. So such a wait takes turns with the captures.
 """
 
@@ -24,7 +25,8 @@ RELAXED: Final = 2
 
 
 def relax_this_thread() -> bool:
-    """Let the calling thread use the GPU during another thread's capture, and return whether that has worked.
+    """Let the calling thread use the GPU during another thread's capture, and return whether that
+    has worked.
 
     It loads no library, so it does nothing in a process that has not started CUDA.
     """
@@ -36,20 +38,25 @@ def relax_this_thread() -> bool:
 
 
 def _mode_function() -> Callable[[object], int]:
-    """Return the native function that sets a thread's capture mode, for which torch has no binding."""
+    """Return the native function that sets a thread's capture mode, for which torch has
+    no binding.
+    """
     is_rocm = getattr(sys.modules.get("torch.version"), "hip", None)
     if is_rocm:
-        # The file name of HIP's library varies. A look-up in torch's extension also searches what that depends on.
+        # The file name of HIP's library varies. A look-up in torch's extension also searches what
+        # that depends on.
         extension = ctypes.CDLL(sys.modules["torch._C"].__file__, mode=os.RTLD_NOLOAD)
         return extension.hipThreadExchangeStreamCaptureMode
-    # Unlike a call of the CUDA runtime, one of the driver never opens a context on the thread's current GPU.
+    # Unlike a call of the CUDA runtime, one of the driver never opens a context on the thread's
+    # current GPU.
     return ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD).cuThreadExchangeStreamCaptureMode
 
 
 class Captures:
     """The graph captures that are under way in this process.
 
-    CUDA cannot be asked for them, so this wraps two methods of ``graph_class``, which is ``torch.cuda.CUDAGraph``.
+    CUDA cannot be asked for them, so this wraps two methods of ``graph_class``, which is
+    ``torch.cuda.CUDAGraph``.
     """
 
     def __init__(self, graph_class: Any) -> None:
@@ -79,7 +86,9 @@ class Captures:
 
     @contextmanager
     def excluded(self, limit_s: float) -> Iterator[None]:
-        """Wait until no capture is under way, and hold new ones back during the block. Raises TimeoutError."""
+        """Wait until no capture is under way, and hold new ones back during the block. Raises
+        TimeoutError.
+        """
         with self._changed:
             if not self._changed.wait_for(lambda: not self._graphs, timeout=limit_s):
                 raise TimeoutError(f"the engine has been capturing a CUDA graph for {limit_s:g} s")

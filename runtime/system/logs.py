@@ -1,29 +1,38 @@
-"""Structured logs of the runtime: one JSON object per line, through Python's ``logging``. Off by default.
+"""Structured logs of the runtime: one JSON object per line, through Python's ``logging``. Off by
+default.
 
     handler = to_json()                      # to standard error, INFO and above
     handler = to_json(Path("kvpoll.jsonl"))  # or to a file
     stop(handler)
 
-The logger is "kvpoll.runtime"; an engine that has its own handlers may use ``JsonLines`` with them, or read the fields
-from ``record.kvpoll``. Every line has ``time`` (UTC), ``level``, ``event``, ``node``, ``epoch``; a line about a
-request has ``room``, ``attempt``, ``rid``; a failure has its first ``cause``. Events:
+The logger is "kvpoll.runtime"; an engine that has its own handlers may use ``JsonLines`` with them,
+or read the fields from ``record.kvpoll``. Every line has ``time`` (UTC), ``level``, ``event``,
+``node``, ``epoch``; a line about a request has ``room``, ``attempt``, ``rid``; a failure has its
+first ``cause``. Events:
 
     registering, registered, exhausted,    a prefill rank at its bootstrap server
     leaving, left
     admitted, succeeded, failed            a transfer (succeeded is logged at DEBUG)
-    quarantined, released                  pages are held after a failure, or are free again (``pages``)
+    quarantined, released                  pages are held after a failure, or are free again
+                                           (``pages``)
     peer_suspected, link_restored          a peer does not answer, or answers again (``peer``)
-    peer_left, peer_died                   it sent Goodbye; its instances before ``before_epoch`` have exited
-    messages_dropped                       control messages (``reason``, ``count``, the ``last`` one); rate-limited
-    write_discarded                        decode did not place a write (``peer``, ``reason``, ``count``); rate-limited
-    data_path                              how KV arrives over NIXL or Mooncake (``peer``, ``way``, ``reason``)
+    peer_left, peer_died                   it sent Goodbye; its instances before ``before_epoch``
+                                           have exited
+    messages_dropped                       control messages (``reason``, ``count``, the ``last``
+                                           one); rate-limited
+    write_discarded                        decode did not place a write (``peer``, ``reason``,
+                                           ``count``); rate-limited
+    data_path                              how KV arrives over NIXL or Mooncake (``peer``, ``way``,
+                                           ``reason``)
     mappings_refused, mappings_kept        the library cannot unmap a dead peer's GPU memory
-    mappings_repeated                      it may map a peer's GPU memory again for each transfer (``peer``)
+    mappings_repeated                      it may map a peer's GPU memory again for each transfer
+                                           (``peer``)
     violated                               an invariant (``invariant``, ``text``), in monitored mode
     closed                                 the endpoint has ended
     note                                   anything else that is logged below this logger (``text``)
 
-Events that a remote client can trigger at will are rate-limited to one line of each kind per ``AGAIN_S``.
+Events that a remote client can trigger at will are rate-limited to one line of each kind per
+``AGAIN_S``.
 Metrics have the counts.
 """
 
@@ -59,13 +68,14 @@ LEVELS: Final = {
 AGAIN_S: Final = 600.0
 
 _log = logging.getLogger(NAME)
-_log.addHandler(logging.NullHandler())  # so that nothing is printed where nobody has configured logging
+# so that nothing is printed where nobody has configured logging
+_log.addHandler(logging.NullHandler())
 log_escaping.install()
 
 
 def is_due(logged: dict[str, float], kind: str) -> bool:
-    """Rate limit: whether a line of this kind may be logged now. ``logged`` is the caller's record of
-    the last times.
+    """Rate limit: whether a line of this kind may be logged now. ``logged`` is the caller's record
+    of the last times.
     """
     now = clock.now_s()
     due = now - logged.get(kind, -AGAIN_S) >= AGAIN_S
@@ -80,7 +90,10 @@ class JsonLines(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the JSON line, without a newline."""
         at = datetime.fromtimestamp(record.created, UTC).replace(tzinfo=None)
-        line: dict[str, Any] = {"time": f"{at.isoformat(timespec='milliseconds')}Z", "level": record.levelname.lower()}
+        line: dict[str, Any] = {
+            "time": f"{at.isoformat(timespec='milliseconds')}Z",
+            "level": record.levelname.lower(),
+        }
         fields = getattr(record, "kvpoll", None)
         line |= fields if fields is not None else {"event": "note", "text": record.getMessage()}
         if record.exc_info and record.exc_info[1] is not None:
@@ -97,12 +110,16 @@ class Moments:
         self._held_threads = threading.Thread
 
     def shows(self, event: str) -> bool:
-        """Whether an event would be logged, so that a frequent one need not be described in vain."""
+        """Whether an event would be logged, so that a frequent one need not be described
+        in vain.
+        """
         return _log.isEnabledFor(LEVELS.get(event, logging.INFO))
 
-    def __call__(self, event: str, pair: tuple[int, int] | None = None, level: int = 0, **more: Any) -> None:
-        """Log an event. pair: the request's (room, attempt). level: overrides ``LEVELS``. more: further fields, of
-        which those that are None are omitted.
+    def __call__(
+        self, event: str, pair: tuple[int, int] | None = None, level: int = 0, **more: Any
+    ) -> None:
+        """Log an event. pair: the request's (room, attempt). level: overrides ``LEVELS``. more:
+        further fields, of which those that are None are omitted.
         """
         is_declined = "cause" in more and _is_declined(more["cause"])
         level = level or (logging.INFO if is_declined else LEVELS.get(event, logging.INFO))
@@ -112,15 +129,17 @@ class Moments:
         if pair is not None:
             fields |= {"room": pair[0], "attempt": pair[1]}
         fields |= {name: value for name, value in more.items() if value is not None}
-        if (held := self._held) is not None and isinstance(threading.current_thread(), self._held_threads):
+        if (held := self._held) is not None and isinstance(
+            threading.current_thread(), self._held_threads
+        ):
             held.append((level, fields))
         else:
             _say(level, fields)
 
     @contextmanager
     def held(self, threads: type[threading.Thread] = threading.Thread) -> Iterator[None]:
-        """Defer the events of this class of threads while the caller waits for them. A signal handler may have
-        interrupted a log call, whose lock they would otherwise wait for.
+        """Defer the events of this class of threads while the caller waits for them. A signal
+        handler may have interrupted a log call, whose lock they would otherwise wait for.
         """
         held: list[tuple[int, dict[str, Any]]] = []
         self._held_threads, self._held = threads, held
@@ -141,7 +160,9 @@ def _say(level: int, fields: dict[str, Any]) -> None:
 
 
 def to_json(where: IO[str] | Path | None = None, level: int = logging.INFO) -> logging.Handler:
-    """Write the runtime's log as JSON lines to a stream or file (None: standard error). Returns the handler."""
+    """Write the runtime's log as JSON lines to a stream or file (None: standard error). Returns the
+    handler.
+    """
     if isinstance(where, Path):
         handler: logging.Handler = logging.FileHandler(where, encoding="utf-8")
     else:

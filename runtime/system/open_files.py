@@ -30,7 +30,9 @@ def open_files() -> set[tuple[int, str]]:
 
 
 def can_open_file() -> bool:
-    """Is a descriptor left? Calls of ``os`` would release the GIL, which a busy engine returns after 5 ms."""
+    """Is a descriptor left? Calls of ``os`` would release the GIL, which a busy engine returns
+    after 5 ms.
+    """
     file: int = _WITH_GIL.eventfd(0, os.EFD_CLOEXEC)
     if file >= 0:
         _WITH_GIL.close(file)
@@ -43,36 +45,51 @@ def listeners() -> dict[int, int]:
 
 
 def hang_up(peers: Collection[tuple[str, int]], silent_s: float) -> None:
-    """Shut down this process's connections to these IP addresses and ports, if they have received nothing for so long.
+    """Shut down this process's connections to these IP addresses and ports, if they have received
+    nothing for so long.
 
     A library thread that waits on one sees its end, and closes the descriptor as usual.
     """
     ports = {port for _, port in peers}
     for number in [number for number, _, port in _tcp_sockets(_ESTABLISHED) if port in ports]:
         with contextlib.suppress(OSError), socket.socket(fileno=os.dup(number)) as connection:
-            (silent_ms,) = _SILENT_MS.unpack(connection.getsockopt(socket.SOL_TCP, socket.TCP_INFO, _SILENT_MS.size))
+            (silent_ms,) = _SILENT_MS.unpack(
+                connection.getsockopt(socket.SOL_TCP, socket.TCP_INFO, _SILENT_MS.size)
+            )
             if connection.getpeername()[:2] in peers and silent_ms >= 1000 * silent_s:
                 connection.shutdown(socket.SHUT_RDWR)
 
 
 def _tcp_sockets(state: str) -> Iterator[tuple[int, int, int]]:
-    """The descriptor, the local port and the peer's port of this process's TCP sockets in one state."""
+    """The descriptor, the local port and the peer's port of this process's TCP sockets in one
+    state.
+    """
     own = {name: number for number, name in open_files()}
     for table in ("tcp", "tcp6"):
         with contextlib.suppress(OSError):
-            for row in map(str.split, Path("/proc/self/net", table).read_text(encoding="ascii").splitlines()[1:]):
+            for row in map(
+                str.split,
+                Path("/proc/self/net", table).read_text(encoding="ascii").splitlines()[1:],
+            ):
                 if row[3] == state and (number := own.get(f"socket:[{row[9]}]")) is not None:
-                    yield number, int(row[1].rpartition(":")[2], 16), int(row[2].rpartition(":")[2], 16)
+                    yield (
+                        number,
+                        int(row[1].rpartition(":")[2], 16),
+                        int(row[2].rpartition(":")[2], 16),
+                    )
 
 
 @contextlib.contextmanager
 def diverted(port: int, host: str) -> Iterator[int]:
-    """Take a port away from the library thread that accepts on it, and give it one on ``host`` that no peer knows.
+    """Take a port away from the library thread that accepts on it, and give it one on ``host`` that
+    no peer knows.
 
-    Yields that port. The library keeps its descriptor, and closes it as before. Raises OSError, and KeyError if this
-    process does not listen on the port.
+    Yields that port. The library keeps its descriptor, and closes it as before. Raises OSError, and
+    KeyError if this process does not listen on the port.
     """
-    with socket.create_server((host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET) as unknown:
+    with socket.create_server(
+        (host, 0), family=socket.AF_INET6 if ":" in host else socket.AF_INET
+    ) as unknown:
         unknown.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _ACCEPT_LIMIT)
         os.dup2(unknown.fileno(), listeners()[port], inheritable=False)
         yield unknown.getsockname()[1]

@@ -1,7 +1,9 @@
-"""State that the kvpoll processes of one user on one host share: a secret, the latest epoch, and who has exited.
+"""State that the kvpoll processes of one user on one host share: a secret, the latest epoch, and
+who has exited.
 
-As in Jupyter, it is kept in small files that only this user can read. Anyone who can read them already controls the
-user's processes. Nothing is shared between hosts, so there the secret must be configured.
+As in Jupyter, it is kept in small files that only this user can read. Anyone who can read them
+already controls the user's processes. Nothing is shared between hosts, so there the secret must be
+configured.
 """
 
 from __future__ import annotations
@@ -29,7 +31,9 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 def own_secret() -> bytes:
-    """Return this user's secret on this host, which is created on first use. Raises BadInput if it cannot be stored."""
+    """Return this user's secret on this host, which is created on first use. Raises BadInput if it
+    cannot be stored.
+    """
     try:
         return _kept("secret", lambda known: known or secrets.token_bytes(SECRET_BYTES))
     except OSError as error:
@@ -37,35 +41,45 @@ def own_secret() -> bytes:
 
 
 def own_token() -> str:
-    """Return the default bearer token of this user's bootstrap servers, derived from ``own_secret``."""
+    """Return the default bearer token of this user's bootstrap servers, derived from
+    ``own_secret``.
+    """
     return hashlib.blake2b(own_secret(), digest_size=32, person=b"kvpoll token").hexdigest()
 
 
 def next_epoch() -> int:
-    """Return an epoch for a new process instance, larger than all earlier ones here even if the clock was set back.
+    """Return an epoch for a new process instance, larger than all earlier ones here even if the
+    clock was set back.
 
-    It is at least the wall clock in microseconds, and below 2**53, so any JSON parser keeps it exact.
+    It is at least the wall clock in microseconds, and below 2**53, so any JSON parser keeps it
+    exact.
     """
     now = clock.calendar_us()
     try:
         return int(_kept("epoch", lambda known: b"%d" % max(now, int(known or 0) + 1)))
     except OSError as error:
-        _log.warning("epoch %d is the wall clock's: what was given before cannot be kept: %s", now, error)
+        _log.warning(
+            "epoch %d is the wall clock's: what was given before cannot be kept: %s", now, error
+        )
         return now
 
 
 _lives: Final[set[IO[bytes]]] = set()
-os.register_at_fork(after_in_child=lambda: [file.close() for file in _lives])  # else the child holds the locks
+# else the child holds the locks
+os.register_at_fork(after_in_child=lambda: [file.close() for file in _lives])
 
 
 def begin_life(node: str, epoch: int) -> Callable[[], None]:
-    """Lock a file that the kernel unlocks when this process exits, which ``has_ended`` detects in other processes.
+    """Lock a file that the kernel unlocks when this process exits, which ``has_ended`` detects in
+    other processes.
 
-    Returns a function that unlocks it sooner. If the file cannot be created, the exit is not detectable.
+    Returns a function that unlocks it sooner. If the file cannot be created, the exit is not
+    detectable.
     """
     try:
         path = _life(node, epoch)
-        # Sorting a full folder as paths takes several times as long as all the rest of an endpoint's start.
+        # Sorting a full folder as paths takes several times as long as all the rest of an
+        # endpoint's start.
         for name in sorted(os.listdir(path.parent))[:-LIVES_MAX]:  # noqa: PTH208
             old = path.parent / name
             if _is_unlocked(old):
@@ -80,8 +94,8 @@ def begin_life(node: str, epoch: int) -> Callable[[], None]:
 
 
 def has_ended(node: str, epoch: int) -> bool:
-    """Whether this instance has provably exited. False if its lock file is not here, as when it ran on another host or
-    in a container with its own files.
+    """Whether this instance has provably exited. False if its lock file is not here, as when it ran
+    on another host or in a container with its own files.
     """
     try:
         return _is_unlocked(_life(node, epoch))
@@ -100,11 +114,16 @@ def _is_unlocked(path: Path) -> bool:
 
 @lru_cache(LIVES_MAX)
 def _life(node: str, epoch: int) -> Path:
-    """The lock file of an instance. Its name covers the boot id: locks are per kernel, and hosts may share a home."""
+    """The lock file of an instance. Its name covers the boot id: locks are per kernel, and hosts
+    may share a home.
+    """
     folder = _folder() / "lives"
     folder.mkdir(mode=0o700, exist_ok=True)
     boot = Path("/proc/sys/kernel/random/boot_id").read_text(encoding="ascii")
-    return folder / f"{epoch:020}-{hashlib.blake2b(f'{boot}{node}'.encode(), digest_size=16).hexdigest()}"
+    return (
+        folder
+        / f"{epoch:020}-{hashlib.blake2b(f'{boot}{node}'.encode(), digest_size=16).hexdigest()}"
+    )
 
 
 def _kept(name: str, change: Callable[[bytes], bytes]) -> bytes:
@@ -123,7 +142,9 @@ def _kept(name: str, change: Callable[[bytes], bytes]) -> bytes:
 
 
 def _folder() -> Path:
-    """Where the files are: with the user's other state, or in the temporary folder where there is no home."""
+    """Where the files are: with the user's other state, or in the temporary folder where there is
+    no home.
+    """
     state = Path(os.environ.get("XDG_STATE_HOME") or "~/.local/state")
     for folder in (state / "kvpoll", Path(tempfile.gettempdir()) / f"kvpoll-{os.geteuid()}"):
         try:
@@ -134,7 +155,10 @@ def _folder() -> Path:
         if os.access(folder, os.W_OK):
             _require_own(folder)
             return folder
-    raise BadInput(f"{state}: nothing can be kept there; name a folder of yours in XDG_STATE_HOME, or give a secret")
+    raise BadInput(
+        f"{state}: nothing can be kept there; name a folder of yours in XDG_STATE_HOME, "
+        "or give a secret"
+    )
 
 
 def _require_own(path: Path) -> None:

@@ -1,8 +1,9 @@
 """The limits of every port on which kvpoll listens, and the rule by which a full port makes room.
 
-Most of them apply to a client until it has shown a credential. A full port never refuses a new connection, because it
-cannot know yet whether that is a real peer. It closes an old one, so holding connections open locks nobody out.
-docs/deployment.md lists these numbers, and a test compares the two.
+Most of them apply to a client until it has shown a credential. A full port never refuses a new
+connection, because it cannot know yet whether that is a real peer. It closes an old one, so holding
+connections open locks nobody out. docs/deployment.md lists these numbers, and a test compares the
+two.
 """
 
 from __future__ import annotations
@@ -47,10 +48,12 @@ C = TypeVar("C", bound=Hashable)
 def listen_for_requests(host: str, port: int, limits: PortLimits) -> socket.socket:
     """Open a listener for a protocol in which the client sends first. Raises OSError."""
     listener = listen(host, port, backlog=BACKLOG)
-    # The kernel holds a connection back until its first bytes arrive. Otherwise the ranks of a fleet that connect at
-    # the same moment would evict each other before any of them has sent its credentials.
+    # The kernel holds a connection back until its first bytes arrive. Otherwise the ranks of a
+    # fleet that connect at the same moment would evict each other before any of them has sent its
+    # credentials.
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_S)
-    # Accepted connections inherit this. Without it, the kernel keeps an answer that nobody reads, even after close().
+    # Accepted connections inherit this. Without it, the kernel keeps an answer that nobody reads,
+    # even after close().
     listener.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, int(1000 * limits.request_s))
     return listener
 
@@ -64,10 +67,11 @@ def client_host(connection: socket.socket) -> str:
 
 
 class ConnectionLimit(Generic[C]):
-    """A bounded set of connections, which chooses the one to close when it is full. Not thread-safe.
+    """A bounded set of connections, which chooses the one to close when it is full. Not
+    thread-safe.
 
-    That is the oldest one. If one host has more than half of all, it is that host's oldest, so that a flood from one
-    machine cannot evict a peer on another in the middle of its handshake.
+    That is the oldest one. If one host has more than half of all, it is that host's oldest, so that
+    a flood from one machine cannot evict a peer on another in the middle of its handshake.
     """
 
     def __init__(self, limit: int) -> None:
@@ -83,7 +87,9 @@ class ConnectionLimit(Generic[C]):
         return list(self._hosts)
 
     def add(self, connection: C, host: Hashable) -> C | None:
-        """Add a connection, or make it the newest. Returns the one that the caller must close, if any."""
+        """Add a connection, or make it the newest. Returns the one that the caller must close, if
+        any.
+        """
         self.discard(connection)
         self._hosts[connection] = host
         self._counts[host] += 1

@@ -3,11 +3,12 @@
 No exception ends a thread silently. It is logged and counted, and then one of three things happens:
 
 - Inside ``repeat``, the thread fails the requests that were affected and carries on.
-- A ``Thread`` with ``recover`` serves one job, such as a connection. ``recover`` fails that job, and the thread ends.
+- A ``Thread`` with ``recover`` serves one job, such as a connection. ``recover`` fails that job,
+  and the thread ends.
 - Any other ``Thread`` is reported as broken, which turns its endpoint's health to not ok.
 
-A thread reports to the same ``Defects`` as the thread that created it. So a transport needs no extra argument, and its
-threads still appear in the health of its endpoint.
+A thread reports to the same ``Defects`` as the thread that created it. So a transport needs no
+extra argument, and its threads still appear in the health of its endpoint.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ class Defects:
         self._lock = threading.RLock()
 
     def note(self, error: BaseException, where: str | None = None) -> str:
-        """Count an exception, and log it with its traceback at a limited rate. Returns its type and text.
+        """Count an exception, and log it with its traceback at a limited rate. Returns its type and
+        text.
 
         where: what has raised it, for the log; by default the calling thread.
         """
@@ -73,7 +75,9 @@ class Defects:
 
     @contextmanager
     def collecting(self) -> Iterator[None]:
-        """Make this the record of the calling thread, and of the threads that it creates meanwhile."""
+        """Make this the record of the calling thread, and of the threads that it
+        creates meanwhile.
+        """
         former, _local.defects = current(), self
         try:
             yield
@@ -85,7 +89,9 @@ _UNOWNED: Final = Defects("kvpoll")
 
 
 def current() -> Defects:
-    """The record of the calling thread. Outside any endpoint or server it is one that only the log shows."""
+    """The record of the calling thread. Outside any endpoint or server it is one that only the log
+    shows.
+    """
     return getattr(_local, "defects", _UNOWNED)
 
 
@@ -107,9 +113,13 @@ def no_recovery(reason: str) -> None:
 
 
 def repeat(
-    step: Callable[[], object], goes_on: Callable[[], object], recover: Callable[[str], None] = no_recovery
+    step: Callable[[], object],
+    goes_on: Callable[[], object],
+    recover: Callable[[str], None] = no_recovery,
 ) -> None:
-    """Call ``step`` while ``goes_on()``. After an exception, call ``recover`` with its text, pause, and continue."""
+    """Call ``step`` while ``goes_on()``. After an exception, call ``recover`` with its text, pause,
+    and continue.
+    """
     defects, thread, failures = current(), threading.current_thread(), 0
     while goes_on():
         try:
@@ -132,7 +142,9 @@ def repeat(
 
 @contextmanager
 def starting_with(prepare: Callable[[], None] | None) -> Iterator[None]:
-    """Each ``Thread`` that the calling thread creates meanwhile, and each that those create, calls this first."""
+    """Each ``Thread`` that the calling thread creates meanwhile, and each that those create, calls
+    this first.
+    """
     former = getattr(_local, "prepare", None)
     _local.prepare = prepare or former
     try:
@@ -144,8 +156,9 @@ def starting_with(prepare: Callable[[], None] | None) -> Iterator[None]:
 class Thread(threading.Thread):
     """A thread whose exceptions are recorded.
 
-    recover: called in the thread, with the text of the exception, to fail what the thread was doing. Without it, or if
-    it raises, the thread is reported as broken for good. defects: by default the record of the creating thread.
+    recover: called in the thread, with the text of the exception, to fail what the thread was
+    doing. Without it, or if it raises, the thread is reported as broken for good. defects: by
+    default the record of the creating thread.
     """
 
     def __init__(
@@ -163,12 +176,14 @@ class Thread(threading.Thread):
 
     def run(self) -> None:
         """Do the work, and record any exception."""
-        recover, self._recover = self._recover, None  # like the target, it must not keep its object alive
+        # like the target, it must not keep its object alive
+        recover, self._recover = self._recover, None
         with self._defects.collecting(), starting_with(self._prepare):
             try:
                 if self._prepare is not None:
                     self._prepare()
-                # Even with a pool on the host, an engine's events and callbacks call CUDA in our threads.
+                # Even with a pool on the host, an engine's events and callbacks call CUDA in our
+                # threads.
                 graph_capture.relax_this_thread()
                 super().run()
             except BaseException as error:

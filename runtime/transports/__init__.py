@@ -1,7 +1,7 @@
 """The transports, which move KV bytes between processes. All implement ``interface.Transport``.
 
-``make`` builds one, by name or from a custom class. Each is imported on first use, so a library that is not installed
-costs nothing.
+``make`` builds one, by name or from a custom class. Each is imported on first use, so a library
+that is not installed costs nothing.
 """
 
 from __future__ import annotations
@@ -29,7 +29,9 @@ NAMES: Final = tuple(name for name in _CLASSES if name != "memory")  # that one 
 """The names of the transports that ``make`` accepts, without the test double."""
 
 
-def make(kind: str | type, node: str, epoch: int, wake: Wake, on_death: Death, **options: Any) -> Transport:
+def make(
+    kind: str | type, node: str, epoch: int, wake: Wake, on_death: Death, **options: Any
+) -> Transport:
     """Create this process's transport.
 
     * kind: one of ``NAMES``, or a class.
@@ -37,8 +39,8 @@ def make(kind: str | type, node: str, epoch: int, wake: Wake, on_death: Death, *
     * wake, on_death: callbacks, which any thread may call; see ``interface``.
     * options: the keyword arguments of the transport's class.
 
-    Raises BadInput for an unknown name or option, or a library that cannot be imported; TransportError if the transport
-    cannot start.
+    Raises BadInput for an unknown name or option, or a library that cannot be imported;
+    TransportError if the transport cannot start.
     """
     transport: Transport = checked(kind, options)(node, epoch, wake, on_death, **options)
     return transport
@@ -50,14 +52,18 @@ def checked(kind: str | type, options: Iterable[str]) -> Any:
     known = _options(made)
     for option in options:
         if option not in known and option not in RETIRED_OPTIONS.get(made.name, ()):
-            raise BadInput(f"the transport {made.name} has no option {option!r}{nearest(option, known)}")
+            raise BadInput(
+                f"the transport {made.name} has no option {option!r}{nearest(option, known)}"
+            )
     return made
 
 
 def allocate(kind: str | type, nbytes: int) -> Region | None:
-    """Allocate ``nbytes`` that this transport can share with other processes. Returns None if any memory will do.
+    """Allocate ``nbytes`` that this transport can share with other processes. Returns None if any
+    memory will do.
 
-    kind: as for ``make``. Raises BadInput for an unknown name, and TransportError if the memory is not available.
+    kind: as for ``make``. Raises BadInput for an unknown name, and TransportError if the memory is
+    not available.
     """
     made = getattr(_class(kind), "allocate", None)
     region: Region | None = made(nbytes) if made is not None else None
@@ -67,7 +73,11 @@ def allocate(kind: str | type, nbytes: int) -> Region | None:
 def listens(kind: str | type, host: str, advertise: str | None) -> dict[str, str | None]:
     """The options ``host`` and ``advertise``, as far as this transport has them."""
     known = _options(_class(kind))
-    return {option: value for option, value in (("host", host), ("advertise", advertise)) if option in known}
+    return {
+        option: value
+        for option, value in (("host", host), ("advertise", advertise))
+        if option in known
+    }
 
 
 def _class(kind: str | type) -> Any:

@@ -1,7 +1,8 @@
 """What a transport can do beyond the methods of ``interface.Transport``.
 
-A transport declares it with a method ``capabilities()``. The runtime uses nothing else, and every field has a default,
-so a transport that passes ``kvpoll.testing.TransportConformance`` serves without declaring any.
+A transport declares it with a method ``capabilities()``. The runtime uses nothing else, and every
+field has a default, so a transport that passes ``kvpoll.testing.TransportConformance`` serves
+without declaring any.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ from kvpoll.runtime.transports.interface import Transport
 from kvpoll.spec.vocabulary import Incarnation
 
 Way = Literal["writes", "reads", "rdma_reads", "tcp", "refused"]
-"""The library's writes or reads on the link that it chooses; then the fallbacks: its reads through a NIC because it
-must not map the memory, kvpoll's tcp, or none because the option ``tcp_fallback`` forbids that.
+"""The library's writes or reads on the link that it chooses; then the fallbacks: its reads through
+a NIC because it must not map the memory, kvpoll's tcp, or none because the option ``tcp_fallback``
+forbids that.
 """
 
 WAYS: Final[tuple[Way, ...]] = get_args(Way)
@@ -30,7 +32,9 @@ class PathTaken(TypedDict):
 
 
 class Fence(Protocol):
-    """Decode can end all writes through one *generation* of its transport (``agents/generations.py``)."""
+    """Decode can end all writes through one *generation* of its transport
+    (``agents/generations.py``).
+    """
 
     def invite(self, node: str, incarnation: Incarnation, generation: int) -> bytes:
         """``Transport.invite`` for a generation that is open."""
@@ -45,7 +49,8 @@ class Fence(Protocol):
 class Agents(Protocol):
     """The transport replaces its library's agent when that has broken off writes, or lacks a link.
 
-    is_written_to: cleared before ``register`` on prefill. on_link_restored: called when the agent should be replaced.
+    is_written_to: cleared before ``register`` on prefill. on_link_restored: called when the agent
+    should be replaced.
     """
 
     is_written_to: bool
@@ -55,16 +60,21 @@ class Agents(Protocol):
         """Prefill may replace its agent once a write has been broken for ``delay_s``."""
 
     def generations_closed(self, node: str, epoch: int, below: int) -> None:
-        """A decode rank has closed its generations below this one, so the writes through them have drained."""
+        """A decode rank has closed its generations below this one, so the writes through them have
+        drained.
+        """
 
     def is_dropped(self, handle: int) -> bool:
-        """Whether a failed write no longer reads its source, although its bytes may still arrive."""
+        """Whether a failed write no longer reads its source, although its bytes may
+        still arrive.
+        """
 
 
 class ReadPath(Protocol):
     """Prefill can offer its pages, and decode can read them (``reading/paths.py``).
 
-    always_reads: the user has asked for that. on_leftovers: called with a generation that keeps state of a lost peer.
+    always_reads: the user has asked for that. on_leftovers: called with a generation that keeps
+    state of a lost peer.
     """
 
     always_reads: bool
@@ -89,22 +99,29 @@ class ReadPath(Protocol):
         """The descriptor with which ``node`` offers its pages to a room."""
 
     def stop_reads(self, incarnation: Incarnation, then: Callable[[], None]) -> None:
-        """Start no more reads for a room. ``then`` is called, in any thread, once all have drained."""
+        """Start no more reads for a room. ``then`` is called, in any thread, once all
+        have drained.
+        """
 
 
 @dataclass(frozen=True, kw_only=True)
 class Capabilities:
     """The optional parts of a transport.
 
-    * plans: what ``post`` takes. "listed": ``Copies``. "compact": also ``CompactCopies``. "grids": it prefers those.
-    * needs_shared_memory: decode's regions must come from the class's static method ``allocate(nbytes)``.
+    * plans: what ``post`` takes. "listed": ``Copies``. "compact": also ``CompactCopies``. "grids":
+      it prefers those.
+    * needs_shared_memory: decode's regions must come from the class's static method
+      ``allocate(nbytes)``.
     * takes_test_pattern: prefill may register a further host region, for ``kvpoll doctor --peer``.
-    * changed: returns the handles whose state has changed since its last call. Without it, all are polled.
+    * changed: returns the handles whose state has changed since its last call. Without it, all are
+      polled.
     * disconnect: ``let_go`` for one epoch of a node.
-    * heard_s: for a peer, the ``time.monotonic()`` at which bytes last arrived there; None if that is not known.
+    * heard_s: for a peer, the ``time.monotonic()`` at which bytes last arrived there; None if that
+      is not known.
     * expire: ``abort`` with a reason, for a write to a peer that has been silent for too long.
     * obstacle: what keeps the transport from moving bytes for any peer, or None.
-    * discards, paths: the writes that decode did not place, by reason; and the path from each prefill rank.
+    * discards, paths: the writes that decode did not place, by reason; and the path from each
+      prefill rank.
     """
 
     plans: Literal["listed", "compact", "grids"] = "listed"
@@ -123,9 +140,11 @@ class Capabilities:
 
 
 def capabilities_of(transport: Transport) -> Capabilities:
-    """What a transport's class declares. A wrapper that forwards attributes does not inherit the declaration.
+    """What a transport's class declares. A wrapper that forwards attributes does not inherit the
+    declaration.
 
-    Up to 0.3.0, a transport showed some capabilities by having an attribute. That still works without a declaration.
+    Up to 0.3.0, a transport showed some capabilities by having an attribute. That still works
+    without a declaration.
     """
     given: Any = transport
     if callable(getattr(type(transport), "capabilities", None)) and isinstance(

@@ -1,12 +1,13 @@
-"""CUDA IPC between two processes on one host: tcp's frames, without the bytes behind them. The owner maps the writer's
-memory on the GPU and copies out of it.
+"""CUDA IPC between two processes on one host: tcp's frames, without the bytes behind them. The
+owner maps the writer's memory on the GPU and copies out of it.
 
-Because the owner's own process places the bytes, it can refuse, as over tcp: they enter only pages that were published
-for their incarnation, and a revocation waits for the end of the copy that is under way. Where a connection ends without
-an answer, the owner may still be reading the writer's pages; what it reads then goes to a request that has failed.
+Because the owner's own process places the bytes, it can refuse, as over tcp: they enter only pages
+that were published for their incarnation, and a revocation waits for the end of the copy that is
+under way. Where a connection ends without an answer, the owner may still be reading the writer's
+pages; what it reads then goes to a request that has failed.
 
-The memory must come from cudaMalloc: expandable segments cannot be shared. KV that is still being computed is waited
-for before a write is posted (``send(after=event)``).
+The memory must come from cudaMalloc: expandable segments cannot be shared. KV that is still being
+computed is waited for before a write is posted (``send(after=event)``).
 """
 
 from __future__ import annotations
@@ -41,22 +42,33 @@ class CopyingLane(Lane):
     """Copies out of the memory of a writer, which is mapped when it is first needed."""
 
     def __init__(
-        self, device: CudaDevice, own: Sequence[Mapped], receiver: Receiver, connection: socket.socket
+        self,
+        device: CudaDevice,
+        own: Sequence[Mapped],
+        receiver: Receiver,
+        connection: socket.socket,
     ) -> None:
         super().__init__(receiver, connection)
         self._device, self._own = device, own
         self._space = Space([each.nbytes for each in own], [each.address for each in own])
         self._theirs: list[Mapped] = []
-        self._scatter, self._gather = StridedCopies(device, own), StridedCopies(device, self._theirs)
+        self._scatter, self._gather = (
+            StridedCopies(device, own),
+            StridedCopies(device, self._theirs),
+        )
 
-    def _place(self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None) -> str | None:
+    def _place(
+        self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None
+    ) -> str | None:
         if room is None:
             return REVOKED
         try:
             if not self._theirs:
                 exports = msgspec.msgpack.decode(self.memory, type=list[bytes])
                 self._theirs += [self._device.open(export) for export in exports]
-            theirs = Space([each.nbytes for each in self._theirs], [each.address for each in self._theirs])
+            theirs = Space(
+                [each.nbytes for each in self._theirs], [each.address for each in self._theirs]
+            )
             spaces = theirs, self._space
             plan = place(ranges, *spaces) if isinstance(ranges, Grid) else plan_of(ranges, *spaces)
             with self._gate:
@@ -66,7 +78,8 @@ class CopyingLane(Lane):
                     self._copy_pages(plan)
                 else:
                     self._device.copy(plan, self._theirs, self._own)
-        except Exception as error:  # of torch, of the driver, or of a writer that does not know its memory
+        except Exception as error:
+            # of torch, of the driver, or of a writer that does not know its memory
             return f"it cannot be copied: {one_line(error)}"
         return None
 
@@ -89,21 +102,29 @@ class CudaIpcPeer(TcpPeer):
     def frame(self, part: Plan | Placed, room: Incarnation, number: int) -> list[Payload]:
         space: Space = self._source
         if isinstance(part, Placed):
-            return Payload.framed(pack(Frame(number, room, b"", b"", grid=pack_grid(part.as_offsets(space)))))
+            return Payload.framed(
+                pack(Frame(number, room, b"", b"", grid=pack_grid(part.as_offsets(space))))
+            )
         source = space.offsets_of(part.source, part.source_region)
         ranges = (part.target.tobytes(), part.nbytes.tobytes(), source.tobytes())
         return Payload.framed(pack(Frame(number, room, *ranges)))
 
 
 class CudaIpcTransport(TcpTransport):
-    """The CUDA IPC transport. device: the GPU's index or a ``CudaDevice``; by default the GPU of the memory."""
+    """The CUDA IPC transport. device: the GPU's index or a ``CudaDevice``; by default the GPU of
+    the memory.
+    """
 
     name = "cuda_ipc"
 
     @accepts_retired_options
-    def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death, *, device: Any = None) -> None:
+    def __init__(
+        self, node: str, epoch: int, wake: Wake, on_death: Death, *, device: Any = None
+    ) -> None:
         super().__init__(node, epoch, wake, on_death)
-        self.device: CudaDevice = CudaDevice(device) if device is None or isinstance(device, int) else device
+        self.device: CudaDevice = (
+            CudaDevice(device) if device is None or isinstance(device, int) else device
+        )
         self._follows_memory = device is None
         self.caps = Caps(one_sided=False, proves_death=False, memory=frozenset({self.device.kind}))
 

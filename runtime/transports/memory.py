@@ -1,9 +1,11 @@
-"""memory: a deterministic in-process transport for tests, which can reproduce every fault of a real one.
+"""memory: a deterministic in-process transport for tests, which can reproduce every fault of a real
+one.
 
-All endpoints join one ``Fabric``. Nothing moves until ``fabric.step()``, which places one range or applies one fault,
-so a test decides between which two ranges something happens. There are no threads, no clock and no randomness; pass
-``choose`` for other interleavings. Bytes are really copied, late ones too: on ``land``, a write that was reported as
-failed overwrites pages that its room no longer owns.
+All endpoints join one ``Fabric``. Nothing moves until ``fabric.step()``, which places one range or
+applies one fault, so a test decides between which two ranges something happens. There are no
+threads, no clock and no randomness; pass ``choose`` for other interleavings. Bytes are really
+copied, late ones too: on ``land``, a write that was reported as failed overwrites pages that its
+room no longer owns.
 """
 
 from __future__ import annotations
@@ -22,7 +24,15 @@ from kvpoll.runtime.transports.writing.posting import Body, Sizes, Write
 from kvpoll.runtime.transports.writing.writer_thread import PostingTransport
 from kvpoll.spec.vocabulary import Incarnation
 
-Kind = Literal["delay", "partial", "late", "drop_completion", "duplicate_completion", "owner_death", "writer_death"]
+Kind = Literal[
+    "delay",
+    "partial",
+    "late",
+    "drop_completion",
+    "duplicate_completion",
+    "owner_death",
+    "writer_death",
+]
 Choose = Callable[[int], int]
 
 
@@ -31,7 +41,8 @@ class Fault(NamedTuple):
 
     * delay: nothing moves for ``steps`` steps.
     * partial: the write fails, and has drained.
-    * late: it fails without draining. The rest lands at ``Fabric.land``, whoever owns the pages then.
+    * late: it fails without draining. The rest lands at ``Fabric.land``, whoever owns the pages
+      then.
     * drop_completion: everything is placed, but the writer is never notified.
     * duplicate_completion: the writer is notified, and again ``steps`` steps later.
     * owner_death, writer_death: that process exits.
@@ -67,7 +78,9 @@ class Peer(NamedTuple):
 class Move:
     """One write under way."""
 
-    def __init__(self, writer: MemoryTransport, peer: Peer, write: Write, plan: Plan, faults: list[Fault]) -> None:
+    def __init__(
+        self, writer: MemoryTransport, peer: Peer, write: Write, plan: Plan, faults: list[Fault]
+    ) -> None:
         self.writer, self.peer, self.write = writer, peer, write
         self.faults = faults
         self.placed = 0
@@ -83,7 +96,9 @@ class Move:
         return self._next is None
 
     def place(self, owner: MemoryTransport) -> None:
-        """Copy one range into the owner's memory, unless the owner itself places and has revoked it."""
+        """Copy one range into the owner's memory, unless the owner itself places and has revoked
+        it.
+        """
         assert self._next is not None
         source, region, begin, nbytes = self._next
         incarnation = self.write.tag.incarnation
@@ -114,7 +129,9 @@ class Fabric:
         self.faults += faults
 
     def step(self) -> bool:
-        """Advance the oldest write, or the one that ``choose(count)`` picks. Returns False if none can move."""
+        """Advance the oldest write, or the one that ``choose(count)`` picks. Returns False if none
+        can move.
+        """
         ready = [move for move in self._moves if not move.held]
         if not ready:
             return False
@@ -123,14 +140,18 @@ class Fabric:
         return True
 
     def run(self, steps_max: int = 1_000_000) -> int:
-        """Step until nothing moves, and return the number of steps. Raises RuntimeError after ``steps_max``."""
+        """Step until nothing moves, and return the number of steps. Raises RuntimeError after
+        ``steps_max``.
+        """
         for count in range(steps_max):
             if not self.step():
                 return count
         raise RuntimeError(f"the fabric still moves after {steps_max} steps")
 
     def land(self, *, tell: bool = True) -> int:
-        """Late writes place the rest of their bytes now; with ``tell`` their writers learn that they have drained."""
+        """Late writes place the rest of their bytes now; with ``tell`` their writers learn that
+        they have drained.
+        """
         late = [move for move in self._moves if move.held]
         for move in late:
             owner = self._lives.get(move.peer.node)
@@ -141,7 +162,9 @@ class Fabric:
         return len(late)
 
     def kill(self, node: str) -> None:
-        """The process ends: its writes stop between two ranges, and the owners that it wrote to learn of it."""
+        """The process ends: its writes stop between two ranges, and the owners that it wrote to
+        learn of it.
+        """
         dead = self._lives.pop(node, None)
         if dead is None:
             return
@@ -153,7 +176,7 @@ class Fabric:
             if (owner := self._lives.get(name)) is not None:
                 owner.on_death(node, dead.epoch)
 
-    # --- called by endpoints -----------------------------------------------------------------------
+    # --- called by endpoints ----------------------------------------------------------------------
 
     def join(self, transport: MemoryTransport) -> None:
         """Add an instance of a node, which replaces its predecessor."""
@@ -179,9 +202,11 @@ class Fabric:
         fitting = [f for f in self.faults if f.node in (None, writer.node) and f.nth in (None, nth)]
         for fault in fitting:
             self.faults.remove(fault)
-        self._moves.append(Move(writer, peer, write, plan, sorted(fitting, key=lambda fault: fault.ranges)))
+        self._moves.append(
+            Move(writer, peer, write, plan, sorted(fitting, key=lambda fault: fault.ranges))
+        )
 
-    # --- one step ----------------------------------------------------------------------------------
+    # --- one step ---------------------------------------------------------------------------------
 
     def _advance(self, move: Move) -> None:
         writes, write = move.writer.writes, move.write
@@ -217,7 +242,9 @@ class Fabric:
                 self._end(move, f"failed after {move.placed} ranges", drained=True)
             case "late":
                 move.held = True
-                move.writer.writes.fail(move.write, f"failed after {move.placed} ranges", drained=False)
+                move.writer.writes.fail(
+                    move.write, f"failed after {move.placed} ranges", drained=False
+                )
             case "drop_completion" | "duplicate_completion":
                 self._complete(move, fault)
             case "owner_death":
@@ -241,13 +268,22 @@ class Fabric:
 
 
 class MemoryTransport(PostingTransport[Any]):
-    """One endpoint of a fabric. one_sided: False makes the owner place the bytes, so that ``revoke`` fences."""
+    """One endpoint of a fabric. one_sided: False makes the owner place the bytes, so that
+    ``revoke`` fences.
+    """
 
     name = "memory"
     form = Descriptor
 
     def __init__(
-        self, node: str, epoch: int, wake: Wake, on_death: Death, *, fabric: Fabric, one_sided: bool = True
+        self,
+        node: str,
+        epoch: int,
+        wake: Wake,
+        on_death: Death,
+        *,
+        fabric: Fabric,
+        one_sided: bool = True,
     ) -> None:
         super().__init__(node, epoch, wake)
         self.wake, self.on_death = wake, on_death
@@ -278,9 +314,14 @@ class MemoryTransport(PostingTransport[Any]):
         """No-op: there is no thread to end."""
 
     def _plan(self, copies: Copies | CompactCopies, peer: Peer) -> Plan:
-        """Ranges stay as they were posted: a test decides between which two of them something happens."""
+        """Ranges stay as they were posted: a test decides between which two of them something
+        happens.
+        """
         return plan_of(
-            copies.expanded() if isinstance(copies, CompactCopies) else copies, self.space, peer.space, merged=False
+            copies.expanded() if isinstance(copies, CompactCopies) else copies,
+            self.space,
+            peer.space,
+            merged=False,
         )
 
     def _start(self, peer: Peer, tag: Tag, plan: Any) -> int:
@@ -288,7 +329,9 @@ class MemoryTransport(PostingTransport[Any]):
         if not self.fabric.lives_at(peer):
             return self.writes.add_ended(tag, f"{peer} has ended")
         if not self.fabric._lives[peer.node]._takes(self.node, tag.incarnation, plan):
-            return self.writes.add_ended(tag, f"{peer} has not published these pages to {self.node}")
+            return self.writes.add_ended(
+                tag, f"{peer} has not published these pages to {self.node}"
+            )
         write = self.writes.add(Write(tag, plan))
         self.fabric.add(self, peer, write, plan)
         return write.handle
@@ -302,11 +345,18 @@ class MemoryTransport(PostingTransport[Any]):
 
     def _takes(self, node: str, incarnation: Incarnation, plan: Plan) -> bool:
         """What was never limited by ``invite`` or ``accept`` is open to all."""
-        allows, is_invited = self._allows.get(incarnation), node in self._invited.get(incarnation, {node})
-        return self.caps.one_sided or (is_invited and (allows is None or allows(plan.target, plan.nbytes)))
+        allows, is_invited = (
+            self._allows.get(incarnation),
+            node in self._invited.get(incarnation, {node}),
+        )
+        return self.caps.one_sided or (
+            is_invited and (allows is None or allows(plan.target, plan.nbytes))
+        )
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """Give up an incarnation's pages. True, and a fence, only when the owner places the bytes itself."""
+        """Give up an incarnation's pages. True, and a fence, only when the owner places the bytes
+        itself.
+        """
         self.revoked.add(incarnation)
         return not self.caps.one_sided
 
@@ -324,4 +374,10 @@ class MemoryTransport(PostingTransport[Any]):
 def _rows(plan: Plan, owner: Space) -> Iterator[tuple[int, int, int, int]]:
     """(source address, owner's region, offset within that region, bytes) of each range."""
     begin = plan.target - owner.starts[plan.target_region]
-    return zip(plan.source.tolist(), plan.target_region.tolist(), begin.tolist(), plan.nbytes.tolist(), strict=True)
+    return zip(
+        plan.source.tolist(),
+        plan.target_region.tolist(),
+        begin.tolist(),
+        plan.nbytes.tolist(),
+        strict=True,
+    )

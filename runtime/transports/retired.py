@@ -1,4 +1,6 @@
-"""Transport options that earlier releases had. They are still accepted, so that old configurations keep working."""
+"""Transport options that earlier releases had. They are still accepted, so that old configurations
+keep working.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ Init = TypeVar("Init", bound=Callable[..., None])
 
 
 def accepts_retired_options(init: Init) -> Init:
-    """Make a transport's ``__init__`` accept its retired options. All but ``UCX_VARIABLES`` only cause a warning."""
+    """Make a transport's ``__init__`` accept its retired options. All but ``UCX_VARIABLES`` only
+    cause a warning.
+    """
 
     @functools.wraps(init)
     def without_retired(self: Any, *arguments: Any, **options: Any) -> None:
@@ -35,7 +39,8 @@ def accepts_retired_options(init: Init) -> Init:
                 os.environ.setdefault(UCX_VARIABLES[option], value)
             else:
                 warnings.warn(
-                    f"the option {option!r} of the {self.name} transport has no effect any more", stacklevel=2
+                    f"the option {option!r} of the {self.name} transport has no effect any more",
+                    stacklevel=2,
                 )
         init(self, *arguments, **options)
 

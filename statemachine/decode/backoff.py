@@ -11,17 +11,22 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 CHECK_S: Final = 0.5
 FIRST_S: Final = 0.25
-"""How often the schedule is checked, and the first delay. Each repeat waits as long as the request has so far."""
+"""How often the schedule is checked, and the first delay. Each repeat waits as long as the request
+has so far.
+"""
 
 
 class Backoff:
-    """Calls ``on_due`` for each request whose time has come. due: since when it is scheduled, and its next time."""
+    """Calls ``on_due`` for each request whose time has come. due: since when it is scheduled, and
+    its next time.
+    """
 
     def __init__(self, rank: Rank, on_due: Callable[[Incarnation], None]) -> None:
         self.rank = rank
         self.due: dict[Incarnation, tuple[float, float]] = {}
         self._on_due = on_due
-        self._queue: list[tuple[float, Incarnation]] = []  # a heap, which also has entries that are no longer due
+        # a heap, which also has entries that are no longer due
+        self._queue: list[tuple[float, Incarnation]] = []
 
     def settle(self) -> None:
         """Rebuild the heap, so that the explorer sees equal schedules as equal."""

@@ -1,4 +1,6 @@
-"""Decode's part of ``spec/endings.toml``: its guards, its actions, and what they need to know of each request."""
+"""Decode's part of ``spec/endings.toml``: its guards, its actions, and what they need to know of
+each request.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,9 @@ from kvpoll.statemachine.ranks.rank import LIVE, Rank
 
 
 class End(NamedTuple):
-    """An ended request. engine: its prefill. age_s: when its tombstone last expired. answered: a mask of its ranks."""
+    """An ended request. engine: its prefill. age_s: when its tombstone last expired. answered: a
+    mask of its ranks.
+    """
 
     engine: str = ""
     ended_s: float = 0.0
@@ -32,7 +36,9 @@ class Routing(Protocol):
 
 
 class DecodeEndings(Endings):
-    """The machines of one decode rank. rejected: by room, the requests that found it in use, with their routes."""
+    """The machines of one decode rank. rejected: by room, the requests that found it in use, with
+    their routes.
+    """
 
     def __init__(self, rank: Rank, routing: Routing) -> None:
         super().__init__(rank)
@@ -106,7 +112,9 @@ class DecodeEndings(Endings):
         self.step("KeepAliveDue", own)
 
     def forget(self, own: Incarnation) -> None:
-        """Its rejected requests go too: a lookup would now find the prefill ranks of the room's next holder."""
+        """Its rejected requests go too: a lookup would now find the prefill ranks of the room's
+        next holder.
+        """
         for each in (own, *self.rejected.pop(own.room, ())):
             if self.states.pop(each, None) is not None:
                 self.ends.pop(each, None)
@@ -135,7 +143,9 @@ class DecodeEndings(Endings):
         elif action == "AbortRejected":
             rank.host.mark(rank.node, "rival_aborted")
             for each in self.rejected.get(own.room, {}).get(own, ()):
-                abort = Abort(own._replace(epoch=each.epoch), rank.config.tp, rank.node, own, "room_in_use")
+                abort = Abort(
+                    own._replace(epoch=each.epoch), rank.config.tp, rank.node, own, "room_in_use"
+                )
                 rank.host.send(rank.node, each.node, abort)
 
     def _confirm_retry(self, own: Incarnation) -> None:
@@ -173,7 +183,12 @@ class DecodeSeen(Seen):
     def waits_for_memory(self) -> bool:
         """Is the request set up, but not published?"""
         rank, entry = self.rank, self.rank.entries.get(self.own.pair)
-        return entry is not None and not entry.pages and rank.poll(entry) == "WaitingForInput" and not rank.stopped
+        return (
+            entry is not None
+            and not entry.pages
+            and rank.poll(entry) == "WaitingForInput"
+            and not rank.stopped
+        )
 
     @property
     def is_retired(self) -> bool:
@@ -189,7 +204,9 @@ class DecodeSeen(Seen):
 
     @property
     def has_dummy_peer(self) -> bool:
-        """Does a prefill rank write nothing? Its group would keep the KV if it lacked the metadata."""
+        """Does a prefill rank write nothing? Its group would keep the KV if it lacked
+        the metadata.
+        """
         return True in [each.dummy for each in self._routes]
 
     @property
@@ -209,10 +226,14 @@ class DecodeSeen(Seen):
 
     @property
     def could_harm_holder(self) -> bool:
-        """Could a prefill rank serve the live request that holds the room? It may not have heard of that yet."""
+        """Could a prefill rank serve the live request that holds the room? It may not have heard of
+        that yet.
+        """
         serving = {each.node for each in self.rank.others(self.room)}
         routes = self.endings.rejected.get(self.own.room, {}).get(self.own, ())
-        return self.room.local.poll in LIVE and (not serving or any(each.node in serving for each in routes))
+        return self.room.local.poll in LIVE and (
+            not serving or any(each.node in serving for each in routes)
+        )
 
     # -- lookups and time
 
@@ -234,7 +255,9 @@ class DecodeSeen(Seen):
     @property
     def just_ended(self) -> bool:
         """Has the request ended less than ``reuse_wait_s`` ago?"""
-        return self.rank.timers.clock_s() - self._end.ended_s < self.rank.host.profile.number("reuse_wait_s")
+        return self.rank.timers.clock_s() - self._end.ended_s < self.rank.host.profile.number(
+            "reuse_wait_s"
+        )
 
     @property
     def prefill_may_remember(self) -> bool:
@@ -243,7 +266,9 @@ class DecodeSeen(Seen):
 
     @property
     def prefill_may_hold(self) -> bool:
-        """Could prefill's timeout still be running? It starts later for a request that had no DP rank."""
+        """Could prefill's timeout still be running? It starts later for a request that had no DP
+        rank.
+        """
         if self.endings.states.get(self.own, OPEN).unplaced:
             return self.prefill_may_remember
         return self._end.age_s < self.rank.host.profile.number("bootstrap_timeout_s")

@@ -1,6 +1,8 @@
-"""How a decode rank finds a request's prefill ranks: topology, DP rank and endpoints, with caches and retries.
+"""How a decode rank finds a request's prefill ranks: topology, DP rank and endpoints, with caches
+and retries.
 
-The lookup may continue after the request has failed, so that its prefill ranks can be notified (``Owner``).
+The lookup may continue after the request has failed, so that its prefill ranks can be notified
+(``Owner``).
 """
 
 from __future__ import annotations
@@ -32,13 +34,19 @@ from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Resolution
 
 REPEATS_MAX: Final = 3
-"""The count of repeated queries stops here. It only distinguishes them from first queries; a timeout ends them."""
+"""The count of repeated queries stops here. It only distinguishes them from first queries; a
+timeout ends them.
+"""
 
 QUICK_PER_S: Final = 8
-"""How many DP rank queries per second are repeated after ``dp_query_quick_s``, at all servers together."""
+"""How many DP rank queries per second are repeated after ``dp_query_quick_s``, at all servers
+together.
+"""
 
 PATIENT_ROOMS: Final = 512
-"""While a query has more rooms than this, those that have failed are not asked for beyond their tombstones."""
+"""While a query has more rooms than this, those that have failed are not asked for beyond their
+tombstones.
+"""
 
 Wanted = tuple[str, Entry | None]
 
@@ -72,17 +80,25 @@ class Owner(Protocol):
 
 
 class Finder:
-    """The lookups of one decode rank. HTTP requests are asynchronous, unless the profile's ``http_calls`` blocks.
+    """The lookups of one decode rank. HTTP requests are asynchronous, unless the profile's
+    ``http_calls`` blocks.
 
-    ``_asking``: by engine, the requests that wait for its topology, and the number of attempts before each joined.
-    ``_unanswered``: by engine, the requests whose DP rank the server did not know, and how often each was asked for.
-    ``_fetching``: by prefill rank, the requests that wait for its endpoint, with their DP rank and their failed
-    attempts. A profile without ``endpoint_retry`` has one such entry per request.
+    ``_asking``: by engine, the requests that wait for its topology, and the number of attempts
+    before each joined.
+    ``_unanswered``: by engine, the requests whose DP rank the server did not know, and how often
+    each was asked for.
+    ``_fetching``: by prefill rank, the requests that wait for its endpoint, with their DP rank and
+    their failed attempts. A profile without ``endpoint_retry`` has one such entry per request.
     """
 
     FORGETTABLE: ClassVar = {"_found", "_mappings", "_quick_s"}
 
-    def __init__(self, rank: Rank, owner: Owner, on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None]) -> None:
+    def __init__(
+        self,
+        rank: Rank,
+        owner: Owner,
+        on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None],
+    ) -> None:
         self.rank = rank
         self._owner, self._on_found = owner, on_found
         self._mappings: dict[Plan, Mapping] = {}
@@ -98,7 +114,8 @@ class Finder:
         self._fetching: dict[Wanted, dict[Entry, tuple[int, int]]] = {}
         self._queried: dict[str, int] = {}  # by engine, the size of the last repeated query
         self._quick_s: list[float] = []
-        self.first_calls: list[str] = []  # the engine of each HTTP request under way that is no retry
+        # the engine of each HTTP request under way that is no retry
+        self.first_calls: list[str] = []
 
     def searches(self) -> int:
         """How many searches are under way."""
@@ -106,7 +123,9 @@ class Finder:
         return sum(len(waiting) for table in tables for waiting in table.values())
 
     def is_asking(self, engine: str) -> bool:
-        """Does a lookup wait for this engine's topology, a DP rank, or the endpoint of one of its ranks?"""
+        """Does a lookup wait for this engine's topology, a DP rank, or the endpoint of one of its
+        ranks?
+        """
         is_fetching = any(is_of(node, engine) for node, _ in self._fetching)
         return self.is_querying(engine) or engine in self._asking or is_fetching
 
@@ -119,7 +138,9 @@ class Finder:
         plan, config = self.host.plan(engine), self.rank.config
         known = self._mappings.get(plan)
         if known is None:
-            known = self._mappings[plan] = map_ranks(plan.sizes, config.sizes, config.tp, plan.mla, config.pp)
+            known = self._mappings[plan] = map_ranks(
+                plan.sizes, config.sizes, config.tp, plan.mla, config.pp
+            )
         return known
 
     def drop(self, engine: str) -> None:
@@ -146,13 +167,23 @@ class Finder:
 
     def _ask_topology(self, engine: str, attempt: int) -> None:
         self._attempts[engine] = attempt
-        self._request(engine, "GET /route", None, attempt - 1, partial(self._topology_answered, engine, attempt))
+        self._request(
+            engine,
+            "GET /route",
+            None,
+            attempt - 1,
+            partial(self._topology_answered, engine, attempt),
+        )
 
     def _topology_answered(self, engine: str, attempt: int, status: int | str, body: Any) -> None:
         if self.rank.stopped:
             return
         profile = self.host.profile
-        asking = {entry: since for entry, since in self._asking.pop(engine).items() if self._is_wanted(entry)}
+        asking = {
+            entry: since
+            for entry, since in self._asking.pop(engine).items()
+            if self._is_wanted(entry)
+        }
         if status == 200:
             self._topology.add(engine)
             del self._attempts[engine]
@@ -161,21 +192,31 @@ class Finder:
             self.rank.timers.spread(partial(self._query, engine, unresolved), [0])
             return
         for entry, since in asking.items():
-            if status == MISMATCH or (self._is_open(entry) and gives_up(profile, attempt - since, attempt, status)):
+            if status == MISMATCH or (
+                self._is_open(entry) and gives_up(profile, attempt - since, attempt, status)
+            ):
                 self._fail(entry, f"topology_{status}")
         waiting = {entry: since for entry, since in asking.items() if self._is_wanted(entry)}
         if waiting and status != MISMATCH:
             self._asking[engine] = waiting
             if not any(map(self._is_open, waiting)):  # only an open request counts answers
                 attempt = self._attempts[engine] = 1
-            self.host.later(profile.number("topology_retry_s"), self._ask_topology, engine, attempt + 1)
+            self.host.later(
+                profile.number("topology_retry_s"), self._ask_topology, engine, attempt + 1
+            )
 
     def _room(self, entry: Entry) -> Local | None:
         room = self.rank.rooms.get(entry.incarnation.room)
-        return room.local if room is not None and room.incarnation.pair == entry.incarnation.pair else None
+        return (
+            room.local
+            if room is not None and room.incarnation.pair == entry.incarnation.pair
+            else None
+        )
 
     def _is_open(self, entry: Entry) -> bool:
-        """Is the request still waiting for its lookup? One that has failed is looked up until its room is deleted."""
+        """Is the request still waiting for its lookup? One that has failed is looked up until its
+        room is deleted.
+        """
         room = self._room(entry)
         return room is not None and room.poll == "Bootstrapping"
 
@@ -185,15 +226,24 @@ class Finder:
     # -- DP rank
 
     def _resolve(self, asking: dict[Entry, Resolution], entry: Entry) -> None:
-        """Go on with a request whose DP rank follows from the topology, or else add it to ``asking``."""
+        """Go on with a request whose DP rank follows from the topology, or else add it to
+        ``asking``.
+        """
         plan = self.host.plan(entry.engine)
         dp_ranks, follows = plan.sizes.dp, plan.follows_room
         chosen = entry.prefill_dp if dp_ranks > 1 else None
         if chosen is not None and not 0 <= chosen < dp_ranks:
-            self.host.explain(entry.incarnation, f"the request names dp {chosen}, and prefill has {dp_ranks} ranks")
+            self.host.explain(
+                entry.incarnation,
+                f"the request names dp {chosen}, and prefill has {dp_ranks} ranks",
+            )
             self._fail(entry, "dp_conflict")
             return
-        facts = (dp_ranks, follows, entry.incarnation.room % dp_ranks) if chosen is None else (dp_ranks, True, chosen)
+        facts = (
+            (dp_ranks, follows, entry.incarnation.room % dp_ranks)
+            if chosen is None
+            else (dp_ranks, True, chosen)
+        )
         state, orders = self.host.machines.resolution.step(Resolution(), "TopologyLearned", facts)
         if orders:
             asking[entry] = state
@@ -210,7 +260,9 @@ class Finder:
         if not asking or self.rank.stopped:
             return
         keys = tuple(
-            entry_key(self.host.profile, entry.incarnation.pair) for entry in asking if not self._yields(entry)
+            entry_key(self.host.profile, entry.incarnation.pair)
+            for entry in asking
+            if not self._yields(entry)
         )
         answered = partial(self._dp_ranks_answered, engine, asking, repeat)
         if not keys:
@@ -220,12 +272,19 @@ class Finder:
         self._request(engine, "POST /query_dp_ranks", (keys, asker), repeat, answered)
 
     def _yields(self, entry: Entry) -> bool:
-        """A rejected request does not ask before the one that holds its room, whose entry it could be given."""
+        """A rejected request does not ask before the one that holds its room, whose entry it could
+        be given.
+        """
         holder = None if entry.rejected is None else self.rank.rooms.get(entry.incarnation.room)
         return holder is not None and holder.local.poll == "Bootstrapping"
 
     def _dp_ranks_answered(
-        self, engine: str, asking: dict[Entry, Resolution], repeat: int, status: int | str, body: Any
+        self,
+        engine: str,
+        asking: dict[Entry, Resolution],
+        repeat: int,
+        status: int | str,
+        body: Any,
     ) -> None:
         known, found = body if status == 200 else {}, dict[Entry, int]()
         for entry, state in asking.items():
@@ -234,7 +293,10 @@ class Finder:
             if orders:
                 if engine not in self._unanswered:
                     self._arm_retry(engine, is_first=not repeat)
-                self._unanswered.setdefault(engine, {})[entry] = (after, min(repeat + 1, REPEATS_MAX))
+                self._unanswered.setdefault(engine, {})[entry] = (
+                    after,
+                    min(repeat + 1, REPEATS_MAX),
+                )
             else:
                 self.host.mark(self.rank.node, "dp_rank_queried")
                 found[entry] = after.rank
@@ -243,11 +305,15 @@ class Finder:
         self.rank.timers.spread(lambda entry: self._fetch(entry, found[entry]), list(found))
 
     def _arm_retry(self, engine: str, is_first: bool) -> None:
-        """Start a server's retry timer. It has only one, so its load does not grow with the number of requests (R3)."""
+        """Start a server's retry timer. It has only one, so its load does not grow with the number
+        of requests (R3).
+        """
         self.host.later(self._retry_s(is_first), self._ask_again, engine)
 
     def _retry_s(self, is_first: bool) -> float:
-        """The delay of the next repeated query: quick for a request's first repeat, while this second has any left."""
+        """The delay of the next repeated query: quick for a request's first repeat, while this
+        second has any left.
+        """
         profile, timers = self.host.profile, self.rank.timers
         quick_s, now_s = profile.number("dp_query_quick_s"), timers.clock_s()
         self._quick_s = [at_s for at_s in self._quick_s if at_s > now_s - 1.0]
@@ -281,16 +347,23 @@ class Finder:
                 self._ask_endpoint(entry, missing, dp, useless)
                 return
             real = f"/tp{mapping.tp_ranks[0]}" if mapping.has_dummies else ""
-            peers = [self._route(bit, node, known[node], not node.endswith(real)) for node, bit in targets.items()]
+            peers = [
+                self._route(bit, node, known[node], not node.endswith(real))
+                for node, bit in targets.items()
+            ]
             self._found.setdefault(engine, {})[dp] = tuple(peers), self._gap(peers)
         self._finish(entry, *self._found[engine][dp])
 
     def _route(self, bit: int, node: str, epoch: int, is_dummy: bool) -> PeerRank:
         guard = self.host.write_guard if fences(self.host.profile) else ""
-        return PeerRank(bit, node, epoch, is_dummy, protection(guard, self.host.path_to(node, epoch)))
+        return PeerRank(
+            bit, node, epoch, is_dummy, protection(guard, self.host.path_to(node, epoch))
+        )
 
     def _gap(self, routes: list[PeerRank]) -> str | None:
-        """Name the layers that would have no writer, for each contacted TP rank; None if none, or not known (S5)."""
+        """Name the layers that would have no writer, for each contacted TP rank; None if none, or
+        not known (S5).
+        """
         stages: dict[str, list[tuple[int, ...]]] = {}
         for each in routes:
             peer = self.rank.peers.find(each.node, each.epoch)
@@ -327,20 +400,31 @@ class Finder:
         else:
             self.drop(engine)  # a server that has lost this rank may list another topology
         asking = self._fetching[wanted]
-        peer = self.rank.peers.find(node, listing.epoch) if listing is not None and standing == "unusable" else None
+        peer = (
+            self.rank.peers.find(node, listing.epoch)
+            if listing is not None and standing == "unusable"
+            else None
+        )
         for entry, (dp, useless) in list(asking.items()):
             asking[entry] = (dp, useless + 1 if self._is_open(entry) else 1)
             if not self._is_wanted(entry):
                 del asking[entry]
             elif standing == "conflict":
-                self.host.explain(entry.incarnation, f"{node} reuses an earlier process's epoch; give it a new one")
+                self.host.explain(
+                    entry.incarnation,
+                    f"{node} reuses an earlier process's epoch; give it a new one",
+                )
                 self._fail(entry, "epoch_conflict")
                 del asking[entry]
             elif peer is not None and peer.problem is not None:
                 self.host.explain(entry.incarnation, peer.problem.reason)
                 self._fail(entry, peer.problem.cause)
                 del asking[entry]
-            elif not is_stale and self._is_open(entry) and gives_up_endpoint(profile, useless + 1, status):
+            elif (
+                not is_stale
+                and self._is_open(entry)
+                and gives_up_endpoint(profile, useless + 1, status)
+            ):
                 self._fail(entry, f"route_{status}")
                 if not self._is_wanted(entry):
                     del asking[entry]
@@ -368,10 +452,13 @@ class Finder:
         rank.client.setup_finished(entry)
 
     def _fail(self, entry: Entry, cause: str) -> None:
-        self.rank.timers.spread(partial(self._fail_now, cause), [entry])  # one answer may fail thousands
+        # one answer may fail thousands
+        self.rank.timers.spread(partial(self._fail_now, cause), [entry])
 
     def _fail_now(self, cause: str, entry: Entry) -> None:
-        """Fail a lookup. The table decides what the end of the set-up then does to a failed room (sglang#24772)."""
+        """Fail a lookup. The table decides what the end of the set-up then does to a failed room
+        (sglang#24772).
+        """
         if entry.rejected is not None:
             self._owner.looked_up(entry.incarnation, ())
             return
@@ -383,7 +470,9 @@ class Finder:
     # -- HTTP
 
     def _request(self, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
-        """Send one HTTP request. Under http_calls = "blocking" the scheduler is blocked until the answer."""
+        """Send one HTTP request. Under http_calls = "blocking" the scheduler is blocked until the
+        answer.
+        """
         host = self.host
         if waits_for_http(host.profile, route):
             self._blocked_by = BlockingCall()
@@ -398,13 +487,21 @@ class Finder:
         reply(status, body)
 
     def blocks(self, resume: Callable[[], None]) -> bool:
-        """Is the scheduler blocked in a request? If so, ``resume`` is called when that is answered."""
+        """Is the scheduler blocked in a request? If so, ``resume`` is called when that
+        is answered.
+        """
         if self._blocked_by is not None:
             self._resume = resume
         return self._blocked_by is not None
 
     def _unblocked(
-        self, call: BlockingCall, began: float, route: str, reply: Reply, status: int | str, body: Any
+        self,
+        call: BlockingCall,
+        began: float,
+        route: str,
+        reply: Reply,
+        status: int | str,
+        body: Any,
     ) -> None:
         host = self.host
         if not self.rank.stopped:

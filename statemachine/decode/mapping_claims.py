@@ -1,9 +1,10 @@
 """Keeps a library from taking one process's GPU memory for another's.
 
-The libraries cache mappings under a key and an address. UCX's key is the exporter's process id and the number of its
-PID namespace, which equal containers on two machines can share. Mooncake's is a host and port, which a restarted
-process can get again. Samples do not always show such a mistake, since two replicas compute the same KV. So at most one
-process is read under one key at overlapping addresses.
+The libraries cache mappings under a key and an address. UCX's key is the exporter's process id and
+the number of its PID namespace, which equal containers on two machines can share. Mooncake's is a
+host and port, which a restarted process can get again. Samples do not always show such a mistake,
+since two replicas compute the same KV. So at most one process is read under one key at overlapping
+addresses.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from typing import NamedTuple
 
 
 class Claim(NamedTuple):
-    """The GPU regions (address, bytes) of a process, the library's key for them, and the rank's name for messages."""
+    """The GPU regions (address, bytes) of a process, the library's key for them, and the rank's
+    name for messages.
+    """
 
     key: str
     process: str
@@ -24,7 +27,11 @@ class Claim(NamedTuple):
         """Whether the library could confuse the two. A prefill of 0.3.0 may report no key."""
         if not self.key or self.key != other.key or self.process == other.process:
             return False
-        return any(at < its + length and its < at + size for at, size in self.regions for its, length in other.regions)
+        return any(
+            at < its + length and its < at + size
+            for at, size in self.regions
+            for its, length in other.regions
+        )
 
 
 class Claims:
@@ -43,7 +50,9 @@ class Claims:
             return other
 
     def release(self, claim: Claim, stays_mapped: bool) -> None:
-        """A claim is no longer used. stays_mapped: the library keeps its mappings, so one copy of it must stay."""
+        """A claim is no longer used. stays_mapped: the library keeps its mappings, so one copy of
+        it must stay.
+        """
         with self._lock:
             if self._held.count(claim) > stays_mapped:
                 self._held.remove(claim)

@@ -1,15 +1,17 @@
 """The proof of a read path: whether decode reads an offer, and what prefill does if it does not.
 
-A region of prefill's memory is proved when a sample of it, read through the library, equals the bytes that prefill has
-sent. Until then its offers are answered with ``UNPROVED``, and prefill repeats them with samples.
+A region of prefill's memory is proved when a sample of it, read through the library, equals the
+bytes that prefill has sent. Until then its offers are answered with ``UNPROVED``, and prefill
+repeats them with samples.
 
-* A path *fails* if the library cannot read, reads other bytes, or must not map the memory. It is avoided for a while.
-  Offers then take its *detour*, a second path that maps nothing. Without one the answer is ``SEND``, and prefill sends
-  the KV itself.
-* A proof is *inconclusive* if the library does not answer in time, or if prefill may have reused the sampled pages. It
-  is repeated, and the path is not avoided.
+* A path *fails* if the library cannot read, reads other bytes, or must not map the memory. It is
+  avoided for a while. Offers then take its *detour*, a second path that maps nothing. Without one
+  the answer is ``SEND``, and prefill sends the KV itself.
+* A proof is *inconclusive* if the library does not answer in time, or if prefill may have reused
+  the sampled pages. It is repeated, and the path is not avoided.
 
-Neither answer places a byte or fails the request. For ``reads.py``, each is a read that has ended and drained.
+Neither answer places a byte or fails the request. For ``reads.py``, each is a read that has ended
+and drained.
 """
 
 from __future__ import annotations
@@ -29,7 +31,9 @@ RETRY_MAX_S: Final = 600.0
 """A path that has failed is tried again after a pause, which doubles between these limits."""
 
 SILENCES_MAX: Final = 2
-"""After this many timeouts in a row, offers no longer wait for the library's answer. They are sent until it comes."""
+"""After this many timeouts in a row, offers no longer wait for the library's answer. They are sent
+until it comes.
+"""
 
 DIFFERENCES_MAX: Final = 256
 """How many offers are remembered whose samples have differed."""
@@ -38,8 +42,12 @@ Samples_contra = TypeVar("Samples_contra", contravariant=True)
 Samples = TypeVar("Samples")
 
 
-def next_step(answer: str | None, holds_pages: bool = True) -> Literal["complete", "sample", "send", "fail"]:
-    """What prefill does with an offer after decode's answer. holds_pages: it has not withdrawn the offer."""
+def next_step(
+    answer: str | None, holds_pages: bool = True
+) -> Literal["complete", "sample", "send", "fail"]:
+    """What prefill does with an offer after decode's answer. holds_pages: it has not withdrawn the
+    offer.
+    """
     if not holds_pages:
         return "fail"
     if answer is None:
@@ -53,7 +61,8 @@ class Facts(NamedTuple):
     * repeats: prefill understands both answers. A prefill of 0.3.0 fails the request instead.
     * claim: the memory that a read may map, if any.
     * stays_mapped: the library keeps that mapping when the connection is closed.
-    * leak: it keeps it until decode exits, and the operator has forbidden that. This text has the remedy.
+    * leak: it keeps it until decode exits, and the operator has forbidden that. This text has the
+      remedy.
     * read_bytes_min: the library reads no shorter range.
     * has_detour: another path takes the offers while this one is avoided.
     * may_send: the operator allows prefill to send the KV. Otherwise the request fails.
@@ -69,7 +78,9 @@ class Facts(NamedTuple):
 
 
 class Path(Protocol[Samples_contra]):
-    """The library, as a ``Proof`` uses it. ``open`` and ``differs`` may block, and raise Silent or ``errors``."""
+    """The library, as a ``Proof`` uses it. ``open`` and ``differs`` may block, and raise Silent or
+    ``errors``.
+    """
 
     @property
     def errors(self) -> tuple[type[Exception], ...]: ...
@@ -77,7 +88,8 @@ class Path(Protocol[Samples_contra]):
     def now_s(self) -> float: ...
 
     def open(self, waits: bool) -> bool:
-        """Make sure of a connection, which may map memory. Returns False if the offer was cancelled meanwhile.
+        """Make sure of a connection, which may map memory. Returns False if the offer was cancelled
+        meanwhile.
 
         Without ``waits`` it raises Silent at once, and the attempt goes on until the next call.
         """
@@ -116,10 +128,13 @@ class Proof(Generic[Samples]):
         """Whether a new offer goes to the detour instead. Any thread may ask."""
         return self._facts.has_detour and self._is_avoided()
 
-    def answer(self, regions: Set[int], shortest: int, samples: Samples | None, offer: Hashable) -> str | None:
+    def answer(
+        self, regions: Set[int], shortest: int, samples: Samples | None, offer: Hashable
+    ) -> str | None:
         """The answer to an offer from these regions, or None if it is read.
 
-        shortest: its shortest range, in bytes. offer: is equal only for the repetitions of one offer.
+        shortest: its shortest range, in bytes. offer: is equal only for the repetitions of one
+        offer.
         """
         if shortest < self._facts.read_bytes_min:
             return self._unread(f"ranges of {shortest} bytes are too short for the NIC")
@@ -130,7 +145,11 @@ class Proof(Generic[Samples]):
             except Silent as error:
                 self.disconnected()
                 self._silences = min(self._silences + 1, SILENCES_MAX)
-                return UNPROVED if self._facts.repeats and self._is_patient() else self._unread(str(error))
+                return (
+                    UNPROVED
+                    if self._facts.repeats and self._is_patient()
+                    else self._unread(str(error))
+                )
             except errors as error:
                 self._fail(error)
         return UNPROVED if self._facts.has_detour else self._unread(self._failure)
@@ -159,7 +178,10 @@ class Proof(Generic[Samples]):
     def _fail(self, error: Exception) -> None:
         self._failure = str(error)
         self._path.on_failed(error)
-        self._retry_at_s, self._pause_s = self._path.now_s() + self._pause_s, min(2 * self._pause_s, RETRY_MAX_S)
+        self._retry_at_s, self._pause_s = (
+            self._path.now_s() + self._pause_s,
+            min(2 * self._pause_s, RETRY_MAX_S),
+        )
 
     def _unread(self, reason: str) -> str:
         self._path.on_unread(reason)
@@ -173,12 +195,20 @@ class Proof(Generic[Samples]):
         if samples is None and repeats:
             return UNPROVED
         if samples is not None and self._path.differs(samples):
-            # Prefill may have withdrawn the offer and reused its pages. Only by repeating it does it show otherwise.
+            # Prefill may have withdrawn the offer and reused its pages. Only by repeating it does
+            # it show otherwise.
             if offer in self._differed:
-                raise Unreadable("the library reads other bytes than prefill holds, probably through a stale mapping")
+                raise Unreadable(
+                    "the library reads other bytes than prefill holds, "
+                    "probably through a stale mapping"
+                )
             put_newest(self._differed, offer, None, DIFFERENCES_MAX)
             return UNPROVED
-        reason = "samples of prefill's memory were read back" if repeats else "prefill is too old to send samples"
+        reason = (
+            "samples of prefill's memory were read back"
+            if repeats
+            else "prefill is too old to send samples"
+        )
         self._path.on_proved(reason)
         self._proved = self._proved.union(regions)
         self._pause_s, self._silences = RETRY_S, 0
@@ -191,5 +221,7 @@ class Proof(Generic[Samples]):
         if self._facts.leak:
             raise Unreadable(self._facts.leak)
         if (other := self._claims.take(claim)) is not None:
-            raise Unreadable(f"the library would take its memory for that of {other.node}: both have {claim.key}")
+            raise Unreadable(
+                f"the library would take its memory for that of {other.node}: both have {claim.key}"
+            )
         self._has_claim = True

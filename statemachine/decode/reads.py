@@ -1,11 +1,14 @@
-"""The read path: which offers decode takes, how it answers them, and when the pages on each side are free.
+"""The read path: which offers decode takes, how it answers them, and when the pages on each side
+are free.
 
-Prefill *offers* the pages of a chunk, decode *reads* them and *answers*. ``fence.py`` says when this path is used.
-A read has two facts, as a write has: it has *ended* (completed or failed), and it has *drained* (it places no more
-bytes). A failed read may drain much later, or only when its generation is closed. Prefill is answered at the first
-fact. Decode's pages wait for the second.
+Prefill *offers* the pages of a chunk, decode *reads* them and *answers*. ``fence.py`` says when
+this path is used.
+A read has two facts, as a write has: it has *ended* (completed or failed), and it has *drained* (it
+places no more bytes). A failed read may drain much later, or only when its generation is closed.
+Prefill is answered at the first fact. Decode's pages wait for the second.
 
-Offers do not pass through the rank's thread. So the host owns the ``Reads`` of a rank, and serializes the calls.
+Offers do not pass through the rank's thread. So the host owns the ``Reads`` of a rank, and
+serializes the calls.
 """
 
 from __future__ import annotations
@@ -24,15 +27,19 @@ Read = TypeVar("Read", bound=Hashable)
 
 
 def frees_source(is_offer: bool, may_move: bool) -> bool:
-    """Whether prefill may reuse the pages of a failed write or offer. may_move: bytes may still be in flight.
+    """Whether prefill may reuse the pages of a failed write or offer. may_move: bytes may still be
+    in flight.
 
-    An offer need not wait: what a late read fetches is never committed, because prefill does not report Success.
+    An offer need not wait: what a late read fetches is never committed, because prefill does not
+    report Success.
     """
     return is_offer or not may_move
 
 
 class _Room(Generic[Read]):
-    """reads: those that have not drained, and whether each is answered. on_drained: what waits for all of them."""
+    """reads: those that have not drained, and whether each is answered. on_drained: what waits for
+    all of them.
+    """
 
     def __init__(self, generation: int) -> None:
         self.generation = generation
@@ -44,11 +51,14 @@ class _Room(Generic[Read]):
 class Reads(Generic[Read]):
     """The reads of one decode rank, by room.
 
-    answer: sends prefill the reason why an offer has failed, or None if its bytes are in place. cancel: asks the
-    transfer library to give a read up. The host reports the result to ``ended``, during that call or later.
+    answer: sends prefill the reason why an offer has failed, or None if its bytes are in place.
+    cancel: asks the transfer library to give a read up. The host reports the result to ``ended``,
+    during that call or later.
     """
 
-    def __init__(self, answer: Callable[[Read, str | None], None], cancel: Callable[[Read, str], None]) -> None:
+    def __init__(
+        self, answer: Callable[[Read, str | None], None], cancel: Callable[[Read, str], None]
+    ) -> None:
         self._answer, self._cancel = answer, cancel
         self.rooms: dict[Incarnation, _Room[Read]] = {}
         self._closed_below = 0
@@ -66,7 +76,9 @@ class Reads(Generic[Read]):
         return FENCED if room.generation < self._closed_below else None
 
     def take(self, own: Incarnation, read: Read) -> bool:
-        """An offer has arrived. Returns True if the host must start its read; otherwise it has been answered."""
+        """An offer has arrived. Returns True if the host must start its read; otherwise it has been
+        answered.
+        """
         refusal = self.refusal(own)
         if refusal is not None:
             self._answer(read, refusal)
@@ -75,7 +87,9 @@ class Reads(Generic[Read]):
         return True
 
     def ended(self, own: Incarnation, read: Read, failure: str | None, has_drained: bool) -> None:
-        """A read has completed or failed. One that has not drained is reported again when it has."""
+        """A read has completed or failed. One that has not drained is reported again when
+        it has.
+        """
         room = self.rooms[own]
         is_answered, room.reads[read] = room.reads[read], True
         if has_drained:
@@ -85,7 +99,9 @@ class Reads(Generic[Read]):
             self._answer(read, failure)
 
     def stop(self, own: Incarnation, then: Callable[[], None] | None = None) -> None:
-        """Take no more offers for a room, and cancel its reads. ``then`` is called if and when all have drained."""
+        """Take no more offers for a room, and cancel its reads. ``then`` is called if and when all
+        have drained.
+        """
         room = self.rooms.setdefault(own, _Room(0))
         running = [] if room.is_stopped else list(room.reads)
         room.is_stopped, room.on_drained = True, then or room.on_drained
@@ -94,7 +110,9 @@ class Reads(Generic[Read]):
             self._cancel(read, REVOKED)
 
     def close(self, generation: int) -> None:
-        """Take no more offers for a generation. Its fence waits only for the reads that have started by now."""
+        """Take no more offers for a generation. Its fence waits only for the reads that have
+        started by now.
+        """
         self._closed_below = max(self._closed_below, generation + 1)
 
     def _forget_if_drained(self, own: Incarnation, room: _Room[Read]) -> None:

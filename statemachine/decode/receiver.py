@@ -1,4 +1,6 @@
-"""The decode side of the protocol: routes, published pages, aborts, and the proof that lets pages go."""
+"""The decode side of the protocol: routes, published pages, aborts, and the proof that lets pages
+go.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,9 @@ MISROUTED: Final = ("never_opened", "prefill_lost")
 """Causes by which prefill reports that a request may have been meant for another instance."""
 
 IDLE_CHECK_S: Final = 0.001
-"""The interval at which the device is asked whether it is done with pages that wait to be published."""
+"""The interval at which the device is asked whether it is done with pages that wait to be
+published.
+"""
 
 
 class PageSet(Protocol):
@@ -65,19 +69,23 @@ class PageSet(Protocol):
 
 
 class Receiver(Rank):
-    """One decode rank. The engine calls ``admit``, ``publish``, ``abort``, ``commit``, ``release``, ``decline`` and
-    ``drain``.
+    """One decode rank. The engine calls ``admit``, ``publish``, ``abort``, ``commit``, ``release``,
+    ``decline`` and ``drain``.
 
-    routes: the prefill ranks of each room. aux: the aux rows. rowless: published pages that wait for an aux row.
-    is_starved: all aux rows, or all pages of a group, are quarantined, and no fence will bring them back. generations:
-    where the transport has them. ungranted: published rooms whose writers must ask first, and have not. in_use: pages
-    that the device may still access, with the function that reports when it is done.
+    routes: the prefill ranks of each room. aux: the aux rows. rowless: published pages that wait
+    for an aux row.
+    is_starved: all aux rows, or all pages of a group, are quarantined, and no fence will bring them
+    back. generations: where the transport has them. ungranted: published rooms whose writers must
+    ask first, and have not. in_use: pages that the device may still access, with the function that
+    reports when it is done.
     """
 
     role = "receiver"
     MESSAGES: ClassVar = get_args(ToDecode)
 
-    def __init__(self, host: Host, client: Client, config: RankConfig, taken: PageSet | None = None) -> None:
+    def __init__(
+        self, host: Host, client: Client, config: RankConfig, taken: PageSet | None = None
+    ) -> None:
         super().__init__(host, client, config, host.machines.receiver, decode_timers(host.profile))
         self.aux = Pool(host, self.node, "aux", config.rows)
         self.routes: dict[tuple[int, ...], tuple[PeerRank, ...]] = {}
@@ -90,12 +98,16 @@ class Receiver(Rank):
         self._fences = fences(host.profile)
         self.is_starved = False
         guard = host.write_guard if self._fences else ""
-        self.generations = Generations(self, self._generation_closed) if guard == "generations" else None
+        self.generations = (
+            Generations(self, self._generation_closed) if guard == "generations" else None
+        )
         self.ungranted: set[Incarnation] | None = set() if guard else None
 
     def kept(self) -> dict[str, int]:
         rows = self.aux.size - len(self.aux.free)
-        searches = self.finder.searches() + len(self.successors.searches) + len(self.successors.checks)
+        searches = (
+            self.finder.searches() + len(self.successors.searches) + len(self.successors.checks)
+        )
         return (
             super().kept()
             | {"peers": len(self.routes), "searches": searches, "aux_rows": rows}
@@ -119,7 +131,8 @@ class Receiver(Rank):
     # -- calls of the engine
 
     def admit(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> Entry:
-        """Start a request whose prompt runs on this prefill engine, and on this DP rank if the router has named one.
+        """Start a request whose prompt runs on this prefill engine, and on this DP rank if the
+        router has named one.
 
         During a drain it fails at once, and prefill is notified as of any other failure.
         """
@@ -143,12 +156,14 @@ class Receiver(Rank):
         self.release(pair)
 
     def publish(self, pair: Pair, pages: Pages, is_idle: Callable[[], bool] | None = None) -> None:
-        """Send the destination pages to the prefill ranks, once ``is_idle`` returns True and an aux row is free.
+        """Send the destination pages to the prefill ranks, once ``is_idle`` returns True and an aux
+        row is free.
 
-        is_idle: whether the device has finished its work for the pages' previous owner. Prefill's writes are not
-        ordered with that work, so it could overwrite them.
+        is_idle: whether the device has finished its work for the pages' previous owner. Prefill's
+        writes are not ordered with that work, so it could overwrite them.
 
-        The rank holds the pages until ``Client.pages_freed``; those of a request that has failed come back at once.
+        The rank holds the pages until ``Client.pages_freed``; those of a request that has failed
+        come back at once.
         """
         entry = self.entries.get(pair)
         if entry is None or self.poll(entry) != "WaitingForInput":
@@ -193,7 +208,9 @@ class Receiver(Rank):
     def _fail_starved(self, waiting: tuple[Entry, Pages]) -> None:
         entry, pages = waiting
         self.client.pages_freed(entry.incarnation, pages, False)
-        self.fail(entry.incarnation, "memory_quarantined", "all aux rows are quarantined; see health()")
+        self.fail(
+            entry.incarnation, "memory_quarantined", "all aux rows are quarantined; see health()"
+        )
 
     def _publish(self, entry: Entry, pages: Pages) -> None:
         own = entry.incarnation
@@ -201,7 +218,10 @@ class Receiver(Rank):
             page = next(page for page in pages if page in self._taken)
             room, attempt = next(pair for pair, theirs in self.held.items() if page in theirs)
             self.client.pages_freed(own, pages, False)
-            reason = f"page {page} is still held by room {room} attempt {attempt}: wait for its pages_free"
+            reason = (
+                f"page {page} is still held by room {room} attempt {attempt}: "
+                "wait for its pages_free"
+            )
             self.fail(own, "page_in_use", reason)
             return
         entry.pages = self.held[own.pair] = pages
@@ -221,7 +241,9 @@ class Receiver(Rank):
         return self.ungranted is not None and all(each.protection == "grants" for each in routes)
 
     def commit(self, pair: Pair) -> None:
-        """The engine decodes from the pages, and keeps them until ``release``. No effect after an abort freed them."""
+        """The engine decodes from the pages, and keeps them until ``release``. No effect after an
+        abort freed them.
+        """
         entry = self.entries.get(pair)
         if entry is None or entry.is_committed or (entry.pages and pair not in self.held):
             return
@@ -230,7 +252,9 @@ class Receiver(Rank):
         self.deliver("Cleared", entry.incarnation)
 
     def release(self, pair: Pair) -> None:
-        """The engine is done with a request and its pages. A Success that was not aborted counts as committed."""
+        """The engine is done with a request and its pages. A Success that was not aborted counts as
+        committed.
+        """
         entry = self.entries.get(pair)
         if entry is None:
             return
@@ -248,7 +272,8 @@ class Receiver(Rank):
         if isinstance(message, Status):
             self.receive_status(message)
         elif isinstance(message, KeepAliveAck):
-            self.endings.step("SidesMet", message.addressed)  # a group fails together, so one answer is enough
+            # a group fails together, so one answer is enough
+            self.endings.step("SidesMet", message.addressed)
             self.deliver("KeepAliveReceived", message.addressed)
         elif isinstance(message, AbortAck):
             self.receive_ack(message)
@@ -261,7 +286,12 @@ class Receiver(Rank):
 
     def receive_status(self, message: Status) -> None:
         """A prefill rank reports how its part of a room has ended."""
-        incarnation, index, outcome, cause = message.addressed, message.bit, message.outcome, message.cause
+        incarnation, index, outcome, cause = (
+            message.addressed,
+            message.bit,
+            message.outcome,
+            message.cause,
+        )
         if cause in MISROUTED and (entry := self.entries.get(incarnation.pair)) is not None:
             self.finder.drop(entry.engine)
         if outcome == "Success" and self._is_of_another_prompt(incarnation, index):
@@ -273,41 +303,61 @@ class Receiver(Rank):
             self.endings.answered(incarnation, index)
 
     def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
-        """Has the rank that fills the aux row computed another prompt? Without attempt numbers, nothing else tells two
-        requests with the same room apart when each side has seen only one of them.
+        """Has the rank that fills the aux row computed another prompt? Without attempt numbers,
+        nothing else tells two requests with the same room apart when each side has seen only one of
+        them.
         """
         entry, routes = self.entries.get(own.pair), self.routes.get(self.key(own))
         if entry is None or not entry.pages or not routes or routes[0].bit != index:
             return False
-        return not self.client.has_own_prompt(entry) and entry.incarnation == own and self.poll(entry) in LIVE
+        return (
+            not self.client.has_own_prompt(entry)
+            and entry.incarnation == own
+            and self.poll(entry) in LIVE
+        )
 
     def receive_ack(self, message: AbortAck) -> None:
-        """A prefill instance has no write of this room left. It cannot speak for another instance of its rank."""
+        """A prefill instance has no write of this room left. It cannot speak for another instance
+        of its rank.
+        """
         incarnation, index, epoch = message.addressed, message.bit, message.sender_epoch
         self.endings.answered(incarnation, index)
         routes = [each for each in self.routes.get(self.key(incarnation), ()) if each.bit == index]
         if self._may_be_reading(routes):
             return
-        if all(each.epoch == epoch or self.peers.is_quiet(each.node, each.epoch) for each in routes):
+        if all(
+            each.epoch == epoch or self.peers.is_quiet(each.node, each.epoch) for each in routes
+        ):
             self.deliver("AbortAcknowledged", incarnation, index)
 
     def receive_write_request(self, message: WriteRequest) -> None:
-        """A prefill rank is about to write. A request that has failed grants nothing; its abort is the answer."""
+        """A prefill rank is about to write. A request that has failed grants nothing; its abort is
+        the answer.
+        """
         own = message.addressed
         entry = self.entries.get(own.pair)
-        if entry is not None and entry.incarnation == own and entry.pages and self.poll(entry) == "WaitingForInput":
+        if (
+            entry is not None
+            and entry.incarnation == own
+            and entry.pages
+            and self.poll(entry) == "WaitingForInput"
+        ):
             if self.ungranted is not None:
                 self.ungranted.discard(own)
             self.host.send(self.node, message.node, WriteGrant(message.sender, self.node, own))
 
     def keep_alive(self, entry: Entry) -> None:
-        """Ask the prefill ranks whether they still hold a request, unless this engine cannot go on with it."""
+        """Ask the prefill ranks whether they still hold a request, unless this engine cannot go on
+        with it.
+        """
         if self.is_stalled or (self.is_starved and not entry.pages):
             return
         own = entry.incarnation
         for each in self.routes.get(self.key(own), ()):
             theirs = Incarnation(own.room, own.attempt, each.epoch)
-            self.host.send(self.node, each.node, KeepAlive(theirs, self.node, own, bool(entry.pages)))
+            self.host.send(
+                self.node, each.node, KeepAlive(theirs, self.node, own, bool(entry.pages))
+            )
 
     # -- actions
 
@@ -357,7 +407,9 @@ class Receiver(Rank):
                 self.client.pages_freed(own, self.in_use.pop(entry)[0], False)
 
     def send_metadata(self, own: Incarnation) -> None:
-        """Action: send the pages of a request to each of its prefill ranks. The first of them fills the aux row."""
+        """Action: send the pages of a request to each of its prefill ranks. The first of them fills
+        the aux row.
+        """
         entry, host = self.entries.get(own.pair), self.host
         poll = self.rooms[own.room].local.poll
         if poll == "Success" or poll == "Retired":
@@ -367,34 +419,64 @@ class Receiver(Rank):
             return
         row: int | None = entry.row
         siblings = self.finder.mapping(entry.engine).destinations_required
-        guard = (0 if self.generations is None else self.generations.expose(own), self._writers_ask(own))
+        guard = (
+            0 if self.generations is None else self.generations.expose(own),
+            self._writers_ask(own),
+        )
         rest = (siblings, None, 0, *guard, self.config.groups)
         for each in self.routes.get(self.key(own), ()):
             if host.wants(Addressed):
-                host.emit(Addressed(host.now, self.node, own, each.node, each.epoch, host.true_epoch(entry.engine)))
+                host.emit(
+                    Addressed(
+                        host.now,
+                        self.node,
+                        own,
+                        each.node,
+                        each.epoch,
+                        host.true_epoch(entry.engine),
+                    )
+                )
             pages = () if each.dummy else entry.pages
-            destination = Destination(self.node, own, self.config.tp, pages, row, *rest, (), each.protection == "reads")
+            destination = Destination(
+                self.node, own, self.config.tp, pages, row, *rest, (), each.protection == "reads"
+            )
             row = None
-            host.send(self.node, each.node, Metadata(Incarnation(own.room, own.attempt, each.epoch), destination))
+            host.send(
+                self.node,
+                each.node,
+                Metadata(Incarnation(own.room, own.attempt, each.epoch), destination),
+            )
 
     def _remind_dummies(self, own: Incarnation) -> None:
-        """Success needs no answer from a rank that writes nothing. Without metadata, its group would keep the KV."""
+        """Success needs no answer from a rank that writes nothing. Without metadata, its group
+        would keep the KV.
+        """
         for each in self.routes.get(self.key(own), ()):
             if each.dummy and not self.peers.is_quiet(each.node, each.epoch):
                 siblings = self.finder.mapping(engine_of(each.node)).destinations_required
-                destination = Destination(self.node, own, self.config.tp, (), None, siblings, groups=self.config.groups)
-                self.host.send(self.node, each.node, Metadata(own._replace(epoch=each.epoch), destination))
+                destination = Destination(
+                    self.node, own, self.config.tp, (), None, siblings, groups=self.config.groups
+                )
+                self.host.send(
+                    self.node, each.node, Metadata(own._replace(epoch=each.epoch), destination)
+                )
 
     def notify_prefill(self, own: Incarnation, is_repeat: bool) -> None:
-        """Action: send an abort to each prefill rank of the room. A repeat is not sent to a rank's successor."""
+        """Action: send an abort to each prefill rank of the room. A repeat is not sent to a rank's
+        successor.
+        """
         cause = self.cause_of(own)
         for each in self.routes.get(self.key(own), ()):
             for epoch in self.peers.recipients(each.node, each.epoch, with_successor=not is_repeat):
                 theirs = Incarnation(own.room, own.attempt, epoch)
-                self.host.send(self.node, each.node, Abort(theirs, self.config.tp, self.node, own, cause))
+                self.host.send(
+                    self.node, each.node, Abort(theirs, self.config.tp, self.node, own, cause)
+                )
 
     def release_pages(self, own: Incarnation) -> None:
-        """Action: return the pages and the aux row. A host that places bytes itself refuses what is still in flight."""
+        """Action: return the pages and the aux row. A host that places bytes itself refuses what is
+        still in flight.
+        """
         if self._fences:
             self.host.refuse(self.node, own)
         pages = self.held.pop(own.pair, ())
@@ -411,18 +493,27 @@ class Receiver(Rank):
             self._publish_waiting()
 
     def _reclaim(self, own: Incarnation) -> None:
-        """The pages of a room are overdue. Fence them if that is possible, and check what is left to serve with."""
+        """The pages of a room are overdue. Fence them if that is possible, and check what is left
+        to serve with.
+        """
         if self.generations is not None:
-            if own in self.generations.exposed and self.rooms[own.room].local.lease == "Quarantined":
+            if (
+                own in self.generations.exposed
+                and self.rooms[own.room].local.lease == "Quarantined"
+            ):
                 self.generations.quarantined.add(own)
             self.generations.advance()
         self._check_starvation()
         self._publish_waiting()
 
     def _check_starvation(self) -> None:
-        """No request can finish while all aux rows, or all pages of a group, are quarantined (O2)."""
+        """No request can finish while all aux rows, or all pages of a group, are
+        quarantined (O2).
+        """
         stuck, fence = self.quarantine, self.generations
-        is_starved = stuck is not None and (len(stuck.overdue) >= self.aux.size > 0 or stuck.exhausts_a_group)
+        is_starved = stuck is not None and (
+            len(stuck.overdue) >= self.aux.size > 0 or stuck.exhausts_a_group
+        )
         is_starved = is_starved and (fence is None or fence.has_failed or not fence.quarantined)
         if is_starved != self.is_starved:
             self.is_starved = is_starved
@@ -436,13 +527,22 @@ class Receiver(Rank):
             self.host.after(self.host.profile.number("fence_after_s"), self._fence, own)
 
     def _fence(self, own: Incarnation) -> None:
-        """The writers have had time to acknowledge. A host that can refuse their bytes now does, which is proof too."""
+        """The writers have had time to acknowledge. A host that can refuse their bytes now does,
+        which is proof too.
+        """
         room = self._draining(own)
         if room is None:
             return
-        if reads := _mask(each for each in self.others(room) if each.protection == "reads") & ~room.local.drained:
+        if (
+            reads := _mask(each for each in self.others(room) if each.protection == "reads")
+            & ~room.local.drained
+        ):
             self.host.stop_reads(self.node, own, partial(self._fenced, own, reads))
-        ended = [each for each in self.others(room) if each.dummy and self.peers.is_quiet(each.node, each.epoch)]
+        ended = [
+            each
+            for each in self.others(room)
+            if each.dummy and self.peers.is_quiet(each.node, each.epoch)
+        ]
         if own in (self.ungranted or ()) or self.host.refuse(self.node, own):
             self._fenced(own)
         elif ended:  # they left while the room was live, and will not acknowledge
@@ -461,14 +561,21 @@ class Receiver(Rank):
             self._fenced(own, None if len(fenced) == len(routes) else _mask(fenced))
 
     def _fenced(self, own: Incarnation, mask: int | None = None) -> None:
-        """No byte from these prefill ranks, by default all, can reach the pages of a room any more."""
+        """No byte from these prefill ranks, by default all, can reach the pages of a room
+        any more.
+        """
         if self._draining(own) is not None:
             self.host.emit(Fenced(self.host.now, self.node, own))
             self.deliver("WritesRefused", own, mask)
 
     def _may_be_reading(self, routes: Iterable[PeerRank], confirmed: int = 0) -> bool:
-        """Could a read from one of these ranks be running? confirmed: the mask of those that have reported Success."""
-        return any(each.protection == "reads" and not each.dummy and not confirmed >> each.bit & 1 for each in routes)
+        """Could a read from one of these ranks be running? confirmed: the mask of those that have
+        reported Success.
+        """
+        return any(
+            each.protection == "reads" and not each.dummy and not confirmed >> each.bit & 1
+            for each in routes
+        )
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
         if name == "tombstone" and self.endings.keeps_room(incarnation):
@@ -476,7 +583,8 @@ class Receiver(Rank):
             self.timers.arm(incarnation, name)
             return
         entry = self.entries.get(incarnation.pair)
-        if name == "waiting" and entry is not None:  # the route may lead to a predecessor that is still running
+        # the route may lead to a predecessor that is still running
+        if name == "waiting" and entry is not None:
             self.finder.drop(entry.engine)
         self._note_deadline(incarnation, name)
         self.deliver("DeadlineReached", incarnation, name, "drain" if name == "drain" else None)
@@ -506,21 +614,31 @@ class Receiver(Rank):
         super().suspect(name, epoch)
 
     def declare_dead(self, name: str, epoch: int) -> None:
-        """Fail the requests of this prefill instance. Their pages go only if its end is proven (S1).
+        """Fail the requests of this prefill instance. Their pages go only if its end is proven
+        (S1).
 
-        A rank that writes nothing to this one (MLA) may drain and leave before the others' status has arrived.
+        A rank that writes nothing to this one (MLA) may drain and leave before the others' status
+        has arrived.
         """
         self.rerouted(name)
-        self.for_rooms(name, epoch, partial(self._lose_prefill, name, epoch, self.peers.is_quiet(name, epoch)))
+        self.for_rooms(
+            name, epoch, partial(self._lose_prefill, name, epoch, self.peers.is_quiet(name, epoch))
+        )
         self.timers.spread(partial(self.successors.look_for, name), [epoch])  # after the last slice
 
     def _lose_prefill(self, name: str, epoch: int, is_quiet: bool, room: Room) -> None:
-        lost = [each for each in self.others(room) if is_of(each.node, name) and each.epoch == epoch]
-        if not is_quiet or self._may_be_reading(lost, room.local.arrived if room.local.poll in LIVE else 0):
+        lost = [
+            each for each in self.others(room) if is_of(each.node, name) and each.epoch == epoch
+        ]
+        if not is_quiet or self._may_be_reading(
+            lost, room.local.arrived if room.local.poll in LIVE else 0
+        ):
             self.deliver("PeerSuspected", room.incarnation)
         elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
             self.deliver("PeerDied", room.incarnation, _mask(lost))
-            if room.local.poll in LIVE and any(self.peers.has_successor(each.node, epoch) for each in lost):
+            if room.local.poll in LIVE and any(
+                self.peers.has_successor(each.node, epoch) for each in lost
+            ):
                 self.endings.step("SuccessorFound", room.incarnation)
 
 

@@ -1,4 +1,6 @@
-"""Runs ``spec/attempts.toml`` on a prefill rank: which attempt each request and each of decode's messages is about."""
+"""Runs ``spec/attempts.toml`` on a prefill rank: which attempt each request and each of decode's
+messages is about.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +38,9 @@ NO_ROOM: Final = Room(Incarnation(0, REFUSED - 1, -1), ABSENT)
 class Attempts:
     """The machines of one prefill rank. A profile that ignores attempts has none.
 
-    By room number: states, the known uses, and noted_s, the time of ``NoteTime``. admits_first: decode gets a request
-    only after this rank has admitted it. deleted: the uses of remembered rooms that no further use was expected for.
+    By room number: states, the known uses, and noted_s, the time of ``NoteTime``. admits_first:
+    decode gets a request only after this rank has admitted it. deleted: the uses of remembered
+    rooms that no further use was expected for.
     rejected: the engine's attempt numbers that found the room in use.
     """
 
@@ -56,7 +59,9 @@ class Attempts:
 
     def takes_announced(self, number: int) -> bool:
         """Would a request without an attempt number get the attempt that decode has announced?"""
-        _, orders = self.rank.host.machines.attempt.decide(self._state(number), "RequestArrived", Seen(self, number))
+        _, orders = self.rank.host.machines.attempt.decide(
+            self._state(number), "RequestArrived", Seen(self, number)
+        )
         return ("TakeAnnounced", None) in orders
 
     def opened(self, own: Incarnation, is_rejected: bool) -> None:
@@ -66,11 +71,15 @@ class Attempts:
             self.step("NumberedRequestOpened" if is_numbered else "RequestOpened", number)
             return
         if is_numbered:
-            self.rejected[number] = (*self.rejected.get(number, ()), own.attempt)[-room_uses.USES_MAX :]
+            self.rejected[number] = (*self.rejected.get(number, ()), own.attempt)[
+                -room_uses.USES_MAX :
+            ]
         self.step("RequestRejected", number)
 
     def meant_by(self, message: Inquiry) -> Incarnation | None:
-        """The local incarnation that a message is about. None if it was answered here, or has to wait."""
+        """The local incarnation that a message is about. None if it was answered here, or has to
+        wait.
+        """
         rank, addressed, number = self.rank, message.addressed, message.addressed.room
         if addressed.epoch != rank.epoch or rank.key is not KEYS[True]:
             return addressed
@@ -91,7 +100,9 @@ class Attempts:
         number = message.addressed.room
         self.failovers.end_waits_before(message)
         if room_uses.find(self.uses.get(number, ()), message.node, message.sender) is None:
-            self.failovers.note_new_use(message, compares_numbers=Seen(self, number).may_be_numbered)
+            self.failovers.note_new_use(
+                message, compares_numbers=Seen(self, number).may_be_numbered
+            )
 
     def _known_use(self, message: Inquiry) -> Use | None:
         rank, number = self.rank, message.addressed.room
@@ -105,7 +116,9 @@ class Attempts:
         return use
 
     def step(self, fact: str, number: int, message: Inquiry = NO_MESSAGE) -> int | None:
-        """Apply a fact and carry out the actions. Returns the attempt to which the message applies, if any."""
+        """Apply a fact and carry out the actions. Returns the attempt to which the message applies,
+        if any.
+        """
         if self.rank.key is not KEYS[True]:
             return None
         state, seen, attempt = self._state(number), Seen(self, number, message), None
@@ -147,10 +160,13 @@ class Attempts:
             if entry.incarnation.attempt > seen.current:
                 return entry.incarnation.attempt
         unused = rank.numbers.unused(number, rank.rooms.get(number))
-        return unused if number in rank.numbers else max(named, unused)  # the engine may give that number
+        # the engine may give that number
+        return unused if number in rank.numbers else max(named, unused)
 
     def dismiss_announcer(self, room: Room) -> None:
-        """Another attempt takes a room over. Notify the decode ranks that had announced it, which count as lost."""
+        """Another attempt takes a room over. Notify the decode ranks that had announced it, which
+        count as lost.
+        """
         if room.local.poll == "Announced" and room.local.cause is None:
             self.decodes.fail_all(room.incarnation, "decode_lost")
 
@@ -170,14 +186,17 @@ class Attempts:
             rank.host.later(self._wait_s(seen.number), self._request_overdue, own)
         elif action == "FailRequest":
             rank.host.mark(rank.node, "late_request_failed")
-            rank.fail(own, seen.earlier_cause, "decode gave the request up before it reached prefill")
+            rank.fail(
+                own, seen.earlier_cause, "decode gave the request up before it reached prefill"
+            )
         elif action == "FailMispaired":
             rank.fail(own, "room_in_use", "decode's pages in this room are for another attempt")
         elif action == "EndFailover":
             self.failovers.end_waits(seen.number)
         elif action == "EndAnnouncement":
             self.never_open(seen.number, "its KV has gone to another request with this room")
-        elif seen.message is not NO_MESSAGE:  # a defect can order the others for a fact that has none
+        elif seen.message is not NO_MESSAGE:
+            # a defect can order the others for a fact that has none
             self._act_on_message(action, cause, seen)
 
     def _act_on_message(self, action: str, cause: str, seen: Seen) -> None:
@@ -198,7 +217,11 @@ class Attempts:
                 rank.host.mark(rank.node, "attempt_ahead")
         elif action == "AwaitFailover" and isinstance(message, Abort):
             self.failovers.hold(message)
-        elif action == "CheckConflict" and self.conflicts is not None and isinstance(message, KeepAlive):
+        elif (
+            action == "CheckConflict"
+            and self.conflicts is not None
+            and isinstance(message, KeepAlive)
+        ):
             self.conflicts.ask_about(message)
 
     def resume(self, number: int) -> None:
@@ -218,8 +241,12 @@ class Attempts:
             self.rank.expire(room.incarnation, "announced")
 
     def _wait_s(self, number: int) -> float:
-        """A wrong guess leaves the next attempt in the same doubt. So the wait doubles, until it covers the delay."""
-        return self.rank.host.profile.number("reuse_wait_s") * (1 << max(0, self._state(number).guesses - 1))
+        """A wrong guess leaves the next attempt in the same doubt. So the wait doubles, until it
+        covers the delay.
+        """
+        return self.rank.host.profile.number("reuse_wait_s") * (
+            1 << max(0, self._state(number).guesses - 1)
+        )
 
     def _use_overdue(self, own: Incarnation, message: Inquiry) -> None:
         if self._is_current(own):
@@ -234,12 +261,19 @@ class Attempts:
 
 
 class Seen:
-    """One room, and the message that has arrived for it. The guards of the table are its properties."""
+    """One room, and the message that has arrived for it. The guards of the table are its
+    properties.
+    """
 
     __slots__ = ("attempts", "current", "message", "number", "rank", "room")
 
     def __init__(self, attempts: Attempts, number: int, message: Inquiry = NO_MESSAGE) -> None:
-        self.attempts, self.rank, self.number, self.message = attempts, attempts.rank, number, message
+        self.attempts, self.rank, self.number, self.message = (
+            attempts,
+            attempts.rank,
+            number,
+            message,
+        )
         self.room = self.rank.rooms.get(number, NO_ROOM)
         self.current = self.room.incarnation.attempt
 
@@ -261,7 +295,9 @@ class Seen:
     @property
     def earlier_cause(self) -> str:
         """Why the use before a tentative request has ended."""
-        return (self.message.cause if isinstance(self.message, Abort) else self._former.local.cause) or "decode_lost"
+        return (
+            self.message.cause if isinstance(self.message, Abort) else self._former.local.cause
+        ) or "decode_lost"
 
     # -- the room
 
@@ -299,7 +335,9 @@ class Seen:
     def request_is_idle(self) -> bool:
         """Does the request only wait for decode?"""
         entry = self.rank.entries.get((self.number, self.current))
-        return self.room.local.poll == "Bootstrapping" and entry is not None and not entry.is_computing
+        return (
+            self.room.local.poll == "Bootstrapping" and entry is not None and not entry.is_computing
+        )
 
     @property
     def is_first_attempt(self) -> bool:
@@ -313,8 +351,12 @@ class Seen:
 
     @property
     def follows_guess(self) -> bool:
-        """Has a wait run out so recently that this may be the other leg of the attempt that it failed?"""
-        return self.attempts.states.get(self.number, UNUSED).guesses > 0 and self._noted_within(LATE_LEG_WAITS)
+        """Has a wait run out so recently that this may be the other leg of the attempt that it
+        failed?
+        """
+        return self.attempts.states.get(self.number, UNUSED).guesses > 0 and self._noted_within(
+            LATE_LEG_WAITS
+        )
 
     def _noted_within(self, waits: int) -> bool:
         age_s = self.rank.timers.clock_s() - self.attempts.noted_s.get(self.number, 0.0)
@@ -322,7 +364,9 @@ class Seen:
 
     @property
     def announcer_waits(self) -> bool:
-        """Is the room announced by decode ranks that still want it? One that wants no pages may have left."""
+        """Is the room announced by decode ranks that still want it? One that wants no pages may
+        have left.
+        """
         if self.room.local.poll != "Announced" or self.room.local.cause is not None:
             return False
         for each in self.attempts.decodes.of(self.room.incarnation):
@@ -338,7 +382,9 @@ class Seen:
 
     @property
     def awaits_first_request(self) -> bool:
-        """Has the rank had no request yet, so that it cannot know whether its engine gives attempt numbers?"""
+        """Has the rank had no request yet, so that it cannot know whether its engine gives attempt
+        numbers?
+        """
         return self.rank.numbers.engine_counts is None
 
     # -- the message
@@ -366,12 +412,16 @@ class Seen:
 
     @property
     def may_fail_over(self) -> bool:
-        """Is the message the abort of a draining decode, which has not yet waited for another replica?"""
+        """Is the message the abort of a draining decode, which has not yet waited for another
+        replica?
+        """
         return is_drain_rejection(self.message) and self.attempts.failovers.overdue is None
 
     @property
     def has_failed_over(self) -> bool:
-        """Is the message the abort of a draining decode, whose leg another replica has taken during the wait?"""
+        """Is the message the abort of a draining decode, whose leg another replica has taken during
+        the wait?
+        """
         leg = self.attempts.failovers.overdue
         return leg is not None and leg.is_taken_over
 
@@ -389,7 +439,11 @@ class Seen:
     def is_later_use(self) -> bool:
         """Were all requests of the deleted room paired, and none of them with the message's use?"""
         uses = self.attempts.deleted.get(self.number)
-        return self.may_be_new and bool(uses) and not room_uses.find(uses or (), self.message.node, self.message.sender)
+        return (
+            self.may_be_new
+            and bool(uses)
+            and not room_uses.find(uses or (), self.message.node, self.message.sender)
+        )
 
     @property
     def may_be_new(self) -> bool:
@@ -403,10 +457,14 @@ class Seen:
 
     @property
     def is_superseded(self) -> bool:
-        """Is a later attempt known: of the same replica, or of any if the engine may give the numbers?"""
+        """Is a later attempt known: of the same replica, or of any if the engine may give the
+        numbers?
+        """
         attempt = self.message.sender.attempt
         for use in self._uses:
-            if use.theirs.attempt > attempt and (self.may_be_numbered or self._is_from(use.nodes, use.theirs)):
+            if use.theirs.attempt > attempt and (
+                self.may_be_numbered or self._is_from(use.nodes, use.theirs)
+            ):
                 return True
         return False
 
@@ -414,13 +472,23 @@ class Seen:
     def follows_announcer(self) -> bool:
         """Does the message's use supersede that of the current attempt?"""
         attempt = self.message.sender.attempt
-        earlier = [use for use in self._uses if use.attempt == self.current and use.theirs.attempt < attempt]
+        earlier = [
+            use
+            for use in self._uses
+            if use.attempt == self.current and use.theirs.attempt < attempt
+        ]
         return any(self.may_be_numbered or self._is_from(use.nodes, use.theirs) for use in earlier)
 
     @property
     def is_duplicate(self) -> bool:
-        """Is the message from a second replica, where a retry's request would have been here first?"""
-        is_other = not any(self._is_from(use.nodes, use.theirs) for use in self._uses if use.attempt == self.current)
+        """Is the message from a second replica, where a retry's request would have been
+        here first?
+        """
+        is_other = not any(
+            self._is_from(use.nodes, use.theirs)
+            for use in self._uses
+            if use.attempt == self.current
+        )
         return is_other and self.attempts.admits_first and self.number not in self.rank.parked
 
     @property
@@ -430,7 +498,9 @@ class Seen:
 
     @property
     def cannot_be_retry(self) -> bool:
-        """Does the engine still hold the ended request, would a retry be here first, or has this use waited for it?"""
+        """Does the engine still hold the ended request, would a retry be here first, or has this
+        use waited for it?
+        """
         return self.room_is_busy or self.attempts.admits_first or self.cannot_be_earlier
 
     @property
@@ -455,4 +525,8 @@ class Seen:
     def aborts_last_success(self) -> bool:
         """Is the message's use paired with the last request, and has that succeeded here?"""
         own, local = self.room if self.room.local.owned else self._former
-        return self._paired_attempt == own.attempt and local.poll in ("Success", "Retired") and local.cause is None
+        return (
+            self._paired_attempt == own.attempt
+            and local.poll in ("Success", "Retired")
+            and local.cause is None
+        )

@@ -1,7 +1,7 @@
 """Prefill's aux rows: which write gets one, which has to wait, and when a row may be used again.
 
-The last write to a decode rank carries the first token and the token counts in an aux row of prefill's own memory. The
-transport reads that row until the write has completed or settled.
+The last write to a decode rank carries the first token and the token counts in an aux row of
+prefill's own memory. The transport reads that row until the write has completed or settled.
 """
 
 from __future__ import annotations
@@ -37,7 +37,9 @@ class LastChunk(NamedTuple):
 
 
 User = tuple[str, int]
-"""Who takes rows: one process instance of a decode TP group. Its ranks have the same requests, so they count as one."""
+"""Who takes rows: one process instance of a decode TP group. Its ranks have the same requests, so
+they count as one.
+"""
 
 
 def _user(destination: Destination) -> User:
@@ -45,13 +47,29 @@ def _user(destination: Destination) -> User:
 
 
 class RowWrite:
-    """A posted write that holds an aux row. The host reports its end here, and not to the rank (``Writer``)."""
+    """A posted write that holds an aux row. The host reports its end here, and not to the rank
+    (``Writer``).
+    """
 
-    __slots__ = ("epoch", "has_failed", "node", "own", "row", "rows", "target", "unique_index", "user")
+    __slots__ = (
+        "epoch",
+        "has_failed",
+        "node",
+        "own",
+        "row",
+        "rows",
+        "target",
+        "unique_index",
+        "user",
+    )
 
     def __init__(self, rows: AuxRows, row: int, own: Incarnation, target: str, user: User) -> None:
         self.rows, self.row, self.own, self.target, self.user = rows, row, own, target, user
-        self.node, self.epoch, self.unique_index = rows.rank.node, rows.rank.epoch, rows.rank.unique_index
+        self.node, self.epoch, self.unique_index = (
+            rows.rank.node,
+            rows.rank.epoch,
+            rows.rank.unique_index,
+        )
         self.has_failed = False
 
     def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
@@ -63,9 +81,9 @@ class RowWrite:
 class AuxRows:
     """The aux rows of one prefill rank.
 
-    in_use: the write that holds each row. waiting: writes without a row, by ``User`` and room. waiting_count: their
-    number. is_starved: every row is held by a failed write that has not settled, so no request can finish. Any thread
-    may read the last two.
+    in_use: the write that holds each row. waiting: writes without a row, by ``User`` and room.
+    waiting_count: their number. is_starved: every row is held by a failed write that has not
+    settled, so no request can finish. Any thread may read the last two.
     """
 
     def __init__(self, rank: Owner, size: int) -> None:
@@ -77,14 +95,17 @@ class AuxRows:
         self._failed = 0
         self._held_by: dict[User, int] = {}
         self._reserved = size // 4 or int(size > 1)
-        self._returned: list[int] = []  # a heap; rows above all of these and all in use have never been taken
+        # a heap; rows above all of these and all in use have never been taken
+        self._returned: list[int] = []
 
     def settle(self) -> None:
         """Order the free rows and the users, so that the explorer sees equal ranks as equal."""
         if len(self._held_by) > 1:
             self._held_by = dict(sorted(self._held_by.items()))
         if self._returned:
-            self._returned = [row for row in range(max(self.in_use, default=0)) if row not in self.in_use]
+            self._returned = [
+                row for row in range(max(self.in_use, default=0)) if row not in self.in_use
+            ]
 
     def post(self, write: LastChunk) -> None:
         """Post a write now if it can have a row, or else when it can."""
@@ -92,12 +113,16 @@ class AuxRows:
         if user not in self.waiting and self._has_row_for(user):
             self._start(user, write)
         else:
-            self.waiting.setdefault(user, OrderedDict()).setdefault((user, write.own), []).append(write)
+            self.waiting.setdefault(user, OrderedDict()).setdefault((user, write.own), []).append(
+                write
+            )
             self.waiting_count += 1
             self.rank.host.mark(self.rank.node, "prefill_rows_full")
 
     def _has_row_for(self, user: User) -> bool:
-        """The last quarter of the rows is for users that hold none, so that an unreachable one cannot take all."""
+        """The last quarter of the rows is for users that hold none, so that an unreachable one
+        cannot take all.
+        """
         free = self.size - len(self.in_use)
         return free > self._reserved or (free > 0 and user not in self._held_by)
 

@@ -12,14 +12,18 @@ EARLY_MAX: Final = 4096
 
 UNOPENED_MAX: Final = 4096
 UNOPENED_BYTES: Final = 16_384
-"""One decode rank may announce this many rooms that prefill has not admitted. A larger message counts as several."""
+"""One decode rank may announce this many rooms that prefill has not admitted. A larger message
+counts as several.
+"""
 
 
 class Backlog:
-    """early: messages for the next attempt, by room number. announced: room number -> peer -> units it has used.
+    """early: messages for the next attempt, by room number. announced: room number -> peer -> units
+        it has used.
     announced_s: when each of those rooms was first heard of.
 
-    A room that is over is kept only so that its request fails at once if it still comes. It gives way to a new one.
+    A room that is over is kept only so that its request fails at once if it still comes. It gives
+    way to a new one.
     """
 
     def __init__(self) -> None:
@@ -31,14 +35,20 @@ class Backlog:
         self._over: dict[str, OrderedDict[int, None]] = {}  # by peer, the oldest first
 
     def settle(self) -> None:
-        """Order the tables by peer, so that the explorer sees equal ones as equal. It never reaches the limit."""
+        """Order the tables by peer, so that the explorer sees equal ones as equal. It never reaches
+        the limit.
+        """
         self._over = {}
         if len(self._used) > 1:
             self._used = dict(sorted(self._used.items()))
-            self.announced = {number: dict(sorted(units.items())) for number, units in self.announced.items()}
+            self.announced = {
+                number: dict(sorted(units.items())) for number, units in self.announced.items()
+            }
 
     def defer(self, number: int, message: Inquiry) -> bool:
-        """Keep a message until the current attempt at its room is over. Returns False if it had to be dropped."""
+        """Keep a message until the current attempt at its room is over. Returns False if it had to
+        be dropped.
+        """
         if self.early_count >= EARLY_MAX:
             return False
         self.early_count += 1
@@ -58,7 +68,9 @@ class Backlog:
         return messages
 
     def has_room(self, number: int, peer: str, nbytes: int) -> bool:
-        """May this peer announce a room with a message of this size? A repeat of one takes nothing more."""
+        """May this peer announce a room with a message of this size? A repeat of one takes nothing
+        more.
+        """
         paid = self.announced.get(number, {}).get(peer, 0)
         return self._used.get(peer, 0) - paid + 1 + nbytes // UNOPENED_BYTES <= UNOPENED_MAX
 
@@ -81,7 +93,9 @@ class Backlog:
         return over.popitem(last=False)[0] if over else None
 
     def refund(self, number: int) -> None:
-        """A room was admitted or forgotten, so it no longer counts against those who announced it."""
+        """A room was admitted or forgotten, so it no longer counts against those who
+        announced it.
+        """
         self.announced_s.pop(number, None)
         for peer, cost in self.announced.pop(number, {}).items():
             self._used[peer] -= cost

@@ -38,7 +38,9 @@ FACTS: Final[dict[WriteOutcome, str]] = {
 
 
 class Chunks:
-    """The chunks of one prefill rank: those that wait for their KV or for a grant, and those being written."""
+    """The chunks of one prefill rank: those that wait for their KV or for a grant, and those being
+    written.
+    """
 
     def __init__(self, rank: Rank, decodes: DecodeRanks, rows: AuxRows) -> None:
         self.rank, self.decodes, self.rows = rank, decodes, rows
@@ -51,7 +53,14 @@ class Chunks:
         """Does no chunk wait, and is no write outstanding?"""
         return not self._writes and not self._unsent_chunks
 
-    def send(self, entry: Entry, pages: Pages, last: bool, aux: Any, is_computed: Callable[[], bool] | None) -> None:
+    def send(
+        self,
+        entry: Entry,
+        pages: Pages,
+        last: bool,
+        aux: Any,
+        is_computed: Callable[[], bool] | None,
+    ) -> None:
         """Write a chunk now, or queue it (``Sender.send``)."""
         if entry.unsent:
             entry.unsent.append((pages, last, aux, is_computed))
@@ -66,7 +75,11 @@ class Chunks:
     def _has_grants(self, entry: Entry) -> bool:
         """May this request write? The first call asks the decode ranks that require it."""
         if entry.asked is None:
-            asked = [each.node for each in self.decodes.of(entry.incarnation) if each.asks_first and each.pages]
+            asked = [
+                each.node
+                for each in self.decodes.of(entry.incarnation)
+                if each.asks_first and each.pages
+            ]
             if asked and self.rank.poll(entry) in SENDING:
                 entry.asked = tuple(asked)
                 self.ask(entry)
@@ -77,7 +90,9 @@ class Chunks:
         own = entry.incarnation
         for each in self.decodes.of(own):
             if each.node in (entry.asked or ()):
-                self.rank.host.send(self.rank.node, each.node, WriteRequest(each.incarnation, self.rank.node, own))
+                self.rank.host.send(
+                    self.rank.node, each.node, WriteRequest(each.incarnation, self.rank.node, own)
+                )
 
     def receive_write_grant(self, message: WriteGrant) -> None:
         """A decode rank allows the writes to its pages."""
@@ -108,12 +123,18 @@ class Chunks:
         while entry.unsent:
             pages, last, aux, is_computed = entry.unsent[0]
             try:
-                if is_computed is not None and self.rank.poll(entry) in SENDING and not is_computed():
+                if (
+                    is_computed is not None
+                    and self.rank.poll(entry) in SENDING
+                    and not is_computed()
+                ):
                     self._computing[entry] = is_computed
                     self.rank.timers.repeat(READY_PAUSE_S, self._check_device)
                     return
             except BaseException as error:  # raised by the device, or by the engine's function
-                self.rank.fail(entry.incarnation, "not_computed", f"{type(error).__name__}: {error}")
+                self.rank.fail(
+                    entry.incarnation, "not_computed", f"{type(error).__name__}: {error}"
+                )
             self._computing.pop(entry, None)
             entry.unsent.popleft()
             self._unsent_chunks -= 1
@@ -123,12 +144,15 @@ class Chunks:
     def _write(self, entry: Entry, pages: Pages, last: bool, aux: Any) -> None:
         own, first = entry.incarnation, len(entry.pages)
         targets = [each for each in self.decodes.of(own) if each.pages]
-        if len(targets) > 1:  # which write gets an aux row first must not depend on the order of their metadata
+        # which write gets an aux row first must not depend on the order of their metadata
+        if len(targets) > 1:
             targets.sort(key=BY_BIT)
         if self.rank.poll(entry) not in SENDING or not self._fits(entry, targets, pages, last):
             self.rank.client.pages_freed(own, pages, False)
             return
-        entry.pages = self.rank.held[own.pair] = groups.joined(entry.pages, pages) if first else pages
+        entry.pages = self.rank.held[own.pair] = (
+            groups.joined(entry.pages, pages) if first else pages
+        )
         self.rank.client.pages_taken(entry, pages)
         if not entry.chunks:
             self.rank.deliver("PagesReserved", own)
@@ -136,18 +160,25 @@ class Chunks:
         self.post(entry, targets, first, pages, last, aux)
 
     def _fits(self, entry: Entry, targets: list[Destination], pages: Pages, last: bool) -> bool:
-        """Fail a prompt whose length differs from what decode published: pages would stay unwritten (sglang#30233)."""
+        """Fail a prompt whose length differs from what decode published: pages would stay unwritten
+        (sglang#30233).
+        """
         for destination in targets if self._counts_pages else ():
             counts = [("", len(entry.pages) + len(pages), len(destination.pages))]
             if destination.spans:
                 counts = [
                     (f" of group {group.name or index!r}", sent + len(part), span.pages)
-                    for index, (group, sent, part, span) in enumerate(self._by_group(entry, destination, pages))
+                    for index, (group, sent, part, span) in enumerate(
+                        self._by_group(entry, destination, pages)
+                    )
                     if span
                 ]
             for where, count, wanted in counts:
                 if count > wanted or (last and count < wanted):
-                    reason = f"prefill has {count} pages{'' if last else ' or more'}{where}, decode published {wanted}"
+                    reason = (
+                        f"prefill has {count} pages{'' if last else ' or more'}{where}, "
+                        f"decode published {wanted}"
+                    )
                     self.rank.fail(entry.incarnation, "page_count_mismatch", reason)
                     return False
         return True
@@ -155,17 +186,39 @@ class Chunks:
     def _by_group(
         self, entry: Entry, destination: Destination, pages: Pages
     ) -> Iterable[tuple[groups.Group, int, Pages, groups.Span | None]]:
-        """Each group of this rank, how many of its pages were sent before, those among ``pages``, and its targets."""
+        """Each group of this rank, how many of its pages were sent before, those among ``pages``,
+        and its targets.
+        """
         own = self.rank.config.all_groups
-        return zip(own, entry.sent or (0,) * len(own), groups.split(own, pages), destination.spans, strict=True)
+        return zip(
+            own,
+            entry.sent or (0,) * len(own),
+            groups.split(own, pages),
+            destination.spans,
+            strict=True,
+        )
 
     def parts(self, entry: Entry, destination: Destination, pages: Pages) -> list[Part]:
-        """The writes of a chunk: one for each group that has pages in it and exists on decode, and at least one."""
+        """The writes of a chunk: one for each group that has pages in it and exists on decode, and
+        at least one.
+        """
         by_group = self._by_group(entry, destination, pages)
-        return [(span.first + sent, part) for _, sent, part, span in by_group if span and part] or [(0, ())]
+        return [(span.first + sent, part) for _, sent, part, span in by_group if span and part] or [
+            (0, ())
+        ]
 
-    def post(self, entry: Entry, targets: list[Destination], first: int, pages: Pages, last: bool, aux: Any) -> None:
-        """Post one write per destination and group. The last one to a destination carries the aux row."""
+    def post(
+        self,
+        entry: Entry,
+        targets: list[Destination],
+        first: int,
+        pages: Pages,
+        last: bool,
+        aux: Any,
+    ) -> None:
+        """Post one write per destination and group. The last one to a destination carries the aux
+        row.
+        """
         own = entry.incarnation
         if not targets:
             self.rank.deliver("WritePosted", own, last)
@@ -181,14 +234,22 @@ class Chunks:
                 ):
                     self._writes += 1
                     if ends and destination.row is not None and self.rows.size:
-                        self.rows.post(LastChunk(own, destination, entry.chunks - 1, *part, ends, aux))
+                        self.rows.post(
+                            LastChunk(own, destination, entry.chunks - 1, *part, ends, aux)
+                        )
                     else:
-                        self.rank.host.post(self.rows.rank, own, destination, entry.chunks - 1, *part, ends, aux)
+                        self.rank.host.post(
+                            self.rows.rank, own, destination, entry.chunks - 1, *part, ends, aux
+                        )
         if targets and targets[0].spans:
-            entry.sent = tuple([sent + len(part) for _, sent, part, _ in self._by_group(entry, targets[0], pages)])
+            entry.sent = tuple(
+                [sent + len(part) for _, sent, part, _ in self._by_group(entry, targets[0], pages)]
+            )
 
     def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
-        """Take the host's report on a write. After "dropped", bytes may still arrive (``fence.py``)."""
+        """Take the host's report on a write. After "dropped", bytes may still arrive
+        (``fence.py``).
+        """
         if outcome == "dropped":
             self.rank.host.mark(self.rank.node, "write_dropped")
             self.decodes.dropped = self.decodes.dropped or Dropped()
@@ -201,8 +262,8 @@ class Chunks:
                 self.settle_if_ended(each.node, each.epoch)
 
     def settle_if_ended(self, name: str, epoch: int) -> None:
-        """Failed writes to a process that has ended are over, whatever the transport reports: nobody receives what it
-        may still read. A successor or silence is no proof of that end.
+        """Failed writes to a process that has ended are over, whatever the transport reports:
+        nobody receives what it may still read. A successor or silence is no proof of that end.
         """
         peer = self.rank.peers.find(name, epoch)
         if self._writes and peer is not None and peer.has_ended:

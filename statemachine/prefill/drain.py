@@ -1,4 +1,6 @@
-"""The drain of a prefill rank: when it unregisters, and what it then reports to each decode rank."""
+"""The drain of a prefill rank: when it unregisters, and what it then reports to each
+decode rank.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,15 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Drain:
-    """One rank's drain. sought: the rooms of admitted requests for which decode may still have to look this rank up."""
+    """One rank's drain. sought: the rooms of admitted requests for which decode may still have to
+    look this rank up.
+    """
 
     def __init__(self, rank: Rank, decodes: DecodeRanks, registrar: Registrar) -> None:
         self.rank, self.decodes, self.registrar = rank, decodes, registrar
-        self.sought = {room for (room, _), entry in rank.entries.items() if rank.poll(entry) == "Bootstrapping"}
+        self.sought = {
+            room for (room, _), entry in rank.entries.items() if rank.poll(entry) == "Bootstrapping"
+        }
 
     def poll_changed(self, own: Incarnation, poll: Poll) -> None:
         """Go on with the drain, as far as the new state of a room allows."""
@@ -27,7 +33,15 @@ class Drain:
             self.sought.discard(own.room)
         if self.registrar.state == "Left":
             watched = self.rank.peers.watched
-            self.part(filter(None, [watched.get(node, {}).get(epoch) for node, epoch in self.decodes.instances(own)]))
+            self.part(
+                filter(
+                    None,
+                    [
+                        watched.get(node, {}).get(epoch)
+                        for node, epoch in self.decodes.instances(own)
+                    ],
+                )
+            )
         else:
             self.withdraw()
 
@@ -37,7 +51,9 @@ class Drain:
             self.registrar.register("LeaveRequested")
 
     def part(self, peers: Iterable[PeerInstance]) -> None:
-        """Make peers look for the successor: by Goodbye if they have no request here any more, else by Leaving."""
+        """Make peers look for the successor: by Goodbye if they have no request here any more, else
+        by Leaving.
+        """
         for peer in peers:
             notice = Leaving if self.rank.concerns(peer.name, peer.epoch) else Goodbye
             if peer.last_notice not in (notice.__name__, "Goodbye"):

@@ -1,4 +1,6 @@
-"""Prefill's part of ``spec/endings.toml``. It cannot look decode up, so it stays listed at the bootstrap server."""
+"""Prefill's part of ``spec/endings.toml``. It cannot look decode up, so it stays listed at the
+bootstrap server.
+"""
 
 from __future__ import annotations
 

@@ -14,8 +14,9 @@ EPOCH_CONFLICT: Final = "epoch_conflict"
 
 
 def refuses_epochs(decodes: DecodeRanks, message: Metadata) -> bool:
-    """Fail a request whose decode ranks have different epochs. Each would be taken for another use of the room,
-    and wait for its siblings for ever. They cannot be merged: after a restart, the older one is really gone.
+    """Fail a request whose decode ranks have different epochs. Each would be taken for another use
+    of the room, and wait for its siblings for ever. They cannot be merged: after a restart, the
+    older one is really gone.
     """
     rank, destination = decodes.rank, message.destination
     room = rank.rooms.get(message.addressed.room)
@@ -23,8 +24,13 @@ def refuses_epochs(decodes: DecodeRanks, message: Metadata) -> bool:
         return False
     own, known = room.incarnation, decodes.destinations.get(rank.key(room.incarnation), {})
     askers = decodes.askers.get(rank.key(own), {}) if room.local.cause else {}
-    aborted = [destination._replace(node=node, incarnation=its, bit=bit) for bit, (node, its) in askers.items()]
-    siblings = [each for each in (*known.values(), *aborted) if _is_live_sibling(rank, each, destination)]
+    aborted = [
+        destination._replace(node=node, incarnation=its, bit=bit)
+        for bit, (node, its) in askers.items()
+    ]
+    siblings = [
+        each for each in (*known.values(), *aborted) if _is_live_sibling(rank, each, destination)
+    ]
     odd = next((each for each in siblings if each.epoch != destination.epoch), None)
     if destination.bit in known or not (odd or (siblings and room.local.cause)):
         return False
@@ -36,17 +42,20 @@ def refuses_epochs(decodes: DecodeRanks, message: Metadata) -> bool:
     for each in (destination, *siblings) if is_announced else (destination,):
         decodes.fail(each.node, each.incarnation, rank.host.why(own.pair, EPOCH_CONFLICT))
     if is_announced:  # the request then fails when it is admitted
-        abort = Abort(own, siblings[0].bit, siblings[0].node, siblings[0].incarnation, EPOCH_CONFLICT)
+        abort = Abort(
+            own, siblings[0].bit, siblings[0].node, siblings[0].incarnation, EPOCH_CONFLICT
+        )
         rank.deliver("PeerAborted", own, (abort.bit, abort.cause), abort)
     rank.deliver("AbortRequested", own, EPOCH_CONFLICT)
     return True
 
 
 def _is_live_sibling(rank: Rank, known: Destination, new: Destination) -> bool:
-    """Are both for the same attempt of one TP group, and is there no sign that ``known`` has restarted?
+    """Are both for the same attempt of one TP group, and is there no sign that ``known`` has
+    restarted?
 
-    The ranks of a group may give their engine different names. So they count as one group, unless either is known
-    to have a sibling of its own in the other's place.
+    The ranks of a group may give their engine different names. So they count as one group, unless
+    either is known to have a sibling of its own in the other's place.
     """
     peer = rank.peers.find(known.node, known.epoch)
     if peer is None or peer.is_replaced or peer.state.misses:

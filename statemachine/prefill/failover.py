@@ -1,7 +1,9 @@
-"""The aborts that prefill holds back, because the router may give their legs to another decode replica.
+"""The aborts that prefill holds back, because the router may give their legs to another decode
+replica.
 
-A draining decode rejects a new leg, and sends prefill an abort. ``spec/attempts.toml`` decides whether that abort waits
-here, and what becomes of it afterwards. It is not acknowledged while it waits, so decode only sees a slow message.
+A draining decode rejects a new leg, and sends prefill an abort. ``spec/attempts.toml`` decides
+whether that abort waits here, and what becomes of it afterwards. It is not acknowledged while it
+waits, so decode only sees a slow message.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ class RejectedLeg(NamedTuple):
     def has_replica_of(self, message: Inquiry) -> bool:
         """Return whether a message comes from the replica that has rejected this leg."""
         nodes = [abort.node for abort in self.aborts]
-        return is_same_replica(message.node, message.sender.epoch, nodes, self.aborts[0].sender.epoch)
+        return is_same_replica(
+            message.node, message.sender.epoch, nodes, self.aborts[0].sender.epoch
+        )
 
     def has_attempt_of(self, message: Inquiry) -> bool:
         """Return whether a message has the attempt number of this leg."""
@@ -75,13 +79,17 @@ class Failovers:
         return False
 
     def end_waits_before(self, message: Inquiry) -> None:
-        """Handle the held abort of the message's own use first, so that the two keep their order."""
+        """Handle the held abort of the message's own use first, so that the two keep
+        their order.
+        """
         for leg in list(self.waiting[message.addressed.room]):
             if leg.has_replica_of(message) and leg.has_attempt_of(message):
                 self._end_wait(leg.aborts[0])
 
     def note_new_use(self, message: Inquiry, compares_numbers: bool) -> None:
-        """Record that the message's use has taken over the legs of its room, or only those with its attempt number."""
+        """Record that the message's use has taken over the legs of its room, or only those with its
+        attempt number.
+        """
         legs = self.waiting.get(message.addressed.room, [])
         for index, leg in enumerate(legs):
             if leg.has_attempt_of(message) or not compares_numbers:

@@ -1,4 +1,6 @@
-"""Decode's messages on a prefill rank: each is recorded, and delivered to the attempt that it is about."""
+"""Decode's messages on a prefill rank: each is recorded, and delivered to the attempt that it is
+about.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ class Inbox:
             return
         key, peer = rank.key(own), rank.peers.meet(destination.node, Listing(destination.epoch))
         if destination.pages and (destination.groups or rank.config.groups):
-            pages, spans = groups.arranged(rank.config.all_groups, destination.all_groups, destination.pages)
+            pages, spans = groups.arranged(
+                rank.config.all_groups, destination.all_groups, destination.pages
+            )
             destination = destination._replace(pages=pages, spans=spans)
         known = decodes.destinations.setdefault(key, {})
         if destination.bit in known:
@@ -54,7 +58,9 @@ class Inbox:
             decodes.shed(own)
 
     def receive_abort(self, message: Abort) -> None:
-        """A decode rank has given up. The abort applies to this instance even if decode addressed its predecessor."""
+        """A decode rank has given up. The abort applies to this instance even if decode addressed
+        its predecessor.
+        """
         rank, askers = self.rank, self.decodes.askers
         if message.addressed.epoch != rank.epoch:
             message = message._replace(addressed=message.addressed._replace(epoch=rank.epoch))
@@ -66,7 +72,9 @@ class Inbox:
         key = rank.key(own)
         rank.peers.meet(message.node, Listing(message.sender.epoch))
         askers.setdefault(key, {})[message.bit] = (message.node, message.sender)
-        rank.deliver("PeerAborted", own, (message.bit, message.cause or "aborted_by_decode"), message)
+        rank.deliver(
+            "PeerAborted", own, (message.bit, message.cause or "aborted_by_decode"), message
+        )
         room = rank.rooms.get(own.room)
         if room is None or rank.key(room.incarnation) != key:
             askers.pop(key, None)
@@ -97,24 +105,42 @@ class Inbox:
         Then a message was lost and each side waits for the other, so neither may renew its timeout.
         """
         entry, known = self.rank.entries.get(own.pair), self.decodes.of(own)
-        return all(each.node != node for each in known) or (entry is not None and node in (entry.asked or ()))
+        return all(each.node != node for each in known) or (
+            entry is not None and node in (entry.asked or ())
+        )
 
     def _is_busy_since(self, number: int) -> bool:
-        """Has the engine worked on earlier requests, and admitted none, since this room was announced?
+        """Has the engine worked on earlier requests, and admitted none, since this room was
+        announced?
 
-        Then the request may be waiting in its inbox. An engine that is idle, or admits others, has lost it. A request
-        that only waits for decode's pages is no work: it may be waiting for those of this room.
+        Then the request may be waiting in its inbox. An engine that is idle, or admits others, has
+        lost it. A request that only waits for decode's pages is no work: it may be waiting for
+        those of this room.
         """
-        since_s, newest = self.backlog.announced_s.get(number), next(reversed(self.rank.entries.values()), None)
-        return since_s is not None and newest is not None and newest.admitted_s <= since_s and bool(self.working)
+        since_s, newest = (
+            self.backlog.announced_s.get(number),
+            next(reversed(self.rank.entries.values()), None),
+        )
+        return (
+            since_s is not None
+            and newest is not None
+            and newest.admitted_s <= since_s
+            and bool(self.working)
+        )
 
     def check(self, own: Incarnation, destination: Destination, is_replaced: bool = False) -> None:
-        """Fail a request at once, not after its KV is computed, if this rank cannot write to its destination."""
+        """Fail a request at once, not after its KV is computed, if this rank cannot write to its
+        destination.
+        """
         if own.epoch != self.rank.epoch:
-            # Decode meant this rank's predecessor, and may have sent only the digest of a layout which that one knew.
+            # Decode meant this rank's predecessor, and may have sent only the digest of a layout
+            # which that one knew.
             return
         if is_replaced:
-            reason = f"{destination.node} epoch {destination.epoch} has ended; a restarted process needs a new epoch"
+            reason = (
+                f"{destination.node} epoch {destination.epoch} has ended; "
+                "a restarted process needs a new epoch"
+            )
             self.rank.fail(own, "decode_lost", reason)
         elif destination.pages and (problem := self._problem(destination)) is not None:
             self.rank.fail(own, "layout_mismatch", problem)
@@ -122,17 +148,24 @@ class Inbox:
     def _problem(self, destination: Destination) -> str | None:
         problem, config = None, self.rank.config
         if destination.spans:
-            problem = groups.unmatched(config.all_groups, destination.all_groups, config.sizes.pp == 1)
+            problem = groups.unmatched(
+                config.all_groups, destination.all_groups, config.sizes.pp == 1
+            )
         return problem or self.rank.host.problem(destination)
 
     def _local_incarnation(self, message: Metadata | Abort, nbytes: int) -> Incarnation | None:
-        """The local incarnation that a message of decode is about. None if it was refused, or has to wait."""
+        """The local incarnation that a message of decode is about. None if it was refused, or has
+        to wait.
+        """
         rank, number, node = self.rank, message.addressed.room, message.node
         room = rank.rooms.get(number)
-        # The abort of a known room is never refused: it would be acknowledged, and its pages written all the same.
+        # The abort of a known room is never refused: it would be acknowledged, and its pages
+        # written all the same.
         is_new = room is None or (isinstance(message, Metadata) and not room.local.owned)
         if is_new and not self._make_room(number, node, nbytes):
-            rank.host.dropped("too_many_rooms", f"{type(message).__name__} of {node} for room {number}")
+            rank.host.dropped(
+                "too_many_rooms", f"{type(message).__name__} of {node} for room {number}"
+            )
             self.decodes.refuse(message, "too_many_rooms")
             return None
         own = self.attempts.meant_by(message)

@@ -15,7 +15,9 @@ USES_MAX: Final = 16
 
 
 class Use(NamedTuple):
-    """attempt: prefill's. theirs: decode's incarnation. nodes: the decode ranks that have sent a message for it."""
+    """attempt: prefill's. theirs: decode's incarnation. nodes: the decode ranks that have sent a
+    message for it.
+    """
 
     attempt: int
     theirs: Incarnation
@@ -24,7 +26,9 @@ class Use(NamedTuple):
 
 
 def replica_of(node: str) -> str:
-    """The replica of a decode rank. For a TP group it omits the engine, which each rank may name differently."""
+    """The replica of a decode rank. For a TP group it omits the engine, which each rank may name
+    differently.
+    """
     replica, is_in_group, _ = node.partition("/tp")
     return replica.partition("/")[2] if is_in_group else replica
 
@@ -32,29 +36,55 @@ def replica_of(node: str) -> str:
 def is_same_replica(node: str, epoch: int, nodes: Sequence[str], their_epoch: int) -> bool:
     """Is a decode rank one of ``nodes``, or another rank of their TP group?
 
-    Each position in a group belongs to one rank. A second one would get a Success for bytes that went elsewhere (S5).
+    Each position in a group belongs to one rank. A second one would get a Success for bytes that
+    went elsewhere (S5).
     """
     if epoch != their_epoch or replica_of(node) != replica_of(nodes[0]):
         return False
-    return all(other == node or other.partition("/")[2] != node.partition("/")[2] for other in nodes)
+    return all(
+        other == node or other.partition("/")[2] != node.partition("/")[2] for other in nodes
+    )
 
 
 def find(uses: Sequence[Use], node: str, theirs: Incarnation) -> Use | None:
-    """The use that a decode rank's message belongs to. Among several, one of an engine with the same name wins."""
+    """The use that a decode rank's message belongs to. Among several, one of an engine with the
+    same name wins.
+    """
     engine = node.partition("/")[0]
     return max(
-        (use for use in uses if use.theirs == theirs and is_same_replica(node, theirs.epoch, use.nodes, theirs.epoch)),
-        key=lambda use: (node in use.nodes, engine in [each.partition("/")[0] for each in use.nodes], use.attempt),
+        (
+            use
+            for use in uses
+            if use.theirs == theirs and is_same_replica(node, theirs.epoch, use.nodes, theirs.epoch)
+        ),
+        key=lambda use: (
+            node in use.nodes,
+            engine in [each.partition("/")[0] for each in use.nodes],
+            use.attempt,
+        ),
         default=None,
     )
 
 
 def joined(uses: Sequence[Use], use: Use, node: str) -> tuple[Use, ...]:
     """The uses, with another rank in one of them."""
-    return tuple([each._replace(nodes=tuple(sorted({*use.nodes, node}))) if each is use else each for each in uses])
+    return tuple(
+        [
+            each._replace(nodes=tuple(sorted({*use.nodes, node}))) if each is use else each
+            for each in uses
+        ]
+    )
 
 
 def recent(uses: Sequence[Use], current: int, since_s: float) -> tuple[Use, ...]:
-    """The use of the current attempt, and the latest others. Decode may reuse the numbers of older ones."""
+    """The use of the current attempt, and the latest others. Decode may reuse the numbers of older
+    ones.
+    """
     latest = uses[-USES_MAX:]
-    return tuple([use for use in uses if use.attempt == current or (use.since_s >= since_s and use in latest)])
+    return tuple(
+        [
+            use
+            for use in uses
+            if use.attempt == current or (use.since_s >= since_s and use in latest)
+        ]
+    )

@@ -1,7 +1,8 @@
 """The prefill side of the protocol: the engine's calls and the machine's actions.
 
-Its parts have one job each: ``inbox`` (decode's messages), ``attempts`` (which attempt each is about), ``decode_ranks``
-(the answers), ``chunks`` and ``aux_rows`` (writes), ``registration``, ``endings`` and ``drain``.
+Its parts have one job each: ``inbox`` (decode's messages), ``attempts`` (which attempt each is
+about), ``decode_ranks`` (the answers), ``chunks`` and ``aux_rows`` (writes), ``registration``,
+``endings`` and ``drain``.
 """
 
 from __future__ import annotations
@@ -42,9 +43,11 @@ from kvpoll.statemachine.ranks.rank import CLEARED, KEYS, LIVE, Rank, Trigger
 
 
 class Sender(Rank):
-    """One prefill rank. The engine calls ``admit``, ``send``, ``abort``, ``release``, ``decline`` and ``drain``.
+    """One prefill rank. The engine calls ``admit``, ``send``, ``abort``, ``release``, ``decline``
+    and ``drain``.
 
-    unique_index: the bit by which decode ranks count this rank. is_server_down: its bootstrap server does not answer.
+    unique_index: the bit by which decode ranks count this rank. is_server_down: its bootstrap
+    server does not answer.
     """
 
     role = "sender"
@@ -66,7 +69,8 @@ class Sender(Rank):
 
     def kept(self) -> dict[str, int]:
         return super().kept() | {
-            "room_numbers": self.numbers.size + len(self.attempts.states.keys() | self.attempts.uses),
+            "room_numbers": self.numbers.size
+            + len(self.attempts.states.keys() | self.attempts.uses),
             "endings": len(self.endings.states),
             "destinations": len(self.decodes.destinations),
             "askers": len(self.decodes.askers),
@@ -101,19 +105,27 @@ class Sender(Rank):
     def admit(self, pair: Pair, is_computing: bool = False, prefill_dp: int | None = None) -> Entry:
         """Start a request.
 
-        is_computing: the engine computes the prompt before decode gets the request. No timeout runs out until
-        ``computed``, except the overall limit. prefill_dp: the DP rank that the router has named to both sides.
+        is_computing: the engine computes the prompt before decode gets the request. No timeout runs
+        out until ``computed``, except the overall limit. prefill_dp: the DP rank that the router
+        has named to both sides.
         """
-        entry = self._admit(pair, self.config.engine, prefill_dp, DRAINING if self.is_draining else None)
-        if self.is_draining and self.endings.orders("KeepListed", "PrefillRejected", entry.incarnation):
+        entry = self._admit(
+            pair, self.config.engine, prefill_dp, DRAINING if self.is_draining else None
+        )
+        if self.is_draining and self.endings.orders(
+            "KeepListed", "PrefillRejected", entry.incarnation
+        ):
             self._list_dp_rank(entry.incarnation)
         if is_computing:
             self._set_computing(entry, True)
         self.attempts.admits_first = is_computing
         return entry
 
-    def decline(self, room: int | Pair, cause: str, reason: str, prefill_dp: int | None = None) -> None:
-        """Report to decode that the engine has ended a request without admitting it. cause: one of ``REFUSALS``.
+    def decline(
+        self, room: int | Pair, cause: str, reason: str, prefill_dp: int | None = None
+    ) -> None:
+        """Report to decode that the engine has ended a request without admitting it. cause: one of
+        ``REFUSALS``.
 
         room: with its attempt, or else this rank counts it.
         """
@@ -125,7 +137,9 @@ class Sender(Rank):
             self.release(pair)
 
     def computed(self, pair: Pair) -> None:
-        """The prompt of a request that was admitted with ``is_computing`` is complete; the wait for decode starts."""
+        """The prompt of a request that was admitted with ``is_computing`` is complete; the wait for
+        decode starts.
+        """
         entry = self.entries.get(pair)
         if entry is not None and entry.is_computing:
             self._set_computing(entry, False)
@@ -139,7 +153,9 @@ class Sender(Rank):
         required = 0 if config.cp else max([each.siblings for each in known]) if known else 1
         if own.room in self.inbox.backlog.announced:
             self.inbox.backlog.refund(own.room)
-            if own.room in self.numbers and self.key(self.rooms[own.room].incarnation) < self.key(own):
+            if own.room in self.numbers and self.key(self.rooms[own.room].incarnation) < self.key(
+                own
+            ):
                 self.attempts.dismiss_announcer(self.rooms[own.room])
         if self.numbers.is_forgotten(own):
             self.reject_request(own)
@@ -147,12 +163,16 @@ class Sender(Rank):
         if not self.deliver("RequestOpened", own, required):
             return
         self.attempts.opened(own, entry.rejected is not None)
-        for destination in known if known and entry.rejected is None and self.poll(entry) in LIVE else ():
+        for destination in (
+            known if known and entry.rejected is None and self.poll(entry) in LIVE else ()
+        ):
             self.inbox.check(own, destination)
         if config.sizes.dp == 1:
             return
         dp = decisions.known_rank(profile, config.dp, config.dp_attention)
-        cause = decisions.conflict(profile, own.room, config.sizes.dp, config.follows_room, dp, entry.prefill_dp)
+        cause = decisions.conflict(
+            profile, own.room, config.sizes.dp, config.follows_room, dp, entry.prefill_dp
+        )
         if cause is not None:
             self.host.mark(self.node, "dp_conflict")
             self.deliver("DpConflictFound", own, cause)
@@ -163,7 +183,10 @@ class Sender(Rank):
 
     def _list_dp_rank(self, own: Incarnation) -> None:
         config, profile = self.config, self.host.profile
-        if decisions.must_register(profile, config.sizes.dp, config.follows_room) and not self.unique_index:
+        if (
+            decisions.must_register(profile, config.sizes.dp, config.follows_room)
+            and not self.unique_index
+        ):
             dp = decisions.known_rank(profile, config.dp, config.dp_attention)
             self.registrar.register_dp_rank(own, Placement(dp))
 
@@ -172,20 +195,32 @@ class Sender(Rank):
         return sum(self.wanted_by_group(pair))
 
     def wanted_by_group(self, pair: Pair) -> tuple[int, ...]:
-        """How many pages decode has published for each group of this rank; 0 for a group that decode lacks."""
+        """How many pages decode has published for each group of this rank; 0 for a group that
+        decode lacks.
+        """
         wanted: tuple[int, ...] = ()
         for each in self.decodes.of(Incarnation(*pair, self.epoch)):
             if each.pages:
-                counts = [span.pages if span else 0 for span in each.spans] if each.spans else (len(each.pages),)
+                counts = (
+                    [span.pages if span else 0 for span in each.spans]
+                    if each.spans
+                    else (len(each.pages),)
+                )
                 wanted = tuple(map(max, wanted, counts) if wanted else counts)
         return wanted or (0,) * (len(self.config.groups) or 1)
 
     def send(
-        self, pair: Pair, pages: Pages, last: bool, aux: Any = None, is_computed: Callable[[], bool] | None = None
+        self,
+        pair: Pair,
+        pages: Pages,
+        last: bool,
+        aux: Any = None,
+        is_computed: Callable[[], bool] | None = None,
     ) -> None:
         """Write the next pages of a prompt, in order, each chunk once ``is_computed`` returns True.
 
-        The rank holds the pages until ``Client.pages_freed``; those of a request that has failed come back at once.
+        The rank holds the pages until ``Client.pages_freed``; those of a request that has failed
+        come back at once.
         """
         entry = self.entries.get(pair)
         if entry is None:
@@ -194,7 +229,9 @@ class Sender(Rank):
             self.chunks.send(entry, pages, last, aux, is_computed)
 
     def drain(self) -> None:
-        """Reject new requests, and fail at once those that only decode knows of. Admitted requests finish."""
+        """Reject new requests, and fail at once those that only decode knows of. Admitted requests
+        finish.
+        """
         super().drain()
         self.departure = self.departure or Drain(self, self.decodes, self.registrar)
         self.timers.spread(self.attempts.never_open, list(self.inbox.backlog.announced))
@@ -223,12 +260,19 @@ class Sender(Rank):
     def keep_alive(self, entry: Entry) -> None:
         """Renew the timeout of a request that has made progress since the last check.
 
-        Decode sends no keep-alives to a dummy CP rank. It renews by itself, and fails when its group does.
+        Decode sends no keep-alives to a dummy CP rank. It renews by itself, and fails when its
+        group does.
         """
         own = entry.incarnation
         destinations = sum(bool(each.pages) for each in self.decodes.of(own))
-        completed = entry.chunks * destinations + entry.extra_writes - self.rooms[own.room].local.outstanding
-        if ((entry.is_computing or self.config.cp) and not self.is_stalled) or completed > entry.progress:
+        completed = (
+            entry.chunks * destinations
+            + entry.extra_writes
+            - self.rooms[own.room].local.outstanding
+        )
+        if (
+            (entry.is_computing or self.config.cp) and not self.is_stalled
+        ) or completed > entry.progress:
             entry.progress = completed
             self.deliver("ProgressMade", own)
 
@@ -303,7 +347,9 @@ class Sender(Rank):
             self.departure.part(self.peers.instances())
 
     def notify(self, peer: PeerInstance, notice: type[Leaving | Goodbye]) -> None:
-        """Goodbye proves that all writes have ended, so a peer with a dropped write gets only Leaving."""
+        """Goodbye proves that all writes have ended, so a peer with a dropped write gets only
+        Leaving.
+        """
         if self.decodes.dropped is None or not self.decodes.dropped.concerns(peer.name, peer.epoch):
             super().notify(peer, notice)
         elif peer.last_notice != "Leaving":
@@ -321,7 +367,9 @@ class Sender(Rank):
             self.chunks.ask(entry)
 
     def declare_dead(self, name: str, epoch: int) -> None:
-        """Fail the requests that write to this decode instance. One that wants no pages may have finished and left."""
+        """Fail the requests that write to this decode instance. One that wants no pages may have
+        finished and left.
+        """
         self.for_rooms(name, epoch, self._lose_decode)
         self.chunks.settle_if_ended(name, epoch)
 
@@ -332,4 +380,8 @@ class Sender(Rank):
 
 
 def _outcome(argument: Argument) -> Outcome:
-    return "Success" if (argument[0] if isinstance(argument, tuple) else argument) == "Success" else "Failed"
+    return (
+        "Success"
+        if (argument[0] if isinstance(argument, tuple) else argument) == "Success"
+        else "Failed"
+    )

@@ -1,7 +1,7 @@
 """Attempt numbers for engines that give none, as vLLM and SGLang do not.
 
-A room number may be used again, so each rank counts its uses. The counts of the two sides can differ, so prefill does
-not compare them: ``prefill/attempts.py`` pairs the attempts.
+A room number may be used again, so each rank counts its uses. The counts of the two sides can
+differ, so prefill does not compare them: ``prefill/attempts.py`` pairs the attempts.
 """
 
 from __future__ import annotations
@@ -17,19 +17,22 @@ ENDED_MAX: Final = 131_072
 """With the default tombstone of prefill, this is enough for 870 requests per second and rank."""
 
 FORGOTTEN_MAX: Final = 16_384
-"""How many rooms a rank can recognize after their tombstones, if the other side may not know that they have ended."""
+"""How many rooms a rank can recognize after their tombstones, if the other side may not know that
+they have ended.
+"""
 
 
 class AttemptNumbers:
     """The attempt numbers that one rank has given to rooms.
 
-    keep_s: how long a number is remembered after its room is gone, so that an attempt number is not used again while a
-    peer remembers it. At most ``ENDED_MAX`` such numbers are. engine_counts: whether the last request came with an
-    attempt number; None before the first. on_change: if set, it is called with each room whose next attempt may have
-    changed.
+    keep_s: how long a number is remembered after its room is gone, so that an attempt number is not
+    used again while a peer remembers it. At most ``ENDED_MAX`` such numbers are. engine_counts:
+    whether the last request came with an attempt number; None before the first. on_change: if set,
+    it is called with each room whose next attempt may have changed.
 
-    A pause or a partition can delay a message, a write or a request for longer than any tombstone lasts. So a rank
-    remembers the last attempt of some rooms that it has deleted (``remember``), and does not use it again (S4).
+    A pause or a partition can delay a message, a write or a request for longer than any tombstone
+    lasts. So a rank remembers the last attempt of some rooms that it has deleted (``remember``),
+    and does not use it again (S4).
     """
 
     on_change: Callable[[int], None] | None = None
@@ -38,8 +41,10 @@ class AttemptNumbers:
         self.keep_s = keep_s
         self.engine_counts: bool | None = None
         self._last: dict[int, int] = {}
-        self._ended: OrderedDict[int, float] = OrderedDict()  # a dict is slow to find its first key after deletions
-        self._forgotten: OrderedDict[int, tuple[int, str | None]] = OrderedDict()  # with attempt and cause
+        # a dict is slow to find its first key after deletions
+        self._ended: OrderedDict[int, float] = OrderedDict()
+        # with attempt and cause
+        self._forgotten: OrderedDict[int, tuple[int, str | None]] = OrderedDict()
 
     def __contains__(self, number: int) -> bool:
         """Does this rank count the uses of this room number, because its engine does not?"""
@@ -53,7 +58,8 @@ class AttemptNumbers:
     def unused(self, number: int, room: Room | None) -> int:
         """The first attempt number that neither a request nor the room has had."""
         last = self._last.get(number, self._last_forgotten(number))
-        if room is None or not (room.local.owned or room.local.poll in UNOWNED):  # a defect has opened it in advance
+        # a defect has opened it in advance
+        if room is None or not (room.local.owned or room.local.poll in UNOWNED):
             return last + 1
         return max(last, room.incarnation.attempt) + 1
 
@@ -65,14 +71,18 @@ class AttemptNumbers:
         self.changed(number)
 
     def counted(self, number: int) -> None:
-        """Stop counting the uses of a room number, because the engine has given an attempt number."""
+        """Stop counting the uses of a room number, because the engine has given an
+        attempt number.
+        """
         self.engine_counts = True
         if number in self._last:
             self._ended.pop(number, None)
             self._drop(number)
 
     def forget(self, number: int, now_s: float) -> bool:
-        """The rank has no room of this number any more. Returns whether ``expire`` has to be called later."""
+        """The rank has no room of this number any more. Returns whether ``expire`` has to be called
+        later.
+        """
         if not self.keep_s or number not in self._last:
             self._drop(number)
             return False
@@ -90,7 +100,9 @@ class AttemptNumbers:
             self.changed(self._forgotten.popitem(last=False)[0])
 
     def remembers(self, number: int) -> bool:
-        """Is an earlier attempt at this room remembered? Then later ones must be too, as their numbers follow it."""
+        """Is an earlier attempt at this room remembered? Then later ones must be too, as their
+        numbers follow it.
+        """
         return number in self._forgotten
 
     def is_forgotten(self, own: Incarnation) -> bool:

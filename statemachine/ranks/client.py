@@ -1,4 +1,6 @@
-"""The engine's side of a rank: the rank's configuration, its record of a request, and the events that it reports."""
+"""The engine's side of a rank: the rank's configuration, its record of a request, and the events
+that it reports.
+"""
 
 from __future__ import annotations
 
@@ -15,9 +17,10 @@ from kvpoll.statemachine.mapping import Sizes
 class RankConfig(NamedTuple):
     """One rank of an engine.
 
-    engine, node: the names of the engine and of this rank. epoch: identifies this process instance. dp, pp, tp, cp:
-    the rank's indices within ``sizes``. pages, rows: the sizes of its KV and aux pools. layers: the layer ids that it
-    holds; empty where layers are not modelled. follows_room: prefill dispatches to DP rank ``room mod dp``.
+    engine, node: the names of the engine and of this rank. epoch: identifies this process instance.
+    dp, pp, tp, cp: the rank's indices within ``sizes``. pages, rows: the sizes of its KV and aux
+    pools. layers: the layer ids that it holds; empty where layers are not modelled. follows_room:
+    prefill dispatches to DP rank ``room mod dp``.
     groups: those of its cache; empty for a single one without a name.
     """
 
@@ -49,19 +52,27 @@ Chunk = tuple[Pages, bool, Any, Callable[[], bool] | None]
 class Entry:
     """A rank's record of one request, from ``admit`` to ``release``.
 
-    engine: the prefill engine that serves it. rejected: why no room was opened for it. is_parked: it waits for an
-    aborted request with the same room to end. pages: those published, or sent so far. row: its aux row on decode, or
-    -1. chunks: how many were sent. unsent: chunks that wait to be computed. progress: the number of completed chunks at
-    the last renewal check. is_computing: the engine reports that it is still computing the prompt.
-    prefill_dp: the prefill DP rank that the router has named to both sides, if it has. asked: the decode ranks whose
-    grant this request waits for; None before it has asked. sent: with groups, how many pages of each were sent.
+    engine: the prefill engine that serves it. rejected: why no room was opened for it. is_parked:
+    it waits for an aborted request with the same room to end. pages: those published, or sent so
+    far. row: its aux row on decode, or -1. chunks: how many were sent. unsent: chunks that wait to
+    be computed. progress: the number of completed chunks at the last renewal check. is_computing:
+    the engine reports that it is still computing the prompt.
+    prefill_dp: the prefill DP rank that the router has named to both sides, if it has. asked: the
+    decode ranks whose grant this request waits for; None before it has asked. sent: with groups,
+    how many pages of each were sent.
     extra_writes: with groups, the writes beyond one per chunk and destination.
     """
 
     sent: tuple[int, ...] = ()
     extra_writes = 0
 
-    def __init__(self, incarnation: Incarnation, engine: str, admitted_s: float, prefill_dp: int | None = None) -> None:
+    def __init__(
+        self,
+        incarnation: Incarnation,
+        engine: str,
+        admitted_s: float,
+        prefill_dp: int | None = None,
+    ) -> None:
         self.incarnation = incarnation
         self.engine = engine
         self.admitted_s = admitted_s
@@ -76,7 +87,9 @@ class Entry:
 
 
 class Client(Protocol):
-    """Receives the events of one rank, in the rank's thread. Implemented by endpoints and by simulated engines."""
+    """Receives the events of one rank, in the rank's thread. Implemented by endpoints and by
+    simulated engines.
+    """
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         """A room has changed its poll state, or a request was rejected ("Failed")."""
@@ -85,13 +98,17 @@ class Client(Protocol):
         """The rank now holds these pages. It is about to publish them, or to write from them."""
 
     def pages_freed(self, own: Incarnation, pages: Pages, were_taken: bool) -> None:
-        """The rank returns pages. were_taken is false for pages that it refused because the request had failed."""
+        """The rank returns pages. were_taken is false for pages that it refused because the request
+        had failed.
+        """
 
     def clear_row(self, row: int) -> None:
         """Erase an aux row that is about to be published."""
 
     def has_own_prompt(self, entry: Entry) -> bool:
-        """Does the aux row, which prefill has just filled, show the prompt that the engine expects?"""
+        """Does the aux row, which prefill has just filled, show the prompt that the
+        engine expects?
+        """
 
     def committed(self, entry: Entry) -> None:
         """The engine starts to decode from the pages of a request."""

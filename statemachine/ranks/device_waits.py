@@ -1,4 +1,6 @@
-"""Checks the requests that wait for the device. Those of one batch share an event, which is queried once."""
+"""Checks the requests that wait for the device. Those of one batch share an event, which is queried
+once.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +13,20 @@ from kvpoll.statemachine.ranks.client import Entry
 Query = Callable[[], bool]
 
 BATCHES_MAX: Final = 4
-"""How many pending events a request's event is compared with. The requests of a batch are usually adjacent."""
+"""How many pending events a request's event is compared with. The requests of a batch are usually
+adjacent.
+"""
 
 
 def check(
-    entries: Collection[Entry], awaited: Callable[[Entry], Query | None], advance: Callable[[Entry], None]
+    entries: Collection[Entry],
+    awaited: Callable[[Entry], Query | None],
+    advance: Callable[[Entry], None],
 ) -> None:
     """Call ``advance`` for each request, unless its event has just been found pending.
 
-    awaited: the event that a request waits for, if any. A finished event is not shared in this way, because the engine
-    may record it again for the next request.
+    awaited: the event that a request waits for, if any. A finished event is not shared in this way,
+    because the engine may record it again for the next request.
     """
     pending: deque[Query] = deque(maxlen=BATCHES_MAX)
     for entry in list(entries):

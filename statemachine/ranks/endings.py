@@ -1,4 +1,6 @@
-"""Runs ``spec/endings.toml``: who must still learn that a request has ended. Each side adds its guards and actions."""
+"""Runs ``spec/endings.toml``: who must still learn that a request has ended. Each side adds its
+guards and actions.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ OPEN: Final = Ending()
 
 
 class Seen:
-    """One request on one rank. The guards of the table are its properties; those of the other side are false."""
+    """One request on one rank. The guards of the table are its properties; those of the other side
+    are false.
+    """
 
     __slots__ = ("own", "rank")
 
@@ -51,7 +55,9 @@ class Endings(ABC):
             self._act(action, own)
 
     def orders(self, action: str, fact: str, own: Incarnation) -> bool:
-        """Apply a fact. Returns whether the table orders ``action``, which the caller carries out."""
+        """Apply a fact. Returns whether the table orders ``action``, which the caller
+        carries out.
+        """
         actions = self._take(fact, own)
         for other in actions:
             if other != action:
@@ -59,7 +65,9 @@ class Endings(ABC):
         return action in actions
 
     def _take(self, fact: str, own: Incarnation) -> list[str]:
-        after, orders = self.rank.host.machines.ending.decide(self.states.get(own, OPEN), fact, self._seen(own))
+        after, orders = self.rank.host.machines.ending.decide(
+            self.states.get(own, OPEN), fact, self._seen(own)
+        )
         if after.state == "Open":
             self.states.pop(own, None)
         else:

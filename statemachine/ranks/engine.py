@@ -13,9 +13,10 @@ from kvpoll.statemachine.mapping import Sizes
 class EngineShape:
     """One kind of engine: how many of them, their parallel sizes, pools and speeds.
 
-    kv_pages: pages of page_tokens tokens in each rank's pool. rows: aux (metadata) rows. slots: requests that a
-    decode rank runs at once. tokens_per_s: prefill speed of one data-parallel replica. iteration_s: one decode
-    step. idle_s: one turn of a scheduler loop with nothing to compute. skew: how far ranks differ (fraction).
+    kv_pages: pages of page_tokens tokens in each rank's pool. rows: aux (metadata) rows. slots:
+    requests that a decode rank runs at once. tokens_per_s: prefill speed of one data-parallel
+    replica. iteration_s: one decode step. idle_s: one turn of a scheduler loop with nothing to
+    compute. skew: how far ranks differ (fraction).
     """
 
     count: int = 1
@@ -30,12 +31,18 @@ class EngineShape:
 
 
 def share_of(
-    tokens: int, page_tokens: int, prefill: EngineShape, decode: EngineShape, tokens_per_s: float, within_s: float
+    tokens: int,
+    page_tokens: int,
+    prefill: EngineShape,
+    decode: EngineShape,
+    tokens_per_s: float,
+    within_s: float,
 ) -> float:
-    """The fraction of one prefill and one decode replica that a prompt takes, by the scarcest resource.
+    """The fraction of one prefill and one decode replica that a prompt takes, by the scarcest
+    resource.
 
-    The resources are the pages of either side, decode's request slots, and the tokens that can be computed and sent in
-    ``within_s``.
+    The resources are the pages of either side, decode's request slots, and the tokens that can be
+    computed and sent in ``within_s``.
     """
     pages = -(-tokens // page_tokens)
     return max(
@@ -46,12 +53,17 @@ def share_of(
 
 
 MEMORIES = ("tombstone",)
-"""Timers that only delete a record, and fail no request. They are longer than any message can be in flight."""
+"""Timers that only delete a record, and fail no request. They are longer than any message can be in
+flight.
+"""
 
 
 def prefill_timers(profile: Profile) -> dict[str, float]:
     """Timer -> seconds, of a prefill rank."""
-    timers = {name: profile.number(f"{name}_timeout_s") for name in ("bootstrap", "announced", "tombstone")}
+    timers = {
+        name: profile.number(f"{name}_timeout_s")
+        for name in ("bootstrap", "announced", "tombstone")
+    }
     return timers | {"transfer": profile.number("waiting_timeout_s")}
 
 

@@ -1,19 +1,24 @@
-"""How decode gets pages back from a silent prefill whose exit nobody can observe, over a one-sided transport.
+"""How decode gets pages back from a silent prefill whose exit nobody can observe, over a one-sided
+transport.
 
-There are three ways. ``protection`` chooses one for each prefill instance, and none depends on time:
+There are three ways. ``protection`` chooses one for each prefill instance, and none depends on
+time:
 
-* *Generations.* Every write goes through the generation of the transport that its room was published with. The rank
-  opens a new generation for new requests, and closes the old one once all its rooms have ended. That is the fence.
-* *Reads.* A writer that has mapped the memory cannot be fenced, so prefill only offers its pages, and decode reads
-  them. Prefill may withdraw an offer and reuse the pages at once. A late read then fetches wrong bytes, which is
-  harmless: decode commits only on Status Success, and prefill sends that only if every read ended while it held the
-  pages. Decode's pages wait for its own reads alone, so prefill's acknowledgement or exit proves nothing. A read that
-  does not end is fenced with its generation.
-* *Grants.* Where there is no fence, a writer asks before its first write. Pages for which nobody was granted are free
-  as soon as their request has failed.
+* *Generations.* Every write goes through the generation of the transport that its room was
+  published with. The rank opens a new generation for new requests, and closes the old one once all
+  its rooms have ended. That is the fence.
+* *Reads.* A writer that has mapped the memory cannot be fenced, so prefill only offers its pages,
+  and decode reads them. Prefill may withdraw an offer and reuse the pages at once. A late read then
+  fetches wrong bytes, which is harmless: decode commits only on Status Success, and prefill sends
+  that only if every read ended while it held the pages. Decode's pages wait for its own reads
+  alone, so prefill's acknowledgement or exit proves nothing. A read that does not end is fenced
+  with its generation.
+* *Grants.* Where there is no fence, a writer asks before its first write. Pages for which nobody
+  was granted are free as soon as their request has failed.
 
-Prefill gets its own pages back when its host has *dropped* a failed write, by destroying the agent that read them.
-Bytes that were sent before may still arrive, so prefill never reports to decode that it has ended (``Dropped``).
+Prefill gets its own pages back when its host has *dropped* a failed write, by destroying the agent
+that read them. Bytes that were sent before may still arrive, so prefill never reports to decode
+that it has ended (``Dropped``).
 """
 
 from __future__ import annotations
@@ -38,8 +43,14 @@ def write_guard(refuses_writes: bool, proves_exit: bool, can_fence: bool) -> str
 
 
 def protection(guard: str, path: Path) -> Protection:
-    """How pages are protected from one prefill instance, given ``Host.write_guard``. "": in none of these ways."""
-    if guard == "generations" and not path.may_be_mapped and not (path.prefers_reads and path.can_offer):
+    """How pages are protected from one prefill instance, given ``Host.write_guard``. "": in none of
+    these ways.
+    """
+    if (
+        guard == "generations"
+        and not path.may_be_mapped
+        and not (path.prefers_reads and path.can_offer)
+    ):
         return "generations"
     if guard == "generations" and path.can_offer:
         return "reads"
@@ -47,11 +58,12 @@ def protection(guard: str, path: Path) -> Protection:
 
 
 class Generations:
-    """The generations of one decode rank. At most two are open: ``oldest``, and ``current`` for new requests.
+    """The generations of one decode rank. At most two are open: ``oldest``, and ``current`` for new
+    requests.
 
-    exposed: the generation of each room whose pages may be written. has_failed: the host's last attempt to open or
-    close one did. on_fenced: is called with each room whose generation has been closed. quarantined: the
-    exposed rooms that need a fence.
+    exposed: the generation of each room whose pages may be written. has_failed: the host's last
+    attempt to open or close one did. on_fenced: is called with each room whose generation has been
+    closed. quarantined: the exposed rooms that need a fence.
     """
 
     def __init__(self, rank: Rank, on_fenced: Callable[[Incarnation], None]) -> None:
@@ -69,7 +81,9 @@ class Generations:
             self.exposed = dict(sorted(self.exposed.items()))
 
     def expose(self, own: Incarnation) -> int:
-        """The generation to publish a room with. It keeps the first one when it is published again."""
+        """The generation to publish a room with. It keeps the first one when it is
+        published again.
+        """
         return self.exposed.setdefault(own, self.current)
 
     def withdraw(self, own: Incarnation) -> None:
@@ -84,11 +98,15 @@ class Generations:
         self._live.discard(own)
 
     def replace(self) -> None:
-        """The current generation cannot use a link that works again. The host repeats this until there is a new one."""
+        """The current generation cannot use a link that works again. The host repeats this until
+        there is a new one.
+        """
         self.advance(is_stale=True)
 
     def advance(self, is_stale: bool = False) -> None:
-        """Open a generation if pages are quarantined, or close the old one if no live request uses it."""
+        """Open a generation if pages are quarantined, or close the old one if no live request uses
+        it.
+        """
         rank = self.rank
         if self.is_changing or rank.stopped:
             return
@@ -102,7 +120,9 @@ class Generations:
     def _opened(self, is_done: bool) -> None:
         if is_done:
             self.current += 1
-            self._live = {own for own in self.exposed if self.rank.rooms[own.room].local.poll != "Failed"}
+            self._live = {
+                own for own in self.exposed if self.rank.rooms[own.room].local.poll != "Failed"
+            }
         self._changed(is_done)
 
     def _closed(self, is_done: bool) -> None:
@@ -119,14 +139,18 @@ class Generations:
             self.on_fenced(own)
 
     def _changed(self, is_done: bool) -> None:
-        """After a failure, the next attempt comes with the next drain timeout of a quarantined room."""
+        """After a failure, the next attempt comes with the next drain timeout of a quarantined
+        room.
+        """
         self.is_changing, self.has_failed = False, not is_done
         if is_done:
             self.advance()
 
 
 class Dropped:
-    """The rooms of decode ranks to which a write of this prefill rank was dropped. It outlasts the rooms themselves."""
+    """The rooms of decode ranks to which a write of this prefill rank was dropped. It outlasts the
+    rooms themselves.
+    """
 
     def __init__(self) -> None:
         self._rooms: dict[tuple[str, Incarnation], None] = {}

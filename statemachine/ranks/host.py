@@ -1,9 +1,11 @@
-"""The interfaces through which a rank reaches the outside: time, messages, HTTP, writes and observations.
+"""The interfaces through which a rank reaches the outside: time, messages, HTTP, writes and
+observations.
 
-A host reports what it observes and makes no protocol decision. There are three: ``sim.simulator.world`` (virtual time),
-``sim.explorer.host.Host`` (no time, every interleaving) and ``runtime.hosting`` (the monotonic clock). Each calls a
-rank from one thread only. A deferred call is a method and its arguments, never a closure, so that between two calls a
-rank is plain data that the explorer can store and restore.
+A host reports what it observes and makes no protocol decision. There are three:
+``sim.simulator.world`` (virtual time), ``sim.explorer.host.Host`` (no time, every interleaving) and
+``runtime.hosting`` (the monotonic clock). Each calls a rank from one thread only. A deferred call
+is a method and its arguments, never a closure, so that between two calls a rank is plain data that
+the explorer can store and restore.
 """
 
 from __future__ import annotations
@@ -30,9 +32,11 @@ Reply = Callable[[int | str, Any], None]
 
 
 class Request(NamedTuple):
-    """One client request as the router dispatched it. ``pair`` is (room, attempt); engines are counted from 0.
+    """One client request as the router dispatched it. ``pair`` is (room, attempt); engines are
+    counted from 0.
 
-    handover: what prefill's answer carries to decode, with prefill first. The router does not read it.
+    handover: what prefill's answer carries to decode, with prefill first. The router does not read
+    it.
     """
 
     rid: str
@@ -48,7 +52,9 @@ class Request(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """A prefill engine's parallel sizes, whether its DP rank follows from the room, and whether its model uses MLA."""
+    """A prefill engine's parallel sizes, whether its DP rank follows from the room, and whether its
+    model uses MLA.
+    """
 
     sizes: Sizes
     follows_room: bool
@@ -58,8 +64,9 @@ class Plan(NamedTuple):
 class Path(NamedTuple):
     """What a decode rank's host knows of the data path from one prefill instance.
 
-    may_be_mapped: a writer could map decode's memory (CUDA IPC, NVLink), which no fence revokes. can_offer: prefill can
-    offer its pages for decode to read. can_ask: it can ask for a grant. An older release may be unable to do either.
+    may_be_mapped: a writer could map decode's memory (CUDA IPC, NVLink), which no fence revokes.
+    can_offer: prefill can offer its pages for decode to read. can_ask: it can ask for a grant. An
+    older release may be unable to do either.
     prefers_reads: reads are cheaper or were asked for, although writes could be fenced.
     """
 
@@ -77,7 +84,9 @@ class Problem(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """What a bootstrap server lists for a prefill rank; the fields are those of ``PeerInstance``."""
+    """What a bootstrap server lists for a prefill rank; the fields are those
+    of ``PeerInstance``.
+    """
 
     epoch: int
     address: str | None = None
@@ -94,11 +103,12 @@ class Listing(NamedTuple):
 class PeerInstance:
     """One process instance of a rank of the other side.
 
-    name: what this rank calls it. own_name: what it calls itself in messages; an engine can be reached under several
-    addresses. address: where it listens, opaque. layers: those that it has registered, if any. state: of the failure
-    detector. is_replaced: it will serve nothing any more, though it may only be paused. has_ended: it is proven to
-    write no more. answers_again: a process with its epoch has answered after its end. last_notice: the
-    "Leaving" or "Goodbye" that this rank has sent it. problem: why the two cannot talk, if they cannot.
+    name: what this rank calls it. own_name: what it calls itself in messages; an engine can be
+    reached under several addresses. address: where it listens, opaque. layers: those that it has
+    registered, if any. state: of the failure detector. is_replaced: it will serve nothing any more,
+    though it may only be paused. has_ended: it is proven to write no more. answers_again: a process
+    with its epoch has answered after its end. last_notice: the "Leaving" or "Goodbye" that this
+    rank has sent it. problem: why the two cannot talk, if they cannot.
     """
 
     def __init__(self, name: str, listing: Listing) -> None:
@@ -121,7 +131,9 @@ class Writer(Protocol):
     unique_index: int
 
     def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
-        """Report a write as "completed"; or as "failed", and later as "settled" when no byte of it can move."""
+        """Report a write as "completed"; or as "failed", and later as "settled" when no byte of it
+        can move.
+        """
 
 
 class Lengths(Protocol):
@@ -154,13 +166,17 @@ class Timers(Protocol):
         """The time by which the age of a request is measured. The host decides when it advances."""
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
-        """Call ``function`` at this interval until it returns False, unless that is being done already.
+        """Call ``function`` at this interval until it returns False, unless that is being done
+        already.
 
-        Without a clock the explorer calls only polls of up to 10 ms, so no request may need a slower one to succeed.
+        Without a clock the explorer calls only polls of up to 10 ms, so no request may need a
+        slower one to succeed.
         """
 
     def spread(self, function: Callable[[Item], object], items: Sequence[Item]) -> None:
-        """Call a function with each item, in order. Beyond a bounded number, other events come in between."""
+        """Call a function with each item, in order. Beyond a bounded number, other events come in
+        between.
+        """
 
     def armed(self) -> int:
         """How many timers run."""
@@ -180,16 +196,24 @@ class Clock(Protocol):
         """The time, on a clock that only moves forward."""
 
     def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Call ``function`` after a delay, such as a computation or the pause between two iterations."""
+        """Call ``function`` after a delay, such as a computation or the pause between two
+        iterations.
+        """
 
     def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Like ``after``, for retries and expiry. A host without a clock calls it when nothing else is in flight."""
+        """Like ``after``, for retries and expiry. A host without a clock calls it when nothing else
+        is in flight.
+        """
 
-    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+    def timers(
+        self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+    ) -> Timers:
         """The deadlines of a rank, by name, and how long each runs."""
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
-        """``delay_s`` times a random factor between ``low`` and ``high``. A rank has no randomness of its own."""
+        """``delay_s`` times a random factor between ``low`` and ``high``. A rank has no randomness
+        of its own.
+        """
 
 
 class Tracer(Protocol):
@@ -217,10 +241,14 @@ class Tracer(Protocol):
         """Count a message that the rank has refused at a limit."""
 
     def explain(self, own: Incarnation, reason: str) -> None:
-        """Keep the first reason that is given for a room's failure, for people to read. "" forgets it."""
+        """Keep the first reason that is given for a room's failure, for people to read. "" forgets
+        it.
+        """
 
     def why(self, pair: Pair, cause: str) -> str:
-        """A failure cause of one of this rank's rooms, followed by its reason if the host has kept one."""
+        """A failure cause of one of this rank's rooms, followed by its reason if the host has kept
+        one.
+        """
 
     def true_epoch(self, engine: str) -> int:
         """An engine's actual epoch, as far as this host can know it. Used only for the trace."""
@@ -232,7 +260,9 @@ class Network(Protocol):
     def send(self, node: str, to: str, message: Message) -> None:
         """Send a control message to another rank: its ``receive`` is called, if it arrives."""
 
-    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+    def request(
+        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+    ) -> None:
         """Send an HTTP request to the bootstrap server of a prefill engine."""
 
     def plan(self, engine: str) -> Plan:
@@ -243,7 +273,9 @@ class Prober(Protocol):
     """Heartbeats, and observations of the peers' processes."""
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
-        """Start to send heartbeats to a peer, and report the results to the peer table of rank ``node``."""
+        """Start to send heartbeats to a peer, and report the results to the peer table of rank
+        ``node``.
+        """
 
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
         """Stop the heartbeats to a peer, and release the connections to it."""
@@ -252,9 +284,11 @@ class Prober(Protocol):
         """Send a single heartbeat to a peer that is not watched."""
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
-        """Has this host observed that the peer's process is gone, and its last write with it? False if it cannot tell.
+        """Has this host observed that the peer's process is gone, and its last write with it? False
+        if it cannot tell.
 
-        fence: also deny the peer access to this rank's memory from now on; that it has none is as good as its exit.
+        fence: also deny the peer access to this rank's memory from now on; that it has none is as
+        good as its exit.
         """
 
 
@@ -272,16 +306,22 @@ class Writes(Protocol):
         last: bool,
         aux: Any = None,
     ) -> None:
-        """Write ``pages``, all of one group, to the destination's from ``first`` on; if ``last``, the aux row too."""
+        """Write ``pages``, all of one group, to the destination's from ``first`` on; if ``last``,
+        the aux row too.
+        """
 
     def problem(self, destination: Destination) -> str | None:
         """Why this process cannot write to a destination's memory, or None. Nothing is sent."""
 
     def abandon(self, node: str, own: Incarnation) -> None:
-        """Cancel the writes of a failed room. Each is still reported through ``Writer.write_ended``."""
+        """Cancel the writes of a failed room. Each is still reported through
+        ``Writer.write_ended``.
+        """
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
-        """Stop waiting for the transport: report every failed write of rank ``node`` to this instance as settled."""
+        """Stop waiting for the transport: report every failed write of rank ``node`` to this
+        instance as settled.
+        """
 
 
 class Guard(Protocol):
@@ -289,24 +329,34 @@ class Guard(Protocol):
 
     @property
     def write_guard(self) -> str:
-        """How pages come back from a silent writer: "generations", "grants" (``fence.py``), or "" if the transport
-        refuses writes or proves exits.
+        """How pages come back from a silent writer: "generations", "grants" (``fence.py``), or ""
+        if the transport refuses writes or proves exits.
         """
 
     def path_to(self, peer: str, epoch: int) -> Path:
         """The data path from a prefill instance that has been looked up. It never changes."""
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        """Reject all further writes to a room of this rank. Returns False if the transport cannot guarantee that."""
+        """Reject all further writes to a room of this rank. Returns False if the transport cannot
+        guarantee that.
+        """
 
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
-        """Start no more reads for a room. ``then`` is called later, if and when none of them can place a byte."""
+        """Start no more reads for a room. ``then`` is called later, if and when none of them can
+        place a byte.
+        """
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
-        """Make the memory writable through a new generation of the transport. ``then`` gets whether that worked."""
+        """Make the memory writable through a new generation of the transport. ``then`` gets whether
+        that worked.
+        """
 
-    def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
-        """End all writes through a generation. ``then(True)`` proves that none of them places a byte any more."""
+    def close_generation(
+        self, node: str, epoch: int, generation: int, then: Callable[[bool], None]
+    ) -> None:
+        """End all writes through a generation. ``then(True)`` proves that none of them places a
+        byte any more.
+        """
 
 
 class Host(Clock, Tracer, Network, Prober, Writes, Guard, Protocol):
@@ -323,7 +373,12 @@ class Host(Clock, Tracer, Network, Prober, Writes, Guard, Protocol):
 def rank_name(engine: str, sizes: Sizes, dp: int, pp: int, tp: int, cp: int = 0) -> str:
     """``P0/dp1/pp0/tp1``; dimensions of size one are left out."""
     parts = [engine]
-    for label, size, index in (("dp", sizes.dp, dp), ("pp", sizes.pp, pp), ("cp", sizes.cp, cp), ("tp", sizes.tp, tp)):
+    for label, size, index in (
+        ("dp", sizes.dp, dp),
+        ("pp", sizes.pp, pp),
+        ("cp", sizes.cp, cp),
+        ("tp", sizes.tp, tp),
+    ):
         if size > 1:
             parts.append(f"{label}{index}")
     return "/".join(parts)
@@ -340,13 +395,21 @@ def replica_names(engine: str, sizes: Sizes, dp: int) -> tuple[str, ...]:
     )
 
 
-def contacts(engine: str, sizes: Sizes, dp: int, mapping: Mapping, with_dummies: bool = True) -> dict[str, int]:
-    """The prefill ranks that a decode rank contacts, by name, and their bits. The first one fills the aux row: it is of
-    the last contacted pipeline stage, which has the first token.
+def contacts(
+    engine: str, sizes: Sizes, dp: int, mapping: Mapping, with_dummies: bool = True
+) -> dict[str, int]:
+    """The prefill ranks that a decode rank contacts, by name, and their bits. The first one fills
+    the aux row: it is of the last contacted pipeline stage, which has the first token.
     """
-    tp_ranks = mapping.tp_ranks[:1] if mapping.has_dummies and not with_dummies else mapping.tp_ranks
+    tp_ranks = (
+        mapping.tp_ranks[:1] if mapping.has_dummies and not with_dummies else mapping.tp_ranks
+    )
     stages = reversed(range(sizes.pp)) if mapping.stage is None else (mapping.stage,)
-    return {rank_name(engine, sizes, dp, pp, tp): unique_index(sizes, pp, tp) for pp in stages for tp in tp_ranks}
+    return {
+        rank_name(engine, sizes, dp, pp, tp): unique_index(sizes, pp, tp)
+        for pp in stages
+        for tp in tp_ranks
+    }
 
 
 def unique_index(sizes: Sizes, pp: int, tp: int, cp: int = 0) -> int:

@@ -1,7 +1,8 @@
 """The control messages between prefill and decode ranks.
 
-The ranks, all three hosts and the runtime's codec use these types. The fields that hooks and faults can change, and the
-list of messages in the manual, are derived from them. These fields have the same meaning in every message:
+The ranks, all three hosts and the runtime's codec use these types. The fields that hooks and faults
+can change, and the list of messages in the manual, are derived from them. These fields have the
+same meaning in every message:
 
 * addressed: the room, with the epoch of the *receiving* process as the sender knows it.
 * node, bit: the sending rank's name, and its index in the receiver's masks.
@@ -17,14 +18,17 @@ from kvpoll.statemachine.groups import Group, Pages, Span
 
 
 class Destination(NamedTuple):
-    """What a decode rank published: its name, its incarnation of the room, its bit, pages in prompt order, aux row.
+    """What a decode rank published: its name, its incarnation of the room, its bit, pages in prompt
+    order, aux row.
 
-    ``row`` is None for all prefill ranks but the one that fills it. ``siblings``: how many decode ranks publish to that
-    prefill rank. ``memory`` is what the transport needs to reach the pages; the rank hands it on and does not look.
-    ``nbytes``: the memory that the message takes, where the host knows it. ``generation``: of decode's transport, and
-    ``asks_first``: prefill needs a grant before it writes (``fence.py``). ``groups``: of decode's cache, as in
-    ``RankConfig``. ``spans``: where either side has groups, prefill sorts the pages by group and notes here where the
-    targets of each of its own groups are. ``is_read``: decode reads what prefill offers, and prefill writes nothing.
+    ``row`` is None for all prefill ranks but the one that fills it. ``siblings``: how many decode
+    ranks publish to that prefill rank. ``memory`` is what the transport needs to reach the pages;
+    the rank hands it on and does not look.
+    ``nbytes``: the memory that the message takes, where the host knows it. ``generation``: of
+    decode's transport, and ``asks_first``: prefill needs a grant before it writes (``fence.py``).
+    ``groups``: of decode's cache, as in ``RankConfig``. ``spans``: where either side has groups,
+    prefill sorts the pages by group and notes here where the targets of each of its own groups are.
+    ``is_read``: decode reads what prefill offers, and prefill writes nothing.
     """
 
     node: str

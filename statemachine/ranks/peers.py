@@ -1,13 +1,16 @@
-"""The peer table: which process instances of the other side a rank knows, and what it may conclude about them.
+"""The peer table: which process instances of the other side a rank knows, and what it may conclude
+about them.
 
-A peer is a (name, epoch), never a name alone. Two instances of one name can be alive at once: one drains, or is only
-paused, while its successor serves. The table keeps three conclusions apart:
+A peer is a (name, epoch), never a name alone. Two instances of one name can be alive at once: one
+drains, or is only paused, while its successor serves. The table keeps three conclusions apart:
 
 * *lost*: it does not answer. Its requests fail. It may come back, and it may still write.
 * *replaced*: another process has taken its place. It gets no new request. It may still write.
-* *ended*: it has said Goodbye, or its exit was observed. Only this lets pages go without its acknowledgement.
+* *ended*: it has said Goodbye, or its exit was observed. Only this lets pages go without its
+  acknowledgement.
 
-Hosts report observations (``heard``, ``missed``, ``listed``, ``ended``). All three hosts use this one class.
+Hosts report observations (``heard``, ``missed``, ``listed``, ``ended``). All three hosts use this
+one class.
 """
 
 from __future__ import annotations
@@ -71,7 +74,9 @@ class PeerTable:
         """The watched instances: all, or those of the engine or rank of that name."""
         if name not in self._instances:
             named = [each for known, each in self.watched.items() if not name or is_of(known, name)]
-            self._instances[name] = tuple([peer for instances in named for peer in instances.values()])
+            self._instances[name] = tuple(
+                [peer for instances in named for peer in instances.values()]
+            )
         return self._instances[name]
 
     def names_of(self, own_name: str) -> tuple[str, ...]:
@@ -79,15 +84,19 @@ class PeerTable:
         return self._aliases.get(own_name) or (own_name,)
 
     def is_quiet(self, name: str, epoch: int) -> bool:
-        """Is it proven that this instance writes no more? Silence is no proof, and neither is a successor."""
+        """Is it proven that this instance writes no more? Silence is no proof, and neither is a
+        successor.
+        """
         peer = self.find(name, epoch)
-        return peer is not None and (peer.has_ended or self.rank.host.has_exited(peer, peer.is_replaced))
+        return peer is not None and (
+            peer.has_ended or self.rank.host.has_exited(peer, peer.is_replaced)
+        )
 
     def recipients(self, name: str, epoch: int, with_successor: bool) -> list[int]:
         """The epochs of the instances to which an abort for this instance is sent.
 
-        It goes to the instance itself while that may read it. If the instance is lost or replaced, the router may have
-        given the request to its successor, which would wait for it in vain.
+        It goes to the instance itself while that may read it. If the instance is lost or replaced,
+        the router may have given the request to its successor, which would wait for it in vain.
         """
         instances = self.watched.get(name, {})
         peer = instances.get(epoch)
@@ -104,7 +113,9 @@ class PeerTable:
     # -- observations
 
     def meet(self, name: str, listing: Listing) -> PeerInstance:
-        """An instance has sent a request, or is listed by a bootstrap server. Watch it unless it is known."""
+        """An instance has sent a request, or is listed by a bootstrap server. Watch it unless it is
+        known.
+        """
         known = self.find(name, listing.epoch)
         if known is not None:
             return known
@@ -112,7 +123,9 @@ class PeerTable:
         predecessors = list(self.watched.get(name, {}).values())
         self.watched.setdefault(name, {})[peer.epoch] = peer
         self._instances.clear()
-        if name not in self._aliases.get(peer.own_name, ()) and (peer.own_name != name or name in self._aliases):
+        if name not in self._aliases.get(peer.own_name, ()) and (
+            peer.own_name != name or name in self._aliases
+        ):
             self._aliases[peer.own_name] = (*self._others_called(peer.own_name), name)
         self.rank.host.watch_peer(self.rank.node, peer)
         for former in predecessors:
@@ -127,13 +140,16 @@ class PeerTable:
         return self._aliases.get(own_name) or (own_name,) * (own_name in self.watched)
 
     def listed(self, name: str, listing: Listing) -> str:
-        """A bootstrap server lists this instance. Returns "usable", "stale" (wait for its successor), "conflict",
-        or "unusable" (``PeerInstance.problem``).
+        """A bootstrap server lists this instance. Returns "usable", "stale" (wait for its
+        successor), "conflict", or "unusable" (``PeerInstance.problem``).
 
-        A conflict is a new process that reuses the epoch of one that has ended: their messages cannot be told apart.
+        A conflict is a new process that reuses the epoch of one that has ended: their messages
+        cannot be told apart.
         """
         peer = self.meet(name, listing)
-        is_same = peer.address == (listing.address or name) and peer.own_name == (listing.own_name or name)
+        is_same = peer.address == (listing.address or name) and peer.own_name == (
+            listing.own_name or name
+        )
         if not is_same or peer.answers_again:
             return "conflict"
         if peer.problem is not None and not peer.is_replaced:
@@ -142,17 +158,27 @@ class PeerTable:
             self.rank.host.probe_peer(self.rank.node, peer)
         return "stale" if peer.is_replaced or peer.state.state == "Lost" else "usable"
 
-    def heard(self, name: str, epoch: int, address: str | None = None, is_fresh: bool = False) -> PeerInstance | None:
-        """A message has arrived from this instance, which listens at ``address``. Returns the instance if known.
+    def heard(
+        self, name: str, epoch: int, address: str | None = None, is_fresh: bool = False
+    ) -> PeerInstance | None:
+        """A message has arrived from this instance, which listens at ``address``. Returns the
+        instance if known.
 
-        is_fresh: a process that has ended cannot have sent it, as with a new request or the answer to a later probe.
+        is_fresh: a process that has ended cannot have sent it, as with a new request or the answer
+        to a later probe.
         """
         peer = self.find(name, epoch)
         if peer is None:
-            displaced = [each for each in self.watched.get(name, {}).values() if each.address == (address or name)]
+            displaced = [
+                each
+                for each in self.watched.get(name, {}).values()
+                if each.address == (address or name)
+            ]
             if not displaced:
                 return None
-            peer = self.meet(name, Listing(epoch, address, displaced[0].own_name, displaced[0].layers))
+            peer = self.meet(
+                name, Listing(epoch, address, displaced[0].own_name, displaced[0].layers)
+            )
         peer.address, peer.problem = address or peer.address, None
         if peer.has_ended:
             peer.answers_again = peer.answers_again or is_fresh
@@ -162,13 +188,21 @@ class PeerTable:
         return peer
 
     def missed(self, peer: PeerInstance, is_refused: bool) -> None:
-        """A heartbeat was not answered. is_refused: the connection is closed, which a mere pause does not cause."""
+        """A heartbeat was not answered. is_refused: the connection is closed, which a mere pause
+        does not cause.
+        """
         host = self.rank.host
         others = [each for each in self.watched.get(peer.name, {}).values() if each is not peer]
-        is_displaced = any(each.address == peer.address and not each.state.misses for each in others)
+        is_displaced = any(
+            each.address == peer.address and not each.state.misses for each in others
+        )
         was_lost = peer.state.state == "Lost"
         self._step(peer, "ProbeMissed" if is_refused or is_displaced else "ProbeUnanswered", None)
-        if peer.state.state == "Lost" and not was_lost and any(not each.is_replaced for each in others):
+        if (
+            peer.state.state == "Lost"
+            and not was_lost
+            and any(not each.is_replaced for each in others)
+        ):
             self._replace(peer)
         if peer.has_ended:
             return
@@ -178,7 +212,9 @@ class PeerTable:
             self._forget(peer)
 
     def closing(self, name: str, epoch: int) -> None:
-        """An instance has exited, but its last messages may still arrive. It gets no new request; ``ended`` follows."""
+        """An instance has exited, but its last messages may still arrive. It gets no new request;
+        ``ended`` follows.
+        """
         peer = self.find(name, epoch)
         if peer is not None:
             peer.is_replaced = True
@@ -241,5 +277,7 @@ class PeerTable:
         if peer.is_replaced:
             put_newest(self._former, (peer.name, peer.epoch), peer, FORMER_MAX)
         if len(self._aliases) > FORMER_MAX:
-            self._aliases = {own: names for own, names in self._aliases.items() if self.watched.keys() & names}
+            self._aliases = {
+                own: names for own, names in self._aliases.items() if self.watched.keys() & names
+            }
         self.rank.host.unwatch_peer(self.rank.node, peer)

@@ -8,7 +8,9 @@ from kvpoll.statemachine.ranks.host import Tracer
 
 
 class Pool:
-    """A free list of pages of one kind ("kv" or "aux"). It is LIFO, so a freed page is reused soon."""
+    """A free list of pages of one kind ("kv" or "aux"). It is LIFO, so a freed page is
+    reused soon.
+    """
 
     def __init__(self, host: Tracer, node: str, kind: str, size: int) -> None:
         self.host = host

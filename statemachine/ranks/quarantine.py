@@ -17,8 +17,9 @@ Instance = tuple[str, int]
 class Quarantine:
     """The rooms of one rank whose lease is ``UNPROVEN``.
 
-    rooms: the number of pages of each. pages, by_peer: their sum, and the sum for each engine that they were exchanged
-    with. overdue: for the rooms that are Quarantined, their pages in each cache group.
+    rooms: the number of pages of each. pages, by_peer: their sum, and the sum for each engine that
+    they were exchanged with. overdue: for the rooms that are Quarantined, their pages in each cache
+    group.
     """
 
     FORGETTABLE: ClassVar = {"by_peer", "_peers"}
@@ -44,7 +45,9 @@ class Quarantine:
         for peer in peers:
             self.by_peer[peer] = self.by_peer.get(peer, 0) + len(pages)
         if lease == "Quarantined":
-            self.overdue[number] = tuple(map(len, split(self._groups, pages) if len(self._groups) > 1 else [pages]))
+            self.overdue[number] = tuple(
+                map(len, split(self._groups, pages) if len(self._groups) > 1 else [pages])
+            )
             for index, count in enumerate(self.overdue[number]):
                 self._usable[index] -= count
 

@@ -1,4 +1,6 @@
-"""What the sender and the receiver have in common: rooms, the engine's calls, timeouts and their renewal."""
+"""What the sender and the receiver have in common: rooms, the engine's calls, timeouts and their
+renewal.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ CLEARED: Final[tuple[Poll, ...]] = ("Retired", "Absent")
 """The polls of a room that a new request may have at once."""
 
 Trigger = Inquiry | Literal["drain"] | None
-"""What has caused a fact, where an action depends on it: a message that is to be answered, or the drain timeout."""
+"""What has caused a fact, where an action depends on it: a message that is to be answered, or the
+drain timeout.
+"""
 
 RENEWALS_PER_TIMEOUT: Final = 6
 """Keep-alives per shortest timeout. A few may be lost or late without harm."""
@@ -47,24 +51,33 @@ KEYS: Final[dict[bool, Callable[[Incarnation], tuple[int, ...]]]] = {
     True: itemgetter(slice(0, 2)),
     False: itemgetter(slice(0, 1)),
 }
-"""The part of an incarnation that identifies a room, by whether the profile distinguishes attempts."""
+"""The part of an incarnation that identifies a room, by whether the profile
+distinguishes attempts.
+"""
 
 
 class Rank(ABC):
-    """The base of ``Sender`` and ``Receiver``. All methods belong to one thread, unless they say otherwise.
+    """The base of ``Sender`` and ``Receiver``. All methods belong to one thread, unless they say
+    otherwise.
 
-    rooms: the state of each room number. former: its previous attempts, while the next one is known. entries: the
-    requests between ``admit`` and ``release``. held: the engine's pages that each request holds. key(incarnation): the
-    key of per-room tables. stopped: the rank's loop has ended; its process too, if the timers have stopped.
-    quarantine: None while it would be empty. open_rooms: those that are not Retired. owed_rooms: the tombstones whose
-    end the other side may not know of. MESSAGES: the types that it receives.
+    rooms: the state of each room number. former: its previous attempts, while the next one is
+    known. entries: the requests between ``admit`` and ``release``. held: the engine's pages that
+    each request holds. key(incarnation): the key of per-room tables. stopped: the rank's loop has
+    ended; its process too, if the timers have stopped.
+    quarantine: None while it would be empty. open_rooms: those that are not Retired. owed_rooms:
+    the tombstones whose end the other side may not know of. MESSAGES: the types that it receives.
     """
 
     role: Literal["sender", "receiver"]
     MESSAGES: ClassVar[tuple[type[Message], ...]]
 
     def __init__(
-        self, host: Host, client: Client, config: RankConfig, machine: RoomMachine, timers_s: dict[str, float]
+        self,
+        host: Host,
+        client: Client,
+        config: RankConfig,
+        machine: RoomMachine,
+        timers_s: dict[str, float],
     ) -> None:
         profile = host.profile
         self.host = host
@@ -81,7 +94,9 @@ class Rank(ABC):
         self.timers = host.timers(timers_s, self._deadline)
         self.numbers = AttemptNumbers(remembered_s(profile) if self.role == "receiver" else 0.0)
         self.stopped = self.is_draining = False
-        shortest_s = min(profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
+        shortest_s = min(
+            profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting")
+        )
         self.renewal_s = shortest_s / RENEWALS_PER_TIMEOUT if renews_deadlines(profile) else 0.0
         self._progressed_s: float | None = None
         self.parked: dict[int, list[Entry]] = {}
@@ -99,7 +114,8 @@ class Rank(ABC):
     # -- calls of the engine
 
     def pair_of(self, room: int, attempt: int | None) -> Pair:
-        """The (room, attempt) to admit. If the engine gives no attempt number, the rank counts the uses of the room.
+        """The (room, attempt) to admit. If the engine gives no attempt number, the rank counts the
+        uses of the room.
 
         Call ``admit`` in the same step: a message in between may change which attempt is meant.
         """
@@ -117,13 +133,24 @@ class Rank(ABC):
             room = None  # a profile that ignores attempts counts only its own requests
         return self.numbers.unused(number, room)
 
-    def _admit(self, pair: Pair, engine: str, prefill_dp: int | None, rejection: str | None = None) -> Entry:
-        """Record a request. A retry that finds its room being aborted waits a moment: the peer has to answer first."""
-        entry = self.entries[pair] = Entry(Incarnation(*pair, self.epoch), engine, self.timers.clock_s(), prefill_dp)
+    def _admit(
+        self, pair: Pair, engine: str, prefill_dp: int | None, rejection: str | None = None
+    ) -> Entry:
+        """Record a request. A retry that finds its room being aborted waits a moment: the peer has
+        to answer first.
+        """
+        entry = self.entries[pair] = Entry(
+            Incarnation(*pair, self.epoch), engine, self.timers.clock_s(), prefill_dp
+        )
         room = self.rooms.get(pair[0])
         if rejection is not None:
             self._reject(entry, rejection)
-        elif room is not None and room.local.cleared and room.local.poll == "Failed" and self.key is KEYS[True]:
+        elif (
+            room is not None
+            and room.local.cleared
+            and room.local.poll == "Failed"
+            and self.key is KEYS[True]
+        ):
             entry.is_parked = True
             self.parked.setdefault(pair[0], []).append(entry)
             self.host.later(self.host.profile.number("reuse_wait_s"), self._unpark, entry)
@@ -154,7 +181,9 @@ class Rank(ABC):
             self.deliver("AbortRequested", entry.incarnation, cause)
 
     def release(self, pair: Pair) -> None:
-        """The engine is done with a request. It is aborted if it has not ended. Its pages follow when free."""
+        """The engine is done with a request. It is aborted if it has not ended. Its pages follow
+        when free.
+        """
         entry = self.entries.get(pair)
         if entry is None:
             return
@@ -167,7 +196,9 @@ class Rank(ABC):
             self.forget_number(entry.incarnation)
 
     def progressed(self) -> None:
-        """The engine's scheduler has taken a step. From the first call on, renewals depend on it (``is_stalled``)."""
+        """The engine's scheduler has taken a step. From the first call on, renewals depend on it
+        (``is_stalled``).
+        """
         self._progressed_s = self.timers.clock_s()
 
     def drain(self) -> None:
@@ -176,14 +207,18 @@ class Rank(ABC):
         self.client.health_changed()
 
     def say_goodbye(self) -> None:
-        """Before the process exits: report to every peer that this rank writes no more, if that is true."""
+        """Before the process exits: report to every peer that this rank writes no more, if that is
+        true.
+        """
         for peer in self.peers.instances() if self.is_draining and self.is_quiet else ():
             self.notify(peer, Goodbye)
 
     def notify(self, peer: PeerInstance, notice: type[Leaving | Goodbye]) -> None:
         """Report this rank's departure to a peer."""
         peer.last_notice = notice.__name__
-        self.host.send(self.node, peer.name, notice(Incarnation(0, 0, peer.epoch), self.node, self.epoch))
+        self.host.send(
+            self.node, peer.name, notice(Incarnation(0, 0, peer.epoch), self.node, self.epoch)
+        )
 
     # -- what the engine reads
 
@@ -194,8 +229,8 @@ class Rank(ABC):
 
     @property
     def is_stalled(self) -> bool:
-        """Is the engine paused or hung? Its rank then neither sends nor answers keep-alives, so that its requests
-        time out and the other side gets its memory back.
+        """Is the engine paused or hung? Its rank then neither sends nor answers keep-alives, so
+        that its requests time out and the other side gets its memory back.
         """
         since_s, limit_s = self._progressed_s, self.host.profile.number("engine_stall_s")
         return since_s is not None and 0 < limit_s < self.timers.clock_s() - since_s
@@ -218,7 +253,9 @@ class Rank(ABC):
         return room[1].poll
 
     def report(self, entry: Entry) -> Report:
-        """The poll number and failure cause of a request. One that was rejected, or has lost its room, has failed."""
+        """The poll number and failure cause of a request. One that was rejected, or has lost its
+        room, has failed.
+        """
         if entry.rejected is not None:
             return Report(FAILED, entry.rejected)
         number, attempt, _ = entry.incarnation
@@ -226,7 +263,11 @@ class Rank(ABC):
         if room is None or room[0][1] != attempt:
             return Report(BOOTSTRAPPING) if entry.is_parked else Report(FAILED, "room_lost")
         local = room[1]
-        return REPORTS[local.poll] if local.cause is None else Report(REPORTS[local.poll].poll, local.cause)
+        return (
+            REPORTS[local.poll]
+            if local.cause is None
+            else Report(REPORTS[local.poll].poll, local.cause)
+        )
 
     def kept(self) -> dict[str, int]:
         """The size of every per-request table. All are 0 on an idle rank (R1)."""
@@ -252,8 +293,12 @@ class Rank(ABC):
         self.host.log("peer_left", peer=message.node)
         self.peers.ended(message.node, message.sender_epoch)
 
-    def deliver(self, kind: str, incarnation: Incarnation, detail: Detail = None, trigger: Trigger = None) -> bool:
-        """Offer a fact to its room and carry out the actions of the machine. Returns False if the fact was illegal."""
+    def deliver(
+        self, kind: str, incarnation: Incarnation, detail: Detail = None, trigger: Trigger = None
+    ) -> bool:
+        """Offer a fact to its room and carry out the actions of the machine. Returns False if the
+        fact was illegal.
+        """
         number, host = incarnation[0], self.host
         room = self.rooms.get(number)
         if room is None:  # a room shares the incarnation of its first fact where it can
@@ -280,7 +325,9 @@ class Rank(ABC):
                 self.rooms[number] = after
                 if (poll == "Retired") != (before == "Retired"):
                     self.index(after)
-            if local.lease != room[1].lease and (self.quarantine is not None or local.lease in UNPROVEN):
+            if local.lease != room[1].lease and (
+                self.quarantine is not None or local.lease in UNPROVEN
+            ):
                 self._count_quarantine(after)
             if "Announced" in (before, poll):
                 self.numbers.changed(number)
@@ -288,7 +335,18 @@ class Rank(ABC):
             return True
         if (change.is_news or host.stream.recording) and host.wants(Stepped):
             whose = incarnation if own == incarnation else former
-            host.emit(Stepped(host.now, self.node, self.role, whose, kind, incarnation, detail, *change.summary))
+            host.emit(
+                Stepped(
+                    host.now,
+                    self.node,
+                    self.role,
+                    whose,
+                    kind,
+                    incarnation,
+                    detail,
+                    *change.summary,
+                )
+            )
         whose = change.whose or incarnation
         for action, argument in orders:
             if action == "ArmDeadline":
@@ -339,7 +397,9 @@ class Rank(ABC):
 
     def _illegal(self, error: IllegalFact, incarnation: Incarnation) -> None:
         host = self.host
-        host.emit(IllegalFactRaised(host.now, self.node, self.role, incarnation, error.fact, error.state))
+        host.emit(
+            IllegalFactRaised(host.now, self.node, self.role, incarnation, error.fact, error.state)
+        )
         if illegal_fact_stops(host.profile):
             self.stop_loop(str(error))
         else:
@@ -357,12 +417,15 @@ class Rank(ABC):
         """React to a new poll state, and report it to the client."""
 
     def _deleted(self, room: Room) -> None:
-        """A tombstone has expired or was evicted. Remember its attempt if messages or writes for it may still come,
-        or if this rank has counted several, so that it does not give their numbers again.
+        """A tombstone has expired or was evicted. Remember its attempt if messages or writes for it
+        may still come, or if this rank has counted several, so that it does not give their numbers
+        again.
         """
         own, local = room
         if local.poll in UNOWNED and self.key is KEYS[True]:
-            was_reused = self.numbers.remembers(own.room) or (own.attempt > 0 and own.room in self.numbers)
+            was_reused = self.numbers.remembers(own.room) or (
+                own.attempt > 0 and own.room in self.numbers
+            )
             if local.cause or was_reused or not all(map(self.answers, self.others(room))):
                 self.numbers.remember(own, local.cause)
 
@@ -392,12 +455,21 @@ class Rank(ABC):
         self.deliver("AbortRequested", own, cause)
 
     def cause_of(self, incarnation: Incarnation) -> str | None:
-        """The first failure cause of a room, also of an earlier attempt: the other side may ask for it late (S9)."""
+        """The first failure cause of a room, also of an earlier attempt: the other side may ask for
+        it late (S9).
+        """
         entry = self.entries.get(incarnation.pair)
         if entry is not None and entry.rejected is not None:
             return entry.rejected
         rooms = (self.rooms.get(incarnation[0]), *self.former.get(incarnation[0], ()))
-        return next((r.local.cause for r in rooms if r and self.key(r.incarnation) == self.key(incarnation)), None)
+        return next(
+            (
+                r.local.cause
+                for r in rooms
+                if r and self.key(r.incarnation) == self.key(incarnation)
+            ),
+            None,
+        )
 
     # -- timeouts
 
@@ -420,7 +492,9 @@ class Rank(ABC):
             self.host.explain(incarnation, f"the scheduler of {self.node} is paused or hung")
 
     def _renew(self) -> bool:
-        """Keep long requests alive, and fail those past the overall limit. Returns whether any request is live."""
+        """Keep long requests alive, and fail those past the overall limit. Returns whether any
+        request is live.
+        """
         entries = [] if self.stopped else list(self.entries.values())
         is_any_live = any(self.poll(entry) in LIVE for entry in reversed(entries))
         self.timers.spread(self._renew_one, entries if is_any_live else ())
@@ -450,7 +524,9 @@ class Rank(ABC):
         """The ranks of the other side that take part in a room."""
 
     def is_owed(self, room: Room) -> bool:
-        """May this rank have to repeat the end of a Retired room unasked? Prefill never does: decode asks again."""
+        """May this rank have to repeat the end of a Retired room unasked? Prefill never does:
+        decode asks again.
+        """
         return False
 
     def index(self, room: Room) -> None:
@@ -472,31 +548,51 @@ class Rank(ABC):
 
     def nodes_of(self, name: str, epoch: int | None) -> list[str]:
         """The peer of that name, or else the ranks of that engine which have rooms here."""
-        if name in self.peers.watched or "/" in name or (epoch is not None and self.peers.find(name, epoch)):
+        if (
+            name in self.peers.watched
+            or "/" in name
+            or (epoch is not None and self.peers.find(name, epoch))
+        ):
             return [name]
         return sorted({node for node in (*self.open_rooms, *self.owed_rooms) if is_of(node, name)})
 
     def _numbers_of(self, name: str, epoch: int | None, with_owed: bool) -> Iterator[int]:
         indexes = (self.open_rooms, self.owed_rooms) if with_owed else (self.open_rooms,)
         nodes = self.nodes_of(name, epoch)
-        instances = [each for index in indexes for node in nodes for each in index.get(node, {}).items()]
+        instances = [
+            each for index in indexes for node in nodes for each in index.get(node, {}).items()
+        ]
         return chain.from_iterable([numbers for its, numbers in instances if epoch in (None, its)])
 
     def rooms_of(self, name: str, epoch: int | None = None) -> Iterator[Room]:
-        """The open and owed rooms of an engine or rank: of any instance, or of the one with this epoch."""
+        """The open and owed rooms of an engine or rank: of any instance, or of the one with this
+        epoch.
+        """
         return filter(None, map(self.rooms.get, self._numbers_of(name, epoch, True)))
 
     def for_rooms(
-        self, name: str, epoch: int | None, function: Callable[[Room], object], with_owed: bool = False
+        self,
+        name: str,
+        epoch: int | None,
+        function: Callable[[Room], object],
+        with_owed: bool = False,
     ) -> None:
-        """Call a function with each open room of an engine or rank, in slices (``Timers.spread``)."""
+        """Call a function with each open room of an engine or rank, in
+        slices (``Timers.spread``).
+        """
         numbers = sorted(set(self._numbers_of(name, epoch, with_owed)))
         self.timers.spread(partial(self._visit, name, epoch, function), numbers)
 
-    def _visit(self, name: str, epoch: int | None, function: Callable[[Room], object], number: int) -> None:
-        """By the time of a later slice, the room may be gone or may belong to another peer's request."""
+    def _visit(
+        self, name: str, epoch: int | None, function: Callable[[Room], object], number: int
+    ) -> None:
+        """By the time of a later slice, the room may be gone or may belong to another peer's
+        request.
+        """
         room = self.rooms.get(number)
-        if room and any(is_of(other.node, name) and epoch in (None, other.epoch) for other in self.others(room)):
+        if room and any(
+            is_of(other.node, name) and epoch in (None, other.epoch) for other in self.others(room)
+        ):
             function(room)
 
     def concerns(self, name: str, epoch: int) -> bool:
@@ -508,7 +604,9 @@ class Rank(ABC):
         self.for_rooms(name, epoch, lambda room: self.deliver("PeerSuspected", room.incarnation))
 
     def refuse_peer(self, peer: PeerInstance, problem: Problem) -> None:
-        """This rank cannot talk to a peer: fail its requests with that cause and reason, now and from now on."""
+        """This rank cannot talk to a peer: fail its requests with that cause and reason, now and
+        from now on.
+        """
         peer.problem = problem
         self.rerouted(peer.name)
         self.for_rooms(peer.name, peer.epoch, partial(self._fail_if_live, problem))

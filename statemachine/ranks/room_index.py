@@ -1,4 +1,6 @@
-"""An index of rooms by peer, so that a lost peer or a repair costs only the rooms that it affects."""
+"""An index of rooms by peer, so that a lost peer or a repair costs only the rooms that
+it affects.
+"""
 
 from __future__ import annotations
 

@@ -12,22 +12,29 @@ from kvpoll.statemachine.ranks.host import Clock, Item
 
 SLICE: Final = 64
 SLICE_PAUSE_S: Final = 0.0
-"""How many rooms a mass event handles before the host runs something else, and the delay until the next slice."""
+"""How many rooms a mass event handles before the host runs something else, and the delay until the
+next slice.
+"""
 
 IDLE_S: Final = 0.02
 """After this long without such work, a new slice begins."""
 
 
 class Timers:
-    """Implements ``host.Timers``. All timers of one name have the same duration, so they expire in the order in which
-    they were armed, and each name needs only one pending call of the host (``_rings``).
+    """Implements ``host.Timers``. All timers of one name have the same duration, so they expire in
+    the order in which they were armed, and each name needs only one pending call of the host
+    (``_rings``).
     """
 
-    def __init__(self, host: Clock, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> None:
+    def __init__(
+        self, host: Clock, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+    ) -> None:
         self.host = host
         self.durations_s = durations_s
         self._fire = fire
-        self._due: dict[str, OrderedDict[Incarnation, float]] = {name: OrderedDict() for name in durations_s}
+        self._due: dict[str, OrderedDict[Incarnation, float]] = {
+            name: OrderedDict() for name in durations_s
+        }
         self._rings: dict[str, float] = {}
         self._jumped = False
         self._repeats: set[Callable[[], bool]] = set()
@@ -97,7 +104,10 @@ class Timers:
 
     def due_s(self, pair: tuple[int, int], name: str) -> float | None:
         """When the named timer of this room fires, or None if it is not running."""
-        return next((at for incarnation, at in self._due.get(name, {}).items() if incarnation.pair == pair), None)
+        return next(
+            (at for incarnation, at in self._due.get(name, {}).items() if incarnation.pair == pair),
+            None,
+        )
 
     def ring(self, pair: tuple[int, int], name: str) -> None:
         """Fire the named timer of a room now, ahead of any others."""
@@ -110,14 +120,20 @@ class Timers:
 
     def overdue(self) -> int:
         before = self.host.now - 1e-6
-        return sum(1 for due in self._due.values() for _ in takewhile(lambda at: at < before, due.values()))
+        return sum(
+            1 for due in self._due.values() for _ in takewhile(lambda at: at < before, due.values())
+        )
 
     def jump(self, offset_s: float) -> None:
-        """Apply a jump of the wall clock. Running timers fire earlier or later; new ones are not affected."""
+        """Apply a jump of the wall clock. Running timers fire earlier or later; new ones are not
+        affected.
+        """
         self._jumped = True
         for name, due in self._due.items():
             if due:
-                self._due[name] = OrderedDict((incarnation, at - offset_s) for incarnation, at in due.items())
+                self._due[name] = OrderedDict(
+                    (incarnation, at - offset_s) for incarnation, at in due.items()
+                )
                 self._ring_at(max(self.host.now, next(iter(self._due[name].values()))), name)
 
     def _ring_at(self, at: float, name: str) -> None:
@@ -131,7 +147,11 @@ class Timers:
         now, left = self.host.now, SLICE
         self._rings[name] = now  # what a timer that rings arms anew is seldom the next one to ring
         try:
-            while left and (due := self._due[name]) and due[incarnation := next(iter(due))] <= now + 1e-9:
+            while (
+                left
+                and (due := self._due[name])
+                and due[incarnation := next(iter(due))] <= now + 1e-9
+            ):
                 del due[incarnation]
                 left -= 1
                 self._fire(incarnation, name)

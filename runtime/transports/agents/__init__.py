@@ -1,1 +1,3 @@
-"""What NIXL and Mooncake share: agents, their replacement as a fence, and moving bytes through one."""
+"""What NIXL and Mooncake share: agents, their replacement as a fence, and moving bytes
+through one.
+"""

@@ -1,8 +1,9 @@
-"""Moves the bytes between this process and one agent of a peer, by writes or by reads of NIXL or Mooncake.
+"""Moves the bytes between this process and one agent of a peer, by writes or by reads of NIXL or
+Mooncake.
 
-A connection that has been idle or broken is tested with one small transfer before pages move. So a dead connection is
-replaced without failing a request, and an unreachable peer holds no pages. No call that waits for one peer may hold a
-lock of the agent, which all peers share.
+A connection that has been idle or broken is tested with one small transfer before pages move. So a
+dead connection is replaced without failing a request, and an unreachable peer holds no pages. No
+call that waits for one peer may hold a lock of the agent, which all peers share.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ from kvpoll.statemachine.ranks.host import engine_of
 
 SCRATCH_BYTES: Final = 128
 TEST_WRITE_BYTES: Final = 64
-"""A test reads more than the 64 bytes that UCX cannot read from a GPU over mlx5. It writes what 0.3.0 has room for."""
+"""A test reads more than the 64 bytes that UCX cannot read from a GPU over mlx5. It writes what
+0.3.0 has room for.
+"""
 
 IDLE_S: Final = 0.5
 TEST_LIMIT_S: Final = 30.0
@@ -39,18 +42,24 @@ TEST_ATTEMPTS: Final = 3
 """A test is given up after this many errors, or after the limit."""
 
 FRESH_AFTER_S: Final = 5.0
-"""A test without an answer starts again on a new connection, since the pauses of TCP's retries grow to minutes. The
-first one after an answer gets twice as long.
+"""A test without an answer starts again on a new connection, since the pauses of TCP's retries grow
+to minutes. The first one after an answer gets twice as long.
 """
 
 LOST_AFTER_S: Final = 60.0
-"""A part counts as broken off when the owner has been silent this long. NIXL itself would wait without a limit."""
+"""A part counts as broken off when the owner has been silent this long. NIXL itself would wait
+without a limit.
+"""
 
 PART_S: Final = 0.05
-"""On a fast link, parts grow until one takes this long. Each costs the GIL, but an abort waits for the running one."""
+"""On a fast link, parts grow until one takes this long. Each costs the GIL, but an abort waits for
+the running one.
+"""
 
 BUFFER_WAIT_S: Final = STUCK_S + 0.1
-"""If no staging buffer has become free for this long, sick peers hold them all, and parts go without one."""
+"""If no staging buffer has become free for this long, sick peers hold them all, and parts go
+without one.
+"""
 
 
 class Unanswered(Refused):
@@ -58,7 +67,9 @@ class Unanswered(Refused):
 
 
 class Agent(Protocol):
-    """One instance of an engine. ``body`` is a peer's descriptor. Safe to use from several threads."""
+    """One instance of an engine. ``body`` is a peer's descriptor. Safe to use from
+    several threads.
+    """
 
     def register(self, regions: Sequence[Region]) -> None:
         """Register more memory. Raises TransportError."""
@@ -67,7 +78,9 @@ class Agent(Protocol):
         """The descriptor, with these fields of every descriptor."""
 
     def start(self, body: Any, part: Part, is_read: bool, is_test: bool = False) -> Any:
-        """Start to write or read a part. A test of the connection must not block. Raises Refused or Broken."""
+        """Start to write or read a part. A test of the connection must not block. Raises Refused or
+        Broken.
+        """
 
     def progress(self) -> None:
         """Serve the peers' reads, where the engine has no thread for that."""
@@ -76,7 +89,8 @@ class Agent(Protocol):
         """Are all its bytes placed? Raises Broken."""
 
     def keep_mapped(self, body: Any) -> None:
-        """Keep a peer's GPU memory mapped until ``disconnect``, where each transfer would otherwise map it again.
+        """Keep a peer's GPU memory mapped until ``disconnect``, where each transfer would otherwise
+        map it again.
 
         Call it after a transfer has completed. Raises TransportError, once for a connection.
         """
@@ -90,7 +104,8 @@ class Agent(Protocol):
 
 @dataclass(eq=False)
 class _Ticket:
-    """A part in flight: its agent and connection, its write (a test has none), and its staging buffer.
+    """A part in flight: its agent and connection, its write (a test has none), and its staging
+    buffer.
 
     steps: moves the part, and yields whenever it would have to wait.
     """
@@ -106,13 +121,15 @@ class _Ticket:
 class AgentPeer(EnginePeer):
     """One agent of a peer. ``transport`` is an ``AgentTransport``.
 
-    reader: the agent that reads from the peer; without one, the transport's current agent writes to it. on_progress:
-    is called for each part that has landed.
+    reader: the agent that reads from the peer; without one, the transport's current agent writes to
+    it. on_progress: is called for each part that has landed.
     """
 
     test_limit_s = math.inf
 
-    def __init__(self, transport: Any, body: Any, writes: PostedWrites, reader: Agent | None = None) -> None:
+    def __init__(
+        self, transport: Any, body: Any, writes: PostedWrites, reader: Agent | None = None
+    ) -> None:
         super().__init__(transport, body, writes)
         self.generation, self._reader = body.generation, reader
         self.on_progress: Callable[[], None] = lambda: None
@@ -124,13 +141,18 @@ class AgentPeer(EnginePeer):
         self._agent: Agent | None = None
         self._is_silent = False
         self._cut = self._parts_of
-        self._memories = Memory(transport.space, transport.on_device), Memory(self.space, self._on_device)
+        self._memories = (
+            Memory(transport.space, transport.on_device),
+            Memory(self.space, self._on_device),
+        )
         self._growth = 1
 
     def connect(self) -> None:
         """Test the connection if that is due."""
         is_new = self._agent is not (self._reader or self.transport.agent)
-        is_due = (is_new or clock.wall_s() > self._answered_s + IDLE_S) and (self._reader or self.body.scratch)
+        is_due = (is_new or clock.wall_s() > self._answered_s + IDLE_S) and (
+            self._reader or self.body.scratch
+        )
         if is_due and not any(flight.write.is_pending for flight in self._flying):
             self._test()
 
@@ -143,14 +165,20 @@ class AgentPeer(EnginePeer):
         return bool(next(ticket.steps, True))
 
     def close(self) -> None:
-        """Release the connection and the buffers. What the agent cannot release comes back when it is replaced."""
+        """Release the connection and the buffers. What the agent cannot release comes back when it
+        is replaced.
+        """
         is_abandoned = bool(self._tickets) or self._is_silent
         for ticket in list(self._tickets):
             self._give_back(ticket)
         with contextlib.suppress(Exception):  # the transport may have closed
             (self._reader or self.transport.agent).disconnect(self.body)
         used, self._agent, renewal = self._agent, None, self.transport.renewal
-        if used is not None and renewal is not None and (is_abandoned or self.transport.keeps_connections):
+        if (
+            used is not None
+            and renewal is not None
+            and (is_abandoned or self.transport.keeps_connections)
+        ):
             renewal.has_leftovers(used)
 
     def _parts_of(self, plan: Planned) -> Iterator[Part]:
@@ -160,20 +188,30 @@ class AgentPeer(EnginePeer):
         if parts is None:
             how = self._reader is not None, own.bounces is not None
             return Cutter(own.on_device, self._on_device, *how, *limits).parts(plan)
-        if own.mixes_memory and len(parts) > 1 and len(parts[-1].nbytes) == len(parts[-1].own.rows) == 1:
+        if (
+            own.mixes_memory
+            and len(parts) > 1
+            and len(parts[-1].nbytes) == len(parts[-1].own.rows) == 1
+        ):
             parts[-2:] = [parts[-2]._replace(rider=parts[-1])]
         return iter(parts)
 
     def _adapt(self, part: Part, took_s: float) -> None:
-        """Fit the size of further parts to the speed of this one. A short part that is quick says little."""
+        """Fit the size of further parts to the speed of this one. A short part that is quick says
+        little.
+        """
         own, planes = self.transport, len(part.own.rows)
         if took_s > 2 * PART_S or self._growth < own.growth_max:
-            size = planes * max(len(part.nbytes) / own.part_ranges, sum(part.nbytes.tolist()) / own.part_bytes)
+            size = planes * max(
+                len(part.nbytes) / own.part_ranges, sum(part.nbytes.tolist()) / own.part_bytes
+            )
             fitting = int(min(own.growth_max, size * PART_S / max(took_s, 1e-6)))
             self._growth = max(fitting, 1 if took_s > 2 * PART_S else self._growth)
 
     def _step(self) -> None:
-        """Start as much of a write as may be in flight before any of it is polled, since a poll releases the GIL."""
+        """Start as much of a write as may be in flight before any of it is polled, since a poll
+        releases the GIL.
+        """
         while self._gone is None and self._begin_next():
             if self._current is None:
                 self._look()
@@ -191,12 +229,15 @@ class AgentPeer(EnginePeer):
         return ticket
 
     def _move(self, part: Part, ticket: _Ticket) -> Iterator[None]:
-        """A broken write's buffer is reused at once: what is still read from it goes to a request that has failed.
+        """A broken write's buffer is reused at once: what is still read from it goes to a request
+        that has failed.
 
         A broken read may still fill its buffer, and keeps it until ``close``.
         """
         try:
-            yield from self._transfer(part, ticket) if part.staging is None else self._staged(part, ticket)
+            yield from (
+                self._transfer(part, ticket) if part.staging is None else self._staged(part, ticket)
+            )
         except Exception as error:
             if self._reader is None or ticket.bounce is None or isinstance(error, Refused):
                 self._give_back(ticket)
@@ -207,7 +248,9 @@ class AgentPeer(EnginePeer):
         assert part.staging is not None and part.unstaged is not None
         bounces = self.transport.bounces
         with _refusing():
-            while (bounce := bounces.take(self._engine)) is None and clock.wall_s() < bounces.taken_s + BUFFER_WAIT_S:
+            while (
+                bounce := bounces.take(self._engine)
+            ) is None and clock.wall_s() < bounces.taken_s + BUFFER_WAIT_S:
                 yield
             ticket.bounce = bounce
             if bounce is not None and ticket.agent not in bounce.known_to:
@@ -230,16 +273,33 @@ class AgentPeer(EnginePeer):
         if write is not None and not write.is_pending:
             raise Refused("it has been aborted")
         try:
-            inner = agent.start(self.body, part, self._reader is not None, write is None and len(part.nbytes) == 1)
+            inner = agent.start(
+                self.body, part, self._reader is not None, write is None and len(part.nbytes) == 1
+            )
             while not agent.landed(inner):
-                silent_s, renewal = clock.wall_s() - max(ticket.begun_s, self._heard_s), self.transport.renewal
+                silent_s, renewal = (
+                    clock.wall_s() - max(ticket.begun_s, self._heard_s),
+                    self.transport.renewal,
+                )
                 if silent_s > LOST_AFTER_S:
                     raise Broken(f"{self._owner} has not answered for {LOST_AFTER_S:g} s")
-                if write is not None and not write.is_pending and renewal and renewal.is_held_up(agent, silent_s):
-                    raise Broken(f"{self._owner} has not answered, and other writes wait for the end of this agent")
+                if (
+                    write is not None
+                    and not write.is_pending
+                    and renewal
+                    and renewal.is_held_up(agent, silent_s)
+                ):
+                    raise Broken(
+                        f"{self._owner} has not answered, "
+                        "and other writes wait for the end of this agent"
+                    )
                 yield
         except Exception as error:
-            if self.transport.renewal is not None and write is not None and not isinstance(error, Refused):
+            if (
+                self.transport.renewal is not None
+                and write is not None
+                and not isinstance(error, Refused)
+            ):
                 self.transport.renewal.broke(agent, self, write)
             self._disconnect(ticket)
             raise
@@ -270,9 +330,15 @@ class AgentPeer(EnginePeer):
     # -- the test of a connection
 
     def _test_part(self) -> Part:
-        """A write to the peer's scratch memory, or a read of its first bytes, which needs no host memory."""
+        """A write to the peer's scratch memory, or a read of its first bytes, which needs no host
+        memory.
+        """
         if self._reader is None:
-            return Part.single((self.transport.scratch.address, False), (self.body.scratch, False), TEST_WRITE_BYTES)
+            return Part.single(
+                (self.transport.scratch.address, False),
+                (self.body.scratch, False),
+                TEST_WRITE_BYTES,
+            )
         own, (address, nbytes) = self.transport.read_scratch, self.body.regions[0]
         theirs = address, bool(self._on_device[0])
         return Part.single((own.address, own.kind == "cuda"), theirs, min(nbytes, SCRATCH_BYTES))
@@ -296,7 +362,9 @@ class AgentPeer(EnginePeer):
         raise Refused(f"{self._owner} cannot be reached: {why}")
 
     def _is_answered(self, ticket: _Ticket) -> bool:
-        """Wait for a test. A connection is kept while parts of failed writes may still land through it."""
+        """Wait for a test. A connection is kept while parts of failed writes may still land through
+        it.
+        """
         until_s = ticket.begun_s + FRESH_AFTER_S * (1 if self._is_silent else 2)
         try:
             while not self.landed(ticket):

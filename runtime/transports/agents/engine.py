@@ -1,12 +1,15 @@
-"""The base of the transports that use a transfer library (Mooncake, NIXL), called the *engine* here.
+"""The base of the transports that use a transfer library (Mooncake, NIXL), called the *engine*
+here.
 
-A subclass registers memory (``_export``), writes to one owner (``peer``) and shuts the engine down (``_shut``). Each
-peer has a thread that gives the engine its writes in parts, so a stuck peer delays no other.
+A subclass registers memory (``_export``), writes to one owner (``peer``) and shuts the engine down
+(``_shut``). Each peer has a thread that gives the engine its writes in parts, so a stuck peer
+delays no other.
 
-The engine's own status is not enough: ``rc != 0``, an exception, a timeout and a cancel all mean "failed, and bytes may
-still land". So each unfinished part holds its write, and a part that the engine broke off holds it until the owner has
-fenced it (``generations.py``). The protocol decides how long a write may take, since engines have floors (5 s),
-defaults (30 s) or no limit at all. An abort therefore fails the write at once, even while the engine blocks the thread.
+The engine's own status is not enough: ``rc != 0``, an exception, a timeout and a cancel all mean
+"failed, and bytes may still land". So each unfinished part holds its write, and a part that the
+engine broke off holds it until the owner has fenced it (``generations.py``). The protocol decides
+how long a write may take, since engines have floors (5 s), defaults (30 s) or no limit at all. An
+abort therefore fails the write at once, even while the engine blocks the thread.
 """
 
 from __future__ import annotations
@@ -34,25 +37,32 @@ MENDS: Final = {
     "libcurl.so.4": "apt-get install libcurl4",
     "libcudart.so.12": "pip install nvidia-cuda-runtime-cu12",
     "libcudart.so.13": "pip install nvidia-cuda-runtime",
-    "libcuda.so.1": "it is part of the NVIDIA driver: run on a machine with a GPU, or install a build without CUDA",
+    "libcuda.so.1": (
+        "it is part of the NVIDIA driver: run on a machine with a GPU, "
+        "or install a build without CUDA"
+    ),
 }
 """How to get the shared libraries that the engines' wheels leave to the system."""
 
 INSTALL: Final = {
     "nixl": "pip install nixl",
-    "mooncake": "pip install mooncake-transfer-engine for CUDA 12, mooncake-transfer-engine-cuda13 for CUDA 13, "
-    "or without a GPU mooncake-transfer-engine-non-cuda",
+    "mooncake": "pip install mooncake-transfer-engine for CUDA 12, mooncake-transfer-engine-cuda13 for CUDA "
+    "13, or without a GPU mooncake-transfer-engine-non-cuda",
 }
 
 _SONAME = re.compile(r"\b(lib[\w.+-]+\.so[\w.]*): cannot open shared object")
 
 
 def load_engine(module: str, extra: str) -> ModuleType:
-    """Import the library of the transport ``extra``. Raises BadInput: one line with cause and remedy."""
+    """Import the library of the transport ``extra``. Raises BadInput: one line with cause and
+    remedy.
+    """
     try:
         return importlib.import_module(module)
     except Exception as error:  # a wheel for another machine fails in many ways
-        raise BadInput(f"the transport {extra} cannot be used: {cause_and_mend(error, module, extra)}") from None
+        raise BadInput(
+            f"the transport {extra} cannot be used: {cause_and_mend(error, module, extra)}"
+        ) from None
 
 
 def cause_and_mend(error: Exception, module: str, extra: str) -> str:
@@ -69,13 +79,16 @@ def cause_and_mend(error: Exception, module: str, extra: str) -> str:
 
 
 CLOSING_S: Final = 1.0
-"""How long ``close`` waits for threads that an engine may be holding; they are daemons, and stay behind if need be."""
+"""How long ``close`` waits for threads that an engine may be holding; they are daemons, and stay
+behind if need be.
+"""
 
 _LEFT_BEHIND: list[Any] = []
-"""Transports that were closed while their engine was still at work: they and their memory are never freed.
+"""Transports that were closed while their engine was still at work: they and their memory are never
+freed.
 
-A part without proof may still be read from our memory, and an engine that is destroyed under a running call takes the
-process with it. The process's end frees both.
+A part without proof may still be read from our memory, and an engine that is destroyed under a
+running call takes the process with it. The process's end frees both.
 """
 
 
@@ -121,7 +134,9 @@ class EngineTransport(PostingTransport[EnginePeer]):
         return self.peer(self, body, self.writes)
 
     def _close(self) -> None:
-        """What the engine still works on stays allocated until the process ends: see ``_LEFT_BEHIND``."""
+        """What the engine still works on stays allocated until the process ends: see
+        ``_LEFT_BEHIND``.
+        """
         if not self._end_peers(0, CLOSING_S):
             _LEFT_BEHIND.append(self)
             return

@@ -1,8 +1,10 @@
-"""One-sided transports whose agent can be replaced, which is their fence (docs/decisions/0017-fences.md).
+"""One-sided transports whose agent can be replaced, which is their fence
+(docs/decisions/0017-fences.md).
 
-An *agent* is one instance of NIXL or Mooncake with the memory registered. Destroying it ends every write through it,
-whatever the writer does. The owner therefore numbers its agents: it opens the next *generation* for new requests, and
-closes the old one when no healthy request uses it. The decode rank decides when (``statemachine/ranks/fence.py``).
+An *agent* is one instance of NIXL or Mooncake with the memory registered. Destroying it ends every
+write through it, whatever the writer does. The owner therefore numbers its agents: it opens the
+next *generation* for new requests, and closes the old one when no healthy request uses it. The
+decode rank decides when (``statemachine/ranks/fence.py``).
 A writer replaces its own agent to get its source pages back (``renewal.py``).
 """
 
@@ -40,13 +42,15 @@ SAMPLES_BYTES: Final = 1 << 20
 class AgentTransport(EngineTransport):
     """A transport over agents. ``can_fence``: a decode rank may replace its agent.
 
-    renewal: replaces the agent of a process that only writes. on_link_restored: called from any thread, repeatedly,
-    while a link works that the newest agent has seen down. is_written_to: cleared before ``register`` on prefill.
-    keeps_connections: its agents cannot close a connection, so one to an owner that is gone lasts as long as they do.
-    reaches_host: they can move host memory; otherwise none is registered. needs_progress: they have no thread that
-    serves a peer's reads. scratch, read_scratch: the targets of the tests of connections. read_advice: what to
-    check if a read fails. growth_max: by how much a fast link may raise the limits of a part. mixes_memory: one call
-    can move host and GPU memory.
+    renewal: replaces the agent of a process that only writes. on_link_restored: called from any
+    thread, repeatedly, while a link works that the newest agent has seen down. is_written_to:
+    cleared before ``register`` on prefill.
+    keeps_connections: its agents cannot close a connection, so one to an owner that is gone lasts
+    as long as they do.
+    reaches_host: they can move host memory; otherwise none is registered. needs_progress: they have
+    no thread that serves a peer's reads. scratch, read_scratch: the targets of the tests of
+    connections. read_advice: what to check if a read fails. growth_max: by how much a fast link may
+    raise the limits of a part. mixes_memory: one call can move host and GPU memory.
     """
 
     peer = AgentPeer
@@ -75,7 +79,12 @@ class AgentTransport(EngineTransport):
         self._ports: deque[int] = deque(maxlen=PORTS_REMEMBERED)
 
     def capabilities(self) -> Capabilities:
-        return replace(super().capabilities(), plans="grids", fence=self if self.can_fence else None, agents=self)
+        return replace(
+            super().capabilities(),
+            plans="grids",
+            fence=self if self.can_fence else None,
+            agents=self,
+        )
 
     def is_dropped(self, handle: int) -> bool:
         return self.writes.is_dropped(handle)
@@ -122,11 +131,19 @@ class AgentTransport(EngineTransport):
                 self._ports.extend(ports)
                 return agent
             agent.close()
-        raise TransportError(f"{self.name}: every new agent listens on the port of a former one; widen its port range")
+        raise TransportError(
+            f"{self.name}: every new agent listens on the port of a former one; "
+            "widen its port range"
+        )
 
     def _agent_with_nics(self) -> Agent:
-        """An agent that has RDMA if the first one had. Without a link, Mooncake would start on TCP and stay there."""
-        down = f"{self.name}: no link of {', '.join(sorted(self._nics or ()))} is up; it is tried again"
+        """An agent that has RDMA if the first one had. Without a link, Mooncake would start on TCP
+        and stay there.
+        """
+        down = (
+            f"{self.name}: no link of {', '.join(sorted(self._nics or ()))} is up; "
+            "it is tried again"
+        )
         if self._nics and not nics.active(self._nics):
             raise TransportError(down)
         before = open_files()
@@ -134,7 +151,9 @@ class AgentTransport(EngineTransport):
         working = nics.active(nics.behind(name for _, name in open_files() - before))
         if self._nics is None:
             self._nics = working
-            self._watch = nics.LinkWatch(working, lambda: self.on_link_restored()) if working else None
+            self._watch = (
+                nics.LinkWatch(working, lambda: self.on_link_restored()) if working else None
+            )
         elif self._watch is not None:
             if not working:
                 agent.close()
@@ -147,7 +166,8 @@ class AgentTransport(EngineTransport):
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if not generation:
             self.on_device = np.array([region.kind == "cuda" for region in regions])
-            if not self.on_device.any() or index_of(regions) is not None:  # staging on a GPU needs the tensors
+            # staging on a GPU needs the tensors
+            if not self.on_device.any() or index_of(regions) is not None:
                 self.bounces = Bounces(regions, is_pinned=False, nbytes=parts.STAGING_BYTES)
                 self.pinned = Bounces(regions)
                 if self.bounces.device is not None and self.is_written_to:
@@ -157,10 +177,18 @@ class AgentTransport(EngineTransport):
         return body
 
     def _register_with(self, agent: Agent, regions: Sequence[Region], generation: int = 0) -> Body:
-        own = [self.scratch] if self.read_scratch is self.scratch else [self.scratch, self.read_scratch]
-        agent.register([each for each in (*regions, *own) if self.reaches_host or each.kind != "host"])
+        own = (
+            [self.scratch]
+            if self.read_scratch is self.scratch
+            else [self.scratch, self.read_scratch]
+        )
+        agent.register(
+            [each for each in (*regions, *own) if self.reaches_host or each.kind != "host"]
+        )
         scratch = self.scratch.address if self.reaches_host else 0
-        body = agent.describe(regions, node=self.node, epoch=self.epoch, generation=generation, scratch=scratch)
+        body = agent.describe(
+            regions, node=self.node, epoch=self.epoch, generation=generation, scratch=scratch
+        )
         self.descriptor_of[agent] = encode(self.name, body)
         return body
 
@@ -181,7 +209,9 @@ class AgentTransport(EngineTransport):
             raise
 
     def close_generation(self, generation: int) -> None:
-        """Destroy the agent of a generation. Blocks until nothing can be written through it any more."""
+        """Destroy the agent of a generation. Blocks until nothing can be written through it any
+        more.
+        """
         if generation in self.agents:
             self.agents[generation].close()
             del self.agents[generation]
@@ -189,7 +219,9 @@ class AgentTransport(EngineTransport):
     # -- the writer
 
     def write_only(self, delay_s: float) -> None:
-        """Declare that this process only writes, so it may replace its agent once a write is broken for ``delay_s``."""
+        """Declare that this process only writes, so it may replace its agent once a write is broken
+        for ``delay_s``.
+        """
         self.renewal = Renewal(self.node, self.agents.pop(0), self._next_writer, delay_s)
         self.on_link_restored = self.renewal.replace_now
 
@@ -204,7 +236,9 @@ class AgentTransport(EngineTransport):
         return agent
 
     def generations_closed(self, node: str, epoch: int, below: int) -> None:
-        """An owner has closed its generations below this one. All writes through them have drained."""
+        """An owner has closed its generations below this one. All writes through them
+        have drained.
+        """
         known = self._instances.get((node, epoch), {})
         for descriptor in [each for each, peer in known.items() if peer.generation < below]:
             self._ended.append(known.pop(descriptor))

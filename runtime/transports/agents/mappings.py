@@ -1,4 +1,6 @@
-"""A peer's GPU memory that the library maps into this process: the claims to it, and a writer that maps it once."""
+"""A peer's GPU memory that the library maps into this process: the claims to it, and a writer that
+maps it once.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,12 @@ CLAIMS: Final = Claims(threading.Lock())
 
 
 def claim_of(body: Any, key: str) -> Claim:
-    """The claim to the GPU memory in a peer's descriptor, which the library caches under this key."""
-    regions = tuple(each for place, each in enumerate(body.regions) if place not in getattr(body, "on_host", ()))
+    """The claim to the GPU memory in a peer's descriptor, which the library caches under
+    this key.
+    """
+    regions = tuple(
+        each for place, each in enumerate(body.regions) if place not in getattr(body, "on_host", ())
+    )
     return Claim(key, body.process, regions, f"{body.node} epoch {body.epoch}")
 
 
@@ -31,8 +37,9 @@ class MappingWriter(AgentPeer):
         """Raises Refused if the bytes could land in another decode's memory."""
         if not self._has_claim and (other := CLAIMS.take(self._claim)) is not None:
             raise Refused(
-                f"the library would take the memory of {self._owner} for that of {other.node}: both have {other.key}; "
-                "on decode, leave out the transport options reads=false and fence=false"
+                f"the library would take the memory of {self._owner} for that of {other.node}: "
+                f"both have {other.key}; on decode, "
+                "leave out the transport options reads=false and fence=false"
             )
         self._has_claim, answered_s = True, self._answered_s
         super().connect()

@@ -1,4 +1,6 @@
-"""The RDMA devices of this machine, as the kernel lists them. NIXL and Mooncake do not report which ones they use."""
+"""The RDMA devices of this machine, as the kernel lists them. NIXL and Mooncake do not report which
+ones they use.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ from kvpoll.runtime.transports.interface import TransportError
 
 CLASSES: Final = Path("/sys/class")
 WATCH_PAUSE_S: Final = 0.5
-FORMS: Final = 'give names such as "mlx5_0,mlx5_1", or a table such as {"0": "mlx5_0", "1": "mlx5_1"}'
+FORMS: Final = (
+    'give names such as "mlx5_0,mlx5_1", or a table such as {"0": "mlx5_0", "1": "mlx5_1"}'
+)
 
 _log = logging.getLogger("kvpoll.runtime")
 
@@ -27,7 +31,11 @@ def present() -> list[str]:
 
 def active(names: Iterable[str]) -> set[str]:
     """Those of these devices that have a port with a working link."""
-    ports = ((name, port) for name in names for port in (CLASSES / "infiniband" / name).glob("ports/*/state"))
+    ports = (
+        (name, port)
+        for name in names
+        for port in (CLASSES / "infiniband" / name).glob("ports/*/state")
+    )
     return {name for name, port in ports if _read(port).endswith(": ACTIVE")}
 
 
@@ -40,14 +48,17 @@ def behind(files: Iterable[str]) -> set[str]:
 def of_gpu(given: str | Mapping[Any, str], gpu: int) -> list[str]:
     """The NICs that the option ``nics`` names for a GPU. Raises TransportError.
 
-    given: names with commas between them, or a table of such by GPU number, also as JSON or the path of a .json file.
+    given: names with commas between them, or a table of such by GPU number, also as JSON or the
+    path of a .json file.
     """
     found: Any = given.strip() if isinstance(given, str) else given
     if isinstance(found, str) and (found.startswith("{") or found.endswith(".json")):
         try:
             found = json.loads(found if found.startswith("{") else Path(found).read_bytes())
         except (OSError, ValueError) as error:
-            raise TransportError(f"the table of NICs {given} cannot be read: {error}; {FORMS}") from None
+            raise TransportError(
+                f"the table of NICs {given} cannot be read: {error}; {FORMS}"
+            ) from None
     if isinstance(found, Mapping):
         found = found.get(gpu, found.get(str(gpu)))
     if not isinstance(found, str):
@@ -56,7 +67,8 @@ def of_gpu(given: str | Mapping[Any, str], gpu: int) -> list[str]:
 
 
 def chosen(given: str | Mapping[Any, str], gpu: int, overridden_by: str | None) -> list[str]:
-    """``of_gpu``, checked: for a NIC that does not exist, a library may fall back to TCP. Raises TransportError.
+    """``of_gpu``, checked: for a NIC that does not exist, a library may fall back to TCP. Raises
+    TransportError.
 
     overridden_by: a setting that takes precedence, so that none is chosen.
     """
@@ -65,7 +77,10 @@ def chosen(given: str | Mapping[Any, str], gpu: int, overridden_by: str | None) 
         return []
     names = of_gpu(given, gpu)
     if missing := [name for name in names if name not in present()]:
-        raise TransportError(f"there is no RDMA device {missing[0]}; this machine has {', '.join(present()) or 'none'}")
+        raise TransportError(
+            f"there is no RDMA device {missing[0]}; "
+            f"this machine has {', '.join(present()) or 'none'}"
+        )
     return names
 
 
@@ -74,8 +89,12 @@ def traffic(is_sent: bool) -> dict[str, int]:
     lines = (line.rpartition(":") for line in _read(Path("/proc/net/dev")).splitlines()[2:])
     found = {name.strip(): int(counts.split()[8 if is_sent else 0]) for name, _, counts in lines}
     for name in present():
-        ports = (CLASSES / "infiniband" / name).glob(f"ports/*/counters/port_{'xmit' if is_sent else 'rcv'}_data")
-        found[f"{name} (RDMA)"] = 4 * sum(int(words) for words in map(_read, ports) if words.isdecimal())
+        ports = (CLASSES / "infiniband" / name).glob(
+            f"ports/*/counters/port_{'xmit' if is_sent else 'rcv'}_data"
+        )
+        found[f"{name} (RDMA)"] = 4 * sum(
+            int(words) for words in map(_read, ports) if words.isdecimal()
+        )
     return found
 
 
@@ -86,10 +105,11 @@ def _read(path: Path) -> str:
 
 
 class LinkWatch:
-    """Notices a link that comes back after the newest agent has seen it down. Mooncake would leave it unused for 30 s.
+    """Notices a link that comes back after the newest agent has seen it down. Mooncake would leave
+    it unused for 30 s.
 
-    on_restored: called from the watch's thread, again and again until ``agent_started``. working: the devices that
-    had a link at the last look.
+    on_restored: called from the watch's thread, again and again until ``agent_started``. working:
+    the devices that had a link at the last look.
     """
 
     def __init__(self, names: set[str], on_restored: Callable[[], None]) -> None:
@@ -97,7 +117,9 @@ class LinkWatch:
         self.working = names
         self._was_down: set[str] = set()
         self._closed = threading.Event()
-        self._thread = threads.Thread("kvpoll-link-watch", lambda: threads.repeat(self._look, self._pause))
+        self._thread = threads.Thread(
+            "kvpoll-link-watch", lambda: threads.repeat(self._look, self._pause)
+        )
         self._thread.start()
 
     def agent_started(self, working: set[str]) -> None:

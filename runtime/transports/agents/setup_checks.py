@@ -1,6 +1,8 @@
-"""Checks this machine for the set-up faults of ``spec/causes.toml``, for ``kvpoll doctor`` and the transports' errors.
+"""Checks this machine for the set-up faults of ``spec/causes.toml``, for ``kvpoll doctor`` and the
+transports' errors.
 
-A check reads only files, limits and variables. What it observes is a lead and no verdict: a transfer may work anyway.
+A check reads only files, limits and variables. What it observes is a lead and no verdict: a
+transfer may work anyway.
 """
 
 from __future__ import annotations
@@ -34,19 +36,29 @@ def observed() -> dict[str, str]:
 def advice(call: Literal["start", "register", "register_gpu"], error: str = "") -> str:
     """What to do about a failed call of NIXL or Mooncake, which mostly return only a status.
 
-    That is the cause that the error names, or else those that this machine shows, or else all that break this call.
+    That is the cause that the error names, or else those that this machine shows, or else all that
+    break this call.
     """
     if (named := cause_in(error)) is not None and not named.is_general:
         return named.remedy
     usual = [cause for cause in known_causes().values() if call in cause.breaks]
-    seen = [f"{found}: {cause.remedy}" for cause in usual if (found := CHECKS.get(cause.name, str)())]
+    seen = [
+        f"{found}: {cause.remedy}" for cause in usual if (found := CHECKS.get(cause.name, str)())
+    ]
     remedies = "; ".join(f"({number}) {cause.remedy}" for number, cause in enumerate(usual, 1))
     return "; ".join(seen) or f"{SEE_LOG}; the usual remedies: {remedies}"
 
 
 def _variable(is_wrong: Callable[[str], object], *names: str) -> str:
     """The first of these variables that is set to a wrong value, as NAME=VALUE."""
-    return next((f"{name}={value}" for name in names if (value := os.environ.get(name)) and is_wrong(value)), "")
+    return next(
+        (
+            f"{name}={value}"
+            for name in names
+            if (value := os.environ.get(name)) and is_wrong(value)
+        ),
+        "",
+    )
 
 
 def _read(path: Path) -> str:
@@ -67,12 +79,17 @@ def _foreign_address() -> str:
 
 def _http_proxy() -> str:
     """The value may hold a password, so it is not shown."""
-    is_used = _variable(bool, "http_proxy", "HTTP_PROXY") and not _variable(bool, "no_proxy", "NO_PROXY")
+    is_used = _variable(bool, "http_proxy", "HTTP_PROXY") and not _variable(
+        bool, "no_proxy", "NO_PROXY"
+    )
     return "http_proxy is set, and no_proxy is not" if is_used else ""
 
 
 def _no_device() -> str:
-    known, wanted = {"all", *nics.present(), *nics.traffic(is_sent=True)}, os.environ.get("UCX_NET_DEVICES", "")
+    known, wanted = (
+        {"all", *nics.present(), *nics.traffic(is_sent=True)},
+        os.environ.get("UCX_NET_DEVICES", ""),
+    )
     names = [] if wanted.startswith("^") else wanted.replace(",", " ").split()
     if missing := [name for name in names if name.partition(":")[0] not in known]:
         return f"UCX_NET_DEVICES names {', '.join(missing)}, which this host lacks"
@@ -87,31 +104,45 @@ def _link_down() -> str:
 
 def _wrong_gid() -> str:
     def is_empty(index: str) -> bool:
-        entries = nics.CLASSES.glob(f"infiniband/*/ports/*/gids/{index}") if index.isdecimal() else None
-        return entries is not None and not any(_read(each).removeprefix("fe80").strip("0:") for each in entries)
+        entries = (
+            nics.CLASSES.glob(f"infiniband/*/ports/*/gids/{index}") if index.isdecimal() else None
+        )
+        return entries is not None and not any(
+            _read(each).removeprefix("fe80").strip("0:") for each in entries
+        )
 
     found = _variable(is_empty, "MC_GID_INDEX", "UCX_IB_GID_INDEX") if nics.present() else ""
     return found and f"{found} is an empty entry on every device"
 
 
 def _no_gpudirect() -> str:
-    has_module = any((ROOT / "sys/module" / name).exists() for name in ("nvidia_peermem", "nv_peer_mem"))
-    return "nvidia_peermem is not loaded" if _has_gpu() and nics.present() and not has_module else ""
+    has_module = any(
+        (ROOT / "sys/module" / name).exists() for name in ("nvidia_peermem", "nv_peer_mem")
+    )
+    return (
+        "nvidia_peermem is not loaded" if _has_gpu() and nics.present() and not has_module else ""
+    )
 
 
 def _unshareable_memory() -> str:
     names = "PYTORCH_CUDA_ALLOC_CONF", "PYTORCH_ALLOC_CONF"
-    return _variable(lambda value: "expandable_segments:true" in value.lower().replace(" ", ""), *names)
+    return _variable(
+        lambda value: "expandable_segments:true" in value.lower().replace(" ", ""), *names
+    )
 
 
 def _no_nvlink() -> str:
-    found = _variable(lambda value: value[0] in "1yYT", "MC_FORCE_MNNVL", "UCX_CUDA_IPC_ENABLE_MNNVL")
+    found = _variable(
+        lambda value: value[0] in "1yYT", "MC_FORCE_MNNVL", "UCX_CUDA_IPC_ENABLE_MNNVL"
+    )
     has_channel = any(ROOT.glob("dev/nvidia-caps-imex-channels/*"))
     return f"{found}, but there is no IMEX channel" if found and not has_channel else ""
 
 
 def _no_plugin() -> str:
-    found = _variable(lambda folder: not any(Path(folder).glob("libplugin_*.so")), "NIXL_PLUGIN_DIR")
+    found = _variable(
+        lambda folder: not any(Path(folder).glob("libplugin_*.so")), "NIXL_PLUGIN_DIR"
+    )
     return found and f"{found} holds no plugin"
 
 

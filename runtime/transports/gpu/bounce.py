@@ -1,7 +1,9 @@
-"""Bounce buffers: a bounded amount of memory through which ranges pass that cannot be moved where they lie.
+"""Bounce buffers: a bounded amount of memory through which ranges pass that cannot be moved where
+they lie.
 
-GPU memory reaches a socket through pinned host memory. For NIXL and Mooncake many small slices become one long range in
-a buffer of the same kind as the pages, so GPU memory stays on the GPU. Copies on a GPU run on a stream of their own.
+GPU memory reaches a socket through pinned host memory. For NIXL and Mooncake many small slices
+become one long range in a buffer of the same kind as the pages, so GPU memory stays on the GPU.
+Copies on a GPU run on a stream of their own.
 """
 
 from __future__ import annotations
@@ -38,11 +40,14 @@ STUCK_S: Final = 0.5
 class Bounces:
     """The buffers of one transport, made when first needed. Safe to use from any thread.
 
-    regions: the transport's memory. is_pinned: the buffers for GPU memory are on the host, and not on the GPU.
+    regions: the transport's memory. is_pinned: the buffers for GPU memory are on the host, and not
+        on the GPU.
     nbytes: of each buffer. taken_s: when one was last taken.
     """
 
-    def __init__(self, regions: Sequence[Region], is_pinned: bool = True, nbytes: int = BOUNCE_BYTES) -> None:
+    def __init__(
+        self, regions: Sequence[Region], is_pinned: bool = True, nbytes: int = BOUNCE_BYTES
+    ) -> None:
         self.on_device = np.array([region.kind == "cuda" for region in regions])
         self.device = cuda_device.device_of(regions)
         self.mapped = [] if self.device is None else self.device.own(regions)
@@ -72,7 +77,8 @@ class Bounces:
     def take(self, user: object = None) -> Bounce | None:
         """A buffer, to be given back; None if all are in use.
 
-        For each buffer that is stuck, other users get a spare one, up to twice the usual number in all.
+        For each buffer that is stuck, other users get a spare one, up to twice the usual number in
+        all.
         """
         with self._lock:
             now_s = clock.wall_s()
@@ -119,21 +125,27 @@ class Bounce:
     def __init__(self, owner: Bounces, nbytes: int) -> None:
         self._owner = owner
         self.known_to: WeakSet[Any] = WeakSet()
-        self._staged = None if owner.device is None else owner.device.buffers(nbytes, owner.is_pinned)
+        self._staged = (
+            None if owner.device is None else owner.device.buffers(nbytes, owner.is_pinned)
+        )
         if self._staged is None:
             memory = np.empty(nbytes, np.uint8)
             self.region = Region(memory.ctypes.data, nbytes, "host", memory)
         elif owner.is_pinned:
             self.region = Region(self._staged.pinned.data_ptr(), nbytes, "host", self._staged)
         else:
-            self.region = Region(self._staged.scratch.data_ptr(), nbytes, "cuda", self._staged.scratch)
+            self.region = Region(
+                self._staged.scratch.data_ptr(), nbytes, "cuda", self._staged.scratch
+            )
 
     def give_back(self) -> None:
         """Return the buffer to its owner."""
         self._owner.give_back(self)
 
     def start_staging(self, staging: Staging, scatters: bool) -> Callable[[], bool]:
-        """Start to copy slices into the buffer, or out of it. The result tells whether that has ended."""
+        """Start to copy slices into the buffer, or out of it. The result tells whether that has
+        ended.
+        """
         if self._owner.strided is not None and self._staged is not None:
             return self._owner.strided.start(staging, self._staged.scratch, scatters)
         pool, buffer = staging.pool.starts(), staging.buffer.starts() + self.region.address
@@ -144,22 +156,41 @@ class Bounce:
     def start_copy(self, part: Plan | Placed, gathers: bool) -> Wait:
         """Start to copy a part's source into this pinned buffer, or the buffer into its target.
 
-        The result finishes the copy, and must be called before the buffer is used again or given back.
+        The result finishes the copy, and must be called before the buffer is used again or given
+        back.
         """
         owner, staged = self._owner, self._staged
         assert owner.device is not None and owner.strided is not None and staged is not None
         start = owner.device.start_download if gathers else owner.device.start_upload
         if isinstance(part, Placed):
-            kernels = partial(owner.strided.launch, part.staging(gathers), staged.scratch, not gathers)
+            kernels = partial(
+                owner.strided.launch, part.staging(gathers), staged.scratch, not gathers
+            )
             return start(kernels, staged, part.total)
-        addresses, regions = (part.source, part.source_region) if gathers else (part.target, part.target_region)
-        offsets, on_device, turn = np.cumsum(part.nbytes) - part.nbytes, owner.on_device[regions], 1 if gathers else -1
+        addresses, regions = (
+            (part.source, part.source_region) if gathers else (part.target, part.target_region)
+        )
+        offsets, on_device, turn = (
+            np.cumsum(part.nbytes) - part.nbytes,
+            owner.on_device[regions],
+            1 if gathers else -1,
+        )
         places = offsets + np.where(on_device, staged.scratch.data_ptr(), self.region.address)
-        (source, target), (here, there) = [addresses, places][::turn], [regions, np.zeros_like(regions)][::turn]
+        (source, target), (here, there) = (
+            [addresses, places][::turn],
+            [regions, np.zeros_like(regions)][::turn],
+        )
         ranges = Plan(source, target, part.nbytes, here, there)
-        remote, local = ranges.pick(np.flatnonzero(on_device)), ranges.pick(np.flatnonzero(~on_device))
+        remote, local = (
+            ranges.pick(np.flatnonzero(on_device)),
+            ranges.pick(np.flatnonzero(~on_device)),
+        )
         tensors = [[each.tensor for each in owner.mapped], [staged.scratch]][::turn]
-        wait = start(partial(copy_ranges, remote, *tensors), staged, part.total) if on_device.any() else None
+        wait = (
+            start(partial(copy_ranges, remote, *tensors), staged, part.total)
+            if on_device.any()
+            else None
+        )
 
         def finish() -> None:
             if wait is not None:
@@ -170,18 +201,31 @@ class Bounce:
 
 
 def is_strided(grid: Grid) -> bool:
-    """Whether a grid's slices are evenly spaced, and each of its pages fits into a bounce buffer."""
-    return grid.source.step is not None and grid.target.step is not None and grid.page_bytes <= BOUNCE_BYTES
+    """Whether a grid's slices are evenly spaced, and each of its pages fits into a
+    bounce buffer.
+    """
+    return (
+        grid.source.step is not None
+        and grid.target.step is not None
+        and grid.page_bytes <= BOUNCE_BYTES
+    )
 
 
 def gpu_parts(
-    plan: Planned, sources: NDArray[np.bool_], targets: NDArray[np.bool_], ranges_max: int, bytes_max: int
+    plan: Planned,
+    sources: NDArray[np.bool_],
+    targets: NDArray[np.bool_],
+    ranges_max: int,
+    bytes_max: int,
 ) -> Iterator[Plan | Placed]:
-    """Cut a plan. Grids between the marked regions stay page lists, and everything else is listed range by range."""
+    """Cut a plan. Grids between the marked regions stay page lists, and everything else is listed
+    range by range.
+    """
     plan = plan.in_python if isinstance(plan, WholePlan) else plan
     for placed in plan.grids if isinstance(plan, CompactPlan) else ():
         is_kept = sources[placed.source_region].all() and targets[placed.target_region].all()
-        is_short = len(placed.grid.source.planes) + len(placed.grid.source.slices) < ranges_max // 2  # for one message
+        # for one message
+        is_short = len(placed.grid.source.planes) + len(placed.grid.source.slices) < ranges_max // 2
         if is_kept and is_short and is_strided(placed.grid):
             yield from placed.blocks(bytes_max, ranges_max)
         else:

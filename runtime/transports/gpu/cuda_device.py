@@ -1,4 +1,6 @@
-"""The GPU operations of transports, through torch: sharing memory, and copies on the transport's own stream."""
+"""The GPU operations of transports, through torch: sharing memory, and copies on the transport's
+own stream.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ class Staged(NamedTuple):
 
 @decodable
 class CudaExport(msgspec.Struct, array_like=True):
-    """What ``torch.UntypedStorage._share_cuda_`` returns, the GPU's identity, and where the region lies inside."""
+    """What ``torch.UntypedStorage._share_cuda_`` returns, the GPU's identity, and where the region
+    lies inside.
+    """
 
     uuid: str
     handle: bytes
@@ -61,7 +65,11 @@ def torch_with_cuda(user: str) -> Any:
     except ImportError:
         raise BadInput(f"{user} needs torch with CUDA; pip install torch") from None
     if not torch.cuda.is_available():
-        build = f"has CUDA {torch.version.cuda}, check nvidia-smi" if torch.version.cuda else "is built without CUDA"
+        build = (
+            f"has CUDA {torch.version.cuda}, check nvidia-smi"
+            if torch.version.cuda
+            else "is built without CUDA"
+        )
         raise BadInput(f"{user} finds no GPU: torch {torch.__version__} {build}")
     return torch
 
@@ -69,8 +77,9 @@ def torch_with_cuda(user: str) -> Any:
 class CudaDevice:
     """One GPU, through torch; ``index`` is its number in this process, None for the current one.
 
-    torch's private ``_share_cuda_`` and ``_new_shared_cuda`` are what ``torch.multiprocessing`` itself uses to pass a
-    tensor on. The exporter must outlive what is mapped, and cannot map its own.
+    torch's private ``_share_cuda_`` and ``_new_shared_cuda`` are what ``torch.multiprocessing``
+    itself uses to pass a tensor on. The exporter must outlive what is mapped, and cannot map its
+    own.
     """
 
     kind = "cuda"
@@ -85,10 +94,14 @@ class CudaDevice:
         return str(self.torch.cuda.get_device_properties(index).uuid)
 
     def _bytes(self, storage: Any, device: Any, offset: int, nbytes: int) -> Any:
-        return self.torch.empty(0, dtype=self.torch.uint8, device=device).set_(storage, offset, (nbytes,))
+        return self.torch.empty(0, dtype=self.torch.uint8, device=device).set_(
+            storage, offset, (nbytes,)
+        )
 
     def own(self, regions: Sequence[Region]) -> list[Mapped]:
-        """The regions on the GPU as uint8 tensors over the storages that they keep; host regions have no tensor."""
+        """The regions on the GPU as uint8 tensors over the storages that they keep; host regions
+        have no tensor.
+        """
         found = []
         for place, region in enumerate(regions):
             tensor = region.keep
@@ -96,11 +109,15 @@ class CudaDevice:
                 found.append(Mapped(region.address, region.nbytes, tensor))
                 continue
             if not (isinstance(tensor, self.torch.Tensor) and tensor.device == self.device):
-                raise TransportError(f"region {place} must keep the tensor on {self.device} whose memory it is")
+                raise TransportError(
+                    f"region {place} must keep the tensor on {self.device} whose memory it is"
+                )
             storage = tensor.untyped_storage()
             offset = region.address - storage.data_ptr()
             if offset < 0 or offset + region.nbytes > storage.nbytes():
-                raise TransportError(f"region {place} reaches beyond the storage of the tensor that it keeps")
+                raise TransportError(
+                    f"region {place} reaches beyond the storage of the tensor that it keeps"
+                )
             whole = self._bytes(storage, self.device, offset, region.nbytes)
             found.append(Mapped(region.address, region.nbytes, tensor, whole))
         return found
@@ -112,8 +129,8 @@ class CudaDevice:
             _, *shared = storage._share_cuda_()
         except RuntimeError as error:
             raise TransportError(
-                f"cuda_ipc: the memory cannot be shared: {one_line(error)}; allocate it without expandable segments "
-                "(PYTORCH_CUDA_ALLOC_CONF=expandable_segments:False)"
+                f"cuda_ipc: the memory cannot be shared: {one_line(error)}; allocate it without "
+                "expandable segments (PYTORCH_CUDA_ALLOC_CONF=expandable_segments:False)"
             ) from None
         place = (region.address - storage.data_ptr(), region.nbytes)
         return msgspec.msgpack.encode((self._uuid(self.index), *shared, *place))
@@ -124,7 +141,9 @@ class CudaDevice:
         numbers = range(self.torch.cuda.device_count())
         index = next((number for number in numbers if self._uuid(number) == given.uuid), None)
         if index is None:
-            raise TransportError(f"cuda_ipc: the peer's GPU {given.uuid} is not visible here: CUDA_VISIBLE_DEVICES")
+            raise TransportError(
+                f"cuda_ipc: the peer's GPU {given.uuid} is not visible here: CUDA_VISIBLE_DEVICES"
+            )
         try:
             storage = self.torch.UntypedStorage._new_shared_cuda(
                 index,
@@ -137,8 +156,12 @@ class CudaDevice:
                 given.event_sync_required,
             )
         except RuntimeError as error:
-            raise TransportError(f"cuda_ipc: the peer's memory cannot be mapped: {one_line(error)}") from None
-        tensor = self._bytes(storage, self.torch.device("cuda", index), given.region_offset, given.region_bytes)
+            raise TransportError(
+                f"cuda_ipc: the peer's memory cannot be mapped: {one_line(error)}"
+            ) from None
+        tensor = self._bytes(
+            storage, self.torch.device("cuda", index), given.region_offset, given.region_bytes
+        )
         return Mapped(tensor.data_ptr(), given.region_bytes, storage, tensor)
 
     def buffers(self, nbytes: int, is_pinned: bool) -> Staged:
@@ -147,15 +170,22 @@ class CudaDevice:
             scratch = self.torch.empty(nbytes, dtype=self.torch.uint8, device=self.device)
             if not is_pinned:
                 return Staged(None, scratch)
-            return Staged(self.torch.empty(nbytes, dtype=self.torch.uint8, device="cpu", pin_memory=True), scratch)
+            return Staged(
+                self.torch.empty(nbytes, dtype=self.torch.uint8, device="cpu", pin_memory=True),
+                scratch,
+            )
 
     def copy(self, ranges: Plan, sources: Sequence[Mapped], targets: Sequence[Mapped]) -> None:
         """Copy between regions on GPUs."""
         with self.until_done():
-            copy_ranges(ranges, [each.tensor for each in sources], [each.tensor for each in targets])
+            copy_ranges(
+                ranges, [each.tensor for each in sources], [each.tensor for each in targets]
+            )
 
     def start_download(self, gather: Callable[[], None], staged: Staged, nbytes: int) -> Wait:
-        """Queue the kernels that fill the scratch memory, and one copy from there to the pinned memory."""
+        """Queue the kernels that fill the scratch memory, and one copy from there to the pinned
+        memory.
+        """
         with self.queued() as event:
             gather()
             staged.pinned[:nbytes].copy_(staged.scratch[:nbytes], non_blocking=True)
@@ -170,16 +200,20 @@ class CudaDevice:
 
     @contextmanager
     def until_done(self) -> Iterator[None]:
-        """Work on the transport's own stream. Whether it succeeds or fails, nothing moves any more afterwards."""
+        """Work on the transport's own stream. Whether it succeeds or fails, nothing moves any more
+        afterwards.
+        """
         with self.queued() as event:
             yield
         event.synchronize()
 
     @contextmanager
     def queued(self) -> Iterator[Any]:
-        """Queue work on the transport's own stream, and yield the event of its end. After an error it is waited for.
+        """Queue work on the transport's own stream, and yield the event of its end. After an error
+        it is waited for.
 
-        Inference mode is per thread, and only in it may tensors be written that an engine has made in it.
+        Inference mode is per thread, and only in it may tensors be written that an engine has made
+        in it.
         """
         cuda = self.torch.cuda
         with cuda.device(self.device), cuda.stream(self.stream), self.torch.inference_mode():
@@ -194,16 +228,27 @@ class CudaDevice:
 
 
 def index_of(regions: Sequence[Region]) -> int | None:
-    """The number of the GPU that holds these regions, from their tensors. None if they keep none on a GPU."""
+    """The number of the GPU that holds these regions, from their tensors. None if they keep none on
+    a GPU.
+    """
     devices = (getattr(region.keep, "device", None) for region in regions if region.kind == "cuda")
-    return next((int(device.index or 0) for device in devices if device is not None and str(device) != "cpu"), None)
+    return next(
+        (
+            int(device.index or 0)
+            for device in devices
+            if device is not None and str(device) != "cpu"
+        ),
+        None,
+    )
 
 
 def selector(regions: Sequence[Region]) -> Callable[[], None] | None:
-    """Return the function that prepares a thread of ours for the GPU of these regions; None for host memory.
+    """Return the function that prepares a thread of ours for the GPU of these regions; None for
+    host memory.
 
-    A new thread starts on GPU 0, and its first event query or library call would open a context there. It also starts
-    in a mode in which such a call would invalidate the engine's graph capture.
+    A new thread starts on GPU 0, and its first event query or library call would open a context
+    there. It also starts in a mode in which such a call would invalidate the engine's graph
+    capture.
     """
     index = index_of(regions)
     if index is None:
@@ -221,14 +266,17 @@ def selector(regions: Sequence[Region]) -> Callable[[], None] | None:
 @cache
 def _warn_of_capture_mode() -> None:
     logging.getLogger("kvpoll.runtime").warning(
-        "kvpoll cannot relax the capture mode of its threads, so a transfer can invalidate a CUDA graph capture; "
+        "kvpoll cannot relax the capture mode of its threads, "
+        "so a transfer can invalidate a CUDA graph capture; "
         'capture before serving, or with capture_error_mode="thread_local"'
     )
 
 
 @contextmanager
 def selected(regions: Sequence[Region]) -> Iterator[None]:
-    """Select the GPU of these regions: in the calling thread meanwhile, and for good in the threads that it creates."""
+    """Select the GPU of these regions: in the calling thread meanwhile, and for good in the threads
+    that it creates.
+    """
     with ExitStack() as stack:
         if (index := index_of(regions)) is not None:
             stack.enter_context(torch_with_cuda("CUDA memory").cuda.device(index))
@@ -243,12 +291,16 @@ def device_of(regions: Sequence[Region]) -> CudaDevice | None:
 
 
 def peek(pieces: Sequence[Region], device: CudaDevice | None) -> bytes:
-    """The bytes of some short pieces of memory, end to end. It waits only for the device's own stream."""
+    """The bytes of some short pieces of memory, end to end. It waits only for the device's own
+    stream.
+    """
     if device is None:
         return b"".join(ctypes.string_at(each.address, each.nbytes) for each in pieces)
     with device.until_done():
         return b"".join(
-            ctypes.string_at(each.address, each.nbytes) if each.tensor is None else each.tensor.cpu().numpy().tobytes()
+            ctypes.string_at(each.address, each.nbytes)
+            if each.tensor is None
+            else each.tensor.cpu().numpy().tobytes()
             for each in device.own(pieces)
         )
 
@@ -261,7 +313,9 @@ GATHERED_BYTES: Final = 8 << 20
 
 
 def uploaded(numbers: Integers, device: Any) -> Any:
-    """An index on a device. It comes from pinned memory, since any other copy would wait for all that is under way."""
+    """An index on a device. It comes from pinned memory, since any other copy would wait for all
+    that is under way.
+    """
     import torch
 
     tensor = torch.from_numpy(numbers)
@@ -269,14 +323,17 @@ def uploaded(numbers: Integers, device: Any) -> Any:
 
 
 def copy_ranges(ranges: Plan, sources: Sequence[Any], targets: Sequence[Any]) -> None:
-    """Copy between uint8 tensors of the regions. What goes from one region to another is gathered and scattered at
-    once, as rows of a length that divides all of it, which pages have; where such rows were short, range by range.
+    """Copy between uint8 tensors of the regions. What goes from one region to another is gathered
+    and scattered at once, as rows of a length that divides all of it, which pages have; where such
+    rows were short, range by range.
     """
     pairs = ranges.source_region * len(targets) + ranges.target_region
     for pair in np.flatnonzero(np.bincount(pairs)).tolist():
         (here, there), part = divmod(pair, len(targets)), ranges.pick(np.flatnonzero(pairs == pair))
         source, target = sources[here], targets[there]
-        part = part._replace(source=part.source - source.data_ptr(), target=part.target - target.data_ptr())
+        part = part._replace(
+            source=part.source - source.data_ptr(), target=part.target - target.data_ptr()
+        )
         row = int(np.gcd.reduce(np.concatenate(part[:3])))
         if len(part.nbytes) == 1 or part.total > ROWS_MAX * row * len(part.nbytes):
             for start, end, nbytes in zip(*(column.tolist() for column in part[:3]), strict=True):
@@ -286,6 +343,10 @@ def copy_ranges(ranges: Plan, sources: Sequence[Any], targets: Sequence[Any]) ->
         known, into = (side[: side.numel() // row * row].view(-1, row) for side in (source, target))
         at_once = max(1, GATHERED_BYTES // row)
         for begin in range(0, len(rows.nbytes), at_once):
-            starts, ends = (side[begin : begin + at_once] // row for side in (rows.source, rows.target))
-            found = known.index_select(0, uploaded(starts, source.device)).to(target.device, non_blocking=True)
+            starts, ends = (
+                side[begin : begin + at_once] // row for side in (rows.source, rows.target)
+            )
+            found = known.index_select(0, uploaded(starts, source.device)).to(
+                target.device, non_blocking=True
+            )
             into.index_copy_(0, uploaded(ends, target.device), found)

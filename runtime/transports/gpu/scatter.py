@@ -1,8 +1,10 @@
-"""A scatter into a strided GPU tensor that touches only the given pages, also under deterministic algorithms.
+"""A scatter into a strided GPU tensor that touches only the given pages, also under deterministic
+algorithms.
 
-With ``torch.use_deterministic_algorithms(True)``, ``index_copy_`` and indexed assignment copy a target that is not
-contiguous, change the copy, and write all of it back (``index_put_with_sort_kernel``). That would undo what the model
-has written to other pages meanwhile. A contiguous target is changed in place.
+With ``torch.use_deterministic_algorithms(True)``, ``index_copy_`` and indexed assignment copy a
+target that is not contiguous, change the copy, and write all of it back
+(``index_put_with_sort_kernel``). That would undo what the model has written to other pages
+meanwhile. A contiguous target is changed in place.
 """
 
 from __future__ import annotations
@@ -20,9 +22,11 @@ if TYPE_CHECKING:
 
 
 def scatter_as_rows(plane: torch.Tensor, pages: Integers, values: torch.Tensor) -> None:
-    """Queue ``plane[pages] = values`` on the current stream. The plane's last axis must be contiguous.
+    """Queue ``plane[pages] = values`` on the current stream. The plane's last axis must be
+    contiguous.
 
-    The memory that the plane spans is viewed as one contiguous table, whose row length divides all strides.
+    The memory that the plane spans is viewed as one contiguous table, whose row length divides all
+    strides.
     """
     *sizes, width = plane.shape
     strides = plane.stride()[:-1]

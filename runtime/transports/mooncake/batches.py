@@ -1,4 +1,5 @@
-"""Cuts a transfer into batches that fit Mooncake's TCP queue to one peer. It fails a batch that does not fit.
+"""Cuts a transfer into batches that fit Mooncake's TCP queue to one peer. It fails a batch that
+does not fit.
 
 A batch fills at most half of the queue, which may still hold a batch that has failed.
 """
@@ -12,7 +13,9 @@ from typing import Final
 QUEUE: Final = "MC_TCP_MAX_QUEUED_TRANSFERS_PER_PEER"
 ADMISSIONS: Final = "MC_TCP_MAX_PENDING_ADMISSIONS_PER_PEER"
 QUEUE_BYTES: Final = "MC_TCP_MAX_QUEUED_BYTES_PER_PEER"
-"""The variables that limit the ranges in the queue, the ranges that wait for a place in it, and the bytes."""
+"""The variables that limit the ranges in the queue, the ranges that wait for a place in it, and the
+bytes.
+"""
 
 BATCH_RANGES: Final = 1024
 """Mooncake's default limits allow a batch of this many ranges."""

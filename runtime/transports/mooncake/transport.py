@@ -1,27 +1,32 @@
-"""Mooncake's transfer engine: one-sided writes and reads of the memory of another process, over tcp, RDMA or NVLink.
+"""Mooncake's transfer engine: one-sided writes and reads of the memory of another process, over
+tcp, RDMA or NVLink.
 
 Mooncake's limits, and how this transport handles them:
 
-- A batch above its queue is refused in part, and may wedge the peer for good: the queue's limits are raised before
-  the engine is made, and a batch fills at most half of it.
-- It reports a batch as failed at its first failed range, or after 30 s, while other ranges are still being written: the
-  write fails, and is not drained. The one proof that it gives is a batch that was submitted once and has completed.
-  ``batch_transfer_sync_write`` submits a failed batch again and returns 0 for the copy, so it is not used.
-- It has no cancel: an abort takes effect between batches, and the write is drained when the running one returns 0.
+- A batch above its queue is refused in part, and may wedge the peer for good: the queue's limits
+  are raised before the engine is made, and a batch fills at most half of it.
+- It reports a batch as failed at its first failed range, or after 30 s, while other ranges are
+  still being written: the write fails, and is not drained. The one proof that it gives is a batch
+  that was submitted once and has completed. ``batch_transfer_sync_write`` submits a failed batch
+  again and returns 0 for the copy, so it is not used.
+- It has no cancel: an abort takes effect between batches, and the write is drained when the running
+  one returns 0.
 - It takes a local address that is not registered: ranges are checked here.
-- Its handshake and data ports are open on every interface, in any configuration, and the data port takes writes into
-  registered memory from any client. So on a networked host it starts only with ``allow_all_interfaces``.
-- Destroying the engine stops a write in flight, which is its fence. Its destructor frees the RDMA queues before it
-  stops the thread that answers handshakes, and a writer that reconnects then crashes the process. So that port is taken
-  away first. After a cut the destructor waits over 10 s for its queue pairs, so it is run without the GIL. It also
-  joins workers that reconnect after a failure, and wait a minute for a paused peer. So those connections are ended.
-- The first write to an owner fetches its segment under a lock that every write takes, for up to a minute if the owner
-  drops packets. So the segment is fetched before, by a call without that lock.
-- It never closes a connection to an owner, and never notices that a writer's host has vanished. So a writer replaces
-  its engine after an owner has gone, and an owner's ports get TCP keep-alives.
-- From its source: an engine uses NVLink for all peers or for none, and then reaches only GPU memory. Between machines,
-  the memory that is read must come from its fabric allocator, and the reader never releases its handle.
-  No GPU has been tried.
+- Its handshake and data ports are open on every interface, in any configuration, and the data port
+  takes writes into registered memory from any client. So on a networked host it starts only with
+  ``allow_all_interfaces``.
+- Destroying the engine stops a write in flight, which is its fence. Its destructor frees the RDMA
+  queues before it stops the thread that answers handshakes, and a writer that reconnects then
+  crashes the process. So that port is taken away first. After a cut the destructor waits over 10 s
+  for its queue pairs, so it is run without the GIL. It also joins workers that reconnect after a
+  failure, and wait a minute for a paused peer. So those connections are ended.
+- The first write to an owner fetches its segment under a lock that every write takes, for up to a
+  minute if the owner drops packets. So the segment is fetched before, by a call without that lock.
+- It never closes a connection to an owner, and never notices that a writer's host has vanished. So
+  a writer replaces its engine after an owner has gone, and an owner's ports get TCP keep-alives.
+- From its source: an engine uses NVLink for all peers or for none, and then reaches only GPU
+  memory. Between machines, the memory that is read must come from its fabric allocator, and the
+  reader never releases its handle. No GPU has been tried.
 """
 
 from __future__ import annotations
@@ -60,7 +65,8 @@ from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused
 from kvpoll.spec.causes import known_causes
 
 ISOLATE: Final = (
-    "start the process in a namespace of its own: unshare -rn sh -c 'ip link set lo up; exec \"$@\"' - COMMAND"
+    "start the process in a namespace of its own: unshare -rn sh -c 'ip link set lo up; "
+    'exec "$@"\' - COMMAND'
 )
 
 _SIOCGIFFLAGS: Final = 0x8913
@@ -72,13 +78,18 @@ _IFREQ: Final = struct.Struct("16sH22x")
 def open_interfaces() -> list[str]:
     """Interfaces that are up and not loopback, by name. Raises OSError where this cannot be known.
 
-    Asked by ioctl, because /sys shows the namespace in which it was mounted, not that of this process. Interfaces
-    that are down (a fresh namespace may have tunnels of that kind) can receive nothing.
+    Asked by ioctl, because /sys shows the namespace in which it was mounted, not that of this
+    process. Interfaces that are down (a fresh namespace may have tunnels of that kind) can receive
+    nothing.
     """
     if sys.platform != "linux":
         raise OSError(f"the flags of interfaces cannot be read on {sys.platform}")
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as asked:
-        return [name for _, name in socket.if_nameindex() if _flags(asked, name) & (_UP | _LOOPBACK) == _UP]
+        return [
+            name
+            for _, name in socket.if_nameindex()
+            if _flags(asked, name) & (_UP | _LOOPBACK) == _UP
+        ]
 
 
 def _flags(asked: socket.socket, name: str) -> int:
@@ -105,8 +116,8 @@ MAPPING: Final = (*NVLINK, "MC_CXL_DEV_PATH", "MC_USE_TENT", "MC_USE_TEV1")
 
 @decodable
 class Descriptor(Body, omit_defaults=True):
-    """session: host:port of the owner's handshake. regions: [(address, nbytes)]. data_port: where it takes bytes over
-    TCP, or 0. process: its ``process_id``. For the rest see ``generations``.
+    """session: host:port of the owner's handshake. regions: [(address, nbytes)]. data_port: where
+    it takes bytes over TCP, or 0. process: its ``process_id``. For the rest see ``generations``.
     """
 
     session: str
@@ -118,12 +129,14 @@ class Descriptor(Body, omit_defaults=True):
 
 
 OPEN_SEGMENT: Final = "_ZN8mooncake14TransferEngine11openSegmentERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
-"""``TransferEngine::openSegment(const std::string&)``. The name also fixes the layout of the string."""
+"""``TransferEngine::openSegment(const std::string&)``. The name also fixes the layout of the
+string.
+"""
 
-GET_TRANSPORT: Final = (
-    "_ZN8mooncake14TransferEngine12getTransportERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
-)
-"""``TransferEngine::getTransport(const std::string&)``, which returns null for one that is not installed."""
+GET_TRANSPORT: Final = "_ZN8mooncake14TransferEngine12getTransportERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
+"""``TransferEngine::getTransport(const std::string&)``, which returns null for one that is not
+installed.
+"""
 
 FREE_ENGINE: Final = "_ZN8mooncake14TransferEngine10freeEngineEv"
 """``TransferEngine::freeEngine()``, which does the destructor's work and may be repeated."""
@@ -136,11 +149,17 @@ HANDSHAKE_LIMIT_S: Final = 5.0
 class _String(ctypes.Structure):
     """A ``std::string`` of libstdc++ that is only read."""
 
-    _fields_ = (("data", ctypes.c_char_p), ("size", ctypes.c_size_t), ("capacity", ctypes.c_size_t * 2))
+    _fields_ = (
+        ("data", ctypes.c_char_p),
+        ("size", ctypes.c_size_t),
+        ("capacity", ctypes.c_size_t * 2),
+    )
 
 
 def _native_method(module: Any, symbol: str, result: Any, *arguments: Any) -> Any:
-    """A C++ method of the engine, or None if this build hides it. It holds neither the GIL nor the bindings' lock."""
+    """A C++ method of the engine, or None if this build hides it. It holds neither the GIL nor the
+    bindings' lock.
+    """
     try:
         function = ctypes.CDLL(module.__file__)[symbol]
     except (OSError, AttributeError):
@@ -155,14 +174,19 @@ class MooncakeAgent:
     def __init__(self, host: str, protocol: str, device: str) -> None:
         module, before = load_engine("mooncake.engine", "mooncake"), listeners()
         self._engine = module.TransferEngine()
-        self._open_segment = _native_method(module, OPEN_SEGMENT, ctypes.c_int64, ctypes.POINTER(_String))
-        self._get_transport = _native_method(module, GET_TRANSPORT, ctypes.c_void_p, ctypes.POINTER(_String))
+        self._open_segment = _native_method(
+            module, OPEN_SEGMENT, ctypes.c_int64, ctypes.POINTER(_String)
+        )
+        self._get_transport = _native_method(
+            module, GET_TRANSPORT, ctypes.c_void_p, ctypes.POINTER(_String)
+        )
         self._free = _native_method(module, FREE_ENGINE, ctypes.c_int)
         name = f"[{host}]" if ":" in host else host
         status = self._engine.initialize(name, "P2PHANDSHAKE", protocol, device)
         if status != 0:
             raise TransportError(
-                f"mooncake does not start on {host} over {protocol}: status {status}; {advice('start')}"
+                f"mooncake does not start on {host} over {protocol}: status {status}; "
+                f"{advice('start')}"
             )
         self._port: int | None = self._engine.get_rpc_port()
         self._session = f"{name}:{self._port}"
@@ -170,37 +194,57 @@ class MooncakeAgent:
         self._registered: list[int] = []
         self._native = weakref.ref(self._engine)
         self._has_answered: dict[str, bool] = {}  # by session; False after a failure
-        others = {port: file for port, file in listeners().items() if port not in before and port != self._port}
+        others = {
+            port: file
+            for port, file in listeners().items()
+            if port not in before and port != self._port
+        }
         self._data_port = next(iter(others)) if len(others) == 1 else 0
         for file in others.values():
             with contextlib.suppress(OSError), socket.socket(fileno=os.dup(file)) as listener:
                 keep_alive(listener)
 
     def has_transport(self, name: bytes) -> bool:
-        """Return whether the engine has installed this transport of Mooncake's; False if the build does not tell."""
+        """Return whether the engine has installed this transport of Mooncake's; False if the build
+        does not tell.
+        """
         if self._get_transport is None:
             return False
-        return bool(self._get_transport(self._engine.get_engine_ptr(), _String(data=name, size=len(name))))
+        return bool(
+            self._get_transport(self._engine.get_engine_ptr(), _String(data=name, size=len(name)))
+        )
 
     def register(self, regions: Sequence[Region]) -> None:
         """Mooncake finds out by itself which GPU an address is on."""
         for place, region in enumerate(regions):
             status = self._engine.register_memory(region.address, region.nbytes)
             if status != 0:
-                text = f"mooncake does not register region {place} ({region.nbytes} bytes): {status}"
-                raise TransportError(f"{text}; {advice('register_gpu' if region.kind == 'cuda' else 'register')}")
+                text = (
+                    f"mooncake does not register region {place} ({region.nbytes} bytes): {status}"
+                )
+                raise TransportError(
+                    f"{text}; {advice('register_gpu' if region.kind == 'cuda' else 'register')}"
+                )
             self._registered.append(region.address)
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
         places = [(each.address, each.nbytes) for each in regions]
         return Descriptor(
-            session=self._session, regions=places, data_port=self._data_port, process=process_id(os.getpid()), **common
+            session=self._session,
+            regions=places,
+            data_port=self._data_port,
+            process=process_id(os.getpid()),
+            **common,
         )
 
-    def start(self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False) -> int | None:
-        """Move a part in batches, and wait for each. Raises Broken unless the engine reports that all of it is placed.
+    def start(
+        self, body: Descriptor, part: Part, is_read: bool, is_test: bool = False
+    ) -> int | None:
+        """Move a part in batches, and wait for each. Raises Broken unless the engine reports that
+        all of it is placed.
 
-        A test of the connection is only started, and its batch is the ticket. Mooncake can poll a single range only.
+        A test of the connection is only started, and its batch is the ticket. Mooncake can poll a
+        single range only.
         """
         columns = _columns(part)
         for column, more in zip(columns, _columns(part.rider), strict=True) if part.rider else ():
@@ -211,11 +255,17 @@ class MooncakeAgent:
             number = self._submit(body, is_read, batch)
             status = self._engine.get_batch_transfer_status([number]) if number else -1
             if status != 0:
-                raise Broken(f"mooncake returned {status} for {len(batch[0])} ranges to {body.session}")
+                raise Broken(
+                    f"mooncake returned {status} for {len(batch[0])} ranges to {body.session}"
+                )
         return None
 
     def _submit(self, body: Descriptor, is_read: bool, batch: Sequence[list[int]]) -> int:
-        submit = self._engine.batch_transfer_async_read if is_read else self._engine.batch_transfer_async_write
+        submit = (
+            self._engine.batch_transfer_async_read
+            if is_read
+            else self._engine.batch_transfer_async_write
+        )
         return int(submit(body.session, *batch))
 
     def keep_mapped(self, body: Descriptor) -> None:
@@ -233,14 +283,18 @@ class MooncakeAgent:
         self._has_answered[body.session] = True
         if number := self._submit(body, is_read, batch):
             return number
-        raise Refused(f"mooncake does not take a {'read from' if is_read else 'write to'} {body.session}")
+        raise Refused(
+            f"mooncake does not take a {'read from' if is_read else 'write to'} {body.session}"
+        )
 
     def _fetch_segment(self, session: str) -> bool:
         """Without the C++ call, a probe shows at least that the owner answers."""
         if self._open_segment is None:
             return bool(self._engine.send_probe(session) == 0)
         name = session.encode()
-        return bool(self._open_segment(self._engine.get_engine_ptr(), _String(name, len(name))) != -1)
+        return bool(
+            self._open_segment(self._engine.get_engine_ptr(), _String(name, len(name))) != -1
+        )
 
     def landed(self, ticket: int | None) -> bool:
         """True for pages, for which ``start`` has waited."""
@@ -254,37 +308,54 @@ class MooncakeAgent:
         self._has_answered[body.session] = False
 
     def close(self) -> None:
-        """Its destructor joins the threads that place bytes, and deregistering revokes the RDMA keys."""
+        """Its destructor joins the threads that place bytes, and deregistering revokes the RDMA
+        keys.
+        """
         if self._port is not None:
             self._end_handshakes(self._port)
         while self._registered:
             self._engine.unregister_memory(self._registered.pop())
         can_free = self._free is not None and hasattr(self._engine, "get_engine")
         # The core outlives the bindings' object, whose destructor still calls it.
-        core, address = (self._engine.get_engine(), self._engine.get_engine_ptr()) if can_free else (None, 0)
+        core, address = (
+            (self._engine.get_engine(), self._engine.get_engine_ptr()) if can_free else (None, 0)
+        )
         self._engine = None
         if self._native() is not None:
-            raise TransportError("mooncake: the engine is still referenced, so it was not destroyed")
+            raise TransportError(
+                "mooncake: the engine is still referenced, so it was not destroyed"
+            )
         if core is not None:
             with _limited_handshakes(list(self._has_answered)):
                 self._free(address)
 
     def _end_handshakes(self, port: int) -> None:
-        """One thread answers them in turn. Once it has answered at the new port, no peer's handshake is under way."""
+        """One thread answers them in turn. Once it has answered at the new port, no peer's
+        handshake is under way.
+        """
         host = "::1" if self._session.startswith("[") else "127.0.0.1"
         try:
             with diverted(port, host) as unknown:
                 self._port = None
-                self._engine.send_probe(f"[{host}]:{unknown}" if ":" in host else f"{host}:{unknown}")
+                self._engine.send_probe(
+                    f"[{host}]:{unknown}" if ":" in host else f"{host}:{unknown}"
+                )
         except (OSError, KeyError) as error:
-            raise TransportError(f"mooncake: its handshake port {port} cannot be closed: {one_line(error)}") from None
+            raise TransportError(
+                f"mooncake: its handshake port {port} cannot be closed: {one_line(error)}"
+            ) from None
 
 
 @contextlib.contextmanager
 def _limited_handshakes(sessions: Iterable[str]) -> Iterator[None]:
-    """If the block is slow, end the unanswered handshakes with these peers, whichever engine has begun them."""
+    """If the block is slow, end the unanswered handshakes with these peers, whichever engine has
+    begun them.
+    """
     split = [each.rpartition(":") for each in sessions]
-    peers, is_over = {(host.strip("[]"), int(port)) for host, _, port in split if port.isdecimal()}, threading.Event()
+    peers, is_over = (
+        {(host.strip("[]"), int(port)) for host, _, port in split if port.isdecimal()},
+        threading.Event(),
+    )
 
     def watch() -> None:
         while not is_over.wait(HANDSHAKE_LIMIT_S / 5):
@@ -309,8 +380,9 @@ def _columns(part: Part) -> list[list[int]]:
 
 
 def _dial(host: str, port: int) -> None:
-    """Raises Refused if a port drops packets. An attempt of Mooncake's own would block its connection for two minutes,
-    also after the port is open again. Other errors are left to Mooncake.
+    """Raises Refused if a port drops packets. An attempt of Mooncake's own would block its
+    connection for two minutes, also after the port is open again. Other errors are left to
+    Mooncake.
     """
     try:
         socket.create_connection((host, port), DIAL_LIMIT_S).close()
@@ -323,10 +395,11 @@ def _dial(host: str, port: int) -> None:
 class MooncakeTransport(TwoPathTransport):
     """One process's side of Mooncake.
 
-    host, advertise: the address that peers are given is ``advertise``, or else ``host``. protocol, device: as
-    ``TransferEngine.initialize`` takes them; device may be a table from GPU number to its NICs. allow_all_interfaces:
-    start although the engine's ports are open to other machines. fence, reads, keep_mappings, tcp_fallback: see
-    ``TwoPathTransport``. nics: like device, but checked; see ``nics.of_gpu``.
+    host, advertise: the address that peers are given is ``advertise``, or else ``host``. protocol,
+    device: as ``TransferEngine.initialize`` takes them; device may be a table from GPU number to
+    its NICs. allow_all_interfaces: start although the engine's ports are open to other machines.
+    fence, reads, keep_mappings, tcp_fallback: see ``TwoPathTransport``. nics: like device, but
+    checked; see ``nics.of_gpu``.
     """
 
     name = "mooncake"
@@ -357,7 +430,17 @@ class MooncakeTransport(TwoPathTransport):
         keep_mappings: bool | None = None,
         tcp_fallback: bool = True,
     ) -> None:
-        super().__init__(node, epoch, wake, on_death, (host, advertise), fence, reads, keep_mappings, tcp_fallback)
+        super().__init__(
+            node,
+            epoch,
+            wake,
+            on_death,
+            (host, advertise),
+            fence,
+            reads,
+            keep_mappings,
+            tcp_fallback,
+        )
         if not allow_all_interfaces:
             refuse_open_interfaces()
         self._host, self._protocol = resolve(advertised(host, advertise)), protocol
@@ -365,17 +448,29 @@ class MooncakeTransport(TwoPathTransport):
         ipv6 = {"MC_USE_IPV6": "1"} if ":" in self._host else {}
         for setting, value in (SETTINGS | ipv6).items():
             os.environ.setdefault(setting, value)
-        self.read_advice = f"; {known_causes()['no-nvlink'].remedy}" if NVLINK.keys() & os.environ.keys() else ""
+        self.read_advice = (
+            f"; {known_causes()['no-nvlink'].remedy}" if NVLINK.keys() & os.environ.keys() else ""
+        )
         self._module = load_engine("mooncake.engine", "mooncake")
         self.library = release_of("mooncake", self._module)
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if not generation:
             gpu = index_of(regions) or 0
-            other = "MC_FORCE_TCP" if "MC_FORCE_TCP" in os.environ else "the option device" if self._devices else None
-            self._device = ",".join(chosen(self._wanted_nics, gpu, other)) or nics_of(self._devices, gpu)
+            other = (
+                "MC_FORCE_TCP"
+                if "MC_FORCE_TCP" in os.environ
+                else "the option device"
+                if self._devices
+                else None
+            )
+            self._device = ",".join(chosen(self._wanted_nics, gpu, other)) or nics_of(
+                self._devices, gpu
+            )
             self.start_agent()
-            self.reaches_host = not (any(each.kind == "cuda" for each in regions) and self._uses_nvlink())
+            self.reaches_host = not (
+                any(each.kind == "cuda" for each in regions) and self._uses_nvlink()
+            )
             if problem := self._setup_problem(regions):
                 raise TransportError(f"{problem}, or use the transport tcp")
             if not self.reaches_host and not self._is_selected("MC_INTRANODE_NVLINK"):
@@ -383,23 +478,37 @@ class MooncakeTransport(TwoPathTransport):
         return super()._export(regions, generation)
 
     def _setup_problem(self, regions: Sequence[Region]) -> str | None:
-        """Return why the engine would give wrong bytes or none although it has started, with the remedy; or None."""
+        """Return why the engine would give wrong bytes or none although it has started, with the
+        remedy; or None.
+        """
         if self._uses_tcp() and self.library.is_flawed:
             return str(self.library)
-        # Decode proves a path before it reads through it, and otherwise falls back to tcp. Writes have no such check.
+        # Decode proves a path before it reads through it, and otherwise falls back to tcp. Writes
+        # have no such check.
         could_be_mapped = not self._is_never_mapped and self._find_mapper(regions) is not None
         if self._may_read and (self.always_reads or could_be_mapped):
             return None
         if self._uses_tcp() and os.environ.get("MC_TCP_PROTO") == "1":
-            return "Mooncake's old TCP protocol reports a write as complete before it has arrived; unset MC_TCP_PROTO"
+            return (
+                "Mooncake's old TCP protocol reports a write as complete before it has arrived; "
+                "unset MC_TCP_PROTO"
+            )
         if "MC_USE_IPV6" in os.environ and ":" not in self._host:
-            return f"Mooncake would connect only over IPv6, but this rank's address is {self._host}; unset MC_USE_IPV6"
+            return (
+                f"Mooncake would connect only over IPv6, but this rank's address is {self._host}; "
+                "unset MC_USE_IPV6"
+            )
         if "MC_FORCE_SHM" in os.environ and self._has_only_shm():
-            return "Mooncake's SHM transport reaches only memory that it has allocated itself; unset MC_FORCE_SHM"
+            return (
+                "Mooncake's SHM transport reaches only memory that it has allocated itself; "
+                "unset MC_FORCE_SHM"
+            )
         return None
 
     def _has_only_shm(self) -> bool:
-        """Ask the engine, since the effect of MC_FORCE_SHM depends on the release, the build and other variables."""
+        """Ask the engine, since the effect of MC_FORCE_SHM depends on the release, the build and
+        other variables.
+        """
         agent = self.agent
         assert isinstance(agent, MooncakeAgent)
         has_network = agent.has_transport(b"tcp") or agent.has_transport(b"rdma")
@@ -433,12 +542,18 @@ class MooncakeTransport(TwoPathTransport):
         if all(each.kind == "host" for each in regions) or "MC_FORCE_TCP" in os.environ:
             return None
         is_known = bool(self._nics) or hasattr(self._module, "SUPPORT_MNNVL")
-        has_other_ipc = any(getattr(self._module, built, False) for built in ("SUPPORT_HIP", "SUPPORT_MUSA"))
+        has_other_ipc = any(
+            getattr(self._module, built, False) for built in ("SUPPORT_HIP", "SUPPORT_MUSA")
+        )
         return None if is_known and not has_other_ipc else Mapper("this build of Mooncake")
 
     def mapping_key(self, body: Descriptor, generation: int) -> str | None:
         """Each engine has a cache of its own."""
-        return None if self.reaches_host else f"the address {body.session} in generation {generation} of {self.node}"
+        return (
+            None
+            if self.reaches_host
+            else f"the address {body.session} in generation {generation} of {self.node}"
+        )
 
     def _port_range(self) -> tuple[str, str]:
         return os.environ.get("MC_MIN_RPC_PORT", ""), os.environ.get("MC_MAX_RPC_PORT", "")
@@ -460,6 +575,7 @@ def refuse_open_interfaces() -> None:
         ) from None
     if names:
         raise TransportError(
-            f"mooncake listens on every interface, {', '.join(names)} included, and accepts writes from anyone who "
-            f"connects; on a trusted network set the option allow_all_interfaces=True, or {ISOLATE}"
+            f"mooncake listens on every interface, {', '.join(names)} included, and accepts "
+            "writes from anyone who connects; "
+            f"on a trusted network set the option allow_all_interfaces=True, or {ISOLATE}"
         )

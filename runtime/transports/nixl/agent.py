@@ -1,4 +1,6 @@
-"""One NIXL agent, and the descriptor by which peers reach it. ``transport.py`` lists what NIXL demands."""
+"""One NIXL agent, and the descriptor by which peers reach it. ``transport.py`` lists what NIXL
+demands.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +34,9 @@ Kind = Literal["host", "cuda"]
 MEMORY: Final = {"host": "DRAM", "cuda": "VRAM"}
 
 PROGRESS_PAUSE_US: Final = 1000
-"""How long the progress thread may sleep without an event. NIXL's Python API sets 0, which keeps a core busy."""
+"""How long the progress thread may sleep without an event. NIXL's Python API sets 0, which keeps a
+core busy.
+"""
 
 
 STUCK_S: Final = 10.0
@@ -40,10 +44,12 @@ STUCK_S: Final = 10.0
 
 @decodable
 class Descriptor(Body, omit_defaults=True):
-    """agent: the name that its metadata carries. metadata: of ``get_agent_metadata``. regions: [(address, nbytes)].
+    """agent: the name that its metadata carries. metadata: of ``get_agent_metadata``. regions:
+    [(address, nbytes)].
 
-    kind: of the KV memory; device: its device number (0 for host). on_host: the regions that are host memory beside a
-    GPU's. generation, scratch: see ``generations.py``. process, cached_as: its ``process_id``, and UCX's name for it.
+    kind: of the KV memory; device: its device number (0 for host). on_host: the regions that are
+    host memory beside a GPU's. generation, scratch: see ``generations.py``. process, cached_as: its
+    ``process_id``, and UCX's name for it.
     is_mapped: it is a decode rank that never reads, and whose GPU memory a writer may map.
     """
 
@@ -61,7 +67,9 @@ class Descriptor(Body, omit_defaults=True):
 
 
 class _Ticket:
-    """The only reference to a transfer's handle. A handle keeps its agent alive, so ``close`` takes it away."""
+    """The only reference to a transfer's handle. A handle keeps its agent alive, so ``close`` takes
+    it away.
+    """
 
     def __init__(self, handle: Any) -> None:
         self.handle = handle
@@ -105,7 +113,9 @@ class NixlAgent:
         self._can_view = backend == "UCX" and allows_views(parameters)
         self._views: dict[str, int | None] = {}
         self._tickets: weakref.WeakSet[_Ticket] = weakref.WeakSet()
-        self._agent = api.nixl_agent(name, api.nixl_agent_config(enable_prog_thread=has_thread, backends=[]))
+        self._agent = api.nixl_agent(
+            name, api.nixl_agent_config(enable_prog_thread=has_thread, backends=[])
+        )
         with contextlib.suppress(AttributeError, TypeError):  # other bindings keep the busy thread
             config = api.nixlBind.nixlAgentConfig()
             config.useProgThread, config.pthrDelay = has_thread, PROGRESS_PAUSE_US
@@ -115,7 +125,9 @@ class NixlAgent:
 
     @property
     def is_stuck(self) -> bool:
-        """Has one call kept all others waiting for ``STUCK_S``? ``close`` may take longer, but no peer waits for it."""
+        """Has one call kept all others waiting for ``STUCK_S``? ``close`` may take longer, but no
+        peer waits for it.
+        """
         return not self._is_closing and clock.wall_s() > self._lock.taken_s + STUCK_S
 
     def register(self, regions: Sequence[Region]) -> None:
@@ -125,12 +137,19 @@ class NixlAgent:
             with self._lock:
                 for kind in {region.kind for region in regions}:
                     rows = [
-                        (each.address, each.nbytes, self._number(kind), "") for each in regions if each.kind == kind
+                        (each.address, each.nbytes, self._number(kind), "")
+                        for each in regions
+                        if each.kind == kind
                     ]
                     self._registered.append(self._agent.register_memory(rows, MEMORY[kind]))
         except Exception as error:
-            remedy = advice("register_gpu" if any(each.kind == "cuda" for each in regions) else "register", str(error))
-            raise TransportError(f"nixl does not register the memory: {one_line(error)}; {remedy}") from None
+            remedy = advice(
+                "register_gpu" if any(each.kind == "cuda" for each in regions) else "register",
+                str(error),
+            )
+            raise TransportError(
+                f"nixl does not register the memory: {one_line(error)}; {remedy}"
+            ) from None
 
     def describe(self, regions: Sequence[Region], **common: Any) -> Descriptor:
         kind: Kind = "cuda" if any(region.kind == "cuda" for region in regions) else "host"
@@ -164,7 +183,8 @@ class NixlAgent:
                     self._lists[body.agent] = Lists(body.agent, body.regions, body.device)
                 ticket = _Ticket(self._request("READ" if is_read else "WRITE", body, part))
             except Exception as error:  # nothing was posted
-                traceback.clear_frames(error.__traceback__)  # their lists would keep the agent alive
+                # their lists would keep the agent alive
+                traceback.clear_frames(error.__traceback__)
                 raise Refused(f"nixl: {one_line(error)}") from None
             self._tickets.add(ticket)
             ticket.state = self._state(self._agent.transfer, ticket)
@@ -173,10 +193,17 @@ class NixlAgent:
     def _request(self, operation: str, body: Descriptor, part: Part) -> Any:
         if (paged := part.paged) is not None:
             own = self._lists[""].find(self._agent, paged.own, paged.nbytes, _memory(part.own))
-            theirs = self._lists[body.agent].find(self._agent, paged.theirs, paged.nbytes, _memory(part.theirs))
+            theirs = self._lists[body.agent].find(
+                self._agent, paged.theirs, paged.nbytes, _memory(part.theirs)
+            )
             if own is not None and theirs is not None:
-                here, there = own.indices(paged.own, paged.planes), theirs.indices(paged.theirs, paged.planes)
-                return self._agent.make_prepped_xfer(operation, own.handle, here, theirs.handle, there)
+                here, there = (
+                    own.indices(paged.own, paged.planes),
+                    theirs.indices(paged.theirs, paged.planes),
+                )
+                return self._agent.make_prepped_xfer(
+                    operation, own.handle, here, theirs.handle, there
+                )
         local = self._ranges(part.own, part.nbytes, self._number("cuda"))
         return self._agent.initialize_xfer(
             operation, local, self._ranges(part.theirs, part.nbytes, body.device), body.agent
@@ -184,7 +211,11 @@ class NixlAgent:
 
     def _ranges(self, side: Side, nbytes: Integers, device: int) -> Any:
         if len(side.rows) == len(nbytes) == 1:
-            row = side.rows.item() + side.columns.item(), nbytes.item(), device if side.on_device else 0
+            row = (
+                side.rows.item() + side.columns.item(),
+                nbytes.item(),
+                device if side.on_device else 0,
+            )
             return self._agent.get_xfer_descs(np.array([row], np.uint64), _memory(side))
         rows = np.empty((len(side.rows), len(nbytes), 3), np.int64)
         np.add(side.rows[:, None], side.columns, out=rows[..., 0])
@@ -194,23 +225,30 @@ class NixlAgent:
     def keep_mapped(self, body: Descriptor) -> None:
         """A memory view holds UCX's mappings while its cache is off.
 
-        The call waits for UCX's handshake without a limit. A completed transfer shows that this is over.
+        The call waits for UCX's handshake without a limit. A completed transfer shows that this is
+        over.
         """
         with self._lock:
             if body.agent in self._views or body.agent not in self._remotes:
                 return
             self._views[body.agent] = None
-            rows = [(*each, body.device, body.agent) for at, each in enumerate(body.regions) if at not in body.on_host]
+            rows = [
+                (*each, body.device, body.agent)
+                for at, each in enumerate(body.regions)
+                if at not in body.on_host
+            ]
             why = f"it needs NIXL {VIEWS_FROM} and UCX's error handling"
             try:
                 if self._can_view and hasattr(self._agent, "prep_mem_view"):
-                    self._views[body.agent] = self._agent.prep_mem_view(self._agent.get_remote_descs(rows, "VRAM"))
+                    self._views[body.agent] = self._agent.prep_mem_view(
+                        self._agent.get_remote_descs(rows, "VRAM")
+                    )
                     return
             except Exception as error:  # NIXL's exceptions share no class
                 why = one_line(error)
         raise TransportError(
-            f"there is no memory view ({why}); if NVLink or CUDA IPC leads to this peer, each transfer maps its "
-            "memory again, which UCX_CUDA_IPC_CACHE=y avoids"
+            f"there is no memory view ({why}); if NVLink or CUDA IPC leads to this peer, "
+            "each transfer maps its memory again, which UCX_CUDA_IPC_CACHE=y avoids"
         )
 
     def _remove(self, remote: str) -> None:
@@ -237,7 +275,9 @@ class NixlAgent:
         return is_done
 
     def _state(self, asked: Callable[[Any], str], ticket: _Ticket) -> str:
-        """The state of a transfer. Raises Broken for ERR, and for what NIXL raises when the owner is gone."""
+        """The state of a transfer. Raises Broken for ERR, and for what NIXL raises when the owner
+        is gone.
+        """
         try:
             state, why = asked(ticket.handle), "the transfer ended with ERR"
         except Exception as error:

@@ -1,4 +1,6 @@
-"""NIXL's prepared descriptor lists. A transfer then names its pages by index, in half the CPU time of addresses."""
+"""NIXL's prepared descriptor lists. A transfer then names its pages by index, in half the CPU time
+of addresses.
+"""
 
 from __future__ import annotations
 
@@ -37,22 +39,33 @@ class Lists:
         self._made: dict[tuple[bytes, int, int, int], Prepared | None] = {}
 
     def find(self, agent: Any, lattice: Lattice, nbytes: int, memory: str) -> Prepared | None:
-        """The list for a lattice with one slice; None if this release of NIXL has no strided lists."""
+        """The list for a lattice with one slice; None if this release of NIXL has no
+        strided lists.
+        """
         key = lattice.planes.tobytes(), int(lattice.slices[0]), lattice.stride, nbytes
         if key not in self._made:
             put_newest(self._made, key, self._prepare(agent, lattice, nbytes, memory), LISTS_MAX)
         return self._made[key]
 
     def _prepare(self, agent: Any, lattice: Lattice, nbytes: int, memory: str) -> Prepared | None:
-        starts, (firsts, sizes) = lattice.planes + lattice.slices[0], np.array(sorted(self._regions)).T
-        ends = np.maximum.accumulate(firsts + sizes)[np.searchsorted(firsts, starts, side="right") - 1]
+        starts, (firsts, sizes) = (
+            lattice.planes + lattice.slices[0],
+            np.array(sorted(self._regions)).T,
+        )
+        ends = np.maximum.accumulate(firsts + sizes)[
+            np.searchsorted(firsts, starts, side="right") - 1
+        ]
         pages = (int((ends - starts).min()) - nbytes) // lattice.stride + 1
         if not 0 < pages * len(starts) < 1 << 31 or not hasattr(type(agent), "prep_xfer_dlist"):
             return None
-        rows = [(at, nbytes, self._device if memory == "VRAM" else 0, lattice.stride, pages) for at in starts.tolist()]
+        rows = [
+            (at, nbytes, self._device if memory == "VRAM" else 0, lattice.stride, pages)
+            for at in starts.tolist()
+        ]
         try:
             return Prepared(
-                agent.prep_xfer_dlist(self._name, np.array(rows, np.uint64), memory), np.arange(len(rows)) * pages
+                agent.prep_xfer_dlist(self._name, np.array(rows, np.uint64), memory),
+                np.arange(len(rows)) * pages,
             )
         except Exception:  # any other cause also fails the transfer by addresses, which reports it
             return None

@@ -1,8 +1,10 @@
-"""Copies, sends or receives many ranges of host memory in one call (docs/decisions/0014-one-call-copies.md).
+"""Copies, sends or receives many ranges of host memory in one call
+(docs/decisions/0014-one-call-copies.md).
 
-A thread that releases the GIL waits 5 ms to get it back while another thread computes, as an engine's scheduler does.
-So a short copy keeps the GIL, and a long one releases it once. That needs ``_memcpy.c``. If it was not compiled, all
-copies keep the GIL, and socket I/O reacquires it after each system call.
+A thread that releases the GIL waits 5 ms to get it back while another thread computes, as an
+engine's scheduler does. So a short copy keeps the GIL, and a long one releases it once. That needs
+``_memcpy.c``. If it was not compiled, all copies keep the GIL, and socket I/O reacquires it after
+each system call.
 """
 
 from __future__ import annotations
@@ -34,8 +36,9 @@ _IOV_MAX: Final = 1024
 
 
 def copy(copies: Copies, source: Space, target: Space, is_long: bool) -> bool:
-    """Copy these ranges between two spaces of this process, which do not overlap. False, and nothing is copied, where
-    ``plan_of`` would refuse one. is_long: let other threads run meanwhile, and write past the caches.
+    """Copy these ranges between two spaces of this process, which do not overlap. False, and
+    nothing is copied, where ``plan_of`` would refuse one. is_long: let other threads run meanwhile,
+    and write past the caches.
     """
     columns = [column.tobytes() for column in copies if column.dtype is _INT64 and column.ndim == 1]
     if compiled is not None and len(columns) == len(copies):
@@ -50,7 +53,9 @@ def copy(copies: Copies, source: Space, target: Space, is_long: bool) -> bool:
 
 
 def sums(rows: Integers, columns: Integers, as_list: bool) -> Any:
-    """``rows[p] + columns[n]``, row by row, as a list or an int32 array. Unlike numpy, the extension keeps the GIL."""
+    """``rows[p] + columns[n]``, row by row, as a list or an int32 array. Unlike numpy, the
+    extension keeps the GIL.
+    """
     if hasattr(compiled, "sums") and rows.dtype is columns.dtype is _INT64:
         found = compiled.sums(rows.tobytes(), columns.tobytes(), as_list)
         return found if as_list else np.frombuffer(found, np.int32)
@@ -59,20 +64,36 @@ def sums(rows: Integers, columns: Integers, as_list: bool) -> Any:
 
 
 def stream(
-    connection: socket.socket, sends: bool, addresses: Integers, nbytes: Integers, done: int, stop: bytearray
+    connection: socket.socket,
+    sends: bool,
+    addresses: Integers,
+    nbytes: Integers,
+    done: int,
+    stop: bytearray,
 ) -> int:
-    """Send or receive checked ranges over a non-blocking socket, from byte ``done`` on. Returns the new ``done``.
+    """Send or receive checked ranges over a non-blocking socket, from byte ``done`` on. Returns the
+    new ``done``.
 
-    It returns early when nothing has moved for 20 ms, and within a millisecond or two of another thread setting
-    ``stop[0]``. Raises OSError, also when the connection has ended.
+    It returns early when nothing has moved for 20 ms, and within a millisecond or two of another
+    thread setting ``stop[0]``. Raises OSError, also when the connection has ended.
     """
     if hasattr(compiled, "stream"):  # not in a build from older source
-        return int(compiled.stream(connection.fileno(), sends, addresses.tobytes(), nbytes.tobytes(), done, stop))
+        return int(
+            compiled.stream(
+                connection.fileno(), sends, addresses.tobytes(), nbytes.tobytes(), done, stop
+            )
+        )
     ends = np.cumsum(nbytes)
     while done < ends[-1] and not stop[0]:
         first = int(np.searchsorted(ends, done, side="right"))
-        rows = zip(*(column[first : first + _IOV_MAX].tolist() for column in (addresses, nbytes)), strict=True)
-        views = [memoryview((ctypes.c_ubyte * length).from_address(address)).cast("B") for address, length in rows]
+        rows = zip(
+            *(column[first : first + _IOV_MAX].tolist() for column in (addresses, nbytes)),
+            strict=True,
+        )
+        views = [
+            memoryview((ctypes.c_ubyte * length).from_address(address)).cast("B")
+            for address, length in rows
+        ]
         views[0] = views[0][done - int(ends[first] - nbytes[first]) :]
         try:
             moved = connection.sendmsg(views) if sends else connection.recvmsg_into(views)[0]

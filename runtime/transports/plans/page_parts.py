@@ -1,8 +1,9 @@
-"""Cuts the usual write, whole pages and an aux row, with what was computed for the peer's earlier writes.
+"""Cuts the usual write, whole pages and an aux row, with what was computed for the peer's earlier
+writes.
 
-``parts.Cutter`` handles every plan, in about a hundred calls of numpy. In a thread that has just woken up they take a
-millisecond, and several release the GIL. Here only the page numbers are looked at, with ``map`` and ``compress``: those
-keep the GIL, and run no bytecode for each page.
+``parts.Cutter`` handles every plan, in about a hundred calls of numpy. In a thread that has just
+woken up they take a millisecond, and several release the GIL. Here only the page numbers are looked
+at, with ``map`` and ``compress``: those keep the GIL, and run no bytecode for each page.
 """
 
 from __future__ import annotations
@@ -26,13 +27,17 @@ ROWS_MAX: Final = 2
 """With more pages, or more listed ranges, numpy is faster than the iterators here."""
 
 INDEXED_MAX: Final = 4096
-"""Up to this many pages in all planes, it is cheaper to name each by its index than to describe their runs."""
+"""Up to this many pages in all planes, it is cheaper to name each by its index than to describe
+their runs.
+"""
 
 PLANES_KEPT: Final = 256
 
 
 class _Planes(NamedTuple):
-    """The addresses of some planes, a page's one slice, and how many pages lie in the region of each plane's first."""
+    """The addresses of some planes, a page's one slice, and how many pages lie in the region of
+    each plane's first.
+    """
 
     addresses: Integers
     slices: Integers
@@ -61,14 +66,24 @@ class Memory:
         if key not in self._known:
             offsets, slices = memoryview(side[0]).cast("q"), np.frombuffer(side[3], np.int64)
             addresses, kinds = zip(*map(self.locate, offsets), strict=True)
-            room = min(self._ends[bisect_right(self._starts, at) - 1] - at for at in offsets) - int(slices[0]) - nbytes
-            suits = len(slices) == len(set(kinds)) == 1 and min(*offsets, slices[0], side[2] - 1) >= 0
-            found = _Planes(np.array(addresses), slices, room // side[2] + 1 if suits else 0, kinds[0])
+            room = (
+                min(self._ends[bisect_right(self._starts, at) - 1] - at for at in offsets)
+                - int(slices[0])
+                - nbytes
+            )
+            suits = (
+                len(slices) == len(set(kinds)) == 1 and min(*offsets, slices[0], side[2] - 1) >= 0
+            )
+            found = _Planes(
+                np.array(addresses), slices, room // side[2] + 1 if suits else 0, kinds[0]
+            )
             put_newest(self._known, key, found, PLANES_KEPT)
         return self._known[key]
 
 
-def page_parts(plan: WholePlan, own: Memory, theirs: Memory, ranges_max: int, bytes_max: int) -> list[Part] | None:
+def page_parts(
+    plan: WholePlan, own: Memory, theirs: Memory, ranges_max: int, bytes_max: int
+) -> list[Part] | None:
     """The parts of a write, within these limits; None if it needs the ``Cutter``."""
     grids, *listed = plan.packed
     sources, targets, lengths = (memoryview(each).cast("q") for each in listed)
@@ -80,15 +95,26 @@ def page_parts(plan: WholePlan, own: Memory, theirs: Memory, ranges_max: int, by
             return None
         parts += found
     rows = zip(sources, targets, lengths, strict=True)
-    return parts + [Part.single(own.locate(source), theirs.locate(target), nbytes) for source, target, nbytes in rows]
+    return parts + [
+        Part.single(own.locate(source), theirs.locate(target), nbytes)
+        for source, target, nbytes in rows
+    ]
 
 
-def _of_grid(grid: PackedGrid, own: Memory, theirs: Memory, ranges_max: int, bytes_max: int) -> list[Part] | None:
+def _of_grid(
+    grid: PackedGrid, own: Memory, theirs: Memory, ranges_max: int, bytes_max: int
+) -> list[Part] | None:
     source, target, nbytes = grid
-    count, here, there = len(source[1]) // 8, own.planes(source, nbytes), theirs.planes(target, nbytes)
+    count, here, there = (
+        len(source[1]) // 8,
+        own.planes(source, nbytes),
+        theirs.planes(target, nbytes),
+    )
     if count > min(PAGES_MAX, ranges_max, bytes_max // nbytes):
         return None
-    pairs = sorted(zip(memoryview(target[1]).cast("q"), memoryview(source[1]).cast("q"), strict=True))
+    pairs = sorted(
+        zip(memoryview(target[1]).cast("q"), memoryview(source[1]).cast("q"), strict=True)
+    )
     to, of = zip(*pairs, strict=True)
     if min(to[0], *of) < 0 or max(of) >= here.pages or to[-1] >= there.pages:
         return None
@@ -99,7 +125,9 @@ def _of_grid(grid: PackedGrid, own: Memory, theirs: Memory, ranges_max: int, byt
         begins_run = list(map(or_, begins_target_run, _begins_run(of)))
     runs = sum(begins_run)
     plane_bytes = count * nbytes
-    if is_worth_staging(nbytes, plane_bytes, before=runs, after=sum(begins_target_run), on_device=here.on_device):
+    if is_worth_staging(
+        nbytes, plane_bytes, before=runs, after=sum(begins_target_run), on_device=here.on_device
+    ):
         return None
     edges = [*compress(range(0, plane_bytes, nbytes), begins_run), plane_bytes]
     lengths = np.array(list(map(sub, edges[1:], edges)))

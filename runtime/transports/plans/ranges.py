@@ -1,9 +1,10 @@
-"""Offset spaces of registered regions, and the byte ranges of a write: checking, merging and cutting them.
+"""Offset spaces of registered regions, and the byte ranges of a write: checking, merging and
+cutting them.
 
-The protocol uses offsets (``interface.py``); libraries and kernels need addresses. Everything here is array arithmetic
-without a loop over pages, so a plan of 8192 pages costs well under a millisecond. Every range is checked against the
-registered regions, because not every library does: Mooncake over tcp accepts an unregistered local address, and sends
-whatever is there.
+The protocol uses offsets (``interface.py``); libraries and kernels need addresses. Everything here
+is array arithmetic without a loop over pages, so a plan of 8192 pages costs well under a
+millisecond. Every range is checked against the registered regions, because not every library does:
+Mooncake over tcp accepts an unregistered local address, and sends whatever is there.
 """
 
 from __future__ import annotations
@@ -27,15 +28,19 @@ class BadRange(ValueError):
 class Space:
     """Regions of ``sizes[i]`` bytes at ``addresses[i]``, end to end in the order registered.
 
-    Where the memory lies in another process, its offsets stand for addresses: ``addresses`` are then the first offsets.
+    Where the memory lies in another process, its offsets stand for addresses: ``addresses`` are
+    then the first offsets.
     """
 
     def __init__(self, sizes: Sequence[int], addresses: Sequence[int] | None = None) -> None:
         self.sizes: Integers = np.array(sizes, np.int64)
         self.ends: Integers = np.cumsum(self.sizes)
         self.starts: Integers = self.ends - self.sizes
-        self.addresses: Integers = self.starts if addresses is None else np.array(addresses, np.int64)
-        self.table = np.stack((self.starts, self.ends, self.addresses), 1).tobytes()  # as ``_memcpy.c`` reads it
+        self.addresses: Integers = (
+            self.starts if addresses is None else np.array(addresses, np.int64)
+        )
+        # as ``_memcpy.c`` reads it
+        self.table = np.stack((self.starts, self.ends, self.addresses), 1).tobytes()
 
     @property
     def total(self) -> int:
@@ -43,21 +48,26 @@ class Space:
         return int(self.sizes.sum())
 
     def regions_of(self, side: str, offsets: Offsets, nbytes: Integers) -> Integers:
-        """The index of each range's region, int64[n]. Raises BadRange for a range that is not within one region."""
+        """The index of each range's region, int64[n]. Raises BadRange for a range that is not
+        within one region.
+        """
         if len(self.sizes) == 0:
             raise BadRange(f"the {side} has registered no memory")
         empty = nbytes <= 0
         if empty.any():
             first = int(np.argmax(empty))
-            raise BadRange(f"range {first} has {int(nbytes[first])} bytes; each must have 1 or more")
+            raise BadRange(
+                f"range {first} has {int(nbytes[first])} bytes; each must have 1 or more"
+            )
         region = np.searchsorted(self.starts, offsets, side="right") - 1
         # Compared by subtraction: offset + nbytes could overflow.
         outside = (offsets < 0) | (offsets > self.ends[region] - nbytes)
         if outside.any():
             first = int(np.argmax(outside))
             raise BadRange(
-                f"range {first} of the {side} ({int(nbytes[first])} bytes at offset {int(offsets[first])}) is in no "
-                f"registered region ({len(self.sizes)} regions, {self.total} bytes)"
+                f"range {first} of the {side} ({int(nbytes[first])} bytes at offset "
+                f"{int(offsets[first])}) is in no registered region ({len(self.sizes)} regions, "
+                f"{self.total} bytes)"
             )
         return region
 
@@ -88,9 +98,11 @@ class Planned(Protocol):
 class Plan(NamedTuple):
     """Byte ranges at addresses: five int64 arrays of one length.
 
-    * source, target: the address of each range's first byte. For another process's memory, ``Space`` may use offsets.
+    * source, target: the address of each range's first byte. For another process's memory,
+      ``Space`` may use offsets.
     * nbytes: the lengths, above 0.
-    * source_region, target_region: the indices of the regions, in order of registration. No range leaves its region.
+    * source_region, target_region: the indices of the regions, in order of registration. No range
+      leaves its region.
     """
 
     source: Integers
@@ -114,13 +126,17 @@ class Plan(NamedTuple):
 
 
 def plan_of(copies: Copies, source: Space, target: Space, merged: bool = True) -> Plan:
-    """The ranges of a write, adjacent ones ``merged`` into one. Raises BadRange: then none may be copied."""
+    """The ranges of a write, adjacent ones ``merged`` into one. Raises BadRange: then none may be
+    copied.
+    """
     columns = [np.asarray(column) for column in copies]
     if any(column.ndim != 1 or column.dtype.kind not in "iu" for column in columns):
         raise BadRange("source, target and nbytes must be integer arrays of one dimension")
     starts, ends, nbytes = (np.ascontiguousarray(column, np.int64) for column in columns)
     if not len(starts) == len(ends) == len(nbytes):
-        raise BadRange(f"source, target and nbytes differ in length: {len(starts)}, {len(ends)}, {len(nbytes)}")
+        raise BadRange(
+            f"source, target and nbytes differ in length: {len(starts)}, {len(ends)}, {len(nbytes)}"
+        )
     if len(nbytes) == 0:
         return Plan(starts, ends, nbytes, nbytes, nbytes)
     source_region = source.regions_of("source", starts, nbytes)
@@ -168,7 +184,9 @@ def split(ranges: Plan, bytes_max: int) -> Plan:
 
 
 def cut(ranges: Planned, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
-    """Parts of at most ``ranges_max`` ranges and ``bytes_max`` bytes, long ranges divided. No part is empty."""
+    """Parts of at most ``ranges_max`` ranges and ``bytes_max`` bytes, long ranges divided. No part
+    is empty.
+    """
     for piece in ranges.pieces():
         yield from _cut(split(piece, bytes_max), ranges_max, bytes_max)
 
@@ -178,7 +196,8 @@ def _cut(pieces: Plan, ranges_max: int, bytes_max: int) -> Iterator[Plan]:
     first = 0
     while first < len(ends):
         before = int(ends[first - 1]) if first else 0
-        fits = bisect_right(ends, before + bytes_max)  # numpy's search would release the GIL for every part
+        # numpy's search would release the GIL for every part
+        fits = bisect_right(ends, before + bytes_max)
         last = max(first + 1, min(first + ranges_max, fits))
         yield pieces.pick(slice(first, last))
         first = last

@@ -1,8 +1,10 @@
-"""A whole copy plan handed to native code, which expands and moves it in one call (docs/decisions/0014).
+"""A whole copy plan handed to native code, which expands and moves it in one call
+(docs/decisions/0014).
 
-Beside a busy engine, every release of the GIL costs 5 ms, and numpy releases it in almost every step of planning. A
-``WholePlan`` is checked without releasing it, and moved with a single release. Without the compiled extension, and for
-transports that need the ranges in Python, the plans of ``ranges.py`` and ``compact.py`` do the same piece by piece.
+Beside a busy engine, every release of the GIL costs 5 ms, and numpy releases it in almost every
+step of planning. A ``WholePlan`` is checked without releasing it, and moved with a single release.
+Without the compiled extension, and for transports that need the ranges in Python, the plans of
+``ranges.py`` and ``compact.py`` do the same piece by piece.
 """
 
 from __future__ import annotations
@@ -34,7 +36,8 @@ class Sent(NamedTuple):
     * frames: how many frames it began.
     * heard: the response bytes that were passed in, and those that it received.
     * error: the connection's error, if any.
-    * addresses, nbytes, done: the ranges of the last frame and how much of it was sent, if it is incomplete.
+    * addresses, nbytes, done: the ranges of the last frame and how much of it was sent, if it is
+      incomplete.
     """
 
     frames: int
@@ -46,10 +49,19 @@ class Sent(NamedTuple):
 
 
 class WholePlan:
-    """A validated copy plan in native code, which tracks its progress. A plan can be moved only once."""
+    """A validated copy plan in native code, which tracks its progress. A plan can be moved only
+    once.
+    """
 
-    def __init__(self, native: Any, total: int, packed: _Packed, source: Space, target: Space) -> None:
-        self._native, self.total, self.packed, self._spaces = native, total, packed, (source, target)
+    def __init__(
+        self, native: Any, total: int, packed: _Packed, source: Space, target: Space
+    ) -> None:
+        self._native, self.total, self.packed, self._spaces = (
+            native,
+            total,
+            packed,
+            (source, target),
+        )
 
     def until_taken(self) -> Iterator[WholePlan]:
         """Yield this plan repeatedly, while it has ranges that no call has begun to move."""
@@ -57,12 +69,15 @@ class WholePlan:
             yield self
 
     def copy(self, mapped: Space, connection: socket.socket, stop: bytearray) -> bool:
-        """Copy into the target's regions, which this process has mapped at the addresses of ``mapped``.
+        """Copy into the target's regions, which this process has mapped at the addresses of
+        ``mapped``.
 
-        It returns within about a millisecond of ``stop[0]`` being set. Returns False if it stopped because the
-        connection, on which nothing more is expected, became readable.
+        It returns within about a millisecond of ``stop[0]`` being set. Returns False if it stopped
+        because the connection, on which nothing more is expected, became readable.
         """
-        return bool(memcpy.compiled.copy_plan(self._native, mapped.table, connection.fileno(), stop))
+        return bool(
+            memcpy.compiled.copy_plan(self._native, mapped.table, connection.fileno(), stop)
+        )
 
     def send(
         self,
@@ -75,14 +90,18 @@ class WholePlan:
         waits: bool,
         stop: bytearray,
     ) -> Sent:
-        """Send tcp frames (``tcp_owner.Frame``) for a packed incarnation, numbered from ``number`` on.
+        """Send tcp frames (``tcp_owner.Frame``) for a packed incarnation, numbered from ``number``
+        on.
 
-        limits: ranges and bytes of a frame. heard: the start of an answer that has already been received. unanswered:
-        earlier frames without an answer. waits: go on until all frames are answered. It returns early at a refusal,
-        after 20 ms without progress, and at the end of a frame once ``stop[0]`` is set.
+        limits: ranges and bytes of a frame. heard: the start of an answer that has already been
+        received. unanswered: earlier frames without an answer. waits: go on until all frames are
+        answered. It returns early at a refusal, after 20 ms without progress, and at the end of a
+        frame once ``stop[0]`` is set.
         """
         given = connection.fileno(), room, number, *limits, heard, unanswered, waits, stop
-        frames, heard, errno, buffer, slots, count, done = memcpy.compiled.send_plan(self._native, *given)
+        frames, heard, errno, buffer, slots, count, done = memcpy.compiled.send_plan(
+            self._native, *given
+        )
         columns = np.frombuffer(buffer, np.int64, 2 * slots)
         error = OSError(errno, os.strerror(errno)) if errno else None
         return Sent(frames, heard, error, columns[:count], columns[slots : slots + count], done)
@@ -106,7 +125,8 @@ class WholePlan:
 
 def planned(copies: Copies | CompactCopies, source: Space, target: Space) -> Planned:
     """The checked ranges of a write, as a ``WholePlan`` where that is possible. Raises BadRange."""
-    if hasattr(memcpy.compiled, "check_plan") and (packed := _packed(copies)) is not None:  # not in an older build
+    # not in an older build
+    if hasattr(memcpy.compiled, "check_plan") and (packed := _packed(copies)) is not None:
         checked = memcpy.compiled.check_plan(*packed, source.table, target.table)
         if checked is not None:
             return WholePlan(checked[0], checked[1], packed, source, target)
@@ -114,11 +134,17 @@ def planned(copies: Copies | CompactCopies, source: Space, target: Space) -> Pla
 
 
 def _in_python(copies: Copies | CompactCopies, source: Space, target: Space) -> Planned:
-    return CompactPlan(copies, source, target) if isinstance(copies, CompactCopies) else plan_of(copies, source, target)
+    return (
+        CompactPlan(copies, source, target)
+        if isinstance(copies, CompactCopies)
+        else plan_of(copies, source, target)
+    )
 
 
 def _packed(copies: Copies | CompactCopies) -> _Packed | None:
-    """Pack the copies for native code. Returns None unless all columns are one-dimensional int64 arrays."""
+    """Pack the copies for native code. Returns None unless all columns are one-dimensional int64
+    arrays.
+    """
     grids, rest = copies if isinstance(copies, CompactCopies) else ((), copies)
     try:
         packed = tuple(pack_grid(grid) for grid in grids if grid.ranges)
@@ -142,7 +168,9 @@ def _side(side: Lattice) -> PackedSide:
 
 
 def _lattice(side: PackedSide) -> Lattice:
-    planes, pages, slices = (np.frombuffer(column, np.int64) for column in (side[0], side[1], side[3]))
+    planes, pages, slices = (
+        np.frombuffer(column, np.int64) for column in (side[0], side[1], side[3])
+    )
     return Lattice(planes, pages, side[2], slices)
 
 

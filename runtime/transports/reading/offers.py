@@ -1,9 +1,11 @@
-"""Prefill's side of the read path: it offers its pages over a tcp connection, and decode reads them (``reads.py``).
+"""Prefill's side of the read path: it offers its pages over a tcp connection, and decode reads them
+(``reads.py``).
 
-An offer is a frame of ``tcp/owner.py`` that holds a compact plan instead of bytes. The write is done when decode has
-answered that its read has completed. A failed offer has drained at once, because what a late read fetches is never
-committed (docs/decisions/0017-fences.md). Beside GPU memory, ranges of host memory such as aux rows travel in ordinary
-frames, so the library needs to reach only the pages. So does whatever decode cannot read (``proving_peer.py``).
+An offer is a frame of ``tcp/owner.py`` that holds a compact plan instead of bytes. The write is
+done when decode has answered that its read has completed. A failed offer has drained at once,
+because what a late read fetches is never committed (docs/decisions/0017-fences.md). Beside GPU
+memory, ranges of host memory such as aux rows travel in ordinary frames, so the library needs to
+reach only the pages. So does whatever decode cannot read (``proving_peer.py``).
 """
 
 from __future__ import annotations
@@ -22,7 +24,14 @@ from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.transports.agents.agent_peer import Agent
 from kvpoll.runtime.transports.agents.generations import AgentTransport
 from kvpoll.runtime.transports.interface import Copies, Tag
-from kvpoll.runtime.transports.plans.compact import NO_RANGES, CompactCopies, CompactPlan, Grid, Placed, spans
+from kvpoll.runtime.transports.plans.compact import (
+    NO_RANGES,
+    CompactCopies,
+    CompactPlan,
+    Grid,
+    Placed,
+    spans,
+)
 from kvpoll.runtime.transports.plans.ranges import Plan, Planned, cut
 from kvpoll.runtime.transports.plans.whole import PackedGrid, WholePlan, pack_grid, unpack_grid
 from kvpoll.runtime.transports.reading import samples
@@ -40,12 +49,16 @@ ITEMS_MAX: Final = 1 << 14
 
 PROGRESS_S: Final = 0.001
 LATE_READS_S: Final = 10.0
-"""An agent without a progress thread is driven at this interval, until this long after an offer has failed."""
+"""An agent without a progress thread is driven at this interval, until this long after an offer has
+failed.
+"""
 
 
 @decodable
 class Invitation(wire.Descriptor):
-    """Where a decode rank takes offers. proves: it tests each path. links: for 0.3.0, where it expects to read."""
+    """Where a decode rank takes offers. proves: it tests each path. links: for 0.3.0, where it
+    expects to read.
+    """
 
     links: tuple[str, ...] = ()
     proves: bool = False
@@ -53,9 +66,11 @@ class Invitation(wire.Descriptor):
 
 @decodable
 class Offer(wire.Frame, frozen=True):
-    """Listed ranges and grids for decode to read. Without a source it is an ordinary frame, which its bytes follow.
+    """Listed ranges and grids for decode to read. Without a source it is an ordinary frame, which
+    its bytes follow.
 
-    agent: the descriptor of the agent to read from, unless it is that of the connection's last offer.
+    agent: the descriptor of the agent to read from, unless it is that of the connection's last
+    offer.
     """
 
     grids: tuple[PackedGrid, ...] = ()
@@ -67,12 +82,16 @@ class Offer(wire.Frame, frozen=True):
         grids = [unpack_grid(each) for each in self.grids]
         if not all(grid.is_well_formed for grid in grids):
             raise ValueError("a grid of the offer is malformed")
-        listed = (np.frombuffer(column, np.int64) for column in (self.source, self.target, self.nbytes))
+        listed = (
+            np.frombuffer(column, np.int64) for column in (self.source, self.target, self.nbytes)
+        )
         return CompactCopies(grids, Copies(*listed))
 
 
 class SendingPeer(TcpPeer):
-    """A decode rank that has asked for offers, and gets the bytes: one of 0.3.0 that shares no link with this rank."""
+    """A decode rank that has asked for offers, and gets the bytes: one of 0.3.0 that shares no link
+    with this rank.
+    """
 
     generation = sys.maxsize  # decode's fences do not concern it
 
@@ -87,7 +106,8 @@ class SendingPeer(TcpPeer):
 
 @dataclass
 class _Ticket:
-    """A part, and the numbers of the frames that stand for it; None while it waits to be repeated after ``answer``.
+    """A part, and the numbers of the frames that stand for it; None while it waits to be repeated
+    after ``answer``.
 
     answered: the number of the frame that got this answer.
     """
@@ -107,7 +127,9 @@ class _Ticket:
 
 
 class OfferPeer(SendingPeer):
-    """A decode rank that reads. An offer keeps its agent from being replaced until it is answered."""
+    """A decode rank that reads. An offer keeps its agent from being replaced until it
+    is answered.
+    """
 
     def __init__(self, transport: AgentTransport, body: Invitation, hello: Hello) -> None:
         super().__init__(transport, body, hello)
@@ -128,15 +150,22 @@ class OfferPeer(SendingPeer):
             for pages in spans(len(source.pages), ITEMS_MAX):
                 part = Grid(source.pick(pages=pages), target.pick(pages=pages), nbytes)
                 yield CompactCopies([part], NO_RANGES)
-        for listed in cut(plan.rest if isinstance(plan, CompactPlan) else plan, ITEMS_MAX, plan.total):
-            is_sent = ~self._transport.on_device[listed.source_region] & self._on_host[listed.target_region]
+        for listed in cut(
+            plan.rest if isinstance(plan, CompactPlan) else plan, ITEMS_MAX, plan.total
+        ):
+            is_sent = (
+                ~self._transport.on_device[listed.source_region]
+                & self._on_host[listed.target_region]
+            )
             is_sent &= self._has_gpu
             for read in listed.pick(np.flatnonzero(~is_sent)).pieces():
                 offsets = space.offsets_of(read.source, read.source_region)
                 yield CompactCopies([], Copies(offsets, read.target, read.nbytes))
             yield from listed.pick(np.flatnonzero(is_sent)).pieces()
 
-    def frame(self, part: Plan | Placed | CompactCopies, room: Incarnation, number: int) -> list[Payload]:
+    def frame(
+        self, part: Plan | Placed | CompactCopies, room: Incarnation, number: int
+    ) -> list[Payload]:
         if not isinstance(part, CompactCopies):
             return super().frame(part, room, number)
         agent = self._offered[number] = self._transport.take_agent()
@@ -145,7 +174,9 @@ class OfferPeer(SendingPeer):
         source, target, nbytes = (column.tobytes() for column in part.rest)
         grids = tuple(map(pack_grid, part.grids))
         return Payload.framed(
-            wire.pack(Offer(number, room, target, nbytes, source, None, grids, descriptor, self._samples))
+            wire.pack(
+                Offer(number, room, target, nbytes, source, None, grids, descriptor, self._samples)
+            )
         )
 
     def begin(self, part: Any, tag: Tag) -> Any:
@@ -182,7 +213,9 @@ class OfferPeer(SendingPeer):
         return True
 
     def _repetition(self, ticket: _Ticket) -> Iterator[Any]:
-        """Decode takes offers in order, so samples that were sent after a refused offer serve its repetition too."""
+        """Decode takes offers in order, so samples that were sent after a refused offer serve its
+        repetition too.
+        """
         own = self._transport
         if ticket.step == "send":
             return super().frames(CompactPlan(ticket.part, own.space, self.space))

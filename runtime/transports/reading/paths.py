@@ -1,8 +1,10 @@
-"""NIXL and Mooncake with both data paths, and the facts by which a decode rank chooses one for each prefill rank.
+"""NIXL and Mooncake with both data paths, and the facts by which a decode rank chooses one for each
+prefill rank.
 
-Through a NIC, prefill writes (``generations.py``). Where the library could map decode's memory, prefill offers and
-decode reads (``offers.py``, ``reads.py``). Whether it could is inferred from its settings, and assumed if in doubt.
-The rule is ``statemachine.ranks.fence.protection``. Whether a read works is observed (``proving_peer.py``).
+Through a NIC, prefill writes (``generations.py``). Where the library could map decode's memory,
+prefill offers and decode reads (``offers.py``, ``reads.py``). Whether it could is inferred from its
+settings, and assumed if in doubt. The rule is ``statemachine.ranks.fence.protection``. Whether a
+read works is observed (``proving_peer.py``).
 """
 
 from __future__ import annotations
@@ -33,7 +35,14 @@ from kvpoll.runtime.transports.interface import Allows, Death, Region, Transport
 from kvpoll.runtime.transports.plans.ranges import Space
 from kvpoll.runtime.transports.reading.offers import Invitation, OfferPeer, SendingPeer
 from kvpoll.runtime.transports.reading.reads import Reader
-from kvpoll.runtime.transports.writing.posting import Body, Hello, decode, encode, is_descriptor_of, one_line
+from kvpoll.runtime.transports.writing.posting import (
+    Body,
+    Hello,
+    decode,
+    encode,
+    is_descriptor_of,
+    one_line,
+)
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -45,7 +54,9 @@ MACHINE: Final = "machine="
 KEPT: Final = "the GPU memory of a prefill that has died stays allocated until this decode restarts"
 
 STOP_LIMIT_S: Final = 90.0
-"""How long a fence waits for reading threads, or for a graph capture. Mooncake can block a thread for a minute."""
+"""How long a fence waits for reading threads, or for a graph capture. Mooncake can block a thread
+for a minute.
+"""
 
 PORTS_TRIED: Final = 64
 PATHS_MAX: Final = 4096
@@ -54,7 +65,9 @@ _log = logging.getLogger("kvpoll.runtime")
 
 
 class Mapper(NamedTuple):
-    """A means by which a writer could map this process's memory, and whether it works from another machine."""
+    """A means by which a writer could map this process's memory, and whether it works from another
+    machine.
+    """
 
     name: str
     crosses_machines: bool = True
@@ -63,25 +76,35 @@ class Mapper(NamedTuple):
 @cache
 def machine() -> str:
     """As in UCX, processes with one boot id are on one machine, whatever their containers."""
-    return MACHINE + hashlib.blake2b(Path("/proc/sys/kernel/random/boot_id").read_bytes(), digest_size=8).hexdigest()
+    return (
+        MACHINE
+        + hashlib.blake2b(
+            Path("/proc/sys/kernel/random/boot_id").read_bytes(), digest_size=8
+        ).hexdigest()
+    )
 
 
 @cache
 def process_id(pid: int) -> str:
-    """A name that no other process has had. It begins with ``machine()``. pid: so that a forked child gets its own."""
+    """A name that no other process has had. It begins with ``machine()``. pid: so that a forked
+    child gets its own.
+    """
     return f"{machine()} {os.urandom(8).hex()}"
 
 
 class TwoPathTransport(AgentTransport):
     """An ``AgentTransport`` that can also offer and read.
 
-    listens: the host and the advertised address at which decode takes offers. fence: False never replaces decode's
-    agent, which reads need too; True declares that no writer maps the memory. reads: always or never read.
-    keep_mappings: False maps no memory that the library would never release. tcp_fallback: False fails a request whose
-    KV the library cannot read.
+    listens: the host and the advertised address at which decode takes offers. fence: False never
+    replaces decode's agent, which reads need too; True declares that no writer maps the memory.
+    reads: always or never read.
+    keep_mappings: False maps no memory that the library would never release. tcp_fallback: False
+    fails a request whose KV the library cannot read.
 
-    keeps_mappings: an agent's ``disconnect`` does not unmap a peer's memory. read_bytes_min: it reads no shorter range.
-    leak: why decode must map no memory, if that is so. has_detour: there is a reading agent that maps nothing.
+    keeps_mappings: an agent's ``disconnect`` does not unmap a peer's memory. read_bytes_min: it
+        reads no shorter range.
+    leak: why decode must map no memory, if that is so. has_detour: there is a reading agent that
+        maps nothing.
     """
 
     keeps_mappings = True
@@ -103,14 +126,27 @@ class TwoPathTransport(AgentTransport):
     ) -> None:
         self.reader: Reader | None = None
         super().__init__(node, epoch, wake, on_death)
-        switches = {"fence": fence, "reads": reads, "keep_mappings": keep_mappings, "tcp_fallback": tcp_fallback}
+        switches = {
+            "fence": fence,
+            "reads": reads,
+            "keep_mappings": keep_mappings,
+            "tcp_fallback": tcp_fallback,
+        }
         for option, value in switches.items():
             if value not in (None, True, False):
-                raise TransportError(f"{self.name}: the option {option} is {value!r}; give true or false")
+                raise TransportError(
+                    f"{self.name}: the option {option} is {value!r}; give true or false"
+                )
         self.can_fence = fence is None or bool(fence)
         if reads and not self.can_fence:
-            raise TransportError(f"{self.name}: only the fence ends a failed read; leave out fence=false or reads=true")
-        self.always_reads, self._may_read = bool(reads), self.can_fence and (reads is None or bool(reads))
+            raise TransportError(
+                f"{self.name}: only the fence ends a failed read; "
+                "leave out fence=false or reads=true"
+            )
+        self.always_reads, self._may_read = (
+            bool(reads),
+            self.can_fence and (reads is None or bool(reads)),
+        )
         self._listens, self._is_never_mapped = listens, bool(fence)
         self._may_leak, self.may_send = keep_mappings in (None, True), tcp_fallback in (None, True)
         self._mapper: Mapper | None = None
@@ -130,22 +166,32 @@ class TwoPathTransport(AgentTransport):
 
     @abstractmethod
     def _find_mapper(self, regions: Sequence[Region]) -> Mapper | None:
-        """How the agent could let a writer map this memory; None if all bytes pass through it or through a NIC."""
+        """How the agent could let a writer map this memory; None if all bytes pass through it or
+        through a NIC.
+        """
 
     @abstractmethod
     def _port_range(self) -> tuple[str, str]:
-        """The first and last port that the environment allows the library. A firewall lets these through."""
+        """The first and last port that the environment allows the library. A firewall lets these
+        through.
+        """
 
     def _find_links(self, regions: Sequence[Region]) -> tuple[str, ...]:
-        """Names for the links on which the library may be able to read. With 0.3.0, one name in common decides it."""
+        """Names for the links on which the library may be able to read. With 0.3.0, one name in
+        common decides it.
+        """
         return ("any",)
 
     @abstractmethod
     def mapping_key(self, body: Any, generation: int) -> str | None:
-        """The key under which the library caches mappings of a peer (``claims.py``); None if it makes none."""
+        """The key under which the library caches mappings of a peer (``claims.py``); None if it
+        makes none.
+        """
 
     def reading_agent(self, generation: int, maps: bool = True) -> Agent:
-        """The agent through which a generation reads. May block. Raises TransportError if it must not read."""
+        """The agent through which a generation reads. May block. Raises TransportError if it must
+        not read.
+        """
         return self.agents[generation]
 
     def keep_mapped(self, agent: Agent, body: Any) -> None:
@@ -154,16 +200,24 @@ class TwoPathTransport(AgentTransport):
             if not self.keeps_mappings:
                 agent.keep_mapped(body)
         except TransportError as error:
-            self._log("mappings_repeated", level=logging.WARNING, peer=body.node, text=one_line(error))
+            self._log(
+                "mappings_repeated", level=logging.WARNING, peer=body.node, text=one_line(error)
+            )
 
     def _note_leak(self, remedy: str) -> None:
-        """The library would keep each mapping until this process ends, so that a dead prefill could not restart."""
+        """The library would keep each mapping until this process ends, so that a dead prefill could
+        not restart.
+        """
         if self.is_written_to and self._may_leak:
             self._log("mappings_kept", level=logging.WARNING, remedy=remedy, text=KEPT)
         elif self.is_written_to:
             remedy += ", or accept that by leaving out the transport option keep_mappings=false"
             self.leak = f"the library would keep a dead prefill's GPU memory allocated; {remedy}"
-            self._log("mappings_refused", level=logging.WARNING, text=f"NVLink and CUDA IPC are not used: {self.leak}")
+            self._log(
+                "mappings_refused",
+                level=logging.WARNING,
+                text=f"NVLink and CUDA IPC are not used: {self.leak}",
+            )
 
     # -- the path to a peer
 
@@ -176,16 +230,22 @@ class TwoPathTransport(AgentTransport):
         return self._select_device is not None
 
     def note_path(self, node: str, epoch: int, way: Way, reason: str) -> None:
-        """Record how KV arrives from a prefill rank, and log a change. Any thread. epoch: -1 for all of them."""
+        """Record how KV arrives from a prefill rank, and log a change. Any thread. epoch: -1 for
+        all of them.
+        """
         known = self._paths.get((node, epoch))
         if known is None or known["way"] != way:
             with self._lock:
                 put_newest(self._paths, (node, epoch), PathTaken(way=way, reason=reason), PATHS_MAX)
             level = logging.WARNING if way in FALLBACKS else logging.INFO
-            self._log("data_path", level=level, peer=node, transport=self.name, way=way, reason=reason)
+            self._log(
+                "data_path", level=level, peer=node, transport=self.name, way=way, reason=reason
+            )
 
     def _note_unoffered(self, node: str, epoch: int) -> None:
-        """A prefill of 0.3.0 that was given no links makes no offer, so no proof would name its path."""
+        """A prefill of 0.3.0 that was given no links makes no offer, so no proof would name its
+        path.
+        """
         if self.leak:
             self.note_path(node, epoch, "tcp", self.leak)
 
@@ -197,10 +257,14 @@ class TwoPathTransport(AgentTransport):
         self._unreadable.add(node)
 
     def sample_space(self, nbytes: int) -> Region:
-        """The next piece of the scratch memory, which is a ring. A late read can only make a comparison fail."""
+        """The next piece of the scratch memory, which is a ring. A late read can only make a
+        comparison fail.
+        """
         scratch = self.read_scratch
         if nbytes > scratch.nbytes - SCRATCH_BYTES:
-            raise TransportError(f"{self.name}: prefill has too many regions to compare samples of them")
+            raise TransportError(
+                f"{self.name}: prefill has too many regions to compare samples of them"
+            )
         with self._lock:
             at = self._samples_at if self._samples_at + nbytes <= scratch.nbytes else SCRATCH_BYTES
             self._samples_at = at + nbytes
@@ -214,11 +278,17 @@ class TwoPathTransport(AgentTransport):
     def mapped_by(self, features: Sequence[str]) -> str | None:
         """How a prefill rank with these features could map this memory; None if it cannot."""
         is_elsewhere = any(each.startswith(MACHINE) and each != machine() for each in features)
-        return self._mapper.name if self._mapper and (self._mapper.crosses_machines or not is_elsewhere) else None
+        return (
+            self._mapper.name
+            if self._mapper and (self._mapper.crosses_machines or not is_elsewhere)
+            else None
+        )
 
     def _export(self, regions: Sequence[Region], generation: int = 0) -> Body:
         if not generation:
-            self._mapper = None if self._is_never_mapped and self.reaches_host else self._find_mapper(regions)
+            self._mapper = (
+                None if self._is_never_mapped and self.reaches_host else self._find_mapper(regions)
+            )
         body = super()._export(regions, generation)
         self.links = self._find_links(regions)
         if generation or not self.is_written_to:
@@ -226,9 +296,17 @@ class TwoPathTransport(AgentTransport):
         if self.can_fence and index_of(regions) is not None:
             # A fence must also know of the captures that have begun before it.
             watch_captures(torch_with_cuda("CUDA memory").cuda.CUDAGraph)
-        if self._may_read and self.pinned and (self.always_reads or self._mapper or self.on_device.any()):
+        if (
+            self._may_read
+            and self.pinned
+            and (self.always_reads or self._mapper or self.on_device.any())
+        ):
             first, last = (each.strip() for each in self._port_range())
-            allowed = range(int(first), int(last) + 1) if first.isdecimal() and last.isdecimal() else range(0)
+            allowed = (
+                range(int(first), int(last) + 1)
+                if first.isdecimal() and last.isdecimal()
+                else range(0)
+            )
             ports = random.SystemRandom().sample(allowed, min(len(allowed), PORTS_TRIED)) or [0]
             space = Space([each.nbytes for each in regions], [each.address for each in regions])
             self._advertised = advertised(*self._listens)
@@ -236,7 +314,9 @@ class TwoPathTransport(AgentTransport):
             self.reader.on_leftovers = lambda generation: self.on_leftovers(generation)
             self.reader.on_unoffered = self._note_unoffered
         elif not self.reaches_host:
-            raise TransportError(f"{self.name}: over NVLink decode must read; leave out fence=false and reads=false")
+            raise TransportError(
+                f"{self.name}: over NVLink decode must read; leave out fence=false and reads=false"
+            )
         return body
 
     # -- decode
@@ -244,7 +324,10 @@ class TwoPathTransport(AgentTransport):
     def invite(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
         self._written.add(generation)
         self.note_path(
-            node, -1, "writes", "decode has opened " + (", ".join(sorted(self._nics or ())) or "no RDMA device")
+            node,
+            -1,
+            "writes",
+            "decode has opened " + (", ".join(sorted(self._nics or ())) or "no RDMA device"),
         )
         return super().invite(node, incarnation, generation)
 
@@ -253,14 +336,19 @@ class TwoPathTransport(AgentTransport):
         self.reader.stop(incarnation, then)
 
     def invite_offers(self, node: str, incarnation: Incarnation, generation: int = 0) -> bytes:
-        """The descriptor with which ``node`` offers its pages to a room. This generation reads them."""
+        """The descriptor with which ``node`` offers its pages to a room. This generation reads
+        them.
+        """
         assert self.reader is not None, "this transport does not read"
         self.reader.invite(node, incarnation, generation)
         receiver, on_device = self.reader.receiver, tuple(np.flatnonzero(self.on_device).tolist())
         links = () if self.may_send and (self.leak or node in self._unreadable) else self.links
         place = self._advertised, receiver.port, receiver.secret_of(node)
         return encode(
-            self._offers, Invitation(self.node, self.epoch, *place, self.space.sizes.tolist(), on_device, links, True)
+            self._offers,
+            Invitation(
+                self.node, self.epoch, *place, self.space.sizes.tolist(), on_device, links, True
+            ),
         )
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
@@ -269,7 +357,9 @@ class TwoPathTransport(AgentTransport):
             self.reader.accept(incarnation, allows)
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """Start no more reads. Returns False: that proves nothing about writes, or reads under way."""
+        """Start no more reads. Returns False: that proves nothing about writes, or reads
+        under way.
+        """
         if self.reader is not None:
             self.reader.stop(incarnation)
         return False
@@ -286,15 +376,18 @@ class TwoPathTransport(AgentTransport):
     def close_generation(self, generation: int) -> None:
         """Also end the generation's reads.
 
-        Neither library waits for the copies that it has queued on the GPU when it is destroyed, and their streams are
-        private. So the whole device is awaited: before the peers' memory is unmapped, and after the last copy.
-        That has to take turns with the engine's graph captures, so it is done only if a copy may be queued: after a
-        read that has not completed, or after writes over TCP.
+        Neither library waits for the copies that it has queued on the GPU when it is destroyed, and
+        their streams are private. So the whole device is awaited: before the peers' memory is
+        unmapped, and after the last copy.
+        That has to take turns with the engine's graph captures, so it is done only if a copy may be
+        queued: after a read that has not completed, or after writes over TCP.
         """
         peers = [] if self.reader is None else self.reader.end_peers(generation)
         until_s = clock.wall_s() + STOP_LIMIT_S
         if not all(peer.has_stopped(until_s - clock.wall_s()) for peer in peers):
-            raise TransportError(f"{self.name}: a read has not returned for {STOP_LIMIT_S:g} s; it is tried again")
+            raise TransportError(
+                f"{self.name}: a read has not returned for {STOP_LIMIT_S:g} s; it is tried again"
+            )
         has_copies = any(peer.holds for peer in peers)
         if has_copies:
             self._await_device()
@@ -315,12 +408,18 @@ class TwoPathTransport(AgentTransport):
                 with watch_captures(cuda.CUDAGraph).excluded(limit_s=STOP_LIMIT_S):
                     cuda.synchronize(index_of(self.regions))
             except (RuntimeError, TimeoutError) as error:
-                raise TransportError(f"{self.name}: the GPU's copies cannot be awaited: {one_line(error)}") from None
+                raise TransportError(
+                    f"{self.name}: the GPU's copies cannot be awaited: {one_line(error)}"
+                ) from None
 
     def _close(self) -> None:
         if self.reader is not None:
             self.reader.receiver.close(0.5)
-            self._ended += [peer for generation in list(self.agents) for peer in self.reader.end_peers(generation)]
+            self._ended += [
+                peer
+                for generation in list(self.agents)
+                for peer in self.reader.end_peers(generation)
+            ]
         super()._close()
 
     # -- prefill
@@ -338,9 +437,13 @@ class TwoPathTransport(AgentTransport):
         if not isinstance(body, Invitation):
             return super()._reach(body)
         if self.pinned is None:
-            raise TransportError(f"{self.name}: to be offered, each region of GPU memory must keep its tensor")
+            raise TransportError(
+                f"{self.name}: to be offered, each region of GPU memory must keep its tensor"
+            )
         hello = Hello(self.node, self.epoch, body.cookie, writer=self._writer)
         if body.proves or not set(self.links).isdisjoint(body.links):
             return OfferPeer(self, body, hello)
-        _log.warning("%s: neither RDMA nor NVLink leads to %s, so its KV goes over tcp", self.node, body.node)
+        _log.warning(
+            "%s: neither RDMA nor NVLink leads to %s, so its KV goes over tcp", self.node, body.node
+        )
         return SendingPeer(self, body, hello)

@@ -1,6 +1,8 @@
-"""Decode's reads from one agent of prefill, each through a path that has been proved (docs/decisions/0017-fences.md).
+"""Decode's reads from one agent of prefill, each through a path that has been proved
+(docs/decisions/0017-fences.md).
 
-``statemachine/decode/path_proofs.py`` decides. This module makes the calls into the library that it asks for.
+``statemachine/decode/path_proofs.py`` decides. This module makes the calls into the library that it
+asks for.
 """
 
 from __future__ import annotations
@@ -26,7 +28,9 @@ from kvpoll.runtime.transports.writing.writer_thread import Broken, Refused, pau
 from kvpoll.statemachine.decode.path_proofs import UNPROVED, Facts, Proof, Silent
 
 GLANCE_S: Final = 0.005
-"""How long an offer waits for a library that has been silent. Prefill drives its agent only during offers."""
+"""How long an offer waits for a library that has been silent. Prefill drives its agent only during
+offers.
+"""
 
 
 class Library(Protocol):
@@ -49,7 +53,8 @@ class Library(Protocol):
 
 @dataclass(slots=True, eq=False)
 class Read(Write):
-    """The read of one offer. regions: those of prefill that it touches. shortest: the bytes of its shortest range.
+    """The read of one offer. regions: those of prefill that it touches. shortest: the bytes of its
+    shortest range.
 
     offer: is equal only for the repetitions of one offer.
     """
@@ -62,21 +67,26 @@ class Read(Write):
     def __post_init__(self) -> None:
         assert isinstance(self.plan, CompactPlan)
         grids, rest = self.plan.grids, self.plan.rest
-        self.regions = set(rest.source_region.tolist()).union(*(each.source_region.tolist() for each in grids))
+        self.regions = set(rest.source_region.tolist()).union(
+            *(each.source_region.tolist() for each in grids)
+        )
         self.shortest = min([*rest.nbytes.tolist(), *(each.grid.nbytes for each in grids)])
 
 
 class ProvingPeer(AgentPeer):
     """One agent of prefill, as one generation of decode reads it.
 
-    maps: false for the detour through a NIC. detour_reason: why that is taken. on_retired: is called after ``depart``,
-    once this peer makes no more calls into the library, with whether decode's agent may still keep something for it.
+    maps: false for the detour through a NIC. detour_reason: why that is taken. on_retired: is
+    called after ``depart``, once this peer makes no more calls into the library, with whether
+    decode's agent may still keep something for it.
     """
 
     test_limit_s = 10.0  # prefill takes an answer for a sign of life, and needs one within 30 s
     errors = Refused, Broken, TransportError
 
-    def __init__(self, transport: Any, body: Any, reads: PostedWrites, generation: int, maps: bool = True) -> None:
+    def __init__(
+        self, transport: Any, body: Any, reads: PostedWrites, generation: int, maps: bool = True
+    ) -> None:
         super().__init__(transport, body, reads, transport.agents[generation])
         library: Library = transport
         self._library, self._own_generation, self._maps = library, generation, maps
@@ -88,7 +98,9 @@ class ProvingPeer(AgentPeer):
         self._claim = None if key is None else claim_of(body, key)
         has_detour = library.has_detour and repeats and key is not None
         limits = library.keeps_mappings, library.leak, library.read_bytes_min
-        self._proof = Proof[Samples](self, CLAIMS, Facts(repeats, self._claim, *limits, has_detour, library.may_send))
+        self._proof = Proof[Samples](
+            self, CLAIMS, Facts(repeats, self._claim, *limits, has_detour, library.may_send)
+        )
 
     def takes_detour(self) -> bool:
         """Whether a new offer goes to the peer that maps nothing. Any thread."""
@@ -98,11 +110,15 @@ class ProvingPeer(AgentPeer):
         """Answer the next offer at once unless its path is proved."""
         if self._current is not None:
             if not self._proof.may_continue():
-                self._writes.fail(self._current, f"the connection to {self._owner} has broken during the read")
+                self._writes.fail(
+                    self._current, f"the connection to {self._owner} has broken during the read"
+                )
             return
         read = self._queue[0]
         assert isinstance(read, Read)
-        if (answer := self._proof.answer(read.regions, read.shortest, read.samples, read.offer)) is not None:
+        if (
+            answer := self._proof.answer(read.regions, read.shortest, read.samples, read.offer)
+        ) is not None:
             self._writes.fail(read, answer)
         elif not self._maps and read.is_pending:
             self._note("rdma_reads", self.detour_reason)
@@ -125,12 +141,15 @@ class ProvingPeer(AgentPeer):
             super().connect()
         except Unanswered as error:
             raise Silent(str(error)) from None
-        if self._claim is not None and self._answered_s > answered_s:  # before the samples, which would map it too
+        # before the samples, which would map it too
+        if self._claim is not None and self._answered_s > answered_s:
             self._library.keep_mapped(self._reader, self.body)
         return self._queue[0].is_pending
 
     def _glance(self) -> None:
-        """Start or continue a test of the connection that outlasts the offer. Raises Silent until it is answered."""
+        """Start or continue a test of the connection that outlasts the offer. Raises Silent until
+        it is answered.
+        """
         probe, self._probe = self._probe, None
         probe, began_s = probe or self._start(self._test_part(), None), clock.wall_s()
         while not self.landed(probe):
@@ -157,7 +176,9 @@ class ProvingPeer(AgentPeer):
             self.close()
 
     def differs(self, samples: Samples) -> bool:
-        """Read the samples into scratch memory, and compare them. Raises Silent, Refused or Broken."""
+        """Read the samples into scratch memory, and compare them. Raises Silent, Refused
+        or Broken.
+        """
         offsets, lengths = np.array(samples.offsets), np.array(samples.lengths)
         regions, scratch = (
             self.space.regions_of("source", offsets, lengths),
@@ -179,7 +200,9 @@ class ProvingPeer(AgentPeer):
     # -- the end of the mappings
 
     def depart(self) -> None:
-        """The agent is lost, gone or replaced: unmap its memory as soon as no read needs it. Any thread."""
+        """The agent is lost, gone or replaced: unmap its memory as soon as no read needs it. Any
+        thread.
+        """
         self._is_departed = True
         with self._lock:
             if self._gone is None:
@@ -191,7 +214,8 @@ class ProvingPeer(AgentPeer):
             self.close()
             self._is_retired = True
             self.on_retired(self._library.keeps_connections or self._was_silent)
-            self.end(UNPROVED)  # prefill repeats an offer that has just arrived, and a new peer takes it
+            # prefill repeats an offer that has just arrived, and a new peer takes it
+            self.end(UNPROVED)
         super()._rest()
 
     def close(self) -> None:

@@ -1,7 +1,9 @@
-"""Decode's side of the read path: it checks prefill's offers (``offers.py``), and reads with NIXL or Mooncake.
+"""Decode's side of the read path: it checks prefill's offers (``offers.py``), and reads with NIXL
+or Mooncake.
 
-A read is a ``Write`` into this process, performed by a ``ProvingPeer`` for each agent of prefill. Which offers are
-taken, how they are answered and when a room has drained is decided in ``statemachine/decode/reads.py``.
+A read is a ``Write`` into this process, performed by a ``ProvingPeer`` for each agent of prefill.
+Which offers are taken, how they are answered and when a room has drained is decided in
+``statemachine/decode/reads.py``.
 """
 
 from __future__ import annotations
@@ -31,7 +33,9 @@ SIGN_S: Final = 0.5
 
 @dataclass(eq=False)
 class _Read:
-    """An offer, and the connection on which it is answered. handle: of its ``Write``, once it is taken."""
+    """An offer, and the connection on which it is answered. handle: of its ``Write``, once it is
+    taken.
+    """
 
     lane: _OfferLane
     room: Incarnation
@@ -43,7 +47,9 @@ class _Read:
 
 
 class _Route(NamedTuple):
-    """A prefill instance, the descriptor of one of its agents, and whether reads may map its memory."""
+    """A prefill instance, the descriptor of one of its agents, and whether reads may map its
+    memory.
+    """
 
     instance: tuple[str, int]
     agent: bytes
@@ -51,24 +57,33 @@ class _Route(NamedTuple):
 
 
 class Reader:
-    """The reads of one decode rank. Safe to use from any thread. It listens at the first free one of ``ports``.
+    """The reads of one decode rank. Safe to use from any thread. It listens at the first free one
+    of ``ports``.
 
-    on_leftovers: is called with a generation whose agent still has connections or mappings of an agent that is gone.
-    on_unoffered: is called with a prefill rank and its epoch, for each frame of bytes that precedes its first offer.
+    on_leftovers: is called with a generation whose agent still has connections or mappings of an
+        agent that is gone.
+    on_unoffered: is called with a prefill rank and its epoch, for each frame of bytes that precedes
+        its first offer.
     """
 
-    def __init__(self, transport: AgentTransport, space: Space, host: str, ports: Sequence[int]) -> None:
+    def __init__(
+        self, transport: AgentTransport, space: Space, host: str, ports: Sequence[int]
+    ) -> None:
         self._transport, self._space, self.pinned = transport, space, transport.pinned
         self.on_leftovers: Callable[[int], None] = lambda generation: None
         self.on_unoffered: Callable[[str, int], None] = lambda node, epoch: None
         self._lock = threading.RLock()
         self._posted = PostedWrites(self._report)
-        self._table = Reads[_Read](_Read.answer, lambda read, reason: self.fail(read.handle, reason))
+        self._table = Reads[_Read](
+            _Read.answer, lambda read, reason: self.fail(read.handle, reason)
+        )
         self._reads: dict[int, _Read] = {}
         self._peers: dict[int, dict[_Route, ProvingPeer]] = {}  # by generation
         for port in ports:
             try:
-                self.receiver = wire.Receiver(space, partial(_OfferLane, self), host, port, transport.discards)
+                self.receiver = wire.Receiver(
+                    space, partial(_OfferLane, self), host, port, transport.discards
+                )
                 break
             except TransportError:
                 if port == ports[-1]:
@@ -88,7 +103,9 @@ class Reader:
         self.receiver.accepted[incarnation] = allows
 
     def stop(self, incarnation: Incarnation, then: Callable[[], None] | None = None) -> None:
-        """Start no more reads for a room. ``then`` is called, in any thread, if and when all of them have drained."""
+        """Start no more reads for a room. ``then`` is called, in any thread, if and when all of
+        them have drained.
+        """
         self.receiver.revoke(incarnation)
         with self._lock:
             self._table.stop(incarnation, then)
@@ -173,14 +190,18 @@ class Reader:
                         peer.depart()
 
     def _retired(self, generation: int, route: _Route, has_leftovers: bool) -> None:
-        """Forget a peer. Replacing the agent makes all others connect and map again, so only leftovers cause that."""
+        """Forget a peer. Replacing the agent makes all others connect and map again, so only
+        leftovers cause that.
+        """
         with self._lock:
             self._peers.get(generation, {}).pop(route, None)
         if has_leftovers:
             self.on_leftovers(generation)
 
     def end_peers(self, generation: int) -> list[ProvingPeer]:
-        """Fail the reads of a generation and refuse further ones. Returns its peers, whose threads will end."""
+        """Fail the reads of a generation and refuse further ones. Returns its peers, whose threads
+        will end.
+        """
         with self._lock:
             self._table.close(generation)
             peers = list(self._peers.get(generation, {}).values())
@@ -189,7 +210,9 @@ class Reader:
         return peers
 
     def closed(self, generation: int) -> None:
-        """The agent of a generation is destroyed and its copies have ended, so its reads have drained."""
+        """The agent of a generation is destroyed and its copies have ended, so its reads have
+        drained.
+        """
         for peer in self.end_peers(generation):
             peer.write_off(FENCED)
         with self._lock:
@@ -197,7 +220,9 @@ class Reader:
 
 
 class _OfferLane(wire.ReceivingLane):
-    """One connection of a prefill rank. agent: the descriptor of its agent. unanswered: the read of each offer."""
+    """One connection of a prefill rank. agent: the descriptor of its agent. unanswered: the read of
+    each offer.
+    """
 
     form = Offer
 

@@ -1,7 +1,8 @@
-"""Samples of offered pages. Prefill sends them, and decode reads the same bytes through the path that it must prove.
+"""Samples of offered pages. Prefill sends them, and decode reads the same bytes through the path
+that it must prove.
 
-Each region can be a mapping of its own, and has no byte that kvpoll may change. So the value that is read back is KV
-from a random page of the offer, and not a number of kvpoll's.
+Each region can be a mapping of its own, and has no byte that kvpoll may change. So the value that
+is read back is KV from a random page of the offer, and not a number of kvpoll's.
 """
 
 from __future__ import annotations
@@ -37,16 +38,25 @@ class Samples(NamedTuple):
             raise ValueError("the samples do not fit the offer")
 
 
-def take(copies: CompactCopies, space: Space, regions: tuple[Region, ...], device: CudaDevice | None) -> Samples:
+def take(
+    copies: CompactCopies, space: Space, regions: tuple[Region, ...], device: CudaDevice | None
+) -> Samples:
     """One sample from each region that these copies read."""
     ranges = list(zip(copies.rest.source.tolist(), copies.rest.nbytes.tolist(), strict=True))
     for (planes, pages, stride, slices), _, nbytes in copies.grids:
-        ranges += [(int(plane + pages[_random.randrange(len(pages))] * stride + slices[0]), nbytes) for plane in planes]
+        ranges += [
+            (int(plane + pages[_random.randrange(len(pages))] * stride + slices[0]), nbytes)
+            for plane in planes
+        ]
     _random.shuffle(ranges)
-    chosen = dict(zip(space.regions_of("source", *np.array(ranges).T).tolist(), ranges, strict=True))
+    chosen = dict(
+        zip(space.regions_of("source", *np.array(ranges).T).tolist(), ranges, strict=True)
+    )
     lengths = [min(nbytes, SCRATCH_BYTES) for _, nbytes in chosen.values()]
     pieces = [
-        regions[place]._replace(address=regions[place].address + at - int(space.starts[place]), nbytes=length)
+        regions[place]._replace(
+            address=regions[place].address + at - int(space.starts[place]), nbytes=length
+        )
         for (place, (at, _)), length in zip(chosen.items(), lengths, strict=True)
     ]
     return Samples([at for at, _ in chosen.values()], lengths, peek(pieces, device))

@@ -1,7 +1,8 @@
-"""The transport of a prefill endpoint that was given shm or tcp: it writes to each decode rank as that one asks.
+"""The transport of a prefill endpoint that was given shm or tcp: it writes to each decode rank as
+that one asks.
 
-A decode rank uses tcp in place of shm when it listens beyond loopback, or when its memory cannot be shared. Prefill
-only writes, so it listens nowhere.
+A decode rank uses tcp in place of shm when it listens beyond loopback, or when its memory cannot be
+shared. Prefill only writes, so it listens nowhere.
 """
 
 from __future__ import annotations
@@ -21,7 +22,13 @@ from kvpoll.runtime.transports.plans.whole import planned
 from kvpoll.runtime.transports.shm import transport as shm
 from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.runtime.transports.tcp import transport as tcp
-from kvpoll.runtime.transports.writing.posting import Body, Hello, PostedWrites, decode, is_descriptor_of
+from kvpoll.runtime.transports.writing.posting import (
+    Body,
+    Hello,
+    PostedWrites,
+    decode,
+    is_descriptor_of,
+)
 from kvpoll.runtime.transports.writing.writer_thread import Peer, PostingTransport, Refused
 
 FOLLOWED: Final[dict[str, Any]] = {"shm": shm.ShmTransport, "tcp": tcp.TcpTransport}
@@ -30,7 +37,9 @@ FOLLOWED: Final[dict[str, Any]] = {"shm": shm.ShmTransport, "tcp": tcp.TcpTransp
 class GatheringPeer(shm.ShmPeer):
     """An owner with shared host memory that is written from a GPU, through bounce buffers."""
 
-    def __init__(self, owner: shm.Descriptor, bounces: Bounces, writes: PostedWrites, node: str, epoch: int) -> None:
+    def __init__(
+        self, owner: shm.Descriptor, bounces: Bounces, writes: PostedWrites, node: str, epoch: int
+    ) -> None:
         super().__init__(owner, ADDRESSES, writes, node, epoch)
         self._bounces = bounces
         self._cut = lambda plan: gpu_parts(
@@ -54,14 +63,23 @@ class GatheringPeer(shm.ShmPeer):
         if isinstance(part, Placed):
             grid = part.grid._replace(source=part.staging(is_source=True).buffer)
             return planned(CompactCopies([grid], NO_RANGES), buffer, self.space)
-        return planned(Copies(np.cumsum(part.nbytes) - part.nbytes, part.target, part.nbytes), buffer, self.space)
+        return planned(
+            Copies(np.cumsum(part.nbytes) - part.nbytes, part.target, part.nbytes),
+            buffer,
+            self.space,
+        )
 
 
 class ShmOrTcpWriter(PostingTransport[Peer]):
-    """Writes over shm or tcp, as each owner's descriptor requires. name: the configured transport, "shm" or "tcp"."""
+    """Writes over shm or tcp, as each owner's descriptor requires. name: the configured transport,
+    "shm" or "tcp".
+    """
 
     def __init__(self, name: str, node: str, epoch: int, wake: Wake) -> None:
-        self.name, self.caps = name, FOLLOWED[name].caps._replace(memory=frozenset({"host", "cuda"}))
+        self.name, self.caps = (
+            name,
+            FOLLOWED[name].caps._replace(memory=frozenset({"host", "cuda"})),
+        )
         super().__init__(node, epoch, wake)
         self._writer = os.urandom(8)
 

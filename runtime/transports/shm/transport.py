@@ -1,19 +1,22 @@
-"""shm, the default transport on one host: the owner's pool is a shared file, which the writer maps and copies into.
+"""shm, the default transport on one host: the owner's pool is a shared file, which the writer maps
+and copies into.
 
-It is nearly as fast as memcpy, and the fastest unprivileged path between two processes. It is one-sided: the owner
-cannot reject a byte, so its pages are safe only after the writer's report (``drained``) or the writer's exit, which the
-operating system reports (``on_death``). An owner's regions must come from ``allocate``; a process that only writes may
-register any host memory.
+It is nearly as fast as memcpy, and the fastest unprivileged path between two processes. It is
+one-sided: the owner cannot reject a byte, so its pages are safe only after the writer's report
+(``drained``) or the writer's exit, which the operating system reports (``on_death``). An owner's
+regions must come from ``allocate``; a process that only writes may register any host memory.
 
-The two are connected by a Unix socket (SOCK_SEQPACKET). The writer sends one hello. The owner answers with a status
-and, if it admits the writer, the file descriptors of its shareable regions. After that, only the end of the connection
-matters. The kernel closes a process's sockets after its last thread has stopped, so the end proves that this instance
-writes no more; a paused writer's socket stays open. ``BYE`` before the end means that the writer has unmapped the pool
-and is still running.
+The two are connected by a Unix socket (SOCK_SEQPACKET). The writer sends one hello. The owner
+answers with a status and, if it admits the writer, the file descriptors of its shareable regions.
+After that, only the end of the connection matters. The kernel closes a process's sockets after its
+last thread has stopped, so the end proves that this instance writes no more; a paused writer's
+socket stays open. ``BYE`` before the end means that the writer has unmapped the pool and is still
+running.
 
-A short write is copied by the thread that posts it; a long one by the thread for that owner, in one native call
-(``whole.py``). Between pieces of a few MiB it checks whether the write was aborted or the transport closed, and less
-often whether the owner has exited. So an aborted write stops within one piece.
+A short write is copied by the thread that posts it; a long one by the thread for that owner, in one
+native call (``whole.py``). Between pieces of a few MiB it checks whether the write was aborted or
+the transport closed, and less often whether the owner has exited. So an aborted write stops within
+one piece.
 """
 
 from __future__ import annotations
@@ -39,7 +42,15 @@ from kvpoll.runtime.system import clock, threads
 from kvpoll.runtime.system.decoding import decodable
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.capabilities import Capabilities
-from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Tag, TransportError, Wake
+from kvpoll.runtime.transports.interface import (
+    Caps,
+    Copies,
+    Death,
+    Region,
+    Tag,
+    TransportError,
+    Wake,
+)
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.plans.memcpy import copy
 from kvpoll.runtime.transports.plans.ranges import BadRange, Plan, Planned, Space, cut
@@ -70,7 +81,9 @@ PATH_BYTES_MAX: Final = 107
 
 @decodable
 class Descriptor(Body):
-    """path: of the owner's socket. sizes: bytes of each region; shared: which of them can be mapped."""
+    """path: of the owner's socket. sizes: bytes of each region; shared: which of them can be
+    mapped.
+    """
 
     path: str
     secret: Secret
@@ -87,7 +100,9 @@ class Descriptor(Body):
 
 @decodable
 class Answer(msgspec.Struct, array_like=True, frozen=True):
-    """The owner's answer to a hello: why the writer is refused, or None; and how many file descriptors it carries."""
+    """The owner's answer to a hello: why the writer is refused, or None; and how many file
+    descriptors it carries.
+    """
 
     refusal: str | None
     files: int
@@ -96,7 +111,9 @@ class Answer(msgspec.Struct, array_like=True, frozen=True):
 # -- the owner
 
 _STRANGERS_MAX: Final = 64
-"""The most connections without a hello. Beyond it the oldest is closed; a real writer sends its hello at once."""
+"""The most connections without a hello. Beyond it the oldest is closed; a real writer sends its
+hello at once.
+"""
 
 
 class _Client:
@@ -109,7 +126,9 @@ class _Client:
 
 
 class Listener:
-    """Listens for writers. ``files``: descriptors of the shareable regions. discards: counts refused writers."""
+    """Listens for writers. ``files``: descriptors of the shareable regions. discards: counts
+    refused writers.
+    """
 
     def __init__(self, files: Sequence[int], on_death: Death, discards: Discards) -> None:
         self._discards = discards
@@ -120,7 +139,8 @@ class Listener:
         self._admitting = threading.Lock()
         self._clients: dict[_Client, None] = {}  # in the order in which they came
         self._stopping = False
-        # Abstract: bound to no file, so a killed owner leaves nothing behind. Seen only within one network namespace.
+        # Abstract: bound to no file, so a killed owner leaves nothing behind. Seen only within one
+        # network namespace.
         self.address = f"\0kvpoll-{secrets.token_hex(16)}"
         self._socket = keep_from_children(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
         self._socket.bind(self.address)
@@ -137,14 +157,15 @@ class Listener:
         self._thread.join(2.0)
         if not self._thread.is_alive():
             os.close(self._wake)
-            self._close_sockets()  # a thread that has died leaves them open, so that ``fence`` stays truthful
+            # a thread that has died leaves them open, so that ``fence`` stays truthful
+            self._close_sockets()
 
     def _close_sockets(self) -> None:
         for client in self._clients:
             client.connection.close()
         self._socket.close()
 
-    # --- the thread ---------------------------------------------------------------------------------
+    # --- the thread -------------------------------------------------------------------------------
 
     def _run(self) -> None:
         with selectors.DefaultSelector() as selector:
@@ -154,7 +175,9 @@ class Listener:
         self._close_sockets()
 
     def _step(self, selector: selectors.BaseSelector) -> None:
-        """Handle what has arrived. An exception never drops an admitted writer, which may still be writing."""
+        """Handle what has arrived. An exception never drops an admitted writer, which may still be
+        writing.
+        """
         for key, _ in selector.select():
             if key.fileobj is self._socket:
                 self._accept(selector)
@@ -221,7 +244,9 @@ class Listener:
         return refusal is None
 
     def fence(self, node: str, epoch: int) -> bool:
-        """Lock out an instance of a writer. Returns True if it is not connected, so it has no mapping. Any thread."""
+        """Lock out an instance of a writer. Returns True if it is not connected, so it has no
+        mapping. Any thread.
+        """
         with self._admitting:
             self._fenced.add((node, epoch))
             return all(client.instance != (node, epoch) for client in list(self._clients))
@@ -229,7 +254,9 @@ class Listener:
     def _refusal_of(self, connection: socket.socket, hello: Hello | None) -> str | None:
         if hello is None:
             return MISHEARD
-        _, user, _ = struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+        _, user, _ = struct.unpack(
+            "3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+        )
         if user not in (0, os.geteuid()):
             return "the process belongs to another user"
         if (hello.node, hello.epoch) in self._fenced:
@@ -243,7 +270,9 @@ class Listener:
         if client.instance is None or self._stopping:
             return
         if client.sent_bye and client.instance not in self._fenced:
-            return  # it may come again; one that was fenced may not, and this is the end that ``fence`` had waited for
+            # it may come again; one that was fenced may not, and this is the end that ``fence`` had
+            # waited for
+            return
         if any(other.instance == client.instance for other in self._clients):
             return  # it connected again before its old connection was seen to end
         threads.contain(self._on_death, *client.instance)
@@ -258,12 +287,16 @@ AT_ONCE_RANGES: Final = 2048
 """A write within both limits is copied by the thread that posts it, in about half a millisecond."""
 
 _ANSWER_LIMIT_S: Final = 30.0
-"""An owner that is paused answers late. Its loss is detected by heartbeats, which then abort the write."""
+"""An owner that is paused answers late. Its loss is detected by heartbeats, which then abort the
+write.
+"""
 
 
 def pieces(plan: Planned) -> Iterator[Plan | WholePlan]:
     """Cut a plan into the pieces that are copied in one call each."""
-    return plan.until_taken() if isinstance(plan, WholePlan) else cut(plan, PIECE_RANGES, PIECE_BYTES)
+    return (
+        plan.until_taken() if isinstance(plan, WholePlan) else cut(plan, PIECE_RANGES, PIECE_BYTES)
+    )
 
 
 class _Pool:
@@ -292,7 +325,9 @@ class _Pool:
         return not self._watch.poll(0)
 
     def close(self, *, bye: bool = False) -> None:
-        """Unmap, then end the connection: in this order its end proves that nothing is written any more."""
+        """Unmap, then end the connection: in this order its end proves that nothing is written any
+        more.
+        """
         for mapping in self.mappings:
             mapping.close()
         if bye:
@@ -303,9 +338,13 @@ class _Pool:
 
 
 class ShmPeer(Peer):
-    """One owner as its writer sees it, and the mapping of its pool while there is one. source: what is copied from."""
+    """One owner as its writer sees it, and the mapping of its pool while there is one. source: what
+    is copied from.
+    """
 
-    def __init__(self, owner: Descriptor, source: Space, writes: PostedWrites, node: str, epoch: int) -> None:
+    def __init__(
+        self, owner: Descriptor, source: Space, writes: PostedWrites, node: str, epoch: int
+    ) -> None:
         name, instance = f"kvpoll-shm-to-{owner.node}", f"{owner.node} epoch {owner.epoch}"
         super().__init__(name, instance, writes, Space(owner.sizes), pieces, 1)
         self.descriptor, self._source = owner, source
@@ -314,26 +353,39 @@ class ShmPeer(Peer):
         self._placing = threading.Lock()
 
     def check(self, plan: Planned) -> None:
-        if not all(self.descriptor.shared) and not np.asarray(self.descriptor.shared)[plan.target_region].all():
+        if (
+            not all(self.descriptor.shared)
+            and not np.asarray(self.descriptor.shared)[plan.target_region].all()
+        ):
             owner = self.descriptor.node
-            raise BadRange(f"a region of {owner} is not shared memory: its owner allocates it with shm.allocate")
+            raise BadRange(
+                f"a region of {owner} is not shared memory: "
+                "its owner allocates it with shm.allocate"
+            )
 
     def place_at_once(self, copies: Copies | CompactCopies) -> bool:
         """Copy a small write in the calling thread, which is faster than waking the peer's thread.
 
-        Returns False, with nothing placed, if the write is too large, must queue behind another, or cannot be made.
+        Returns False, with nothing placed, if the write is too large, must queue behind another, or
+        cannot be made.
         """
-        if isinstance(copies, CompactCopies) or len(copies.nbytes) > AT_ONCE_RANGES or self._queue or self._current:
+        if (
+            isinstance(copies, CompactCopies)
+            or len(copies.nbytes) > AT_ONCE_RANGES
+            or self._queue
+            or self._current
+        ):
             return False
         if copies.total > AT_ONCE_BYTES:
             return False
         with self._placing:  # the thread unmaps under this lock
             pool = self._pool
-            if pool is None or not pool.is_whole or self._gone is not None:  # the thread watches the owner's end
+            # the thread watches the owner's end
+            if pool is None or not pool.is_whole or self._gone is not None:
                 return False
             return copy(copies, self._source, pool.space, is_long=False)
 
-    # --- the thread --------------------------------------------------------------------------------
+    # --- the thread -------------------------------------------------------------------------------
 
     def connect(self) -> None:
         """Map the owner's pool unless that is done. After a failure the next write tries again."""
@@ -352,7 +404,8 @@ class ShmPeer(Peer):
         finally:
             self._heard_s = clock.wall_s()
         if not has_owner:
-            # Its memory is mapped here only and goes with the mapping: whatever was placed, nobody can see it.
+            # Its memory is mapped here only and goes with the mapping: whatever was placed, nobody
+            # can see it.
             self._take_no_more(f"{self._owner} has ended")
             raise Refused(f"{self._owner} has ended")
 
@@ -363,7 +416,9 @@ class ShmPeer(Peer):
             return part.copy(pool.space, pool.connection, self._current.stop)
         if not pool.has_owner():
             return False
-        copies = Copies(self._source.offsets_of(part.source, part.source_region), part.target, part.nbytes)
+        copies = Copies(
+            self._source.offsets_of(part.source, part.source_region), part.target, part.nbytes
+        )
         if not copy(copies, self._source, pool.space, is_long=True):
             raise Refused("a range is in no registered region")
         return True
@@ -376,7 +431,8 @@ class ShmPeer(Peer):
         """Let go of the owner's memory."""
         with self._placing:
             if self._pool:
-                self._pool.close(bye=math.isinf(self._until_s))  # without BYE, it reports this transport's end
+                # without BYE, it reports this transport's end
+                self._pool.close(bye=math.isinf(self._until_s))
                 self._pool = None
 
     def _rest(self) -> None:
@@ -384,7 +440,7 @@ class ShmPeer(Peer):
         if self._wait(self._pool.connection if self._pool else None, select.POLLIN, None):
             self._take_no_more(f"{self._owner} has ended")
 
-    # --- connecting --------------------------------------------------------------------------------
+    # --- connecting -------------------------------------------------------------------------------
 
     def _connect(self) -> _Pool:
         connection = keep_from_children(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
@@ -394,11 +450,14 @@ class ShmPeer(Peer):
             connection.connect(self.descriptor.path)
             connection.send(self._hello)
             self._await(connection)
-            message, files, _, _ = socket.recv_fds(connection, MESSAGE_MAX, FILES_MAX + 1, socket.MSG_CMSG_CLOEXEC)
+            message, files, _, _ = socket.recv_fds(
+                connection, MESSAGE_MAX, FILES_MAX + 1, socket.MSG_CMSG_CLOEXEC
+            )
             self._check(message, files)
             return _Pool(connection, self.descriptor, files)
         except BaseException as error:
-            # The owner may have admitted us, and would take a close without BYE for this process's exit.
+            # The owner may have admitted us, and would take a close without BYE for this process's
+            # exit.
             with contextlib.suppress(OSError):
                 connection.send(BYE, socket.MSG_DONTWAIT)
             connection.close()
@@ -406,7 +465,8 @@ class ShmPeer(Peer):
                 raise TransportError("its queue of connections is full") from None
             if isinstance(error, ConnectionRefusedError | FileNotFoundError):
                 raise TransportError(
-                    "nothing is listening there: it has exited, or runs on another host (then use the transport tcp)"
+                    "nothing is listening there: it has exited, "
+                    "or runs on another host (then use the transport tcp)"
                 ) from None
             raise
         finally:
@@ -423,12 +483,15 @@ class ShmPeer(Peer):
     def _check(self, message: bytes, files: list[int]) -> None:
         answer = heard(message, Answer)
         if answer is None:
-            raise TransportError("it closed the connection" if not message else "its answer was not understood")
+            raise TransportError(
+                "it closed the connection" if not message else "its answer was not understood"
+            )
         if answer.refusal is not None:
             raise TransportError(answer.refusal)
         if len(files) != answer.files or answer.files != sum(self.descriptor.shared):
             raise TransportError(
-                f"it sent {len(files)} of {answer.files} files: raise the limit of open files (ulimit -n)"
+                f"it sent {len(files)} of {answer.files} files: "
+                "raise the limit of open files (ulimit -n)"
             )
 
 
@@ -441,7 +504,8 @@ _CLOSE_LIMIT_S: Final = 2.0
 class ShmTransport(PostingTransport[ShmPeer]):
     """The shared-memory transport, as writer, owner or both. It has no options.
 
-    node, epoch: the name and the process instance of this rank. wake, on_death: callbacks; see ``interface``.
+    node, epoch: the name and the process instance of this rank. wake, on_death: callbacks; see
+    ``interface``.
     """
 
     name = "shm"
@@ -463,14 +527,19 @@ class ShmTransport(PostingTransport[ShmPeer]):
         files = [region.file for region in regions if region.file is not None]
         if len(files) > FILES_MAX:
             raise TransportError(
-                f"shm: {len(files)} shared regions cannot be registered: give {FILES_MAX} at most, and "
-                f"put several layers into one region"
+                f"shm: {len(files)} shared regions cannot be registered: "
+                f"give {FILES_MAX} at most, and put several layers into one region"
             )
         for file in files:
             seal(file)
         self._listener = Listener(files, self._on_death, self.discards)
-        sizes, shared = [region.nbytes for region in regions], [region.file is not None for region in regions]
-        return Descriptor(self.node, self.epoch, self._listener.address, self._listener.secret, sizes, shared)
+        sizes, shared = (
+            [region.nbytes for region in regions],
+            [region.file is not None for region in regions],
+        )
+        return Descriptor(
+            self.node, self.epoch, self._listener.address, self._listener.secret, sizes, shared
+        )
 
     def _reach(self, body: Descriptor) -> ShmPeer:
         """The connection itself is made by the first write."""

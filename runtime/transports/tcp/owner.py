@@ -1,14 +1,16 @@
-"""The owner's side of tcp: receives frames and places them, so that it alone decides what enters its pages.
+"""The owner's side of tcp: receives frames and places them, so that it alone decides what enters
+its pages.
 
-One thread a connection. Bytes enter only the pages that were published for their incarnation, and only while it is
-accepted: late, forged and misdirected ones have nowhere to go. Each turn of placing (receiving while bytes keep
-coming) holds the connection's gate, and before it the incarnation is looked up among the accepted. ``revoke``
-takes it out, then passes the gate of each connection that is placing for it: after that, no byte of the incarnation can
-be placed. The rest of its frames is received into a bin, so that other writes of the connection go on.
+One thread a connection. Bytes enter only the pages that were published for their incarnation, and
+only while it is accepted: late, forged and misdirected ones have nowhere to go. Each turn of
+placing (receiving while bytes keep coming) holds the connection's gate, and before it the
+incarnation is looked up among the accepted. ``revoke`` takes it out, then passes the gate of each
+connection that is placing for it: after that, no byte of the incarnation can be placed. The rest of
+its frames is received into a bin, so that other writes of the connection go on.
 
-A writer has up to two connections, opens each with a ``Hello`` and gets an ``Answer``. Then it sends one ``Frame``
-after the other, each checked wholly before a byte is placed. The owner answers each exactly once, when it has placed
-(or thrown away) the last byte of it.
+A writer has up to two connections, opens each with a ``Hello`` and gets an ``Answer``. Then it
+sends one ``Frame`` after the other, each checked wholly before a byte is placed. The owner answers
+each exactly once, when it has placed (or thrown away) the last byte of it.
 """
 
 from __future__ import annotations
@@ -61,7 +63,8 @@ STALL_S: Final = 30.0
 
 @decodable
 class Descriptor(Body):
-    """host, port: where the owner listens. cookie: what admits a writer. sizes: bytes of each region.
+    """host, port: where the owner listens. cookie: what admits a writer. sizes: bytes of each
+    region.
 
     on_device: the regions for which a frame may have a grid. An owner of kvpoll 0.2.0 names none.
     """
@@ -80,8 +83,9 @@ class Descriptor(Body):
 class Frame(msgspec.Struct, array_like=True, frozen=True):
     """Writer to owner: ranges to fill for an incarnation, whose bytes follow.
 
-    target, nbytes: int64[n], little-endian. source: where the bytes are in the writer's memory, if the owner fetches
-    them; then none follow. grid: page lists in place of all three. If its bytes follow, they are its source.
+    target, nbytes: int64[n], little-endian. source: where the bytes are in the writer's memory, if
+    the owner fetches them; then none follow. grid: page lists in place of all three. If its bytes
+    follow, they are its source.
     """
 
     number: int
@@ -99,7 +103,9 @@ class Frame(msgspec.Struct, array_like=True, frozen=True):
 
 @decodable
 class Answer(msgspec.Struct, array_like=True, frozen=True):
-    """Owner to writer, for a hello or for frame ``number``: why it was refused, or None if it succeeded."""
+    """Owner to writer, for a hello or for frame ``number``: why it was refused, or None if it
+    succeeded.
+    """
 
     refusal: str | None
     number: int = 0
@@ -112,7 +118,9 @@ def pack(message: Hello | Frame | Answer) -> bytes:
 
 
 def answers(buffer: bytearray) -> Iterator[Answer]:
-    """Remove and yield the complete answers at the start of a buffer. Raises ValueError for other bytes."""
+    """Remove and yield the complete answers at the start of a buffer. Raises ValueError for other
+    bytes.
+    """
     while len(buffer) >= 4:
         end = 4 + int.from_bytes(buffer[:4], "little")
         if end <= len(buffer) and (answer := heard(bytes(buffer[4:end]), Answer)) is not None:
@@ -125,7 +133,9 @@ def answers(buffer: bytearray) -> Iterator[Answer]:
 
 
 def tune(connection: socket.socket) -> None:
-    """Set the socket options of both ends: non-blocking, no delay of small frames, and keep-alives."""
+    """Set the socket options of both ends: non-blocking, no delay of small frames,
+    and keep-alives.
+    """
     connection.setblocking(False)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     connection.setsockopt(socket.IPPROTO_TCP, linux.TCP_USER_TIMEOUT, int(STALL_S * 1000))
@@ -133,7 +143,9 @@ def tune(connection: socket.socket) -> None:
 
 
 def keep_alive(connection: socket.socket) -> None:
-    """Have the kernel end a connection to a host that has vanished. Accepted connections inherit it from a listener."""
+    """Have the kernel end a connection to a host that has vanished. Accepted connections inherit it
+    from a listener.
+    """
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, int(STALL_S))
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, int(STALL_S / 4))
@@ -146,7 +158,9 @@ _BIN: Final = memoryview(bytearray(1 << 20))
 
 
 class Invalid(Exception):
-    """A writer has sent something invalid, which ends its connection. reason: one of ``discards.REASONS``."""
+    """A writer has sent something invalid, which ends its connection. reason: one of
+    ``discards.REASONS``.
+    """
 
     def __init__(self, reason: str, detail: object) -> None:
         super().__init__(str(detail))
@@ -154,13 +168,19 @@ class Invalid(Exception):
 
 
 class Receiver:
-    """Listens, admits writers and keeps what all connections share: the regions' space and accepted incarnations.
+    """Listens, admits writers and keeps what all connections share: the regions' space and accepted
+    incarnations.
 
     lane: what serves a connection. discards: counts the writes that are not placed.
     """
 
     def __init__(
-        self, space: Space, lane: Callable[[Receiver, socket.socket], Lane], host: str, port: int, discards: Discards
+        self,
+        space: Space,
+        lane: Callable[[Receiver, socket.socket], Lane],
+        host: str,
+        port: int,
+        discards: Discards,
     ) -> None:
         self.discards = discards
         self.cookie = secrets.token_bytes(SECRET_BYTES)
@@ -178,8 +198,8 @@ class Receiver:
             self._listener = keep_from_children(listen_for_requests(host, port, TCP))
         except OSError as error:
             raise TransportError(
-                f"tcp: cannot listen on {host} port {port}: {error.strerror or error}: name an address of this host "
-                f"and a free port (0 lets the system choose)"
+                f"tcp: cannot listen on {host} port {port}: {error.strerror or error}: "
+                "name an address of this host and a free port (0 lets the system choose)"
             ) from None
         self.port: int = self._listener.getsockname()[1]
         self._thread = threads.Thread(
@@ -204,11 +224,11 @@ class Receiver:
             lane.thread.start()
             undo.pop_all()
 
-    # --- called by lanes ---------------------------------------------------------------------------
+    # --- called by lanes --------------------------------------------------------------------------
 
     def admit(self, lane: Lane, hello: Hello) -> str | None:
-        """Admit a writer, or return why not. Its older connection is ended first, so admission proves
-        that one quiet.
+        """Admit a writer, or return why not. Its older connection is ended first, so admission
+        proves that one quiet.
         """
         with self._lock:
             refusal = refusal_of(hello, (self.secret_of(hello.node), self.cookie))
@@ -219,13 +239,18 @@ class Receiver:
                 other_hello.epoch == hello.epoch and other_hello.writer != hello.writer
                 for other_hello in same_node.values()
             ):
-                return "another engine of this name and epoch is writing: give each a name, or an epoch, of its own"
+                return (
+                    "another engine of this name and epoch is writing: give each a name, "
+                    "or an epoch, of its own"
+                )
             self._lanes.setdefault(hello.node, {})[lane] = hello
             self._unidentified.discard(lane)
             lane.node, lane.epoch, lane.memory = hello.node, hello.epoch, hello.memory
         place = (hello.epoch, hello.connection)
         older = [
-            other for other, other_hello in same_node.items() if (other_hello.epoch, other_hello.connection) == place
+            other
+            for other, other_hello in same_node.items()
+            if (other_hello.epoch, other_hello.connection) == place
         ]
         is_quiet = not self.closing and all(other.end(_RETIRE_LIMIT_S) for other in older)
         return None if is_quiet else "the owner is closing, or this writer's last connection"
@@ -239,7 +264,10 @@ class Receiver:
         with self._lock:
             self._open.discard(lane)
             self._unidentified.discard(lane)
-            if self._lanes.get(lane.node, {}).pop(lane, None) is not None and not self._lanes[lane.node]:
+            if (
+                self._lanes.get(lane.node, {}).pop(lane, None) is not None
+                and not self._lanes[lane.node]
+            ):
                 del self._lanes[lane.node]
 
     def enter(self, lane: Lane, incarnation: Incarnation) -> Allows | None:
@@ -248,15 +276,17 @@ class Receiver:
             allows = self.accepted.get(incarnation)
             if allows is not None:
                 if lane.node not in self.writers.get(incarnation, (lane.node,)):
-                    raise Invalid("wrong_writer", "bytes for pages that were published to another rank")
+                    raise Invalid(
+                        "wrong_writer", "bytes for pages that were published to another rank"
+                    )
                 self._placing.setdefault(incarnation, set()).add(lane)
         return allows
 
-    # --- called by the transport's user ------------------------------------------------------------
+    # --- called by the transport's user -----------------------------------------------------------
 
     def revoke(self, incarnation: Incarnation) -> None:
-        """When this returns, no byte of this incarnation can be placed any more. Waits for one turn of placing, where
-        one is under way for it.
+        """When this returns, no byte of this incarnation can be placed any more. Waits for one turn
+        of placing, where one is under way for it.
         """
         with self._lock:
             self.writers.pop(incarnation, None)
@@ -266,7 +296,9 @@ class Receiver:
             lane.stop_placing(incarnation)
 
     def close(self, limit_s: float) -> None:
-        """End all connections, and only then the listener, so a refused connection proves that nothing is placed."""
+        """End all connections, and only then the listener, so a refused connection proves that
+        nothing is placed.
+        """
         self.closing = True
         until_s = clock.wall_s() + limit_s
         with self._lock:
@@ -282,10 +314,13 @@ class Receiver:
 
 
 class Lane(ABC):
-    """One connection of one writer, and its thread. node, epoch, memory: from the hello of an admitted writer."""
+    """One connection of one writer, and its thread. node, epoch, memory: from the hello of an
+    admitted writer.
+    """
 
     form: type[Frame] = Frame
-    hello_bytes_max = MESSAGE_BYTES_MAX  # The hello describes the writer's memory if the owner fetches the bytes.
+    # The hello describes the writer's memory if the owner fetches the bytes.
+    hello_bytes_max = MESSAGE_BYTES_MAX
 
     def __init__(self, receiver: Receiver, connection: socket.socket) -> None:
         self._receiver = receiver
@@ -297,10 +332,13 @@ class Lane(ABC):
         self._answering = threading.Lock()
         self._placing: Incarnation | None = None
         self._arriving: Incarnation | None = None  # of the frame that is being received
-        self.thread = threads.Thread("kvpoll-tcp-lane", self._run, threads.no_recovery)  # the writer sees the end
+        # the writer sees the end
+        self.thread = threads.Thread("kvpoll-tcp-lane", self._run, threads.no_recovery)
 
     def stop_placing(self, incarnation: Incarnation) -> None:
-        """Wait for the end of the turn that may place for this incarnation; the thread finds it revoked at the next."""
+        """Wait for the end of the turn that may place for this incarnation; the thread finds it
+        revoked at the next.
+        """
         if self._placing == incarnation:
             self._stop[0] = 1
             with self._gate:
@@ -330,7 +368,8 @@ class Lane(ABC):
                 is_wanted = self._arriving in self._receiver.accepted and not self._receiver.closing
                 self._discard("interrupted" if is_wanted else "revoked", one_line(error))
         finally:
-            # Closed only here, after the last placement: the writer reads the connection's end as "nothing more".
+            # Closed only here, after the last placement: the writer reads the connection's end as
+            # "nothing more".
             with self._answering:
                 self._connection.close()
             self._receiver.left(self)
@@ -376,13 +415,20 @@ class Lane(ABC):
     def _serve(self, frame: Frame, allows: Allows | None) -> None:
         """Check a frame, place its bytes and answer. allows: None if its room is not accepted."""
         try:
-            ranges = Copies(*(np.frombuffer(each, np.int64) for each in (frame.source, frame.target, frame.nbytes)))
+            ranges = Copies(
+                *(
+                    np.frombuffer(each, np.int64)
+                    for each in (frame.source, frame.target, frame.nbytes)
+                )
+            )
             regions = self._receiver.space.regions_of("target", ranges.target, ranges.nbytes)
             grid = None if frame.grid is None else self._checked(frame.grid)
         except ValueError as error:
             raise Invalid("bad_range", error) from None
         if allows is not None and not (
-            allows(ranges.target, ranges.nbytes) if grid is None else CompactCopies([grid], ranges).is_allowed(allows)
+            allows(ranges.target, ranges.nbytes)
+            if grid is None
+            else CompactCopies([grid], ranges).is_allowed(allows)
         ):
             raise Invalid("unpublished_pages", "bytes for pages that were not published")
         refusal = self._place(grid or ranges, regions, frame.room if allows is not None else None)
@@ -394,13 +440,20 @@ class Lane(ABC):
     def _checked(self, packed: PackedGrid) -> Grid:
         """Raises ValueError unless strided copies can fill this grid."""
         grid = unpack_grid(packed)
-        if not (grid.is_well_formed and is_strided(grid) and grid.ranges * grid.nbytes <= self._receiver.space.total):
+        if not (
+            grid.is_well_formed
+            and is_strided(grid)
+            and grid.ranges * grid.nbytes <= self._receiver.space.total
+        ):
             raise ValueError("the frame's grid is malformed")
         return grid
 
     @abstractmethod
-    def _place(self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None) -> str | None:
-        """Place a frame's bytes while holding the gate, as long as ``_may_place(room)``; none if ``room`` is None.
+    def _place(
+        self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None
+    ) -> str | None:
+        """Place a frame's bytes while holding the gate, as long as ``_may_place(room)``; none if
+        ``room`` is None.
 
         Returns why not all of them were placed, or None.
         """
@@ -418,11 +471,15 @@ class Lane(ABC):
         return message
 
     def _take(self, nbytes: int, limit_s: float | None) -> bytes:
-        """Receive exactly ``nbytes``. With ``limit_s=None``, the wait for the first byte has no limit."""
+        """Receive exactly ``nbytes``. With ``limit_s=None``, the wait for the first byte has no
+        limit.
+        """
         buffer = bytearray(nbytes)
         got = 0
         while got < nbytes:
-            got += self._receive(memoryview(buffer)[got:], limit_s if limit_s or not got else STALL_S)
+            got += self._receive(
+                memoryview(buffer)[got:], limit_s if limit_s or not got else STALL_S
+            )
         return bytes(buffer)
 
     def _receive(self, into: memoryview, limit_s: float | None) -> int:
@@ -431,8 +488,9 @@ class Lane(ABC):
         return got
 
     def _received(self, views: list[memoryview]) -> int | None:
-        """Receive into these buffers without waiting; None if no bytes are there. It is tried before any wait, since
-        each system call releases the GIL, which costs milliseconds beside a busy engine.
+        """Receive into these buffers without waiting; None if no bytes are there. It is tried
+        before any wait, since each system call releases the GIL, which costs milliseconds beside a
+        busy engine.
         """
         try:
             got = 0 if self._ending else self._connection.recvmsg_into(views)[0]
@@ -454,11 +512,15 @@ class Lane(ABC):
 
 
 class ReceivingLane(Lane):
-    """Receives the bytes behind a frame into the pages. A frame is answered only when they are there, on a GPU too."""
+    """Receives the bytes behind a frame into the pages. A frame is answered only when they are
+    there, on a GPU too.
+    """
 
     hello_bytes_max = TCP.request_bytes
 
-    def __init__(self, bounces: Bounces | None, receiver: Receiver, connection: socket.socket) -> None:
+    def __init__(
+        self, bounces: Bounces | None, receiver: Receiver, connection: socket.socket
+    ) -> None:
         super().__init__(receiver, connection)
         self._bounces = bounces
 
@@ -477,7 +539,9 @@ class ReceivingLane(Lane):
             return GpuPayload(Plan(addresses, addresses, ranges.nbytes, regions, regions), bounces)
         return Payload(addresses, ranges.nbytes)
 
-    def _place(self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None) -> str | None:
+    def _place(
+        self, ranges: Copies | Grid, regions: Integers, room: Incarnation | None
+    ) -> str | None:
         payload = self._payload(ranges, regions)
         while payload.left:
             with self._gate:

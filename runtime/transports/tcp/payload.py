@@ -18,7 +18,9 @@ from kvpoll.runtime.transports.plans.memcpy import stream
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, cut
 
 _FEW: Final = 4096
-"""numpy releases the GIL for arrays of some hundred elements, and beside a busy engine it takes 5 ms to get it back."""
+"""numpy releases the GIL for arrays of some hundred elements, and beside a busy engine it takes 5
+ms to get it back.
+"""
 
 
 def _joined(first: Integers, second: Integers) -> Integers:
@@ -26,14 +28,23 @@ def _joined(first: Integers, second: Integers) -> Integers:
 
 
 class Payload:
-    """Checked ranges of host memory, which are sent and received in place. done: the bytes that have been moved."""
+    """Checked ranges of host memory, which are sent and received in place. done: the bytes that
+    have been moved.
+    """
 
-    def __init__(self, addresses: Integers, nbytes: Integers, done: int = 0, keep: object = None) -> None:
-        self.total, self.done = sum(nbytes.tolist()) if len(nbytes) <= _FEW else int(nbytes.sum()), done
+    def __init__(
+        self, addresses: Integers, nbytes: Integers, done: int = 0, keep: object = None
+    ) -> None:
+        self.total, self.done = (
+            sum(nbytes.tolist()) if len(nbytes) <= _FEW else int(nbytes.sum()),
+            done,
+        )
         self._addresses, self._nbytes, self._keep = addresses, nbytes, keep
 
     @staticmethod
-    def framed(head: bytes, part: Plan | Placed | None = None, bounces: Bounces | None = None) -> list[Payload]:
+    def framed(
+        head: bytes, part: Plan | Placed | None = None, bounces: Bounces | None = None
+    ) -> list[Payload]:
         """A message and the source ranges that follow it. From host memory they go in one call."""
         memory = np.frombuffer(head, np.uint8)
         address, nbytes = np.array([memory.ctypes.data]), np.array([len(head)])
@@ -49,20 +60,26 @@ class Payload:
         return self.total - self.done
 
     def move(self, connection: socket.socket, sends: bool, stop: bytearray) -> None:
-        """Move bytes while the socket keeps up (``memcpy.stream``). Nothing is copied after this has returned."""
+        """Move bytes while the socket keeps up (``memcpy.stream``). Nothing is copied after this
+        has returned.
+        """
         self.done = stream(connection, sends, self._addresses, self._nbytes, self.done, stop)
 
 
 class GpuPayload(Payload):
     """A part that touches GPU memory, and passes through bounce buffers window by window.
 
-    If a second buffer is free, the GPU works on one while the socket has the other. Buffers are held only during one
-    call of ``move``, so a peer that stalls keeps none.
+    If a second buffer is free, the GPU works on one while the socket has the other. Buffers are
+    held only during one call of ``move``, so a peer that stalls keeps none.
     """
 
     def __init__(self, part: Plan | Placed, bounces: Bounces) -> None:
         self.total, self.done, self._bounces = part.total, 0, bounces
-        windows = part.blocks(BOUNCE_BYTES) if isinstance(part, Placed) else cut(part, len(part.nbytes), BOUNCE_BYTES)
+        windows = (
+            part.blocks(BOUNCE_BYTES)
+            if isinstance(part, Placed)
+            else cut(part, len(part.nbytes), BOUNCE_BYTES)
+        )
         self._windows = deque[Plan | Placed](windows)
         self._within = 0  # the bytes of the first window that have been moved
         self._kept = bytearray()  # those bytes, if they were received in earlier calls
@@ -85,7 +102,11 @@ class GpuPayload(Payload):
             raise OSError(f"the copy to or from the GPU failed: {error}") from None
 
     def _send(
-        self, buffers: Sequence[Bounce], copying: deque[Wait], connection: socket.socket, stop: bytearray
+        self,
+        buffers: Sequence[Bounce],
+        copying: deque[Wait],
+        connection: socket.socket,
+        stop: bytearray,
     ) -> bool:
         for ahead in range(len(copying), min(len(buffers), len(self._windows))):
             copying.append(buffers[ahead].start_copy(self._windows[ahead], gathers=True))
@@ -93,7 +114,11 @@ class GpuPayload(Payload):
         return self._stream(buffers[0], connection, True, stop)
 
     def _receive(
-        self, buffers: Sequence[Bounce], copying: deque[Wait], connection: socket.socket, stop: bytearray
+        self,
+        buffers: Sequence[Bounce],
+        copying: deque[Wait],
+        connection: socket.socket,
+        stop: bytearray,
     ) -> bool:
         if len(copying) == len(buffers):
             copying.popleft()()
@@ -107,9 +132,13 @@ class GpuPayload(Payload):
         copying.append(buffers[0].start_copy(self._windows[0], gathers=False))
         return True
 
-    def _stream(self, bounce: Bounce, connection: socket.socket, sends: bool, stop: bytearray) -> bool:
+    def _stream(
+        self, bounce: Bounce, connection: socket.socket, sends: bool, stop: bytearray
+    ) -> bool:
         """Send or receive the rest of the first window. Returns whether it is complete."""
         before, total = self._within, self._windows[0].total
-        self._within = stream(connection, sends, np.array([bounce.region.address]), np.array([total]), before, stop)
+        self._within = stream(
+            connection, sends, np.array([bounce.region.address]), np.array([total]), before, stop
+        )
         self.done += self._within - before
         return self._within == total

@@ -1,13 +1,15 @@
-"""tcp, the default transport across hosts: the writer sends frames, and the owner's threads place them
-(``tcp/owner.py``).
+"""tcp, the default transport across hosts: the writer sends frames, and the owner's threads place
+them (``tcp/owner.py``).
 
-Because the owner places every byte, ``revoke`` fences at once, whatever the writer does. The payload is neither
-encrypted nor signed: the descriptor's cookie stops unauthenticated clients, not eavesdroppers. It listens on loopback
-by default. GPU memory passes through bounce buffers (``payload.py``).
+Because the owner places every byte, ``revoke`` fences at once, whatever the writer does. The
+payload is neither encrypted nor signed: the descriptor's cookie stops unauthenticated clients, not
+eavesdroppers. It listens on loopback by default. GPU memory passes through bounce buffers
+(``payload.py``).
 
-A write is done when the owner has answered. If a connection ends before that, its writes have failed and drained: this
-process reads and sends no more of them. The network, a proxy or the owner's kernel may still hold bytes, and no close
-of a connection rules that out, so the owner revokes the pages before it reuses them.
+A write is done when the owner has answered. If a connection ends before that, its writes have
+failed and drained: this process reads and sends no more of them. The network, a proxy or the
+owner's kernel may still hold bytes, and no close of a connection rules that out, so the owner
+revokes the pages before it reuses them.
 """
 
 from __future__ import annotations
@@ -30,7 +32,15 @@ from kvpoll.runtime.system import clock
 from kvpoll.runtime.system.addresses import WILDCARDS, listening_host, parse_host, resolve_all
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.gpu.bounce import Bounces, gpu_parts
-from kvpoll.runtime.transports.interface import Allows, Caps, Death, Region, Tag, TransportError, Wake
+from kvpoll.runtime.transports.interface import (
+    Allows,
+    Caps,
+    Death,
+    Region,
+    Tag,
+    TransportError,
+    Wake,
+)
 from kvpoll.runtime.transports.plans.compact import Grid, Placed
 from kvpoll.runtime.transports.plans.ranges import Plan, Planned, Space, cut
 from kvpoll.runtime.transports.plans.whole import WholePlan, pack_grid
@@ -47,8 +57,8 @@ LONG_FRAME_BYTES: Final = 64 << 20
 RANGES_MAX: Final = 1 << 15
 _CONNECT_LIMIT_S: Final = wire.STALL_S
 _ADDRESS_LIMIT_S: Final = 2.0
-"""How long an address may take to accept a connection before the next one is tried, or the same one afresh: the
-kernel's own pauses between attempts grow to a minute.
+"""How long an address may take to accept a connection before the next one is tried, or the same one
+afresh: the kernel's own pauses between attempts grow to a minute.
 """
 _ABORT_LIMIT_S: Final = 1.0
 """How long an unresponsive owner may take to answer once all writes in flight to it are aborted."""
@@ -58,11 +68,15 @@ FRAMES_MAX: Final = 1024
 _UNHEARD_MAX: Final = 4
 """After this many frames of one write, its answers are read, so that a refusal is noticed."""
 _NEVER: Final = bytearray(1)
-"""A stop flag that is never set: a frame that was begun is sent to its end, or the connection is lost."""
+"""A stop flag that is never set: a frame that was begun is sent to its end, or the connection is
+lost.
+"""
 
 
 def _frame_limits(plan: Planned) -> tuple[int, int]:
-    """Ranges and bytes of a frame. A long write has longer frames: each costs the owner some waits for the GIL."""
+    """Ranges and bytes of a frame. A long write has longer frames: each costs the owner some waits
+    for the GIL.
+    """
     return RANGES_MAX, min(max(FRAME_BYTES, plan.total // 4), LONG_FRAME_BYTES)
 
 
@@ -89,12 +103,21 @@ class _Silent(_Lost):
 
 
 class TcpPeer(Peer):
-    """An owner, and the connection to it while there is one. A part is one frame, or a whole plan from which
-    native code sends many. Its ticket is the numbers of its frames.
+    """An owner, and the connection to it while there is one. A part is one frame, or a whole plan
+    from which native code sends many. Its ticket is the numbers of its frames.
     """
 
-    def __init__(self, owner: wire.Descriptor, hello: Hello, source: Any, writes: PostedWrites) -> None:
-        super().__init__(f"kvpoll-tcp-to-{owner.node}", str(owner), writes, Space(owner.sizes), self.frames, FRAMES_MAX)
+    def __init__(
+        self, owner: wire.Descriptor, hello: Hello, source: Any, writes: PostedWrites
+    ) -> None:
+        super().__init__(
+            f"kvpoll-tcp-to-{owner.node}",
+            str(owner),
+            writes,
+            Space(owner.sizes),
+            self.frames,
+            FRAMES_MAX,
+        )
         self._descriptor, self._hello, self._source = owner, hello, source
         self._on_device = np.isin(np.arange(len(owner.sizes)), owner.on_device)
         # Only the thread touches what follows.
@@ -111,7 +134,9 @@ class TcpPeer(Peer):
         """The parts of a write. GPU memory goes frame by frame, through bounce buffers."""
         if self._source.device is not None:
             return gpu_parts(plan, self._source.on_device, self._on_device, *_frame_limits(plan))
-        return plan.until_taken() if isinstance(plan, WholePlan) else cut(plan, *_frame_limits(plan))
+        return (
+            plan.until_taken() if isinstance(plan, WholePlan) else cut(plan, *_frame_limits(plan))
+        )
 
     def frame(self, part: Plan | Placed, room: Incarnation, number: int) -> list[Payload]:
         """A frame, and the pages that follow it."""
@@ -122,7 +147,7 @@ class TcpPeer(Peer):
             frame = wire.Frame(number, room, part.target.tobytes(), part.nbytes.tobytes())
         return Payload.framed(wire.pack(frame), part, self._source)
 
-    # --- the thread --------------------------------------------------------------------------------
+    # --- the thread -------------------------------------------------------------------------------
 
     def connect(self) -> None:
         """Connect unless there is a connection. If that fails, a later write tries again."""
@@ -151,16 +176,29 @@ class TcpPeer(Peer):
         self._answers[self._sent] = None
         out = self.frame(part, room, self._sent)
         self._progress_s = clock.wall_s()
-        if len(self._flying) < _UNHEARD_MAX and all(flight.write is self._current for flight in self._flying):
-            self._turn(out, waits=False)  # no other write waits for an answer, and each system call costs the GIL
+        if len(self._flying) < _UNHEARD_MAX and all(
+            flight.write is self._current for flight in self._flying
+        ):
+            # no other write waits for an answer, and each system call costs the GIL
+            self._turn(out, waits=False)
         return out
 
-    def _send_whole(self, connection: socket.socket, plan: WholePlan, room: Incarnation) -> list[Payload]:
-        """Send as many frames as the owner takes without a pause. Returns what is left of the last one."""
+    def _send_whole(
+        self, connection: socket.socket, plan: WholePlan, room: Incarnation
+    ) -> list[Payload]:
+        """Send as many frames as the owner takes without a pause. Returns what is left of the last
+        one.
+        """
         assert self._current is not None
         waits = plan.total > FRAME_BYTES and not self._queue  # which saves two waits for the GIL
         unanswered = sum(answer is None for answer in self._answers.values()) if waits else 0
-        given = msgspec.msgpack.encode(room), self._sent + 1, _frame_limits(plan), bytes(self._heard), unanswered
+        given = (
+            msgspec.msgpack.encode(room),
+            self._sent + 1,
+            _frame_limits(plan),
+            bytes(self._heard),
+            unanswered,
+        )
         heard_s = self._heard_s
         try:
             self._heard_s = math.inf if plan.total > FRAME_BYTES else heard_s
@@ -180,9 +218,14 @@ class TcpPeer(Peer):
         return [Payload(sent.addresses, sent.nbytes, sent.done)] if len(sent.nbytes) else []
 
     def landed(self, ticket: range) -> bool:
-        """Has the owner placed all of them? The first refusal is final: nothing of them is still being sent."""
+        """Has the owner placed all of them? The first refusal is final: nothing of them is still
+        being sent.
+        """
         answers = [self._answers[number] for number in ticket]
-        reason = next((each.refusal for each in answers if each is not None and each.refusal is not None), None)
+        reason = next(
+            (each.refusal for each in answers if each is not None and each.refusal is not None),
+            None,
+        )
         if reason is None and None in answers:
             if ticket[-1] > self._lost[0]:
                 return False
@@ -194,10 +237,14 @@ class TcpPeer(Peer):
         return True
 
     def interrupt(self, reason: str) -> bool:
-        """Reset the connection, which may be in the middle of a frame. The next write makes a new one."""
+        """Reset the connection, which may be in the middle of a frame. The next write makes a new
+        one.
+        """
         self._lose(reason)
         flying = {number for each in self._flying for number in each.ticket}
-        self._answers = {number: answer for number, answer in self._answers.items() if number in flying}
+        self._answers = {
+            number: answer for number, answer in self._answers.items() if number in flying
+        }
         return True
 
     def close(self) -> None:
@@ -225,7 +272,9 @@ class TcpPeer(Peer):
             if ready & ~select.POLLOUT:
                 self._note(self._hear(connection))
             while out and ready & select.POLLOUT:
-                if out[0].done:  # it had filled the kernel's buffer, which has room again only when bytes have arrived
+                # it had filled the kernel's buffer, which has room again only when bytes have
+                # arrived
+                if out[0].done:
                     self._heard_s = clock.wall_s()
                 out[0].move(connection, True, _NEVER)
                 if out[0].left:
@@ -239,8 +288,12 @@ class TcpPeer(Peer):
         if ready or not is_busy:
             self._progress_s = clock.wall_s()
             return
-        writes = [flight.write for flight in self._flying] + ([self._current] if self._current else [])
-        limit_s = min(wire.STALL_S if any(write.is_pending for write in writes) else _ABORT_LIMIT_S, left_s)
+        writes = [flight.write for flight in self._flying] + (
+            [self._current] if self._current else []
+        )
+        limit_s = min(
+            wire.STALL_S if any(write.is_pending for write in writes) else _ABORT_LIMIT_S, left_s
+        )
         if clock.wall_s() - self._progress_s > limit_s:
             self._lose(f"no progress with {self._owner} for {limit_s:g} s")
             out.clear()
@@ -271,15 +324,20 @@ class TcpPeer(Peer):
         self._heard.clear()
         if self._connection is not None:
             self._lost = (self._sent, reason)
-            if self._flying or self._current:  # a reset, so that both kernels throw away what they still hold
-                self._connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0")
+            # a reset, so that both kernels throw away what they still hold
+            if self._flying or self._current:
+                self._connection.setsockopt(
+                    socket.SOL_SOCKET, socket.SO_LINGER, b"\1\0\0\0\0\0\0\0"
+                )
             self._connection.close()
             self._connection = None
 
-    # --- connecting --------------------------------------------------------------------------------
+    # --- connecting -------------------------------------------------------------------------------
 
     def _connect(self) -> socket.socket:
-        """Connect and greet, or raise. The owner may listen on only one of the addresses of its name."""
+        """Connect and greet, or raise. The owner may listen on only one of the addresses of its
+        name.
+        """
         until_s = clock.wall_s() + _CONNECT_LIMIT_S
         hosts = deque(resolve_all(self._descriptor.host))
         while True:
@@ -296,7 +354,9 @@ class TcpPeer(Peer):
     def _connect_to(self, host: str, accept_by_s: float, until_s: float) -> socket.socket:
         address = self._descriptor
         self._heard.clear()
-        connection = keep_from_children(socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET))
+        connection = keep_from_children(
+            socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+        )
         try:
             wire.tune(connection)
             failed = connection.connect_ex((host, address.port))
@@ -326,11 +386,13 @@ class TcpPeer(Peer):
 
 
 class TwoConnections(TcpPeer):
-    """An owner to which long writes go over two connections, since one moves only what one core copies into the kernel.
-    The second is made by the first such write.
+    """An owner to which long writes go over two connections, since one moves only what one core
+    copies into the kernel. The second is made by the first such write.
     """
 
-    def __init__(self, owner: wire.Descriptor, hello: Hello, source: Bounces, writes: PostedWrites) -> None:
+    def __init__(
+        self, owner: wire.Descriptor, hello: Hello, source: Bounces, writes: PostedWrites
+    ) -> None:
         super().__init__(owner, hello, source, writes)
         self._second = TcpPeer(owner, msgspec.structs.replace(hello, connection=1), source, writes)
 
@@ -366,8 +428,8 @@ _INVITED_MAX: Final = 4096
 class TcpTransport(PostingTransport[TcpPeer]):
     """The TCP transport, as writer, owner or both.
 
-    host, port: where the owner listens; port 0 picks a free one. advertise: the address that peers connect to, required
-    if ``host`` is a wildcard.
+    host, port: where the owner listens; port 0 picks a free one. advertise: the address that peers
+    connect to, required if ``host`` is a wildcard.
     """
 
     name = "tcp"
@@ -390,8 +452,8 @@ class TcpTransport(PostingTransport[TcpPeer]):
         host, advertise = parse_host(host or "*"), advertise and parse_host(advertise, "advertise")
         if host in WILDCARDS and advertise is None:
             raise TransportError(
-                f"tcp: host {host!r} means every interface, which peers cannot connect to: set advertise= to "
-                f"the address at which they reach this host"
+                f"tcp: host {host!r} means every interface, which peers cannot connect to: "
+                "set advertise= to the address at which they reach this host"
             )
         super().__init__(node, epoch, wake)
         self._port, self._advertise = port, advertise or host
@@ -411,7 +473,13 @@ class TcpTransport(PostingTransport[TcpPeer]):
         self._receiver = wire.Receiver(space, lane, self._host, self._port, self.discards)
         on_device = tuple(place for place, region in enumerate(regions) if region.kind == "cuda")
         self._body = wire.Descriptor(
-            self.node, self.epoch, self._advertise, self._receiver.port, self._receiver.cookie, sizes, on_device
+            self.node,
+            self.epoch,
+            self._advertise,
+            self._receiver.port,
+            self._receiver.cookie,
+            sizes,
+            on_device,
         )
         return self._body
 
@@ -421,12 +489,16 @@ class TcpTransport(PostingTransport[TcpPeer]):
         return TwoConnections(body, hello, self._source, self.writes)
 
     def accept(self, incarnation: Incarnation, allows: Allows) -> None:
-        """Place this incarnation's bytes where ``allows`` permits, until ``revoke``. All other bytes are discarded."""
+        """Place this incarnation's bytes where ``allows`` permits, until ``revoke``. All other
+        bytes are discarded.
+        """
         if self._receiver is not None:
             self._receiver.accepted[incarnation] = allows
 
     def invite(self, node: str, incarnation: Incarnation) -> bytes:
-        """Each writer has a secret of its own, which opens the pages of its requests and no others."""
+        """Each writer has a secret of its own, which opens the pages of its requests and
+        no others.
+        """
         assert self._receiver is not None, "call register first"
         self._receiver.writers.setdefault(incarnation, set()).add(node)
         return self._invitation(self._receiver.secret_of(node))

@@ -19,7 +19,9 @@ REASONS: Final = (
     "copy_failed",
     "not_admitted",
 )
-"""docs/transports.md explains each. Only "revoked" is normal: a write that arrives after its request has ended."""
+"""docs/transports.md explains each. Only "revoked" is normal: a write that arrives after its
+request has ended.
+"""
 
 
 class Discards:
@@ -32,12 +34,23 @@ class Discards:
         self._lock = threading.Lock()
 
     def add(self, reason: str, peer: str, room: Incarnation | None, detail: str) -> None:
-        """Count one, and log it at a limited rate for each reason. room: None if the write named none."""
+        """Count one, and log it at a limited rate for each reason. room: None if the write named
+        none.
+        """
         with self._lock:
             count = self.counts[reason] = self.counts[reason] + 1
             is_logged = is_due(self._logged, reason)
         if is_logged:
             level = logging.INFO if reason == "revoked" else logging.WARNING
-            shown = peer if peer.isprintable() else ascii(peer)  # a writer that was not admitted can claim any name
+            # a writer that was not admitted can claim any name
+            shown = peer if peer.isprintable() else ascii(peer)
             pair = None if room is None else room.pair
-            self._log("write_discarded", pair, level, peer=shown, reason=reason, count=count, detail=detail[:300])
+            self._log(
+                "write_discarded",
+                pair,
+                level,
+                peer=shown,
+                reason=reason,
+                count=count,
+                detail=detail[:300],
+            )

@@ -1,8 +1,8 @@
 """What all transports share: descriptors, the writer's hello, and the table of posted writes.
 
-A descriptor tells peers how to reach a process's memory. It is one line of text, ``kvpoll-transport/3 tcp {json}``, so
-it is readable, and that of another transport is recognized. It contains the secret that admits a writer, so it is as
-confidential as the memory itself.
+A descriptor tells peers how to reach a process's memory. It is one line of text,
+``kvpoll-transport/3 tcp {json}``, so it is readable, and that of another transport is recognized.
+It contains the secret that admits a writer, so it is as confidential as the memory itself.
 """
 
 from __future__ import annotations
@@ -74,8 +74,8 @@ def decode(transport: str, descriptor: bytes, form: type[Form], node: str, epoch
         ) from None
     if (body.node, body.epoch) != (node, epoch):
         raise TransportError(
-            f"{transport}: the descriptor is of {body.node} epoch {body.epoch}, not of {node} epoch {epoch}: "
-            f"fetch the peer's current descriptor"
+            f"{transport}: the descriptor is of {body.node} epoch {body.epoch}, "
+            f"not of {node} epoch {epoch}: fetch the peer's current descriptor"
         )
     return body
 
@@ -122,7 +122,9 @@ MISHEARD: Final = "the hello was not understood: run the same kvpoll on both sid
 
 
 def refusal_of(hello: Hello, secrets: Iterable[bytes]) -> str | None:
-    """Why an owner rejects this writer, or None. Epochs are not compared: a predecessor may still be draining."""
+    """Why an owner rejects this writer, or None. Epochs are not compared: a predecessor may still
+    be draining.
+    """
     if not any(hmac.compare_digest(hello.secret, known) for known in secrets):
         return "the secret is wrong: fetch the owner's descriptor again"
     return None
@@ -179,11 +181,13 @@ W = TypeVar("W", bound=Write)
 
 
 class PostedWrites:
-    """The writes of one transport by handle, until they are forgotten. Only this class changes a write's state.
+    """The writes of one transport by handle, until they are forgotten. Only this class changes a
+    write's state.
 
-    Two facts change independently and each only once: pending becomes done or failed, and drained becomes true. The
-    first reason is kept. A failed write has drained when it has no holds left: a hold is a thread, or a part that an
-    engine was given, that may still be placing bytes. Safe to use from any thread.
+    Two facts change independently and each only once: pending becomes done or failed, and drained
+    becomes true. The first reason is kept. A failed write has drained when it has no holds left: a
+    hold is a thread, or a part that an engine was given, that may still be placing bytes. Safe to
+    use from any thread.
     """
 
     def __init__(self, wake: Wake) -> None:
@@ -207,7 +211,9 @@ class PostedWrites:
         return write
 
     def add_ended(self, tag: Tag, refusal: str | None = None, tells: bool = True) -> int:
-        """Add a write that has already ended, refused or done, and return its handle. ``tells``: also call ``wake``."""
+        """Add a write that has already ended, refused or done, and return its handle. ``tells``:
+        also call ``wake``.
+        """
         write = Write(tag)
         write.progress = DONE if refusal is None else Progress("failed", True, refusal)
         self.add(write)
@@ -275,7 +281,9 @@ class PostedWrites:
             write.holds += 1
 
     def release(self, write: Write) -> None:
-        """Remove a hold. With the last one, a pending write is done and a failed one has drained."""
+        """Remove a hold. With the last one, a pending write is done and a failed one
+        has drained.
+        """
         with self.lock:
             write.holds -= 1
             changed = write.holds == 0 and self._changed(write, DONE)
@@ -312,23 +320,34 @@ class PostedWrites:
         Writes with dropped parts are left as they are.
         """
         with self.lock:
-            held = [write for write in self._writes.values() if not write.progress.drained and not write.dropped]
+            held = [
+                write
+                for write in self._writes.values()
+                if not write.progress.drained and not write.dropped
+            ]
         self.fail_each(held, reason, drained=drained)
 
     def tell(self) -> None:
-        """Call ``wake``. What it raises is logged: it must not end the thread that happened to call it."""
+        """Call ``wake``. What it raises is logged: it must not end the thread that happened to call
+        it.
+        """
         try:
             self._wake()
         except Exception as error:
             threads.note(error, "the transport's wake function")
 
     def _changed(self, write: Write, after: Progress) -> bool:
-        """Set a pending write's progress to ``after``, or mark an ended one as drained if it has no holds.
+        """Set a pending write's progress to ``after``, or mark an ended one as drained if it has no
+        holds.
 
         Returns whether the transport's user must be woken. The caller holds the lock.
         """
         before = write.progress
-        write.progress = after if write.is_pending else before._replace(drained=before.drained or write.holds == 0)
+        write.progress = (
+            after
+            if write.is_pending
+            else before._replace(drained=before.drained or write.holds == 0)
+        )
         write.stop[0] = write.progress.state == "failed"
         if write.holds <= 0:
             write.plan = write.parts = write.nudge = None

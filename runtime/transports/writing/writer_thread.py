@@ -1,9 +1,9 @@
-"""The base of the built-in transports: registration, posting, and one thread per owner that performs its writes in
-order.
+"""The base of the built-in transports: registration, posting, and one thread per owner that
+performs its writes in order.
 
-A subclass registers memory (``_export``), connects to an owner (``_reach``) and shuts down (``_close``). The thread
-sleeps on an eventfd together with its connection, so it notices a submit, an abort or a close at once, and costs
-nothing while idle.
+A subclass registers memory (``_export``), connects to an owner (``_reach``) and shuts down
+(``_close``). The thread sleeps on an eventfd together with its connection, so it notices a submit,
+an abort or a close at once, and costs nothing while idle.
 """
 
 from __future__ import annotations
@@ -26,7 +26,16 @@ from kvpoll.runtime.system import clock, threads, wakeups
 from kvpoll.runtime.system.forks import keep_from_children
 from kvpoll.runtime.transports.capabilities import Capabilities
 from kvpoll.runtime.transports.gpu.cuda_device import selected, selector
-from kvpoll.runtime.transports.interface import Allows, Caps, Copies, Progress, Region, Tag, TransportError, Wake
+from kvpoll.runtime.transports.interface import (
+    Allows,
+    Caps,
+    Copies,
+    Progress,
+    Region,
+    Tag,
+    TransportError,
+    Wake,
+)
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.plans.ranges import BadRange, Planned, Space
 from kvpoll.runtime.transports.plans.whole import planned
@@ -44,18 +53,22 @@ from kvpoll.spec.vocabulary import Incarnation
 
 
 def accept(listener: socket.socket) -> socket.socket | None:
-    """Accept a connection that forked children will not keep. Returns None if none is available now."""
+    """Accept a connection that forked children will not keep. Returns None if none is available
+    now.
+    """
     try:
         return keep_from_children(listener.accept()[0])
     except OSError as error:
         if error.errno in (errno.EMFILE, errno.ENFILE):
-            time.sleep(0.05)  # out of descriptors: the listener stays readable, and a busy loop cures nothing
+            # out of descriptors: the listener stays readable, and a busy loop cures nothing
+            time.sleep(0.05)
         return None
 
 
 def pause_s(begun_s: float) -> float:
-    """The pause before the next poll of work that began at ``begun_s``: a fraction of its duration so far. The end is
-    noticed soon, but without a busy loop, which would starve the engine's threads on few cores.
+    """The pause before the next poll of work that began at ``begun_s``: a fraction of its duration
+    so far. The end is noticed soon, but without a busy loop, which would starve the engine's
+    threads on few cores.
     """
     return min(0.002, max(0.00002, (clock.wall_s() - begun_s) / 16))
 
@@ -69,13 +82,15 @@ PAUSE_LOST_S: Final = 0.1
 
 
 class Refused(Exception):
-    """A part has failed, and provably moves no bytes: it was never started, or has stopped. The message
-    is the reason.
+    """A part has failed, and provably moves no bytes: it was never started, or has stopped. The
+    message is the reason.
     """
 
 
 class Broken(Exception):
-    """The transfer library has failed a part, and may still be placing its bytes. The message is its error."""
+    """The transfer library has failed a part, and may still be placing its bytes. The message is
+    its error.
+    """
 
 
 class _Flight(NamedTuple):
@@ -87,11 +102,12 @@ class _Flight(NamedTuple):
 
 
 class Peer(ABC):
-    """A writer's view of one owner: its offset space, its queue of writes, and the thread that performs them part by
-    part.
+    """A writer's view of one owner: its offset space, its queue of writes, and the thread that
+    performs them part by part.
 
-    A subclass moves the bytes, in ``connect``, ``begin``, ``landed`` and ``close``. The thread starts with the first
-    write, and ends once ``_gone`` holds the reason why no further write is taken.
+    A subclass moves the bytes, in ``connect``, ``begin``, ``landed`` and ``close``. The thread
+    starts with the first write, and ends once ``_gone`` holds the reason why no further write is
+    taken.
 
     * name, owner: the thread's name, and the owner's name in failure reasons.
     * parts: cuts a write's plan into parts.
@@ -129,10 +145,12 @@ class Peer(ABC):
         self._broken: list[Write] = []
         self._is_written_off = False
 
-    # --- for subclasses; only the thread calls these. Any exception but ``Refused`` counts as ``Broken``.
+    # --- for subclasses; only the thread calls these. Any exception but ``Refused`` counts as
+    # ``Broken``.
 
     def connect(self) -> None:  # noqa: B027  # optional
-        """Make sure of a connection, before each part. May block. Raises Refused, which fails all writes that wait.
+        """Make sure of a connection, before each part. May block. Raises Refused, which fails all
+        writes that wait.
 
         A write that has not begun has no hold meanwhile, so an abort frees its pages at once.
         """
@@ -142,34 +160,49 @@ class Peer(ABC):
         """Start one part, and return its ticket. May block."""
 
     def landed(self, ticket: Any) -> bool:
-        """Whether every byte of the part is certainly placed. Never blocks. True if ``begin`` has waited for it."""
+        """Whether every byte of the part is certainly placed. Never blocks. True if ``begin`` has
+        waited for it.
+        """
         return True
 
     def interrupt(self, reason: str) -> bool:
-        """Stop all parts after an unexpected exception, if that is possible. True proves that none moves any more."""
+        """Stop all parts after an unexpected exception, if that is possible. True proves that none
+        moves any more.
+        """
         return False
 
     def close(self) -> None:  # noqa: B027  # optional
-        """Release the connection. Called only once every part has landed, so the library loses nothing that it uses."""
+        """Release the connection. Called only once every part has landed, so the library loses
+        nothing that it uses.
+        """
 
-    # -----------------------------------------------------------------------------------------------
+    # ----------------------------------------------------------------------------------------------
 
     @property
     def heard_s(self) -> float:
-        """When bytes of a write were last known to arrive; infinity during a call that lasts only while they do.
+        """When bytes of a write were last known to arrive; infinity during a call that lasts only
+        while they do.
 
         A new connection does not count: a path that drops only large packets allows one.
         """
         return self._heard_s
 
     def check(self, plan: Planned) -> None:  # noqa: B027  # optional
-        """Raise BadRange for a write that this owner cannot take, although it is inside its regions."""
+        """Raise BadRange for a write that this owner cannot take, although it is inside its
+        regions.
+        """
 
     def submit(self, write: Write) -> None:
-        """Queue a write; it fails at once when the owner is known to be gone or the queue is full."""
+        """Queue a write; it fails at once when the owner is known to be gone or the queue
+        is full.
+        """
         with self._lock:
             reason = self._gone
-            if reason is None and len(self._queue) >= QUEUE_MAX and self._pending_count() >= QUEUE_MAX:
+            if (
+                reason is None
+                and len(self._queue) >= QUEUE_MAX
+                and self._pending_count() >= QUEUE_MAX
+            ):
                 reason = f"{len(self._queue)} writes are queued for {self._owner} already"
             reason = reason or self._begin()
             if reason is None:
@@ -179,7 +212,9 @@ class Peer(ABC):
             self._writes.fail(write, reason)
 
     def _pending_count(self) -> int:
-        """Writes that were aborted stay in the queue while the thread is blocked. They use up no place."""
+        """Writes that were aborted stay in the queue while the thread is blocked. They use up no
+        place.
+        """
         return sum(write.is_pending for write in self._queue.copy())
 
     def nudge(self) -> None:
@@ -189,8 +224,8 @@ class Peer(ABC):
                 wakeups.signal(self._wake)
 
     def end(self, reason: str, linger_s: float = math.inf) -> None:
-        """Take no more writes. Those in flight fail now, and are polled until they land, for at most ``linger_s``. Does
-        not wait; see ``join``.
+        """Take no more writes. Those in flight fail now, and are polled until they land, for at
+        most ``linger_s``. Does not wait; see ``join``.
         """
         self._until_s = clock.wall_s() + linger_s
         self._take_no_more(reason)
@@ -198,14 +233,18 @@ class Peer(ABC):
         self._fail_all()
 
     def write_off(self, reason: str) -> None:
-        """Fail all writes as drained: the owner has closed this generation, so none can place a byte."""
+        """Fail all writes as drained: the owner has closed this generation, so none can place a
+        byte.
+        """
         self._is_written_off = True
         self.end(reason, 0)
         if self._thread is not None and not self._thread.is_alive():
             self._close_if_quiet()
 
     def drop(self, write: Write) -> None:
-        """The agent that broke off a part of this write has been destroyed. From one other thread."""
+        """The agent that broke off a part of this write has been destroyed. From one
+        other thread.
+        """
         self._dropped += 1
         self._writes.drop(write)
         if self._thread is not None and not self._thread.is_alive():
@@ -222,7 +261,9 @@ class Peer(ABC):
         return self._thread is None or not self._thread.is_alive()
 
     def _fail_all(self) -> None:
-        """Fail all writes. ``end`` calls this too, since the thread may be blocked in the library."""
+        """Fail all writes. ``end`` calls this too, since the thread may be blocked in
+        the library.
+        """
         current = [] if self._current is None else [self._current]
         writes = [*self._queue, *current, *(flight.write for flight in self._flying), *self._broken]
         self._writes.fail_each(writes, str(self._gone), drained=self._is_written_off)
@@ -243,13 +284,14 @@ class Peer(ABC):
         self._thread = thread
         return None
 
-    # --- the thread --------------------------------------------------------------------------------
+    # --- the thread -------------------------------------------------------------------------------
 
     def _run(self) -> None:
         try:
             self._work()
         finally:
-            self._take_no_more(f"the thread that writes to {self._owner} has died")  # unless there is a reason already
+            # unless there is a reason already
+            self._take_no_more(f"the thread that writes to {self._owner} has died")
             with self._lock:
                 os.close(self._wake)
                 self._wake = -1
@@ -261,7 +303,9 @@ class Peer(ABC):
         threads.contain(self._close_if_quiet)
 
     def _has_work(self) -> bool:
-        return self._gone is None or bool(self._current or (self._flying and clock.wall_s() < self._until_s))
+        return self._gone is None or bool(
+            self._current or (self._flying and clock.wall_s() < self._until_s)
+        )
 
     def _step(self) -> None:
         if self._gone is not None:
@@ -270,7 +314,9 @@ class Peer(ABC):
             self._rest()
 
     def _recover(self, reason: str) -> None:
-        """Fail the writes under way after an unexpected exception. Parts in flight still hold theirs until they end."""
+        """Fail the writes under way after an unexpected exception. Parts in flight still hold
+        theirs until they end.
+        """
         current = [] if self._current is None else [self._current]
         self._writes.fail_each([*current, *(flight.write for flight in self._flying)], reason)
         self.interrupt(reason)
@@ -293,20 +339,25 @@ class Peer(ABC):
             self._wait(None, 0, PAUSE_LOST_S if self._flying else None)
 
     def _begin_next(self) -> bool:
-        """Start the next part, if ``depth`` allows. Parts of failed writes do not count, so they block
-        no later write.
+        """Start the next part, if ``depth`` allows. Parts of failed writes do not count, so they
+        block no later write.
         """
         write = self._current
         if write is None:
             if not self._queue or self._gone is not None:
                 return False
-            if (first := self._queue[0]).is_pending and not (self._is_connected() and first.is_pending):
+            if (first := self._queue[0]).is_pending and not (
+                self._is_connected() and first.is_pending
+            ):
                 return True
             write = self._queue.popleft()
             if self._writes.begin(write):  # held by us until its last part is begun
                 self._current, self._parts = write, None
             return True
-        if write.is_pending and sum(flight.write.is_pending for flight in self._flying) >= self._depth:
+        if (
+            write.is_pending
+            and sum(flight.write.is_pending for flight in self._flying) >= self._depth
+        ):
             return False
         part = self._next_part(write) if write.is_pending else None
         if part is not None and not (self._is_connected() and write.is_pending):
@@ -324,7 +375,9 @@ class Peer(ABC):
         return True
 
     def _is_connected(self) -> bool:
-        """Connect. If that fails, so does every write that waits: each of them would wait for as long."""
+        """Connect. If that fails, so does every write that waits: each of them would wait for as
+        long.
+        """
         try:
             self.connect()
         except BaseException as error:
@@ -335,7 +388,9 @@ class Peer(ABC):
         return True
 
     def _next_part(self, write: Write) -> Any:
-        """The next part of the current write, or None. If it cannot be planned, only this write fails."""
+        """The next part of the current write, or None. If it cannot be planned, only this write
+        fails.
+        """
         try:
             if self._parts is None:
                 self._parts = write.parts or self._cut(write.plan)
@@ -365,7 +420,9 @@ class Peer(ABC):
         return len(still) < count
 
     def _part_failed(self, write: Write, error: BaseException) -> None:
-        """Fail a part's write. The part keeps its hold unless it was ``Refused``, or can be interrupted."""
+        """Fail a part's write. The part keeps its hold unless it was ``Refused``, or can be
+        interrupted.
+        """
         is_expected = isinstance(error, Refused | Broken)
         if not is_expected:
             threads.note(error)
@@ -400,7 +457,9 @@ P = TypeVar("P", bound=Peer)
 
 
 class PostingTransport(ABC, Generic[P]):
-    """The base of the built-in transports; see ``interface.Transport``. form: the type of its descriptors' body."""
+    """The base of the built-in transports; see ``interface.Transport``. form: the type of its
+    descriptors' body.
+    """
 
     name: str
     caps: Caps
@@ -408,7 +467,9 @@ class PostingTransport(ABC, Generic[P]):
 
     def __init__(self, node: str, epoch: int, wake: Wake) -> None:
         if not 0 < len(node.encode()) <= NODE_BYTES_MAX:
-            raise TransportError(f"{self.name}: the node's name {node!r} must have 1 to {NODE_BYTES_MAX} bytes")
+            raise TransportError(
+                f"{self.name}: the node's name {node!r} must have 1 to {NODE_BYTES_MAX} bytes"
+            )
         self.node, self.epoch, self.writes = node, epoch, PostedWrites(wake)
         self.discards = Discards(node, epoch)
         self.regions: tuple[Region, ...] = ()
@@ -455,7 +516,9 @@ class PostingTransport(ABC, Generic[P]):
     # -- the interface of transports
 
     def capabilities(self) -> Capabilities:
-        """What all built-in transports can do. A subclass with a ``poll`` of its own has every write polled."""
+        """What all built-in transports can do. A subclass with a ``poll`` of its own has every
+        write polled.
+        """
         return Capabilities(
             plans="compact",
             takes_test_pattern="host" in self.caps.memory,
@@ -468,29 +531,36 @@ class PostingTransport(ABC, Generic[P]):
         )
 
     def register(self, regions: Sequence[Region]) -> bytes:
-        """Register this process's memory, once, and return its descriptor. Raises TransportError."""
+        """Register this process's memory, once, and return its descriptor.
+        Raises TransportError.
+        """
         if self._closed:
             raise TransportError(f"{self.name}: the transport is closed: create a new one")
         if self.regions:
-            raise TransportError(f"{self.name}: memory is already registered: create another transport for more")
+            raise TransportError(
+                f"{self.name}: memory is already registered: create another transport for more"
+            )
         if not regions:
             raise TransportError(f"{self.name}: no region was given: register at least one")
         for place, region in enumerate(regions):
             if region.kind not in self.caps.memory:
                 raise TransportError(
                     f"{self.name}: region {place} is {region.kind} memory: it takes "
-                    f"{' and '.join(sorted(self.caps.memory))} memory; other transports take other kinds"
+                    f"{' and '.join(sorted(self.caps.memory))} memory; "
+                    "other transports take other kinds"
                 )
             if region.nbytes <= 0 or region.address <= 0:
                 raise TransportError(
-                    f"{self.name}: region {place} has {region.nbytes} bytes at {region.address:#x}: "
-                    f"register a non-empty region with a valid address"
+                    f"{self.name}: region {place} has {region.nbytes} bytes at "
+                    f"{region.address:#x}: register a non-empty region with a valid address"
                 )
         with selected(regions):
             body = self._export(regions)
         self._select_device = selector(regions)
         self.regions = tuple(regions)
-        self.space = Space([region.nbytes for region in regions], [region.address for region in regions])
+        self.space = Space(
+            [region.nbytes for region in regions], [region.address for region in regions]
+        )
         self.descriptor = encode(self.name, body)
         return self.descriptor
 
@@ -499,11 +569,15 @@ class PostingTransport(ABC, Generic[P]):
         return self.descriptor
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> P:
-        """The owner behind the descriptor. Each epoch of a node is a peer of its own. Raises TransportError."""
+        """The owner behind the descriptor. Each epoch of a node is a peer of its own. Raises
+        TransportError.
+        """
         known = self._instances.get((node, epoch), {})
         if descriptor not in known:
             peer = self._reach(self._decode(descriptor, node, epoch))
-            for former in [each for each, other in known.items() if other.generation == peer.generation]:
+            for former in [
+                each for each, other in known.items() if other.generation == peer.generation
+            ]:
                 self._retire(known.pop(former), f"{node} epoch {epoch} has sent another descriptor")
             known = self._instances[node, epoch] = {**known, descriptor: peer}
         return known[descriptor]
@@ -521,13 +595,15 @@ class PostingTransport(ABC, Generic[P]):
         return False
 
     def fence(self, node: str, epoch: int) -> bool:
-        """True if the owner places the bytes, since it can reject them. The end of a one-sided writer is
-        not visible.
+        """True if the owner places the bytes, since it can reject them. The end of a one-sided
+        writer is not visible.
         """
         return not self.caps.one_sided
 
     def let_go(self, node: str) -> None:
-        """Disconnect from all instances of a node that nothing is written to any more; it may be connected again."""
+        """Disconnect from all instances of a node that nothing is written to any more; it may be
+        connected again.
+        """
         for known in [known for known in self._instances if known[0] == node]:
             self.disconnect(*known)
 
@@ -537,7 +613,9 @@ class PostingTransport(ABC, Generic[P]):
             self._retire(peer, f"{node} was disconnected")
 
     def post(self, peer: P, copies: Copies | CompactCopies, tag: Tag) -> int:
-        """Start a write. A range outside the regions of either side fails it, drained, before any byte is moved."""
+        """Start a write. A range outside the regions of either side fails it, drained, before any
+        byte is moved.
+        """
         try:
             plan = self._plan(copies, peer)
         except BadRange as bad:
@@ -564,7 +642,9 @@ class PostingTransport(ABC, Generic[P]):
         self.abort(handle)
 
     def obstacle(self) -> str | None:
-        """What keeps this transport from moving bytes for any peer, as far as it can tell by itself; or None."""
+        """What keeps this transport from moving bytes for any peer, as far as it can tell by
+        itself; or None.
+        """
         return None
 
     def forget(self, handle: int) -> None:
@@ -581,7 +661,9 @@ class PostingTransport(ABC, Generic[P]):
             self._close()
 
     def _end_peers(self, linger_s: float, limit_s: float) -> bool:
-        """Fail what is under way, after a moment to drain; True when every thread has ended within the limit."""
+        """Fail what is under way, after a moment to drain; True when every thread has ended within
+        the limit.
+        """
         until_s = clock.wall_s() + limit_s
         peers = [*self.peers, *self._ended]
         for peer in peers:
