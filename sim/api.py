@@ -22,6 +22,7 @@ from kvpoll.sim.explorer.search import Search
 from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.doubts import HookWarning
 from kvpoll.sim.inputs.scenario_text import write
+from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning, never_called_messages
 from kvpoll.sim.outcomes.findings import SAVED, Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
 from kvpoll.sim.simulator.run import Progress
 from kvpoll.spec.invariants import Invariant
@@ -79,14 +80,27 @@ def run(
     * options: see ``Options``.
 
     Ctrl-C ends the run early, with ``interrupted`` set in the result. Raises BadInput for input that cannot be run, and
-    TypeError for an unknown option. Warns with ``HookWarning`` about a hook that may have had no effect.
+    TypeError for an unknown option. Warns with ``HookWarning`` about a hook that may have had no effect,
+    and with ``UncheckedWarning`` about an invariant of yours that was never called.
     """
     prepared = _prepared(scenario, options)
     prepared.require_requests([seed])
     outcome = prepared.run(seed, trace=record, collect=events, progress=progress)()
     for text in prepared.hook_warnings(outcome.uncalled):
         warnings.warn(text, HookWarning, stacklevel=2)
-    return RunResult(prepared, outcome)
+    result = RunResult(prepared, outcome)
+    if not outcome.interrupted:
+        _warn_of_doubts(result)
+    return result
+
+
+def _warn_of_doubts(result: RunResult | ExploreResult) -> None:
+    """Warn the caller of ``run`` or ``explore`` if the result tests less than it seems to."""
+    for text in never_called_messages(result.coverage):
+        warnings.warn(text, UncheckedWarning, stacklevel=3)
+    if result.holds:
+        for text in result.prepared.decision_warnings():
+            warnings.warn(text, PartialDefectWarning, stacklevel=3)
 
 
 def explore(
@@ -135,7 +149,11 @@ def explore(
     words += [] if limits.memory_bytes == Limits.memory_bytes else ["--memory", f"{memory_gib:g}"]
     words += [word for name in only for word in ("--invariant", name)] + ["--max-depth", str(depth)] * bool(depth)
     words += ["--first"] * first + ["--no-liveness"] * (not liveness)
-    return ExploreResult(prepared, explored, found, shlex.join(words))
+    result = ExploreResult(prepared, explored, found, shlex.join(words))
+    is_from_command_line = isinstance(scenario, Prepared)  # which prints its own warnings
+    if result.complete and not is_from_command_line:
+        _warn_of_doubts(result)
+    return result
 
 
 def shrink(

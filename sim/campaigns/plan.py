@@ -186,6 +186,31 @@ class Prepared:
             "workload": workload,
         } | {key: own for key, own in (("checks", self._own_invariants()), ("hooks", self._own_hooks())) if own}
 
+    @property
+    def pulls(self) -> bool:
+        """Whether the run uses the pull protocol."""
+        return self.profile["transfer"] == "pull"
+
+    def decision_warnings(self) -> list[str]:
+        """Name each known defect whose decisions are set by hand, without its table rows."""
+        by_hand = dict(self.profile.chosen)
+        for defect in self.profile.defects:
+            if defect.name not in load().defects and not any(defect.lines.values()):
+                by_hand |= defect.values
+        included = {defect.name for defect in self.profile.defects}
+        found = []
+        for defect in load().defects.values():
+            if defect.name in included or not any(defect.lines.values()):
+                continue
+            decisions = defect.entry.get("decisions", {})
+            shared = [f"{name}={value}" for name, value in decisions.items() if by_hand.get(name) == value]
+            if shared:
+                found.append(
+                    f"{', '.join(shared)} is only a part of the known bug {defect.name}, which also "
+                    f"changes the state machines; to run all of it, add --defect {defect.name}"
+                )
+        return found
+
     def hook_warnings(self, uncalled: Collection[str]) -> list[str]:
         """Why the user's hooks may have had no effect, given the steps that no run has called."""
         return doubts(self.protocol, self.profile.hooks, uncalled)

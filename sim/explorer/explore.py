@@ -121,7 +121,7 @@ def explore(
 
     search = search_with(reductions - OF_PROOFS)
     reached, stopped, broken, seen = _searched(search, lambda: search_with(reductions), limits, progress)
-    coverage = {each.invariant: each.tally.coverage for each in judged if each.tally}
+    coverage = {each.invariant: each.coverage for each in judged}
     idle = {name: why for name, why in unchecked(coverage).items() if name not in broken}
     heard = seen.kinds | set(map(type, search.system.start))
     unjudged = _unjudged(heard, idle, limits.liveness and not stopped, known)
@@ -195,7 +195,7 @@ def _unjudged(
 ) -> dict[str, str]:
     """The invariants that this search could not check, with the reason.
 
-    heard: the types of all emitted events. idle: the built-in invariants that have counted nothing, with the reason.
+    heard: the types of all emitted events. idle: the invariants that have counted nothing, with the reason.
     """
     reasons: dict[str, str] = {}
     for name, invariant in known.items():

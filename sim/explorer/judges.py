@@ -19,7 +19,7 @@ from typing import Any, Final, NamedTuple
 from kvpoll.sim.explorer.frozen import Frozen
 from kvpoll.sim.explorer.system import Cell
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Invariant, Monitor
-from kvpoll.spec.invariants.coverage import SearchTally, Tally
+from kvpoll.spec.invariants.coverage import CALLS, Coverage, SearchTally, Tally
 from kvpoll.spec.trace import Violated
 
 NOT_JUDGED: Final = {
@@ -68,6 +68,12 @@ class Judge:
         self._class = monitor
         self._bounds = bounds
         self.tally = SearchTally(self.invariant) if self.invariant in INVARIANTS else None
+        self._calls = 0
+
+    @property
+    def coverage(self) -> Coverage:
+        """What the invariant has checked so far. A user's invariant counts its calls."""
+        return self.tally.coverage if self.tally else Coverage(CALLS, self._calls)
 
     def hears(self, event: Any) -> bool:
         """Whether the monitor handles this event."""
@@ -85,6 +91,7 @@ class Judge:
             if type(event) is TimePassed:
                 monitor.advance(event.t)
             elif self.hears(event):
+                self._calls += 1
                 getattr(monitor, monitor.handles[type(event)])(event)
             if found:
                 break

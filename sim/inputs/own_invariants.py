@@ -52,8 +52,6 @@ def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:
                 pair = getattr(event, "pair", None) or getattr(getattr(event, "incarnation", None), "pair", None)
                 self.violate(event.t, event.node, pair, text or repr(event))
 
-        on_stepped = check_event  # Watch calls this one by name
-
     FunctionMonitor.handles = {kind: "check_event" for kind in kinds if kind is not EVENTS["Violated"]}
     return FunctionMonitor
 

@@ -14,20 +14,23 @@ from kvpoll.sim.campaigns.shrink import DONE, Judge, Shrunk, Size
 from kvpoll.sim.explorer import counterexample
 from kvpoll.sim.explorer.explore import Explored
 from kvpoll.sim.inputs.scenario_text import Document
+from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import as_object, by_first_violation, deviations
 from kvpoll.sim.outcomes.shrunk_text import shrunk_text
 from kvpoll.sim.outcomes.steps import steps_of
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.invariants import Invariant
-from kvpoll.spec.invariants.coverage import Coverage, unchecked
+from kvpoll.spec.invariants.coverage import Coverage, never_called, unchecked
 from kvpoll.spec.source import BadInput
+from kvpoll.spec.trace import Admitted, Pair
 
 SAVED: Final = Path(".kvpoll")
 """The folder, below the working directory, for scenario files that a printed command needs."""
 
 SIZE_NAMES: Final = {each.name: each.name for each in dataclasses.fields(Size)} | {
-    "story": "steps of the violating request"
+    "departures": "reordered messages",
+    "story": "steps of the violating request",
 }
 
 
@@ -53,10 +56,15 @@ class Violation:
         return cls(invariant, known[invariant].name, known[invariant].sentence, *evidence)
 
     def __str__(self) -> str:
+        return self.describe()
+
+    def describe(self, names: Mapping[Pair, str] | None = None, *, pulls: bool = False) -> str:
+        """Say what was required and seen. names: ids of requests. pulls: the protocol was pull."""
+        seen = plain(self.invariant, self.text, names, pulls=pulls)
         title = self.invariant if self.name == self.invariant else f"{self.invariant} ({self.name})"
         symptom = f": {SYMPTOMS[self.invariant]}" if self.invariant in SYMPTOMS else ""
         where = "" if self.t is None else f" at {self.t:,.3f} s on {self.node}"
-        return f"{title} is violated{symptom}\n  required: {self.sentence}\n  seen{where}: {self.text}"
+        return f"{title} is violated{symptom}\n  required: {self.sentence}\n  seen{where}: {seen}"
 
 
 @dataclass(frozen=True, repr=False)
@@ -87,7 +95,7 @@ class RunResult:
 
     @property
     def coverage(self) -> Mapping[str, Coverage]:
-        """Invariant id -> how many requests it checked and exempted, for the built-in invariants."""
+        """Invariant id -> how many requests it checked and exempted. Your own count their calls."""
         return self.outcome.coverage
 
     @property
@@ -114,7 +122,7 @@ class RunResult:
         return as_object(self.outcome, self.prepared.expectation) | workload
 
     def __repr__(self) -> str:
-        return f"<RunResult of `{self.outcome.line}`: {_verdict(self.violations)}>"
+        return f"<RunResult of `{self.outcome.line}`: {_verdict(self.violations, self.coverage)}>"
 
     def __bool__(self) -> bool:
         return self.holds
@@ -186,7 +194,7 @@ class ExploreResult:
         return Plan(shown(path), checks=self.prepared.plan.checks).line(0).removesuffix(" --seed 0")
 
     def __repr__(self) -> str:
-        return f"<ExploreResult of `{self._line}`: {_verdict(self.violations)}, {self.states:,} states>"
+        return f"<ExploreResult of `{self._line}`: {_verdict(self.violations, self.coverage)}, {self.states:,} states>"
 
     def __bool__(self) -> bool:
         return self.holds
@@ -222,9 +230,17 @@ class ShrinkResult:
     @property
     def steps(self) -> tuple[str, ...]:
         """What happens in the minimized run up to the violation, one line a step."""
+        return steps_of(self._events())
+
+    @property
+    def names(self) -> Mapping[Pair, str]:
+        """The id of each request of the minimized run, by room and attempt."""
+        return {event.pair: event.rid for event in self._events() if isinstance(event, Admitted)}
+
+    def _events(self) -> list[Any]:
         events: list[Any] = []
         self.judge(self.scenario, events)
-        return steps_of(events)
+        return events
 
     @property
     def changes(self) -> str:
@@ -249,9 +265,11 @@ class ShrinkResult:
         return holds
 
 
-def _verdict(violations: Iterable[Violation]) -> str:
+def _verdict(violations: Iterable[Violation], coverage: Mapping[str, Coverage]) -> str:
     names = ", ".join(each.invariant for each in violations)
-    return f"violates {names}" if names else "holds"
+    verdict = f"violates {names}" if names else "holds"
+    idle = ", ".join(never_called(coverage))
+    return f"{verdict} (never called: {idle})" if idle else verdict
 
 
 def _save_scenario(prepared: Prepared) -> None:

@@ -29,7 +29,7 @@ from kvpoll.sim.simulator.world import World
 from kvpoll.spec.invariants import Coverage
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import WITH_ASSIGNED, WITH_PEERS, Healed, Stream, Violated, encode
+from kvpoll.spec.trace import WITH_ASSIGNED, WITH_PEERS, Healed, Pair, Stream, Violated, encode
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.rank import EXPIRY_CHECK_S
 
@@ -61,6 +61,7 @@ class Outcome:
     interrupted: Ctrl-C ended the run early.
     uncalled: the steps of the user's hooks that never ran, "Class.step" each.
     coverage: invariant id -> how many requests it checked and exempted.
+    names: the ids of the requests that ``violations`` mention.
     """
 
     scenario: str
@@ -83,6 +84,7 @@ class Outcome:
     faults: list[Fault] = field(default_factory=list)
     uncalled: list[str] = field(default_factory=list)
     coverage: dict[str, Coverage] = field(default_factory=dict)
+    names: dict[Pair, str] = field(default_factory=dict)
 
     @property
     def holds(self) -> bool:
@@ -190,6 +192,7 @@ class Run:
             faults=injector.faults,
             uncalled=sorted(chains.uncalled),
             coverage=world.watch.coverage,
+            names=world.watch.names,
         )
 
     def _play_to_end(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> bool:

@@ -19,6 +19,9 @@ import msgspec
 DISTINGUISHED: Final = 16_384
 """A tally recognizes at least this many of the latest requests, and at most twice as many."""
 
+CALLS: Final = "events"
+"""The unit in which a user's invariant is counted: the events with which it was called."""
+
 
 class Exemption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A case that a monitor lets pass. when: its condition. bound: what ends it, or which check applies instead."""
@@ -55,6 +58,7 @@ class Coverage:
     """What one invariant checked in a run.
 
     unit: "requests", or "nodes" or "engines" for an invariant that is not about requests.
+        A user's invariant counts the "events" with which it was called.
     checked: how many of them it applied to, without the exempted ones.
     exempted: name of an exemption -> how many it kept from being checked. Each counts under the first that applied.
     relaxed: name of an exemption -> how many it gave more time, or excused in part.
@@ -75,13 +79,20 @@ class Coverage:
 
 def unchecked(coverage: Mapping[str, Coverage]) -> dict[str, str]:
     """Invariant id -> the reason, for each invariant that checked nothing."""
-    return {
-        name: f"all its {each.unit} were exempt ({', '.join(each.exempted)})"
-        if each.exempted
-        else f"there were no {each.unit} {scopes()[name].subject}"
-        for name, each in coverage.items()
-        if not each.checked
-    }
+    return {name: _why_unchecked(name, each) for name, each in coverage.items() if not each.checked}
+
+
+def _why_unchecked(name: str, coverage: Coverage) -> str:
+    if coverage.unit == CALLS:
+        return "it was never called, because none of its events occurred"
+    if coverage.exempted:
+        return f"all its {coverage.unit} were exempt ({', '.join(coverage.exempted)})"
+    return f"there were no {coverage.unit} {scopes()[name].subject}"
+
+
+def never_called(coverage: Mapping[str, Coverage]) -> list[str]:
+    """Return the names of the user's invariants that were not called once."""
+    return [name for name, each in coverage.items() if each.unit == CALLS and not each.checked]
 
 
 def coverage_json(coverage: Mapping[str, Coverage]) -> dict[str, Any]:
@@ -94,7 +105,7 @@ def total_of(results: Iterable[Mapping[str, Any]]) -> dict[str, Coverage]:
     total: dict[str, Coverage] = {}
     for result in results:
         for name, each in msgspec.convert(result.get("coverage", {}), dict[str, Coverage]).items():
-            if name in scopes():
+            if name in scopes() or each.unit == CALLS:
                 total[name] = total[name] + each if name in total else each
     return total
 

@@ -211,11 +211,17 @@ class CompleteSuccess(RequestMonitor):
         if wrong is not None:
             self.violate(event.t, event.node, pair, wrong)
         elif event.row_pair != pair:
-            found = "nobody" if event.row_pair is None else said(event.row_pair)
+            found = "nobody" if event.row_pair is None else _writer(event.row_pair)
             self.violate(event.t, event.node, pair, f"aux row: expected {said(pair)}, found {found}")
         elif admitted is not None and event.row_source != components[0]:
             text = f"aux row: {components[0]} has the first token, {event.row_source or 'nobody'} filled it"
             self.violate(event.t, event.node, pair, text)
+
+
+def _writer(pair: Pair) -> str:
+    """Name the request whose data was found. A negative attempt stands for an unknown other one."""
+    room, attempt = pair
+    return f"another request in room {room}" if attempt < 0 else said(pair)
 
 
 def _wrong_page(contents: Contents, components: tuple[str, ...], pair: Pair) -> str | None:
@@ -224,7 +230,7 @@ def _wrong_page(contents: Contents, components: tuple[str, ...], pair: Pair) -> 
         part = 0
         for tag in contents.get(component, (None,)):
             if tag is None or tag.part != part or tag.pair != pair or tag.source != component:
-                found = "nothing" if tag is None else f"page {tag.part} of {said(tag.pair)} from {tag.source}"
+                found = "nothing" if tag is None else f"page {tag.part} of {_writer(tag.pair)} from {tag.source}"
                 return f"page {part}, component {component}: expected {said(pair)}, found {found}"
             part += tag.length
     return None

@@ -353,6 +353,15 @@ def ends(step: Stepped | Kind) -> bool:
     return after not in LIVE_POLLS and after != "Announced"
 
 
+SAID: Final = re.compile(r"room (\d+) \(attempt (\d+)\)")
+"""Matches what ``said`` returns."""
+
+
+def pairs_in(text: str) -> list[Pair]:
+    """Return the pairs that the text of a violation names."""
+    return [(int(room), int(attempt)) for room, attempt in SAID.findall(text)]
+
+
 def said(pair: Pair) -> str:
     """Format a pair for the text of a violation."""
     return f"room {pair[0]} (attempt {pair[1]})"

@@ -7,10 +7,10 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, ClassVar, Final
 
 from kvpoll.spec.invariants.catalogue import INVARIANTS, Invariant
-from kvpoll.spec.invariants.coverage import Coverage, RunTally
-from kvpoll.spec.invariants.monitor import Bounds, Kind, Monitor, TimedMonitor
+from kvpoll.spec.invariants.coverage import CALLS, Coverage, RunTally
+from kvpoll.spec.invariants.monitor import Bounds, Kind, Monitor, Recent, TimedMonitor, pairs_in
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.spec.trace import Pair, Stepped, Stream, Violated
+from kvpoll.spec.trace import Admitted, Assigned, Pair, Stepped, Stream, Violated
 
 RECORDED: Final = 1_000
 """How many violations of one invariant a Watch keeps; it counts the rest."""
@@ -27,6 +27,7 @@ class Watch:
         invariant. They are also emitted on the stream if it has a subscriber for them.
     counts: invariant id -> the number of all its violations.
     first: invariant id -> its first violation.
+    names: the router's ids of the requests that those first violations mention, where known.
 
     The producer must call ``advance(t)`` before it emits events of time t, and ``finish(t)`` at the end. Violations are
     then recorded in time order, including those found at a deadline.
@@ -50,8 +51,11 @@ class Watch:
         self.first: dict[str, Violated] = {}
         self.monitors: dict[str, Monitor] = {}
         self._tallies: dict[str, RunTally] = {}
+        self._calls: dict[str, int] = {}
+        self.names: dict[Pair, str] = {}
+        self._request_ids: Recent[Pair, str] = Recent()
         self._timed: list[Monitor] = []
-        self._steppers: list[Any] = []
+        self._steppers: list[tuple[Monitor, Callable[[Stepped], None]]] = []
         self._told: dict[tuple[Any, ...], list[Callable[[Stepped], None]]] = {}
         self._stream = stream
         self.due = math.inf
@@ -62,11 +66,23 @@ class Watch:
                 self._place(invariant.id, invariant.monitor(bounds, self._take, self._wake))
         if self._steppers:
             stream.subscribe(Stepped, self._step)
+        if self.COUNTS_COVERAGE and stream.wants(Admitted):
+            stream.subscribe(Admitted, self._note_request_id)
+            stream.subscribe(Assigned, self._forget_ambiguous_id)
+
+    def _note_request_id(self, event: Admitted) -> None:
+        self._request_ids.remember(event.pair, event.rid)
+
+    def _forget_ambiguous_id(self, event: Assigned) -> None:
+        """A rank that counts attempts itself may use one request's pair for another request."""
+        if event.incarnation.pair != event.request:
+            self._request_ids.pop(event.incarnation.pair, None)
 
     @property
     def coverage(self) -> dict[str, Coverage]:
-        """Invariant id -> what it has checked and exempted so far. A user's own invariants are not counted."""
-        return {name: tally.coverage for name, tally in self._tallies.items()}
+        """Invariant id -> what it has checked and exempted so far."""
+        built_in = {name: tally.coverage for name, tally in self._tallies.items()}
+        return built_in | {name: Coverage(CALLS, calls) for name, calls in self._calls.items()}
 
     def _place(self, invariant_id: str, monitor: Monitor) -> None:
         self.monitors[invariant_id] = monitor
@@ -75,15 +91,28 @@ class Watch:
         if isinstance(monitor, TimedMonitor):
             self._timed.append(monitor)
         for event_type, name in monitor.handles.items():
+            handler = getattr(monitor, name)
+            if invariant_id not in INVARIANTS:
+                handler = self._counting(invariant_id, handler)
             if event_type is Stepped:
-                self._steppers.append(monitor)
+                self._steppers.append((monitor, handler))
             else:
-                self._stream.subscribe(event_type, getattr(monitor, name))
+                self._stream.subscribe(event_type, handler)
+
+    def _counting(self, invariant_id: str, handler: Callable[[Any], None]) -> Callable[[Any], None]:
+        """Wrap a handler of a user's invariant so that its calls are counted."""
+        self._calls[invariant_id] = 0
+
+        def count_and_call(event: Any) -> None:
+            self._calls[invariant_id] += 1
+            handler(event)
+
+        return count_and_call
 
     def heeds(self, *kind: Any) -> bool:
         """Does a step of this kind concern any monitor?"""
         step = Kind(*kind)
-        return any(each.heeds(step) for each in self._steppers)
+        return any(monitor.heeds(step) for monitor, _ in self._steppers)
 
     def _step(self, event: Stepped) -> None:
         """Pass a step to the monitors that want it. That list is cached for each kind of step."""
@@ -92,7 +121,8 @@ class Watch:
         try:
             told = self._told[kind]
         except KeyError:
-            told = self._told[kind] = [each.on_stepped for each in self._steppers if each.heeds(Kind(*kind))]
+            told = [handler for monitor, handler in self._steppers if monitor.heeds(Kind(*kind))]
+            self._told[kind] = told
         for judge_it in told:
             judge_it(event)
 
@@ -125,7 +155,11 @@ class Watch:
             return
         invariant = violated.invariant
         self.counts[invariant] = self.counts.get(invariant, 0) + 1
-        self.first.setdefault(invariant, violated)
+        if invariant not in self.first:
+            self.first[invariant] = violated
+            for pair in (violated.pair, *pairs_in(str(violated.text))):
+                if pair is not None and pair in self._request_ids:
+                    self.names[pair] = self._request_ids[pair]
         known = self._known.setdefault(invariant, set())
         key = (violated.pair, violated.node)
         if key in known or len(known) >= RECORDED:

@@ -78,7 +78,7 @@ def test_the_example_of_the_manual_leaks(kvpoll):
     Path("leak.py").write_text(re.search(r"```python\n(.*?)```", page, re.S)[1], encoding="utf-8")
     words = shlex.split(re.search(r"^kvpoll (run .*--hooks leak.py)", page, re.M)[1])
     status, printed = kvpoll(*words)
-    assert status == 1 and re.search("^R1 ", printed, re.M) and kvpoll(*words[:-2])[0] == 0
+    assert status == 1 and re.search(r"^- .* \(R1\)$", printed, re.M) and kvpoll(*words[:-2])[0] == 0
 
 
 def test_hooks_survive_recording_shrinking_viewing_and_worker_processes(kvpoll):

@@ -11,15 +11,19 @@ from kvpoll.commands.options import add_seed, add_verbose
 from kvpoll.commands.plan import plan_of
 from kvpoll.commands.screen import INTERRUPTED, Screen, plural
 from kvpoll.commands.verbs import read
+from kvpoll.commands.verdict import show_checked
 from kvpoll.sim.campaigns.plan import MAIN, Plan, prepare
 from kvpoll.sim.campaigns.races import Row
 from kvpoll.sim.outcomes.results import as_object, in_order
-from kvpoll.sim.outcomes.symptoms import symptom
+from kvpoll.sim.outcomes.symptoms import symptom, with_names
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import REFERENCE
 
 RUN: Final = ("run",)
+
+FEW_REQUESTS: Final = 30
+"""An invariant that has checked fewer requests of the long run is named with its count."""
 
 ORIGINAL: Final = ("sglang-24772", "sglang-26912", "sglang-22901", "sglang-25125", "sglang-21299")
 """The scenarios of the five original races, in the order in which they are shown."""
@@ -63,7 +67,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
             _show_run(outcome, screen)
         _show_adapters(as_adapters, screen)
         screen.say(NEXT)
-        screen.say(f"kvpoll demo --seed {arguments.seed}")
+        screen.command(f"kvpoll demo --seed {arguments.seed}")
     outcomes = [outcome, *(each for found in as_adapters.values() for each in found)]
     return max(reproduce.status(rows), *map(run.status, outcomes))
 
@@ -122,4 +126,13 @@ def _show_run(outcome: Outcome, screen: Screen) -> None:
         screen.say("holds: no invariant broke", "green")
     for name in in_order(outcome, None)[1]:
         screen.wrap(f"breaks: {symptom(name)}", style="red")
-    screen.say(outcome.line)
+    show_checked(outcome.coverage, f"on {plural(outcome.requests, 'request')}", screen, verbose=False)
+    _show_rarely_checked(outcome, screen)
+    screen.command(outcome.line)
+
+
+def _show_rarely_checked(outcome: Outcome, screen: Screen) -> None:
+    """Name the invariants whose verdict rests on few of the run's requests."""
+    for name, each in outcome.coverage.items():
+        if each.unit == "requests" and 0 < each.checked < FEW_REQUESTS:
+            screen.say(f"  {with_names(name)} applied to only {plural(each.checked, 'request')}")

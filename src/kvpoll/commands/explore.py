@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import signal
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -14,18 +15,21 @@ from kvpoll.commands.options import (
     add_changes,
     add_checks,
     add_profile,
+    add_require_checked,
+    add_verbose,
     counted,
     folder_to_write,
     lasting,
 )
-from kvpoll.commands.plan import plan_of
+from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.verdict import show_coverage, show_view_command
+from kvpoll.commands.verdict import report_never_called, show_coverage, show_view_command
 from kvpoll.sim.api import SMALL
 from kvpoll.sim.campaigns.plan import Prepared, prepare
 from kvpoll.sim.explorer.counterexample import order_of
 from kvpoll.sim.explorer.explore import Explored, Limits
 from kvpoll.sim.explorer.search import Broken, Progress
+from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.invariants.coverage import coverage_json
 from kvpoll.spec.source import BadInput, nearest
@@ -40,6 +44,8 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
     add_checks(parser)
+    add_require_checked(parser)
+    add_verbose(parser, "also show the kinds of faults, what each invariant checked, and timings")
     limits = Limits()
     parser.add_argument(
         "--states",
@@ -77,6 +83,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> int:
     """Explore one scenario, save its counterexamples, and print the result."""
     folder = folder_to_write(Path(arguments.out))
+    screen.warn(*doubts(prepared))
     stop: list[int] = []
 
     def interrupt(number: int, frame: Any) -> None:
@@ -110,11 +117,12 @@ def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) 
     if arguments.json:
         screen.json({**as_object(explored, written), "repeat": line})
     else:
-        _show(result, written, arguments.show, screen)
-        screen.say(line)
+        _show(result, written, arguments.show, screen, verbose=arguments.verbose)
+        screen.command(line, "to repeat the search")
+    idle_status = report_never_called(explored.coverage, screen, is_error=arguments.require_checked)
     if len(written) < len(found):
         return DEFECT
-    return INTERRUPTED if explored.stopped == "interrupted" else HOLDS if explored.holds else VIOLATED
+    return INTERRUPTED if explored.stopped == "interrupted" else idle_status if explored.holds else VIOLATED
 
 
 def _broken(explored: Explored) -> list[tuple[str, Broken]]:
@@ -154,39 +162,72 @@ STOPPED: Final = {
 }
 
 
-def _show(result: sim.ExploreResult, written: dict[str, Path], wanted: str | None, screen: Screen) -> None:
-    prepared, explored = result.prepared, result.explored
-    scenario, known = prepared.scenario, prepared.protocol.invariants
+def _show(
+    result: sim.ExploreResult, written: dict[str, Path], wanted: str | None, screen: Screen, *, verbose: bool
+) -> None:
+    explored = result.explored
+    scenario = result.prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
-    kinds = ", ".join(f"{kind} {count}" for kind, count in scenario.budget.items() if kind != "total")
-    total = scenario.budget.get("total", 0)
-    faults = f"at most {plural(total, 'fault')} of {kinds}" if total else "no faults"
-    screen.prose(f"{prepared.says}, {faults}")
-    speed = f"{explored.seconds:.1f} s: {explored.states / max(explored.seconds, 1e-3):,.0f} states/s"
-    screen.say(f"{plural(explored.states, 'state')}, depth {explored.depth}, {speed}")
+    screen.prose(f"{result.prepared.says}, {_fault_budget(scenario.budget, verbose=verbose)}")
+    screen.say()
     if explored.stopped:
         screen.say(STOPPED[explored.stopped], "bold")
-    if explored.unfired and not explored.stopped:
-        screen.prose(f"faults that can never fire here: {', '.join(explored.unfired)}")
-    judged = len(known) - len(explored.unjudged)
-    screen.say()
-    show_coverage({name: each for name, each in explored.coverage.items() if name not in explored.unjudged}, screen)
-    if explored.unjudged:
-        screen.say("not checked:")
-    for name, why in explored.unjudged.items():
-        screen.wrap(f"{name:<4} {known[name].name}: {why}", 2, 7)
-    screen.say()
     if explored.holds:
         where = "in the explored states" if explored.stopped else "in any interleaving"
-        screen.say(f"holds: none of the {judged} checked invariants breaks {where}", "green")
+        screen.say(f"holds: no checked invariant breaks {where}", "green")
+        _show_checked(result, screen, verbose=verbose)
         return
+    _show_broken(result, written, screen, verbose=verbose)
+    _show_checked(result, screen, verbose=verbose)
+    _show_counterexample(result, written, wanted, screen)
+
+
+def _fault_budget(budget: Mapping[str, int], *, verbose: bool) -> str:
+    total = budget.get("total", 0)
+    if not total:
+        return "no faults"
+    kinds = [kind for kind in budget if kind != "total"]
+    limit = f"at most {plural(total, 'fault')}"
+    if verbose or len(kinds) == 1:
+        return f"{limit}: " + ", ".join(f"{kind} (up to {budget[kind]})" for kind in kinds)
+    return f"{limit}, of any of {len(kinds)} kinds"
+
+
+def _show_checked(result: sim.ExploreResult, screen: Screen, *, verbose: bool) -> None:
+    explored = result.explored
+    known = result.prepared.protocol.invariants
+    skipped = explored.unjudged
+    line = f"checked {len(known) - len(skipped)} of {len(known)} invariants in {plural(explored.states, 'state')}"
+    screen.wrap(f"{line}; not checked: {', '.join(skipped)}" if skipped else line, 0, 2)
+    if explored.unfired and not explored.stopped:
+        screen.prose(f"faults that can never fire here: {', '.join(explored.unfired)}")
+    if not verbose:
+        return
+    for name, why in skipped.items():
+        screen.wrap(f"{name:<4} {known[name].name}: {why}", 2, 7)
+    show_coverage({name: each for name, each in explored.coverage.items() if name not in skipped}, screen)
+    speed = explored.states / max(explored.seconds, 1e-3)
+    screen.say(f"depth {explored.depth}, {explored.seconds:.1f} s: {speed:,.0f} states/s")
+
+
+def _show_broken(result: sim.ExploreResult, written: dict[str, Path], screen: Screen, *, verbose: bool) -> None:
+    explored = result.explored
+    known = result.prepared.protocol.invariants
     screen.say(f"breaks: {plural(len(explored.broken), 'invariant')}", "red")
     for name, broken in _broken(explored):
         doubt = (
             "" if name in written else " - NOT CONFIRMED: the simulator does not reproduce it; this is a bug in kvpoll"
         )
         screen.wrap(f"- {symptom(name, known)}", 0, 2)
-        screen.say(f"    after {plural(broken.depth, 'step')}: {broken.text}{doubt}")
+        seen = broken.text if verbose else plain(name, broken.text, pulls=result.prepared.pulls)
+        screen.say(f"    after {plural(broken.depth, 'step')}: {seen}{doubt}")
+
+
+def _show_counterexample(
+    result: sim.ExploreResult, written: dict[str, Path], wanted: str | None, screen: Screen
+) -> None:
+    explored = result.explored
+    known = result.prepared.protocol.invariants
     first = explored.broken.get(str(wanted)) or _broken(explored)[0][1]
     screen.say(f"\nshortest counterexample, {first.invariant} {known[first.invariant].name}:")
     for line in order_of(first.prefix):

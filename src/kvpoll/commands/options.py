@@ -86,6 +86,12 @@ def add_checks(parser: argparse.ArgumentParser) -> None:
     add_hooks(parser, "simulate with your own bug: the class of hooks NAME, or all of the file's")
 
 
+def add_require_checked(parser: argparse.ArgumentParser) -> None:
+    """--require-checked"""
+    says = "exit with status 1 if an invariant from --check is never called (default: warn)"
+    parser.add_argument("--require-checked", action="store_true", help=says)
+
+
 def add_hooks(parser: argparse.ArgumentParser, says: str) -> None:
     """--hooks FILE.py:NAME"""
     says += "; this runs the Python file (repeatable)"

@@ -15,9 +15,12 @@ def plan_of(arguments: argparse.Namespace) -> Plan:
 
 
 def doubts(prepared: Prepared) -> list[str]:
-    """The warnings to print before a run: that its workload's unit of time is implausible."""
+    """Return the warnings to print before a run: half of a known bug, or a doubtful unit of time."""
+    found = prepared.decision_warnings()
     played = prepared.played
-    return [f"{played.path}: {played.unit_note}"] if played is not None and played.is_unit_doubtful else []
+    if played is not None and played.is_unit_doubtful:
+        found.append(f"{played.path}: {played.unit_note}")
+    return found
 
 
 __getattr__ = forward(__name__)

@@ -76,7 +76,7 @@ def _compare(given: argparse.Namespace, name: str, arguments: argparse.Namespace
             changed = [name for name in sorted({*was, *now} - {"stall_s"}) if was.get(name) != now.get(name)]
             screen.say(f"  since the recording: {'; '.join(MEANINGS.get(name, f'{name} differs') for name in changed)}")
     if not arguments.json:
-        screen.say(outcome.line)
+        screen.command(outcome.line, "to see the run's verdict")
     return HOLDS if found is None else VIOLATED
 
 

@@ -22,12 +22,12 @@ from kvpoll.commands.options import (
 )
 from kvpoll.commands.run import run_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
-from kvpoll.commands.verdict import show_violations
+from kvpoll.commands.verdict import show_reason, show_violations
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.races import Row, choose, race_names
 from kvpoll.sim.hooks.loading import load_hooks
 from kvpoll.sim.outcomes.results import as_object, in_order
-from kvpoll.sim.outcomes.symptoms import symptom, with_names
+from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
@@ -55,7 +55,7 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json({"rows": [as_row(row) for row in rows], "repeat": line})
     else:
         show(rows, screen, arguments.verbose)
-        screen.say(line)
+        screen.command(line)
     return status(rows)
 
 
@@ -139,7 +139,7 @@ def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
         else:
             names = headline(row)
             for name in names:
-                screen.wrap(f"- {symptom(name)}", 4, 6)
+                show_reason(name, outcome, screen, pulls=row.said.profile["transfer"] == "pull", indent=4)
             if more := len(outcome.violations) - len(names):
                 screen.wrap(f"- {plural(more, 'other invariant')} also broke; see --verbose", 4, 6)
         screen.say(f"    {outcome.line}")

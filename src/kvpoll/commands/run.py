@@ -7,7 +7,7 @@ import contextlib
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Final
 
 from kvpoll import sim
 from kvpoll.commands import seeds
@@ -18,7 +18,9 @@ from kvpoll.commands.options import (
     add_engine,
     add_profile,
     add_real,
+    add_require_checked,
     add_seed,
+    add_verbose,
     check_company,
     counted,
     lasting,
@@ -26,20 +28,32 @@ from kvpoll.commands.options import (
 )
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Advance, Screen, plural
-from kvpoll.commands.verdict import show_answers, show_coverage, show_view_command, show_violations, warn_of_unchecked
+from kvpoll.commands.verdict import (
+    report_never_called,
+    show_answers,
+    show_checked,
+    show_reason,
+    show_view_command,
+    show_violations,
+)
 from kvpoll.sim.campaigns.plan import FAULT_MODES, MAIN, SWARM, Prepared, prepare
 from kvpoll.sim.campaigns.swarm import draw_swarm
 from kvpoll.sim.inputs.faults import FOR_EVER_S, Fault
 from kvpoll.sim.inputs.workload_formats import TIME_UNITS
-from kvpoll.sim.outcomes.results import by_count, by_time, deviations
+from kvpoll.sim.outcomes.results import by_count, by_time, deviations, in_order
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.source import BadInput
+
+LISTED: Final = 3
+"""The most faults, and the most violations, that are described without --verbose."""
 
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll run``."""
     add_arguments(parser)
+    add_require_checked(parser)
+    add_verbose(parser, "also show every fault, violation and seed, what each invariant checked, and timings")
     parser.add_argument("--record", metavar="FILE", help="write the trace as JSON lines (one seed only)")
     many = parser.add_argument_group("many seeds")
     many.add_argument("--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed")
@@ -106,9 +120,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         # This name loads the explorer, which takes longer than a short run.
         screen.json(sim.RunResult(prepared, outcome).as_json())
     else:
-        show(prepared, outcome, record, screen)
+        show(prepared, outcome, record, screen, verbose=arguments.verbose)
     screen.warn(*prepared.hook_warnings(outcome.uncalled))
-    return status(outcome)
+    idle_status = report_never_called(outcome.coverage, screen, is_error=arguments.require_checked)
+    return max(status(outcome), idle_status)
 
 
 def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
@@ -143,7 +158,7 @@ def status(outcome: Outcome) -> int:
 # ---------------------------------------------------------------------------------------------- what to show
 
 
-def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen) -> None:
+def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen, verbose: bool = True) -> None:
     """Print the report of one run, ending with the command that repeats it. record: the path of its trace."""
     scenario = prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
@@ -154,21 +169,25 @@ def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Scre
     if prepared.plan.fault_mode == SWARM:
         screen.prose(draw_swarm(outcome.seed, scenario).line)
     screen.say()
-    _show_faults(outcome, screen)
-    _show_requests(outcome, screen)
-    _show_speed(outcome, screen)
-    _show_marks(outcome, screen)
-    show_coverage(outcome.coverage, screen)
-    warn_of_unchecked(outcome.coverage, screen)
+    _show_verdict(outcome, prepared, screen, verbose=verbose)
+    screen.say()
+    if verbose:
+        _show_faults(outcome, screen)
+        _show_requests(outcome, screen)
+        _show_speed(outcome, screen)
+        _show_marks(outcome, screen)
+    else:
+        _summarize_faults(outcome, screen)
+        _summarize_requests(outcome, screen)
+    show_checked(outcome.coverage, f"on {plural(outcome.requests, 'request')}", screen, verbose=verbose)
     screen.say()
     if record is not None and outcome.digest is not None:
         screen.say(f"trace written to {record}, digest {outcome.digest}; `kvpoll replay {record}` repeats it")
     elif record is not None:
         screen.say(f"trace of all processes written to {record}; `kvpoll validate {record}` checks it")
-    _show_verdict(outcome, prepared, screen)
     if not outcome.holds:
         _show_how_to_view(prepared, outcome, record, screen)
-    screen.say(outcome.line)
+    screen.command(outcome.line)
 
 
 def _show_how_to_view(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen) -> None:
@@ -179,6 +198,39 @@ def _show_how_to_view(prepared: Prepared, outcome: Outcome, record: Path | None,
         show_view_command(shlex.join(["kvpoll", "validate", str(record)]), screen)
     else:
         screen.say("to see it: add --record FILE, then run `kvpoll view FILE`")
+
+
+def _summarize_faults(outcome: Outcome, screen: Screen) -> None:
+    if len(outcome.faults) > LISTED:
+        fired = len(outcome.faults) - len(outcome.unfired)
+        screen.say(f"{fired:,} of {len(outcome.faults):,} faults took effect; --verbose lists them")
+        return
+    for fault in by_time(outcome.faults):
+        what = f"{fault.kind.name.replace('_', ' ')} on {fault.target}"
+        lasts = f", for {fault.for_s:g} s" if 0 < fault.for_s < FOR_EVER_S else ""
+        effect = "; it never took effect" if fault.id in outcome.unfired else ""
+        screen.wrap(f"fault: {what} {_beginning(fault)}{lasts}{effect}", 0, 2)
+
+
+def _beginning(fault: Fault) -> str:
+    """Say when a fault begins: "at 5 s", or "when D0's GET /route returns 200"."""
+    match fault.trigger:
+        case None:
+            return f"at {fault.at_s:g} s"
+        case {"event": "Answered", "node": node, "route": route, "status": answer}:
+            event = f"{node}'s {route} returns {answer}"
+        case trigger:
+            fields = ", ".join(f"{name} {value}" for name, value in trigger.items() if name != "event")
+            event = f"{trigger['event']} occurs" + (f" with {fields}" if fields else "")
+    return f"{fault.at_s:g} s after {event}" if fault.at_s else f"when {event}"
+
+
+def _summarize_requests(outcome: Outcome, screen: Screen) -> None:
+    line = request_counts(outcome)
+    if outcome.causes:
+        label = "cause" if len(outcome.causes) == 1 else "most frequent cause"
+        line += f" ({label}: {next(iter(by_count(outcome.causes)))})"
+    screen.wrap(line, 0, 2)
 
 
 def _show_faults(outcome: Outcome, screen: Screen) -> None:
@@ -227,7 +279,21 @@ def _show_marks(outcome: Outcome, screen: Screen) -> None:
     screen.say()
 
 
-def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
+def _show_reasons(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
+    """Describe the violations that the race is about and the unexpected ones, and name the rest."""
+    expected = prepared.expectation
+    known = prepared.protocol.invariants
+    central, others = in_order(outcome, expected)
+    unexpected = [name for name in others if expected is None or not expected.allows(name)]
+    described = (central + unexpected or others)[:LISTED]
+    described += [name for name in others if known[name].origin and name not in described]
+    for name in described:
+        show_reason(name, outcome, screen, pulls=prepared.pulls, known=known)
+    if rest := [name for name in central + others if name not in described]:
+        screen.wrap(f"- also broke: {with_names(', '.join(rest))}; see --verbose", 0, 2)
+
+
+def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbose: bool) -> None:
     said = prepared.expectation
     if outcome.interrupted:
         screen.say(f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial", "bold")
@@ -235,7 +301,10 @@ def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
         screen.say("holds: no invariant broke", "green")
     else:
         screen.say(f"breaks: {plural(len(outcome.violations), 'invariant')}", "red")
-        show_violations(outcome.violations, outcome.counts, screen, known=prepared.protocol.invariants)
+        if verbose:
+            show_violations(outcome.violations, outcome.counts, screen, known=prepared.protocol.invariants)
+        else:
+            _show_reasons(outcome, prepared, screen)
     if said is not None and not outcome.interrupted:
         surprises = deviations(outcome, said)
         told = f"NOT as expected: {'; '.join(surprises)}" if surprises else f"exactly as {outcome.scenario} expects"

@@ -64,6 +64,16 @@ class Screen:
         for text in texts:
             print(f"kvpoll: warning: {text}", file=sys.stderr, flush=True)
 
+    def error(self, *texts: str) -> None:
+        """Print errors on standard error."""
+        for text in texts:
+            print(f"kvpoll: {text}", file=sys.stderr, flush=True)
+
+    def command(self, line: str, purpose: str = "to repeat") -> None:
+        """Print the closing command. It has a line to itself, because scripts run the last line."""
+        self.say(f"{purpose}:")
+        self.say(line)
+
     def json(self, value: Any) -> None:
         """One JSON object on one line."""
         print(json.dumps(value, separators=(",", ":"), allow_nan=False), flush=True)

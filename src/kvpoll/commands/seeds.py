@@ -1,4 +1,4 @@
-"""``kvpoll run --seeds N``: prints a line for each seed of a campaign, then its summary."""
+"""``kvpoll run --seeds N``: prints the failing seeds of a campaign, then its summary."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import closing
 
 from kvpoll.commands.plan import doubts
 from kvpoll.commands.screen import DEFECT, HOLDS, INTERRUPTED, VIOLATED, Screen, plural, seconds
-from kvpoll.commands.verdict import show_coverage, warn_of_unchecked
+from kvpoll.commands.verdict import report_never_called, show_checked
 from kvpoll.compat.stores import open_released_store
 from kvpoll.moved import forward
 from kvpoll.sim.campaigns.campaign import CRASHED, Record, played, section_summary, summary
@@ -16,12 +16,13 @@ from kvpoll.sim.campaigns.plan import SWARM, Plan, Prepared, prepare
 from kvpoll.sim.campaigns.ray_campaign import played_on_ray
 from kvpoll.sim.campaigns.seed_file import open_store
 from kvpoll.sim.campaigns.swarm import draw_swarm
+from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.symptoms import SYMPTOMS, symptom
 from kvpoll.spec.invariants.coverage import total_of
 
 
 def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
-    """Run the missing seeds, print a line as each ends, and then the summary."""
+    """Run the missing seeds, print each failing one as it ends, and then the summary."""
     prepared = prepare(plan)
     wanted = range(arguments.seed, arguments.seed + arguments.seeds)
     prepared.require_requests(wanted)
@@ -46,15 +47,17 @@ def act(plan: Plan, arguments: argparse.Namespace, screen: Screen) -> int:
             for record in ended:
                 records[record["seed"]] = record
                 add(record)
-                if not arguments.json and (record["verdict"] != "holds" or getattr(arguments, "verbose", True)):
-                    _tell(record, prepared, screen)
+                if not arguments.json and (record["verdict"] != "holds" or arguments.verbose):
+                    _tell(record, prepared, screen, verbose=arguments.verbose)
                 advance(sum(seed in records for seed in wanted), len(wanted))
     except KeyboardInterrupt:
         interrupted = True
     done = [records[seed] for seed in wanted if seed in records]
     if uncalled := [set(record.get("uncalled_hooks", ())) for record in done]:
         screen.warn(*prepared.hook_warnings(set.intersection(*uncalled)))
-    return _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
+    status = _conclude(prepared.plan, arguments, done, earlier, interrupted, screen)
+    is_error = getattr(arguments, "require_checked", False)  # `kvpoll campaign` lacks the option
+    return max(status, report_never_called(total_of(done), screen, is_error=is_error))
 
 
 def _differences(section: Record) -> str:
@@ -81,18 +84,20 @@ def _conclude(
         found |= {"wanted": arguments.seeds, "interrupted": interrupted, "runs": done, "repeat": line}
         screen.json(found | ({"earlier": earlier} if earlier else {}))
         return status
-    show_summary(found, screen)
+    show_summary(found, screen, verbose=arguments.verbose)
     if interrupted:
         then = "to resume" if store else "to start again (add --store FILE to be able to resume)"
         screen.say(f"interrupted after {len(done):,} of {plural(arguments.seeds, 'seed')}; {then}:", "bold")
-    screen.say(line)
+        screen.say(line)
+    else:
+        screen.command(line, "to repeat" if status == HOLDS else "to repeat the first failing seed")
     return status
 
 
 # ------------------------------------------------------------------------------------------------ what to show
 
 
-def _tell(record: Record, prepared: Prepared, screen: Screen) -> None:
+def _tell(record: Record, prepared: Prepared, screen: Screen, *, verbose: bool) -> None:
     """Print one seed's line. For a failing seed, add its violations, its faults and the command that repeats it."""
     seed, verdict = record["seed"], record["verdict"]
     if verdict == CRASHED:
@@ -105,7 +110,8 @@ def _tell(record: Record, prepared: Prepared, screen: Screen) -> None:
     screen.say(told.rstrip(), "red" if broken else None)
     for first in record["violations"][:1]:
         screen.say(f"  first: {symptom(first['invariant'], prepared.protocol.invariants)}")
-        screen.say(f"    at {seconds(first['t'])}, {first['node']}: {first['text']}")
+        seen = first["text"] if verbose else plain(first["invariant"], first["text"], pulls=prepared.pulls)
+        screen.say(f"    at {seconds(first['t'])}, {first['node']}: {seen}")
         if prepared.plan.fault_mode == SWARM:
             screen.say(f"  {draw_swarm(seed, prepared.scenario).line}")
         screen.say(f"  {record['repeat']}")
@@ -117,9 +123,10 @@ def _described(row: Record) -> Record:
     return counts | {"what_went_wrong": SYMPTOMS.get(row["invariant"], "-"), "repeat": row["repeat"]}
 
 
-def show_summary(found: Record, screen: Screen) -> None:
+def show_summary(found: Record, screen: Screen, verbose: bool = True) -> None:
     """Print the tables of a campaign's summary."""
-    for part in ("by_fault", "by_first_cause", "by_invariant"):
+    details = ("by_fault", "by_first_cause") if verbose else ()
+    for part in (*details, "by_invariant"):
         rows = found[part]
         if part == "by_invariant":
             rows = [_described(row) for row in rows]
@@ -129,9 +136,7 @@ def show_summary(found: Record, screen: Screen) -> None:
             cells = [[f"{value:,}" if isinstance(value, int) else value for value in row.values()] for row in rows]
             screen.table(columns, cells, right=columns[1:4], line="repeat" if "repeat" in columns else None)
     screen.say()
-    coverage = total_of([found])
-    show_coverage(coverage, screen)
-    warn_of_unchecked(coverage, screen)
+    show_checked(total_of([found]), f"in {plural(found['seeds'], 'seed')}", screen, verbose=verbose)
     told = f"every invariant holds in {found['hold']:,} of {plural(found['seeds'], 'seed')}"
     screen.say(told, "green" if found["hold"] == found["seeds"] else "red")
 

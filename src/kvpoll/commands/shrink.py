@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvpoll import sim
-from kvpoll.commands.options import lasting, open_to_write
+from kvpoll.commands.options import add_verbose, lasting, open_to_write
 from kvpoll.commands.plan import doubts, plan_of
 from kvpoll.commands.replay import parse_line, parse_recorded
 from kvpoll.commands.run import add_arguments
@@ -19,6 +19,7 @@ from kvpoll.sim.campaigns.replay import recorded_line
 from kvpoll.sim.campaigns.shrink import BUDGET
 from kvpoll.sim.campaigns.shrink import INTERRUPTED as BY_CTRL_C
 from kvpoll.sim.inputs.scenario_text import Document
+from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.findings import SIZE_NAMES
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec.protocol import REFERENCE
@@ -32,6 +33,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll shrink``."""
     parser.epilog = "SCENARIO may also be a quoted `kvpoll run ...` command or a recorded trace."
     add_arguments(parser)
+    add_verbose(parser, "also show exact rooms and table names, and every size before and after")
     parser.add_argument(
         "--invariant", metavar="ID", help="invariant that must stay broken (default: the first to break)"
     )
@@ -82,8 +84,11 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         if found.ended in STOPPED:
             screen.say(f"{STOPPED[found.ended]}: this is the smallest run so far", "bold")
         what = symptom(violated.invariant, prepared.protocol.invariants)
-        screen.prose(f"{what}, at {seconds(violated.t)}, {violated.node}: {violated.text}")
-        screen.say(result.changes)
+        seen = violated.text
+        if not arguments.verbose:
+            seen = plain(violated.invariant, seen, result.names, pulls=prepared.pulls)
+        screen.prose(f"{what}, at {seconds(violated.t)}, {violated.node}: {seen}")
+        screen.say(result.changes if arguments.verbose else _sizes(result))
         if found.crashed:
             screen.say(f"{plural(found.crashed, 'smaller run')} crashed the simulator and did not count", "yellow")
         if judge.profile.name != REFERENCE:
@@ -91,8 +96,19 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
                 "every invariant holds under reference" if holds else "the file has no expectation for reference"
             )
         screen.say(f"written to {path} after {plural(found.tried, 'run')}")
-        screen.say(repeat)
+        screen.command(repeat)
     return INTERRUPTED if found.ended == BY_CTRL_C else HOLDS
+
+
+def _sizes(result: sim.ShrinkResult) -> str:
+    """Say what is left of the run, with the earlier number where it has changed."""
+    nouns = {"faults": "fault", "departures": "reordered message", "requests": "request", "ranks": "rank"}
+    parts = []
+    for name, noun in nouns.items():
+        before = getattr(result.before, name)
+        after = getattr(result.after, name)
+        parts.append(plural(after, noun) + ("" if before == after else f" (was {before:,})"))
+    return f"shrunk to {', '.join(parts)}"
 
 
 def _given(arguments: argparse.Namespace) -> argparse.Namespace:

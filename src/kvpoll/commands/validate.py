@@ -6,11 +6,12 @@ import argparse
 import shlex
 from typing import Any, Final
 
-from kvpoll.commands.options import add_defects, add_profile, counted
+from kvpoll.commands.options import add_defects, add_profile, add_verbose, counted
 from kvpoll.commands.screen import HOLDS, INTERRUPTED, VIOLATED, Screen, plural
-from kvpoll.commands.verdict import show_coverage, show_view_command, warn_of_unchecked
+from kvpoll.commands.verdict import show_checked, show_view_command
 from kvpoll.judge import Trace, Traces, Verdict, judge
 from kvpoll.sim.campaigns.plan import chosen_profile, recorded_profile
+from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import violation_objects
 from kvpoll.sim.outcomes.symptoms import with_names
 from kvpoll.spec.invariants import INVARIANTS
@@ -28,6 +29,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("traces", metavar="TRACE", nargs="+", help=says)
     add_profile(parser, None, "profile to check against (default: the one in the trace header)")
     add_defects(parser)
+    add_verbose(parser, "also show exact rooms and table names, and what each invariant checked")
     says = "require this kind of trace (default: detect it)"
     parser.add_argument("--format", choices=("auto", "kvpoll", "sglang"), default="auto", help=says)
     which = parser.add_mutually_exclusive_group()
@@ -62,10 +64,10 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     if arguments.json:
         screen.json(as_object(trace, verdict, whole))
     else:
-        show(trace, verdict, screen)
+        show(trace, verdict, screen, verbose=arguments.verbose, pulls=profile["transfer"] == "pull")
         if not verdict.holds:
             show_view_command(line, screen)
-        screen.say(whole)
+        screen.command(whole)
     return INTERRUPTED if verdict.interrupted else HOLDS if verdict.holds else VIOLATED
 
 
@@ -80,7 +82,7 @@ def _profile(protocol: Protocol, trace: Trace | Traces, arguments: argparse.Name
         raise BadInput(f"{trace.name}:1: {error}") from None
 
 
-def show(trace: Trace | Traces, verdict: Verdict, screen: Screen) -> None:
+def show(trace: Trace | Traces, verdict: Verdict, screen: Screen, *, verbose: bool = True, pulls: bool = False) -> None:
     """Print the first unexplained event, then every violated invariant and a summary."""
     found = verdict.first
     if found is not None:
@@ -94,7 +96,8 @@ def show(trace: Trace | Traces, verdict: Verdict, screen: Screen) -> None:
     for invariant, (line, violated, name) in sorted(verdict.broken.items(), key=lambda item: item[1].line):
         times = verdict.counts[invariant]
         more = "" if times == 1 else f" ({times:,} in all)"
-        screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {violated.text}{more}", "red")
+        seen = violated.text if verbose else plain(invariant, violated.text, verdict.names, pulls=pulls)
+        screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {seen}{more}", "red")
         screen.say(f"  {INVARIANTS[invariant].name} requires: {INVARIANTS[invariant].sentence}")
     for note in verdict.notes:
         screen.say(f"note: {note}")
@@ -104,9 +107,8 @@ def show(trace: Trace | Traces, verdict: Verdict, screen: Screen) -> None:
     broke = f"{with_names(', '.join(verdict.broken))} broke" if verdict.broken else "no invariant broke"
     judged = f"{plural(verdict.lines, 'line')}, {plural(verdict.steps, 'step')} checked"
     screen.say(f"{told}; {broke} ({judged})", "green" if verdict.holds else "red")
-    if verdict.holds:
-        show_coverage(verdict.coverage, screen)
-        warn_of_unchecked(verdict.coverage, screen)
+    if verdict.holds or verbose:
+        show_checked(verdict.coverage, "on this trace", screen, verbose=verbose)
 
 
 def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, Any]:

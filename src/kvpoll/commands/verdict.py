@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvpoll.commands.screen import Screen, plural, seconds
+from kvpoll.commands.screen import HOLDS, VIOLATED, Screen, plural, seconds
 from kvpoll.moved import forward
+from kvpoll.sim.outcomes.doubts import never_called_messages
+from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.sim.outcomes.results import by_count, by_first_violation, percentiles
-from kvpoll.sim.outcomes.symptoms import in_words
+from kvpoll.sim.outcomes.symptoms import in_words, symptom
+from kvpoll.sim.simulator.run import Outcome
 from kvpoll.spec.invariants import INVARIANTS, Invariant
 from kvpoll.spec.invariants.coverage import Coverage
 from kvpoll.spec.trace import Violated
@@ -24,6 +27,46 @@ def show_violations(
     for name, found in by_first_violation(first):
         screen.wrap(f"{name:<3} {in_words(name, known)} ({plural(counts.get(name, 1), 'time')})", indent, indent + 4)
         screen.say(f"{' ' * indent}    first at {seconds(found.t)}, {found.node}: {found.text}")
+
+
+def show_reason(
+    invariant: str,
+    outcome: Outcome,
+    screen: Screen,
+    *,
+    pulls: bool,
+    indent: int = 0,
+    known: Mapping[str, Invariant] = INVARIANTS,
+) -> None:
+    """Print what went wrong when an invariant first broke, in the user's terms."""
+    found = outcome.violations[invariant]
+    seen = plain(invariant, found.text, outcome.names, pulls=pulls)
+    name = outcome.names.get(found.pair) if found.pair else None
+    request = f", request {name}" if name and name not in seen.replace(",", " ").split() else ""
+    screen.wrap(f"- {symptom(invariant, known)}", indent, indent + 2)
+    screen.wrap(f"at {seconds(found.t)}{request}, {found.node}: {seen}", indent + 4, indent + 4)
+
+
+def show_checked(coverage: Mapping[str, Coverage], scope: str, screen: Screen, *, verbose: bool) -> None:
+    """Print how many invariants checked something ``scope``, such as "on 5 requests"."""
+    if not coverage:
+        return
+    idle = [name for name, each in coverage.items() if not each.checked]
+    line = f"checked {len(coverage) - len(idle)} of {plural(len(coverage), 'invariant')} {scope}"
+    screen.wrap(f"{line}; not exercised: {', '.join(idle)}" if idle else line, 0, 2)
+    if verbose:
+        show_coverage(coverage, screen)
+        warn_of_unchecked(coverage, screen)
+
+
+def report_never_called(coverage: Mapping[str, Coverage], screen: Screen, *, is_error: bool) -> int:
+    """Name the user's invariants that were never called, and return the exit status for that."""
+    messages = never_called_messages(coverage)
+    if messages and is_error:
+        screen.error(*(f"--require-checked: {text}" for text in messages))
+        return VIOLATED
+    screen.warn(*messages)
+    return HOLDS
 
 
 def show_coverage(coverage: Mapping[str, Coverage], screen: Screen) -> None:
@@ -55,7 +98,7 @@ def warn_of_unchecked(coverage: Mapping[str, Coverage], screen: Screen) -> None:
 
 
 def _named(invariants: Sequence[str]) -> str:
-    return ", ".join(f"{name} {INVARIANTS[name].name}" for name in invariants)
+    return ", ".join(f"{name} {INVARIANTS[name].name}" if name in INVARIANTS else name for name in invariants)
 
 
 def show_view_command(command: str, screen: Screen) -> None:

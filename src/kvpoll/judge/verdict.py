@@ -14,7 +14,7 @@ from kvpoll.judge.trace import Trace
 from kvpoll.spec.invariants import INVARIANTS, Bounds, Coverage, Watch
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import Stream, Violated
+from kvpoll.spec.trace import Pair, Stream, Violated
 
 ONE_RANK: Final = frozenset({"S2", "S3", "S4", "S8", "S10", "S12", "L5", "L6", "R1", "R2", "R3", "O1", "O2"})
 """The invariants that can be checked on the events of one rank. The others need the traces of all ranks."""
@@ -68,6 +68,7 @@ class Verdict:
     notes: list[str] = field(default_factory=list)
     interrupted: bool = False
     coverage: dict[str, Coverage] = field(default_factory=dict)
+    names: dict[Pair, str] = field(default_factory=dict)
 
     @property
     def holds(self) -> bool:
@@ -132,6 +133,7 @@ def judge(
     verdict.lines, verdict.steps = trace.lines, reader.judged.steps
     verdict.counts = dict.fromkeys(verdict.broken, 1) | watch.counts
     verdict.coverage = watch.coverage
+    verdict.names = watch.names
     verdict.notes += reader.notes()
     if part:
         verdict.notes.append(UNSEEN[part])

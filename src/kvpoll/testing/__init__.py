@@ -14,6 +14,7 @@ from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
     from kvpoll.sim.inputs.own_invariants import invariant
+    from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning
     from kvpoll.testing.assertions import InvariantViolated, assert_holds
     from kvpoll.testing.backend import BackendClasses, BackendConformance
     from kvpoll.testing.conformance import TransportConformance
@@ -24,7 +25,9 @@ __all__ = [
     "BackendConformance",
     "InvariantViolated",
     "NotConforming",
+    "PartialDefectWarning",
     "TransportConformance",
+    "UncheckedWarning",
     "assert_holds",
     "fuzz",
     "invariant",
@@ -32,6 +35,8 @@ __all__ = [
 ]
 
 _HOMES = {
+    "PartialDefectWarning": "sim.outcomes.doubts",
+    "UncheckedWarning": "sim.outcomes.doubts",
     "invariant": "sim.inputs.own_invariants",
     **dict.fromkeys(("InvariantViolated", "assert_holds"), "testing.assertions"),
     "TransportConformance": "testing.conformance",

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import hashlib
 import sys
+import warnings
 from collections.abc import Sequence
 from typing import Final
 
 from kvpoll import sim
+from kvpoll.sim.outcomes.doubts import UncheckedWarning, never_called_messages
 from kvpoll.sim.outcomes.findings import SAVED
+from kvpoll.sim.outcomes.symptoms import with_names
 
 SHRINK_S: Final = 30.0
 STEPS_SHOWN: Final = 40
@@ -20,11 +23,16 @@ class InvariantViolated(AssertionError):
     """
 
 
-def assert_holds(result: sim.RunResult | sim.ExploreResult, *, shrink_s: float = SHRINK_S) -> None:
+def assert_holds(
+    result: sim.RunResult | sim.ExploreResult, *, shrink_s: float = SHRINK_S, require_checked: bool = False
+) -> None:
     """Raise InvariantViolated unless every invariant held in ``result``, from ``kvpoll.sim.run`` or ``explore``.
 
     A failing run is first shrunk for up to ``shrink_s`` seconds. An exploration that stopped at a limit proves nothing,
     and raises AssertionError. An interrupted run raises KeyboardInterrupt.
+
+    An invariant of yours that was never called gives an ``UncheckedWarning``, or an AssertionError
+    with ``require_checked``.
     """
     __tracebackhide__ = True
     if isinstance(result, sim.RunResult) and result.interrupted:
@@ -36,6 +44,11 @@ def assert_holds(result: sim.RunResult | sim.ExploreResult, *, shrink_s: float =
         raise AssertionError(
             f"{told}; raise `states` or `memory_gib`, or explore a smaller scenario\n  {result.repeat}"
         )
+    idle = never_called_messages(result.coverage)
+    if idle and require_checked:
+        raise AssertionError("\n".join([*idle, "to repeat it:", f"  {result.repeat}"]))
+    for text in idle:
+        warnings.warn(text, UncheckedWarning, stacklevel=2)
 
 
 def explain(result: sim.RunResult | sim.ExploreResult, invariant: str | None = None, shrink_s: float = SHRINK_S) -> str:
@@ -46,20 +59,23 @@ def explain(result: sim.RunResult | sim.ExploreResult, invariant: str | None = N
     name = invariant or result.violations[0].invariant
     if isinstance(result, sim.ExploreResult):
         [found] = (each for each in result.counterexamples if each.violation.invariant == name)
-        violation, steps, title = found.violation, found.steps, "shortest steps"
+        violation = found.violation.describe(pulls=result.prepared.pulls)
+        steps = found.steps
+        title = "shortest steps"
         path = result.save(name)
         command = None if path is None else result.command(path)
     else:
         shrunk = sim.shrink(result, invariant=name, budget_s=shrink_s)
-        violation, steps = shrunk.violation, shrunk.steps
+        violation = shrunk.violation.describe(shrunk.names, pulls=result.prepared.pulls)
+        steps = shrunk.steps
         title = "shortest steps" if shrunk.complete else f"shortest steps found in {shrink_s:g} s"
         digest = hashlib.sha256(result.repeat.encode()).hexdigest()[:8]
         path = SAVED / f"{result.prepared.scenario.name}-{name}-{digest}.toml"
         shrunk.save(path)
         command = shrunk.command(path)
-    lines = [str(violation), f"{title}:", *(f"  {step}" for step in _last(steps))]
+    lines = [violation, f"{title}:", *(f"  {step}" for step in _last(steps))]
     others = [each.invariant for each in result.violations if each.invariant != name]
-    lines += [f"also violated: {', '.join(others)}"] if others else []
+    lines += [f"also violated: {with_names(', '.join(others))}"] if others else []
     lines += ["to repeat these steps:", f"  {command}"] if command else []
     return "\n".join([*lines, "to repeat all of it:", f"  {result.repeat}"])
 

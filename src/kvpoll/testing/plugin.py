@@ -16,6 +16,7 @@ from kvpoll import sim
 from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.loading import load_hooks
 from kvpoll.sim.inputs.own_invariants import load_invariants
+from kvpoll.sim.outcomes.doubts import UncheckedWarning
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -26,18 +27,22 @@ _HOOKS = pytest.StashKey[list[type[Hooks]]]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add ``--kvpoll-seeds`` and the ini options ``kvpoll_scenarios``, ``kvpoll_invariants`` and ``kvpoll_hooks``."""
+    """Add the ``--kvpoll-*`` flags and the ``kvpoll_*`` ini options."""
     says = "glob patterns of kvpoll scenario files"
     parser.addini("kvpoll_scenarios", says, type="args", default=["scenarios/*.toml", "*.kvpoll.toml"])
     parser.addini("kvpoll_invariants", "your own invariants to check, FILE.py or FILE.py:NAME each", type="args")
     parser.addini("kvpoll_hooks", "the hooks that defects of scenarios list, FILE.py or FILE.py:NAME each", type="args")
     says = "run each kvpoll scenario with N seeds (default: 1)"
     parser.addoption("--kvpoll-seeds", metavar="N", type=int, default=1, help=says)
+    says = "fail a test in which one of your own invariants is never called"
+    parser.addoption("--kvpoll-require-checked", action="store_true", help=says)
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Load the user's invariants and hooks once. Raises pytest.UsageError for a bad option or file."""
     config.addinivalue_line("markers", "kvpoll: a test that was collected from a kvpoll scenario file")
+    if config.getoption("kvpoll_require_checked"):
+        config.addinivalue_line("filterwarnings", "error::kvpoll.testing.UncheckedWarning")
     if config.getoption("kvpoll_seeds") < 1:
         raise pytest.UsageError("--kvpoll-seeds must be 1 or more")
     try:
@@ -89,7 +94,7 @@ class ScenarioTest(pytest.Item):
         path, own = Path(os.path.relpath(self.path)), self.config.stash[_INVARIANTS]
         try:
             result = sim.run(path, profile=self.profile, seed=self.seed, invariants=own, hooks=self.hooks)
-        except BadInput as error:
+        except (BadInput, UncheckedWarning) as error:
             raise pytest.fail.Exception(str(error), pytrace=False) from None
         if result.interrupted:
             raise KeyboardInterrupt

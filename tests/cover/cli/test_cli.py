@@ -204,6 +204,7 @@ def test_reproduce_says_everything_that_is_not_as_expected(tell: Any) -> None:
         "wrong under reference: no request failed with cause 'sunspots'",
         "wrong under reference: fault 'dp_override-0' never did anything",
         "1 of 1 run not as expected",
+        "to repeat:",
         "kvpoll reproduce wrong.toml --seed 0",
     ]
 
@@ -226,12 +227,14 @@ def test_run_tells_what_happened_and_how_to_repeat_it(tell: Any) -> None:
     assert (told.status, told.err) == (0, "")
     lines = told.out.splitlines()
     assert lines[:2] == ["small: a small cluster", "profile reference, seed 3, 5 s of requests and faults"]
-    assert lines[4].split()[:4] == ["dp_override", "R", "0.2", "s"] and lines[4].endswith("yes")
-    assert lines[-3:] == [
-        "holds: no invariant broke",
-        "exactly as small expects",
-        "kvpoll run small.toml --profile reference --seed 3",
-    ]
+    assert lines[3:5] == ["holds: no invariant broke", "exactly as small expects"]
+    assert lines[6] == "fault: dp override on R at 0.2 s"
+    assert re.match(r"checked \d+ of 28 invariants on 5 requests; not exercised: S2", lines[8])
+    assert lines[-2:] == ["to repeat:", "kvpoll run small.toml --profile reference --seed 3"]
+    assert "events/s" not in told.out
+
+    details = tell("run", "small.toml", "--seed", "3", "--verbose").out
+    assert re.search(r"dp_override +R +0.2 s .* yes\n", details) and "events/s" in details
 
 
 def test_run_shows_each_violation_and_exits_with_1(tell: Any) -> None:
@@ -239,7 +242,7 @@ def test_run_shows_each_violation_and_exits_with_1(tell: Any) -> None:
     assert told.status == 1
     assert "breaks: 8 invariants" in told.out
     assert "D0: SetupFinished moved the room from Failed back to WaitingForInput" in told.out
-    assert told.out.splitlines()[-3] == "exactly as sglang-24772 expects"
+    assert "exactly as sglang-24772 expects" in told.out.splitlines()
 
 
 def test_a_label_or_its_changes_name_the_same_run(tell: Any) -> None:
@@ -299,7 +302,10 @@ def test_replay_compares_with_the_recording(tell: Any) -> None:
     lines = len(Path("new/small.jsonl").read_text().splitlines())
     told = tell("replay", "new/small.jsonl")
     repeat = "kvpoll run small.toml --profile reference --seed 0"
-    assert (told.status, told.out) == (0, f"identical: {lines} lines, digest {digest}\n{repeat}\n")
+    assert (told.status, told.out) == (
+        0,
+        f"identical: {lines} lines, digest {digest}\nto see the run's verdict:\n{repeat}\n",
+    )
     found = tell("replay", "new/small.jsonl", "--json").object
     assert found == {"identical": True, "difference": None, "digest": digest, "repeat": repeat}
 
@@ -545,7 +551,7 @@ def test_a_narrow_terminal_gets_the_seed_lines_below_the_table(tell: Any, monkey
 def test_seed_lines_stay_whole_beside_a_progress_bar(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("COLUMNS", "60")
-    told = tell("run", "small.toml", "--seeds", "1")
+    told = tell("run", "small.toml", "--verbose", "--seeds", "1")
     [line] = [row for row in told.err.splitlines() if "requests" in row]
     assert "seed 0 " in line and line.rstrip().endswith("failed")
 

@@ -220,7 +220,9 @@ def tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.Capture
 def test_what_people_see(tell: Any) -> None:
     status, lines = tell("good.jsonl")
     assert status == 0 and lines[0].startswith("explained by reference; no invariant broke (")
-    assert lines[1].startswith("checked 8 requests: S1 page-lifetime")
+    assert "of 28 invariants on this trace; not exercised: " in lines[1] and len(lines) == 4
+    _, lines = tell("good.jsonl", "--verbose")
+    assert lines[2].startswith("checked 8 requests: S1 page-lifetime")
     assert any(line.startswith("warning: nothing to check for") for line in lines)
     assert lines[-1] == "kvpoll validate good.jsonl --profile reference"
 

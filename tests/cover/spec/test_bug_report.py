@@ -88,7 +88,7 @@ def test_the_bug_of_the_tutorial_is_seen_in_the_scenario_that_it_names(tell: Tel
     scenario = (house / "sim" / "scenarios" / "sglang-24772.toml").read_text(encoding="utf-8")
     Path("my-bug.toml").write_text("\n".join([profile, scenario, defect]))
     status, lines = tell("run", "my-bug.toml")
-    assert status == 1 and any(line.startswith("S3 ") for line in lines)
+    assert status == 1 and any(line.endswith("(S3)") for line in lines)
 
 
 def test_what_is_shrunk_and_what_is_recorded_can_be_used_elsewhere(tell: Tell) -> None:
@@ -102,7 +102,7 @@ def test_what_is_shrunk_and_what_is_recorded_can_be_used_elsewhere(tell: Tell) -
     assert status == 2 and line.startswith("kvpoll: trace.jsonl:1: unknown defect 'my-bug'")
     Path("my-bug.toml").write_text(APART)
     status, lines = tell("validate", "trace.jsonl", "--defect", "my-bug.toml")
-    assert status == 1 and "explained by reference+my-bug; S9 (truthful-result) broke" in lines[-3]
+    assert status == 1 and "explained by reference+my-bug; S9 (truthful-result) broke" in lines[-4]
 
 
 def test_a_defect_that_contradicts_another_is_named_with_it(tell: Tell) -> None:

@@ -66,11 +66,11 @@ def without_wall(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def test_each_seed_has_a_line_and_is_run_once(tell: Any) -> None:
-    status, lines, err = tell(*STORED, "--seeds", "3", "--jobs", "2")
+    status, lines, err = tell(*STORED, "--seeds", "3", "--jobs", "2", "--verbose")
     assert (status, err) == (0, "")
     assert sorted(line.split()[:3] for line in lines[:3]) == [["seed", str(seed), "holds"] for seed in range(3)]
     line = "kvpoll run small.toml --profile reference --seed 0 --seeds 3 --store new/seeds.jsonl"
-    assert lines[-2:] == ["every invariant holds in 3 of 3 seeds", line]
+    assert lines[-3:] == ["every invariant holds in 3 of 3 seeds", "to repeat:", line]
     before = stored()
 
     with Path("new/seeds.jsonl").open("a") as file:
@@ -134,7 +134,7 @@ def test_a_kind_of_fault_is_judged_by_the_seeds_with_and_without_it() -> None:
 
 
 def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
-    words = processes.kvpoll("run", "--minutes", "0.05", "--store", "s.jsonl", "--jobs", "2", "--seeds")
+    words = processes.kvpoll("run", "-v", "--minutes", "0.05", "--store", "s.jsonl", "--jobs", "2", "--seeds")
     with processes.Process([*words, "300"], forked=True) as process:
         seen = [process.read_line() for _ in range(3)]
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the workers too
@@ -166,7 +166,7 @@ def test_without_a_store_an_interrupt_says_that_the_next_call_starts_anew(
 
     whole = Prepared.run
     monkeypatch.setattr(Prepared, "run", interrupted)
-    status, lines, _ = tell("run", "small.toml", "--seeds", "99", "--jobs", "1")
+    status, lines, _ = tell("run", "small.toml", "--seeds", "99", "--jobs", "1", "--verbose")
     assert status == 130 and lines[0].startswith("seed 0 ")
     assert lines[-2].endswith("of 99 seeds; to start again (add --store FILE to be able to resume):")
 
@@ -200,7 +200,11 @@ def test_a_seed_that_crashes_the_simulator_is_told_and_tried_again(tell: Any, mo
         patch.setattr(Prepared, "run", broken)
         status, lines, _ = tell(*STORED, "--seeds", "3")
     assert status == 3 and "seed 1      crashed  KeyError: 'two\\nlines'" in lines
-    assert lines[-2:] == ["every invariant holds in 2 of 3 seeds", "kvpoll run small.toml --profile reference --seed 1"]
+    assert lines[-3:] == [
+        "every invariant holds in 2 of 3 seeds",
+        "to repeat the first failing seed:",
+        "kvpoll run small.toml --profile reference --seed 1",
+    ]
     status, lines, _ = tell(*STORED, "--seeds", "3")
     assert (status, lines[0]) == (0, "2 seeds already in new/seeds.jsonl")
 

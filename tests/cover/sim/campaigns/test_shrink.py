@@ -338,7 +338,7 @@ def test_the_written_scenario_replays_as_it_expects(tell: Any) -> None:
     path = Path("shrunk-sglang-24772-seed3-S3.toml")
     assert status == 0
     assert lines[0].startswith("a request moved backwards or out of a final state (S3), at 1.00")
-    assert lines[1].startswith("faults 1 -> 1, departures 0 -> 0, requests 1 -> 1, ranks 2 -> 2, steps 4 -> 4, ")
+    assert lines[1] == "shrunk to 1 fault, 0 reordered messages, 1 request, 2 ranks"
     assert lines[-1] == f"kvpoll run ./{path} --profile before-sglang-24772 --seed 0"
     assert path.read_text().startswith("# Written by `kvpoll shrink`, from\n#   kvpoll run sglang-24772 --profile")
     assert "\nformat = 3\n" in path.read_text(), "without it the file is read as one of an earlier release"

@@ -73,7 +73,7 @@ def test_the_command_line_shows_the_counts(more: list[str], runs: int, capsys: p
         "relaxed": {},
     }
     assert result["unchecked"]["L4"] == "there were no requests admitted after the faults had ended"
-    main(command)
+    main([*command, "--verbose"])
     text = " ".join(capsys.readouterr().out.split())
     assert f"L11 room-recovers: checked {5 * runs} requests; exempted: aborted {runs}" in text
     assert "L4 recover" in text.partition("warning: nothing to check for")[2]
