@@ -8,40 +8,69 @@ a figure is typed in by hand but the choice of the request to follow.
 from __future__ import annotations
 
 import dataclasses
+import re
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import msgspec
+
 from kvpoll.reports.drawing.gauges import draw_success_curve, gauge_row
 from kvpoll.reports.drawing.spacetime import Panel, draw
 from kvpoll.sim.inputs.scenario import Expectation, Scenario, find, load_scenario
 from kvpoll.sim.inputs.workload import Arrival
+from kvpoll.sim.outcomes.evidence import plain
+from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec.protocol import Protocol, load
-from kvpoll.spec.trace import Admitted
+from kvpoll.spec.trace import Admitted, Violated
 
 Progress = Callable[[str], None]
 
 
 @dataclass(frozen=True)
 class Figure:
-    """What to draw of one scenario: the expectations side by side, the request to follow, a gauge below."""
+    """What to draw of one scenario: the expectations side by side, the request to follow, a gauge below.
+
+    hidden: the control messages that play no part in the race. "HTTP" hides all HTTP requests.
+    """
 
     scenario: str
     labels: tuple[str, ...]
     rid: str
     gauge: str | None = None
+    hidden: tuple[str, ...] = ()
 
+
+PIPELINE_ROUTINE = ("HTTP", "StageStatus", "AbortAck")
 
 FIGURES = (
     Figure("sglang-24772", ("before-sglang-24772", "after-sglang-24772"), "r0"),
-    Figure("sglang-26912", ("before-sglang-27028", "after-sglang-27028"), "r2", "num_prefill_bootstrap_queue_reqs"),
-    Figure("sglang-34572", ("after-sglang-27028", "reference"), "r52", "num_prefill_bootstrap_queue_reqs"),
+    Figure(
+        "sglang-26912",
+        ("before-sglang-27028", "after-sglang-27028"),
+        "r2",
+        "num_prefill_bootstrap_queue_reqs",
+        hidden=PIPELINE_ROUTINE,
+    ),
+    Figure(
+        "sglang-34572",
+        ("after-sglang-27028", "reference"),
+        "r21",
+        "num_prefill_bootstrap_queue_reqs",
+        hidden=("HTTP", "AbortAck"),
+    ),
     Figure("sglang-22901", ("before-sglang-22901", "after-sglang-22901", "after-sglang-22901+dp_lookup=query"), "r1"),
     Figure("sglang-25125", ("before-sglang-25125", "after-sglang-25125"), "r0"),
-    Figure("sglang-21299", ("before-sglang-21299", "after-sglang-21299"), "r7", "num_decode_prealloc_queue_reqs"),
+    Figure(
+        "sglang-21299",
+        ("before-sglang-21299", "after-sglang-21299"),
+        "r7",
+        "num_decode_prealloc_queue_reqs",
+        hidden=("Metadata", "Status Success"),
+    ),
     Figure("sglang-29725", ("sglang-0.5.23", "reference"), ""),
     Figure("bootstrap-double-put", ("sglang-0.5.23", "reference"), "r0"),
 )
@@ -75,12 +104,38 @@ def draw_race(protocol: Protocol, figure: Figure, out: Path) -> Path:
     scenario = load_scenario(find(figure.scenario), protocol)
     runs = [_recorded(protocol, scenario, _expectation(scenario, label)) for label in figure.labels]
     focus = _pair_to_follow(figure, runs[0])
-    panels = [
-        Panel(label, _said_of(_expectation(scenario, label), outcome), events, focus)
-        for label, (events, outcome) in zip(figure.labels, runs, strict=True)
-    ]
+    panels = []
+    for label, (events, outcome) in zip(figure.labels, runs, strict=True):
+        expectation = _expectation(scenario, label)
+        shown = _events_of_race(events, figure, expectation)
+        panels.append(Panel(_heading(label), _said_of(expectation, outcome), shown, focus))
     title = f"{scenario.race or scenario.name}: {scenario.title}"
     return draw(panels, out, title, [gauge_row(figure.gauge)] if figure.gauge else None)
+
+
+def _heading(label: str) -> str:
+    """Spell out a profile's name, whose number is that of a fix and may differ from the report's."""
+    return re.sub(r"^(before|after)-sglang-(\d+)", r"\1 the fix in sglang#\2", label).replace("+", ", with ")
+
+
+def _events_of_race(events: list[Any], figure: Figure, expectation: Expectation) -> list[Any]:
+    """Leave out the hidden messages, and the violations that merely follow from the race."""
+    names = {event.pair: event.rid for event in events if isinstance(event, Admitted)}
+    kept: list[Any] = []
+    reported = set()
+    for event in events:
+        if isinstance(event, Violated):
+            # A request that hangs does so on every rank. Once is enough.
+            subject = (event.invariant, event.pair or event.node)
+            if event.invariant in expectation.shows and subject not in reported:
+                reported.add(subject)
+                text = plain(event.invariant, event.text, names)
+                kept.append(msgspec.structs.replace(event, text=text))
+            continue
+        message = "HTTP" if hasattr(event, "route") else getattr(event, "message", None)
+        if message not in figure.hidden:
+            kept.append(event)
+    return kept
 
 
 def _expectation(scenario: Scenario, label: str) -> Expectation:
@@ -109,7 +164,8 @@ def _pair_to_follow(figure: Figure, run: tuple[list[Any], Any]) -> tuple[int, in
 def _said_of(expectation: Expectation, outcome: Any) -> str:
     if not outcome.violations:
         return f"every invariant holds; {outcome.succeeded} of {outcome.requests} requests succeed"
-    return f"violates {', '.join(expectation.shows)}; {outcome.succeeded} of {outcome.requests} requests succeed"
+    symptoms = "; ".join(map(symptom, expectation.shows))
+    return f"{symptoms}; {outcome.succeeded} of {outcome.requests} requests succeed"
 
 
 def lateness_points(protocol: Protocol, trials: int) -> dict[str, list[tuple[float, int, int]]]:

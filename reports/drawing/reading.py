@@ -17,6 +17,7 @@ from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.drawing.timeline import lane_order as lane_order
 from kvpoll.reports.drawing.timeline import pair_of as pair_of
 from kvpoll.reports.drawing.timeline import pick_focus as pick_focus
+from kvpoll.sim.outcomes.evidence import plain
 from kvpoll.spec import trace
 from kvpoll.spec.trace import Pair
 
@@ -334,7 +335,7 @@ def findings(told: Story, most: int = 6) -> list[str]:
         first.setdefault(key, event)
         count[key] += 1
     lines = [
-        f"{event.invariant} at {clock(event.t, 0.001)} s, {event.node}: {event.text}"
+        f"{event.invariant} at {clock(event.t, 0.001)} s, {event.node}: {plain(event.invariant, event.text)}"
         + (f" (and {count[key] - 1} more)" if count[key] > 1 else "")
         for key, event in first.items()
     ]

@@ -20,8 +20,8 @@ function describe(run, event, invariants) {
   const step = invariant && run.defectiveStepBefore(event);
   if (invariant && event.index !== run.first) add("Seen", label.replace(/^.*?: /, ""));
   if (Object.hasOwn(invariants, invariant)) add("Must hold", invariants[invariant]);
-  if (step) add(`Earlier, on ${step.node.name}`, ...step.detail[1].filter(row => canBreak(row, event)).map(tableRow));
-  add("Row taken", ...rows.map(tableRow));
+  if (step) add(`Earlier, on ${step.node.name}`, ...step.detail[1].filter(row => canBreak(row, event)).map(row => tableRow(run, row)));
+  add("Row taken", ...rows.map(row => tableRow(run, row)));
   if (!step) for (const [name, value] of facts) add(name, value);
   if (event.node.lanes.length === 1) {
     const states = ["poll", "lease"].map(machine => run.stateAt(event.request, lane, machine, event.index));
@@ -32,9 +32,15 @@ function describe(run, event, invariants) {
   return [element("h3", "", heading), element("div", "where", where.join(" · ")), list];
 }
 
-function tableRow([text, why, place, defect]) {
-  const source = defect ? `Added by defect ${defect}` : [place, why].filter(Boolean).join(": ");
-  return element("div", defect ? "table-row defect" : "table-row", element("code", "", text), element("div", "source", source));
+/** A row of a table. Its defect is pointed out only if it can explain a violation of this run. */
+function tableRow(run, row) {
+  const [text, why, place, defect] = row;
+  const isSuspect = run.violations.some(violation => canBreak(row, violation));
+  const origin = defect ? `A row of ${run.name}` : [place, why].filter(Boolean).join(": ");
+  const source = isSuspect ? `Added by defect ${defect}` : origin;
+  const made = element("div", isSuspect ? "table-row defect" : "table-row", element("code", "", text), element("div", "source", source));
+  made.title = place;
+  return made;
 }
 
 /** One line for each request that owns pages on the event's rank just after it, the event's own request first. */

@@ -49,6 +49,7 @@ class Run {
     this.holdsOn = groupBy(holds, hold => hold.lane);
     this.links = data.links.map(([kind, source, target, begin, length, outcome]) => ({kind, source, target, outcome, ...lasting(begin, length)}));
     this.faults = data.faults.map(([lanes, ...when]) => ({lanes, ...lasting(...when)}));
+    this.violations = this.events.filter(event => event.note.invariant);
     this.downtimes = this.findDowntimes();
   }
 
@@ -122,8 +123,20 @@ class Run {
   }
 }
 
+/** Relates in `to` the requests that are related in `from`, so that both panes show the same ones. */
+function shareRelated(from, to) {
+  const places = new Map(to.requests.map(({name}, place) => [name, place]));
+  for (const {name, related} of from.requests) {
+    const twin = to.requests[places.get(name)];
+    const others = related.map(other => places.get(from.requests[other].name)).filter(place => place !== undefined);
+    if (twin) twin.related = [...new Set([...twin.related, ...others])];
+  }
+}
+
 /** Links each event to its twin in the other run: the same occurrence of the same thing, on the same node. */
 function matchRuns(one, other) {
+  shareRelated(one, other);
+  shareRelated(other, one);
   const keyIn = run => ({node, note, request}) => {
     const what = ["Reserved", "Released", "WriteLanded"].includes(note.type) ? note.label.replace(/ \d.*/, "") : note.label;
     return [node.name, run.requests[request]?.name, what].join("\n");

@@ -11,7 +11,6 @@ import base64
 import gzip
 import hashlib
 import json
-import re
 from collections import defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,9 +22,11 @@ from typing import Any, Final
 from kvpoll.reports.drawing import palette
 from kvpoll.reports.drawing.timeline import Timeline
 from kvpoll.reports.viewer import wording
+from kvpoll.sim.outcomes.evidence import plain, with_request_names
 from kvpoll.sim.outcomes.symptoms import symptom
 from kvpoll.spec import trace
 from kvpoll.spec.invariants import INVARIANTS, Invariant
+from kvpoll.spec.invariants.monitor import pairs_in
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.rows import IGNORED, Row
 from kvpoll.spec.tables import Key
@@ -33,9 +34,6 @@ from kvpoll.spec.trace import Pair
 
 ASSETS: Final = Path(__file__).parent
 SCRIPTS: Final = ("model.js", "lanes.js", "detail.js", "pane.js", "main.js")
-
-NAMED: Final = re.compile(r"room (\d+) \(attempt (\d+)\)")
-"""How the text of a violation names a request."""
 
 FAULTS: Final = (trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.Healed)
 TROUBLE: Final = (
@@ -78,7 +76,7 @@ class Shown:
         for index, event in enumerate(events):
             if isinstance(event, trace.Violated):
                 what = symptom(event.invariant, self.invariants)
-                return (index, f"{what[0].upper()}{what[1:]} on {event.node}: {self.named(event.text)}.")
+                return (index, f"{what[0].upper()}{what[1:]} on {event.node}: {self.evidence(event)}.")
         for index, why in self.unexplained.items():
             return index, f"{self.name} does not explain {events[index].fact} on {events[index].node}: {why}."
         results = [event.ok for event in events if isinstance(event, trace.Resulted)]
@@ -86,10 +84,10 @@ class Shown:
         where = f" in these {len(events):,} events" if self.notices else ""
         return None, f"No invariant is violated{where}{served}."
 
-    def named(self, text: str) -> str:
-        """The text with request names in place of "room 7 (attempt 0)", as on the rest of the page."""
-        names = self.timeline.names
-        return NAMED.sub(lambda at: names.get((int(at[1]), int(at[2])), at[0]), text)
+    def evidence(self, event: trace.Violated) -> str:
+        """Return what a violation saw, with the request names of the rest of the page."""
+        pulls = self.profile is not None and self.profile["transfer"] == "pull"
+        return plain(event.invariant, event.text, self.timeline.names, pulls=pulls)
 
 
 def html(
@@ -226,7 +224,7 @@ def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[li
         related[link.pair].append(owner)
     for event in timeline.events:
         if isinstance(event, trace.Violated):
-            named = ((int(room), int(attempt)) for room, attempt in NAMED.findall(event.text))
+            named = pairs_in(event.text)
             related[event.pair] += [pair for pair in named if pair != event.pair and pair in request]
     found = []
     for pair, name in timeline.names.items():
@@ -238,7 +236,11 @@ def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[li
 def _note(shown: Shown, index: int) -> tuple[str, str, str, str]:
     """(event type, label, tone, invariant id) of an event."""
     event = shown.timeline.events[index]
-    return type(event).__name__, shown.named(wording.label(event)), _tone(shown, index), getattr(event, "invariant", "")
+    if isinstance(event, trace.Violated):
+        label = f"{event.invariant} violated: {shown.evidence(event)}"
+    else:
+        label = with_request_names(wording.label(event), shown.timeline.names)
+    return type(event).__name__, label, _tone(shown, index), getattr(event, "invariant", "")
 
 
 def _tone(shown: Shown, index: int) -> str:

@@ -185,7 +185,9 @@ class Pane {
     const only = element("span", "only", this.isComparing && !twin ? "+" : "");
     const who = this.timeWidth && node.name.length <= NAME_LENGTH_MAX ? [element("b", "who", node.name)] : [];
     const isLater = this.byOrder && t - this.events[row - 1]?.t >= PAUSE_S;
-    const made = element("div", `row ${note.tone}${isLater ? " later" : ""}`, time, only, ...who, ...tag, element("span", "label", note.label));
+    // A violation's evidence does not fit in a row. The headline or the detail pane has it.
+    const label = note.invariant ? `${note.invariant} violated` : note.label;
+    const made = element("div", `row ${note.tone}${isLater ? " later" : ""}`, time, only, ...who, ...tag, element("span", "label", label));
     Object.assign(made, {title: `${node.name}: ${note.label}`, role: "option", ariaSelected: String(row === this.row)});
     Object.assign(made.style, {top: `${this.rowY(row) - height / 2}px`, height: `${height}px`});
     made.dataset.row = row;

@@ -108,6 +108,7 @@ def test_two_profiles_stand_side_by_side_and_move_together(view):
     assert before.bounding_box()["x"] + before.bounding_box()["width"] <= after.bounding_box()["x"] < 410
     assert page.evaluate("document.documentElement.scrollWidth") == 800
     expect(after.locator(".headline")).to_have_text("No invariant is violated; 4 of 5 requests succeed.")
+    expect(after.locator(".table-row.defect")).to_have_count(0)
     expect(after.locator(SELECTED)).to_have_text("Cleared: Failed → Absent")  # where the runs part
     expect(after.locator(".row[aria-selected=true] .only")).to_have_text("+")
 
@@ -165,7 +166,9 @@ def test_filters_zoom_and_spacing(view):
 
 def test_a_late_write_is_shown_with_both_requests(view):
     page = view(RELEASED / "counterexample-late-write.toml")
-    expect(page.locator(".headline")).to_contain_text("kv page 1 went to r1 while write 1 of P0 for r0 was not settled")
+    expect(page.locator(".headline")).to_contain_text(
+        "kv page 1 went to r1 while write 1 of P0 for r0 could still be in flight"
+    )
     assert set(page.locator(".tag").all_inner_texts()) == {"r0", "r1"}
     expect(page.locator(".table-row code")).to_have_text("Failed with Exposed -> Released: ReleasePages")
 
