@@ -174,7 +174,7 @@ def pytest_settings() -> Json:
     parser = mock.Mock()
     import_module("kvpoll.testing.plugin").pytest_addoption(parser)
     return {
-        call.args[0]: {"type": str(call.kwargs["type"]), "default": call.kwargs.get("default")}
+        call.args[0]: {"type": str(call.kwargs.get("type")), "default": call.kwargs.get("default")}
         for call in parser.addini.call_args_list + parser.addoption.call_args_list
     }
 
