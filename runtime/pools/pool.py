@@ -163,7 +163,7 @@ class KVPool:
         | ``dim`` | The elements of one head of one token |
         | ``kv`` | Keys, then values |
         | ``layers`` | The layout's layers |
-        | ``batch`` | The sequences of a cache without pages. Pages are numbered through all of them. |
+        | ``batch`` | The sequences of a cache without pages. Page numbers run through all. |
 
         A page's tokens, heads and dim must be contiguous in memory, with dim innermost. The axes
         themselves may be in any order, as in a transposed view.

@@ -1,17 +1,19 @@
 """The transports, which move KV bytes between processes. All implement ``interface.Transport``.
 
 ``make`` builds one, by name or from a custom class. Each is imported on first use, so a library
-that is not installed costs nothing.
+that is not installed costs nothing. Another package adds a transport through an entry point in the
+group ``kvpoll.transports``.
 """
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Iterable
-from importlib import import_module
+from importlib import import_module, metadata
 from typing import Any, Final
 
 from kvpoll.runtime.transports.interface import Death, Region, Transport, Wake
+from kvpoll.runtime.transports.properties import Properties as Properties
 from kvpoll.runtime.transports.retired import RETIRED_OPTIONS
 from kvpoll.spec.source import BadInput, nearest
 
@@ -26,7 +28,22 @@ _CLASSES: Final = {
 """The class of each transport, in the module of its name."""
 
 NAMES: Final = tuple(name for name in _CLASSES if name != "memory")  # that one is a test double
-"""The names of the transports that ``make`` accepts, without the test double."""
+"""The names of the built-in transports, without the test double."""
+
+ENTRY_POINT_GROUP: Final = "kvpoll.transports"
+
+
+def installed_names() -> tuple[str, ...]:
+    """Return the names of the built-in transports, followed by those of other packages."""
+    others = metadata.entry_points(group=ENTRY_POINT_GROUP).names - _CLASSES.keys()
+    return (*NAMES, *sorted(others))
+
+
+def properties_of(kind: str | type) -> Properties:
+    """Return what a transport declares. Raises BadInput if it is unknown or cannot be imported."""
+    declared = getattr(_class(kind), "properties", None)
+    # A class that was written for an earlier release may use that name for something else.
+    return declared if isinstance(declared, Properties) else Properties()
 
 
 def make(
@@ -34,7 +51,7 @@ def make(
 ) -> Transport:
     """Create this process's transport.
 
-    * kind: one of ``NAMES``, or a class.
+    * kind: one of ``installed_names()``, or a class.
     * node, epoch: the name and the instance of this rank.
     * wake, on_death: callbacks, which any thread may call; see ``interface``.
     * options: the keyword arguments of the transport's class.
@@ -85,8 +102,30 @@ def _class(kind: str | type) -> Any:
     if not isinstance(kind, str):
         return kind
     if kind not in _CLASSES:
-        raise BadInput(f"unknown transport {kind!r}{nearest(kind, NAMES)}")
+        return _load_entry_point(kind)
     return getattr(import_module(f"kvpoll.runtime.transports.{kind}"), _CLASSES[kind])
+
+
+def _load_entry_point(name: str) -> Any:
+    entry_points = metadata.entry_points(group=ENTRY_POINT_GROUP)
+    if name not in entry_points.names:
+        raise BadInput(f"unknown transport {name!r}{nearest(name, installed_names())}")
+    entry_point = entry_points[name]
+    try:
+        loaded = entry_point.load()
+    except Exception as error:  # The import of another package can raise anything.
+        raise BadInput(
+            f"the transport {name} cannot be loaded from {entry_point.value}: {error}; "
+            "reinstall the package that provides it"
+        ) from None
+    # Peers name the transport by this attribute, and must be able to find it again.
+    own_name = getattr(loaded, "name", None)
+    if own_name != name:
+        raise BadInput(
+            f"{entry_point.value} has the name {own_name!r}, but its entry point is {name!r}; "
+            "make the two equal"
+        )
+    return loaded
 
 
 def _options(made: type) -> list[str]:

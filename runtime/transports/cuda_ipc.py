@@ -26,6 +26,7 @@ from kvpoll.runtime.transports.interface import Caps, Copies, Death, Region, Wak
 from kvpoll.runtime.transports.plans.compact import Grid, Placed, place
 from kvpoll.runtime.transports.plans.ranges import Integers, Plan, Planned, Space, plan_of
 from kvpoll.runtime.transports.plans.whole import pack_grid
+from kvpoll.runtime.transports.properties import Properties
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp.owner import REVOKED, Descriptor, Frame, Lane, Receiver, pack
 from kvpoll.runtime.transports.tcp.payload import Payload
@@ -116,6 +117,7 @@ class CudaIpcTransport(TcpTransport):
     """
 
     name = "cuda_ipc"
+    properties = Properties(between_hosts=False, moves_host_memory=False)
 
     @accepts_retired_options
     def __init__(

@@ -12,7 +12,7 @@ from support.emulated_cuda import driver
 from support.waiting import until
 
 from kvpoll.engines import library_settings
-from kvpoll.runtime.transports.agents.libraries import LIBRARIES
+from kvpoll.runtime.transports.agents.libraries import library_of
 
 pytestmark = [
     pytest.mark.engines,
@@ -66,7 +66,7 @@ CASES = [(name, "newest") for name in RECIPES] + [(name, "oldest") for name in R
 @pytest.mark.parametrize(("name", "release"), CASES)
 def test_a_recipe_takes_the_librarys_link_and_maps_the_pool_once(tmp_path, name, release):
     recipe = RECIPES[name]
-    library, keeps = LIBRARIES[recipe.transport], recipe.keeps or (release == "oldest" and recipe.maps)
+    library, keeps = library_of(recipe.transport), recipe.keeps or (release == "oldest" and recipe.maps)
     with Cluster(tmp_path, recipe.transport, recipe.variables | {"MOCK_NIXL": release}) as cluster:
         prefill = cluster.prefill(prepare=recipe.prepare, **recipe.machines[0])
         settings = {"options": dict(recipe.options)}

@@ -1,6 +1,5 @@
 """With a variable of the real Mooncake, an endpoint either serves or refuses to start."""
 
-
 import pytest
 from support import processes
 from support.emulated_cuda import driver

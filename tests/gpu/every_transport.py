@@ -25,10 +25,9 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from kvpoll.commands.doctor import BETWEEN_HOSTS
 from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
 from kvpoll.runtime.system.own_host import own_secret
-from kvpoll.runtime.transports import NAMES
+from kvpoll.runtime.transports import NAMES, properties_of
 from kvpoll.runtime.transports.agents import nics
 from kvpoll.runtime.transports.capabilities import FALLBACKS
 from kvpoll.runtime.transports.mooncake.transport import NVLINK, open_interfaces
@@ -232,7 +231,7 @@ def check(transport, direct, arguments):
                 return
         else:
             yield f"TP {tp}", "ok", f"every byte right, {found:.2f} GB/s, {found / direct:.3f} of cudaMemcpy"
-    if transport in BETWEEN_HOSTS and not arguments.only_bytes:
+    if properties_of(transport).between_hosts and not arguments.only_bytes:
         yield from qualify(transport, arguments)
 
 

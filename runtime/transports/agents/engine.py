@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import Any, Final
 
+from kvpoll.runtime.transports.agents.libraries import library_of
 from kvpoll.runtime.transports.interface import Death, Wake
 from kvpoll.runtime.transports.plans.ranges import Planned, Space, cut
 from kvpoll.runtime.transports.writing.posting import PostedWrites
@@ -44,12 +45,6 @@ MENDS: Final = {
 }
 """How to get the shared libraries that the engines' wheels leave to the system."""
 
-INSTALL: Final = {
-    "nixl": "pip install nixl",
-    "mooncake": "pip install mooncake-transfer-engine for CUDA 12, mooncake-transfer-engine-cuda13 for CUDA "
-    "13, or without a GPU mooncake-transfer-engine-non-cuda",
-}
-
 _SONAME = re.compile(r"\b(lib[\w.+-]+\.so[\w.]*): cannot open shared object")
 
 
@@ -69,7 +64,7 @@ def cause_and_mend(error: Exception, module: str, extra: str) -> str:
     """Why an import failed and what to do about it, in one line."""
     top = module.partition(".")[0]
     if isinstance(error, ModuleNotFoundError) and error.name in (top, module):
-        return f"{top} is not installed; {INSTALL[extra]}"
+        return f"{top} is not installed; {library_of(extra).install}"
     text = " ".join(str(error).split())
     found = _SONAME.search(text)
     if found is None:

@@ -11,45 +11,24 @@ import re
 from importlib import metadata
 from pathlib import Path
 from types import ModuleType
-from typing import Final, NamedTuple
+from typing import NamedTuple
+
+from kvpoll.runtime.transports import NAMES, properties_of
+from kvpoll.runtime.transports.properties import Library as Library
 
 
-class Library(NamedTuple):
-    """One row of the table.
-
-    package: the beginning of its distributions' names. tested: the releases that the test suite
-    runs. sound_from: the first release without its flaw. flaw, response: what earlier ones do
-    wrong, and what kvpoll does about it.
-    """
-
-    title: str
-    package: str
-    tested: tuple[str, ...]
-    sound_from: str
-    flaw: str
-    response: str
+def libraries() -> dict[str, Library]:
+    """Return the libraries of the built-in transports, by the name of the transport."""
+    declared = {name: properties_of(name).library for name in NAMES}
+    return {name: library for name, library in declared.items() if library is not None}
 
 
-LIBRARIES: Final = {
-    "mooncake": Library(
-        "Mooncake",
-        "mooncake_transfer_engine",
-        ("0.3.13.post1", "0.3.14"),
-        "0.3.12",
-        "reports a write over TCP as complete before it has arrived (kvcache-ai/Mooncake#2850)",
-        "kvpoll does not start where Mooncake would use TCP; RDMA and NVLink are not refused",
-    ),
-    "nixl": Library(
-        "NIXL",
-        "nixl",
-        ("1.4.0", "1.5.1", "1.5.2"),
-        "1.4.0",
-        "keeps a dead prefill's GPU memory mapped although UCX's cache is off",
-        "a new prefill with the same process id and addresses takes a fallback; "
-        "other peers are read as usual",
-    ),
-}
-"""By the name of the transport."""
+def library_of(transport: str) -> Library:
+    """Return the library that a transport declares. Raises KeyError if it declares none."""
+    library = properties_of(transport).library
+    if library is None:
+        raise KeyError(f"the transport {transport} declares no library")
+    return library
 
 
 class Release(NamedTuple):
@@ -66,7 +45,7 @@ class Release(NamedTuple):
         return bool(self.version) and is_before(self.version, self.library.sound_from)
 
     def __str__(self) -> str:
-        title, _, tested, sound_from, flaw, response = self.library
+        title, _, tested, sound_from, flaw, response, _ = self.library
         if self.is_flawed:
             return f"{title} {self.version} {flaw}, so {response}. Install {sound_from} or later"
         if not self.version:
@@ -82,7 +61,7 @@ def release_of(transport: str, module: ModuleType) -> Release:
     Builds overwrite each other's files and leave their metadata, so the one that lists this file's
     size is preferred.
     """
-    library, file = LIBRARIES[transport], Path(getattr(module, "__file__", None) or "/")
+    library, file = library_of(transport), Path(getattr(module, "__file__", None) or "/")
     found = []
     for each in map(
         metadata.PathDistribution, file.parent.parent.glob(f"{library.package}*.dist-info")
@@ -96,7 +75,7 @@ def release_of(transport: str, module: ModuleType) -> Release:
 def markdown() -> str:
     """The table as ``docs/transports.md`` has it."""
     rows = [("Library", "Supported", "Tested", "An earlier release"), ("---",) * 4]
-    for title, _, tested, sound_from, flaw, response in LIBRARIES.values():
+    for title, _, tested, sound_from, flaw, response, _ in libraries().values():
         rows.append(
             (title, f"{sound_from} and later", ", ".join(tested), f"It {flaw}. So {response}.")
         )

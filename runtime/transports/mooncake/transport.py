@@ -55,6 +55,7 @@ from kvpoll.runtime.transports.agents.setup_checks import advice
 from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.mooncake.batches import ADMISSIONS, BATCH_RANGES, QUEUE, BatchLimits
+from kvpoll.runtime.transports.mooncake.properties import PROPERTIES
 from kvpoll.runtime.transports.plans.memcpy import sums
 from kvpoll.runtime.transports.plans.parts import Part
 from kvpoll.runtime.transports.reading.paths import Mapper, TwoPathTransport, process_id
@@ -128,12 +129,18 @@ class Descriptor(Body, omit_defaults=True):
     process: str = ""
 
 
-OPEN_SEGMENT: Final = "_ZN8mooncake14TransferEngine11openSegmentERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
+OPEN_SEGMENT: Final = (
+    "_ZN8mooncake14TransferEngine11openSegment"
+    "ERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
+)
 """``TransferEngine::openSegment(const std::string&)``. The name also fixes the layout of the
 string.
 """
 
-GET_TRANSPORT: Final = "_ZN8mooncake14TransferEngine12getTransportERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
+GET_TRANSPORT: Final = (
+    "_ZN8mooncake14TransferEngine12getTransport"
+    "ERKNSt7__cxx1112basic_stringIcSt11char_traitsIcESaIcEEE"
+)
 """``TransferEngine::getTransport(const std::string&)``, which returns null for one that is not
 installed.
 """
@@ -403,6 +410,7 @@ class MooncakeTransport(TwoPathTransport):
     """
 
     name = "mooncake"
+    properties = PROPERTIES
     caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = Descriptor
     part_ranges = BATCH_RANGES

@@ -49,6 +49,7 @@ from kvpoll.runtime.transports.gpu.cuda_device import index_of
 from kvpoll.runtime.transports.interface import Caps, Death, Region, TransportError, Wake
 from kvpoll.runtime.transports.nixl import ipc_cache
 from kvpoll.runtime.transports.nixl.agent import STUCK_S, Descriptor, NixlAgent
+from kvpoll.runtime.transports.nixl.properties import PROPERTIES
 from kvpoll.runtime.transports.reading.paths import KEPT, Mapper, TwoPathTransport, machine
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.writing.posting import Body, one_line
@@ -103,6 +104,7 @@ class NixlTransport(TwoPathTransport):
     """
 
     name = "nixl"
+    properties = PROPERTIES
     caps = Caps(one_sided=True, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = Descriptor
     part_ranges = 8192

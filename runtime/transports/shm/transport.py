@@ -29,6 +29,7 @@ import select
 import selectors
 import socket
 import struct
+import sysconfig
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -51,10 +52,12 @@ from kvpoll.runtime.transports.interface import (
     TransportError,
     Wake,
 )
+from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.plans.compact import CompactCopies
 from kvpoll.runtime.transports.plans.memcpy import copy
 from kvpoll.runtime.transports.plans.ranges import BadRange, Plan, Planned, Space, cut
 from kvpoll.runtime.transports.plans.whole import WholePlan
+from kvpoll.runtime.transports.properties import Properties
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.shm.memory import Mapping, allocate, as_array, as_tensor, seal
 from kvpoll.runtime.transports.writing.discards import Discards
@@ -501,6 +504,13 @@ __all__ = ["ShmTransport", "allocate", "as_array", "as_tensor"]
 _CLOSE_LIMIT_S: Final = 2.0
 
 
+WHY_NOT_COMPILED: Final = (
+    "free-threaded Python has no native copy routine"
+    if sysconfig.get_config_var("Py_GIL_DISABLED")
+    else "install gcc and python3-dev, then reinstall kvpoll"
+)
+
+
 class ShmTransport(PostingTransport[ShmPeer]):
     """The shared-memory transport, as writer, owner or both. It has no options.
 
@@ -509,6 +519,11 @@ class ShmTransport(PostingTransport[ShmPeer]):
     """
 
     name = "shm"
+    properties = Properties(
+        between_hosts=False,
+        registers_memory=False,
+        note="" if memcpy.compiled else f"at half speed: {WHY_NOT_COMPILED}",
+    )
     caps = Caps(one_sided=True, proves_death=True, memory=frozenset({"host"}))
     form = Descriptor
     allocate = staticmethod(allocate)

@@ -44,6 +44,7 @@ from kvpoll.runtime.transports.interface import (
 from kvpoll.runtime.transports.plans.compact import Grid, Placed
 from kvpoll.runtime.transports.plans.ranges import Plan, Planned, Space, cut
 from kvpoll.runtime.transports.plans.whole import WholePlan, pack_grid
+from kvpoll.runtime.transports.properties import Properties
 from kvpoll.runtime.transports.retired import accepts_retired_options
 from kvpoll.runtime.transports.tcp import owner as wire
 from kvpoll.runtime.transports.tcp.payload import Payload
@@ -433,6 +434,7 @@ class TcpTransport(PostingTransport[TcpPeer]):
     """
 
     name = "tcp"
+    properties = Properties(registers_memory=False)
     caps = Caps(one_sided=False, proves_death=False, memory=frozenset({"host", "cuda"}))
     form = wire.Descriptor
 

@@ -8,6 +8,7 @@ import argparse
 import json
 import re
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ from kvpoll.commands.screen import HOLDS, VIOLATED, Screen
 from kvpoll.moved import forward
 from kvpoll.runtime.system.addresses import is_loopback, is_own, parse_address, parse_host, resolve
 from kvpoll.runtime.system.own_host import own_secret
-from kvpoll.runtime.transports import NAMES, checked
+from kvpoll.runtime.transports import checked, installed_names, properties_of
 from kvpoll.runtime.transports.agents import setup_checks
 from kvpoll.spec.causes import known_causes
 from kvpoll.spec.source import BadInput, nearest
@@ -33,7 +34,6 @@ DEFAULTS: Final = ("shm", "tcp")
 
 LIMIT_S: Final = 60.0
 
-BETWEEN_HOSTS: Final = ("tcp", "nixl", "mooncake")
 OF_HOSTS: Final = ("devices", "mib", "port", "report", "memory", "kv-transfer-config", "disaggregation-ib-device")
 PORT: Final = 8990
 MIB_MAX: Final = 16_384
@@ -107,12 +107,13 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         return _check_peer(arguments, screen)
     if any((arguments.secret_file, arguments.host, arguments.advertise, arguments.options)):
         raise BadInput("--secret-file, --host, --advertise and --options need --peer HOST:PORT")
+    installed = installed_names()
     for name in arguments.names:
-        if name not in NAMES:
-            raise BadInput(f"unknown transport {name!r}{nearest(name, NAMES)}")
+        if name not in installed:
+            raise BadInput(f"unknown transport {name!r}{nearest(name, installed)}")
     findings = []
     with screen.status("trying the transports") as tell:
-        for name in arguments.names or NAMES:
+        for name in arguments.names or installed:
             tell(f"trying {name}")
             findings.append(try_one(name, arguments.limit_s))
     failed = [each.name for each in findings if not each.usable and each.name in (arguments.names or DEFAULTS)]
@@ -197,12 +198,22 @@ def _qualify(arguments: argparse.Namespace, screen: Screen) -> int:
     return HOLDS if session.report["healthy"] else VIOLATED
 
 
+def _between_hosts() -> list[str]:
+    """Return the names of the transports that ``--hosts`` can test."""
+    names = []
+    for name in installed_names():
+        with suppress(BadInput):  # A broken package must not keep the others from being tested.
+            if properties_of(name).between_hosts:
+                names.append(name)
+    return names
+
+
 def _check_arguments(arguments: argparse.Namespace) -> None:
     """Raises BadInput for an argument that does not fit ``--hosts``."""
     if arguments.peer:
         raise BadInput("--hosts starts its own processes at those addresses; leave out --peer")
-    if len(arguments.names) > 1 or not set(arguments.names) <= set(BETWEEN_HOSTS):
-        raise BadInput(f"--hosts tests one transport; name one of {', '.join(BETWEEN_HOSTS)}")
+    if len(arguments.names) > 1 or not set(arguments.names) <= set(_between_hosts()):
+        raise BadInput(f"--hosts tests one transport; name one of {', '.join(_between_hosts())}")
     for name, most in (("mib", MIB_MAX), ("port", 65_536 - len(PORTS))):
         if (value := getattr(arguments, name)) is not None and not 1 <= value <= most:
             raise BadInput(f"--{name} {value}: give a number from 1 to {most}")
@@ -223,8 +234,8 @@ def _setup(arguments: argparse.Namespace, role: str, host: str, is_alone: bool) 
     flags = {name: value for name, value in flags.items() if value}
     server = read_server(arguments.kv_transfer_config, arguments.disaggregation_ib_device, flags, host)
     transport, secret_file = server.options["transport"], server.options.get("secret_file")
-    if transport not in BETWEEN_HOSTS:
-        raise BadInput(f"{server.source}: the transport is {transport!r}; --hosts tests {', '.join(BETWEEN_HOSTS)}")
+    if transport not in _between_hosts():
+        raise BadInput(f"{server.source}: the transport is {transport!r}; --hosts tests {', '.join(_between_hosts())}")
     checked(transport, server.options.get("options", {}))
     if not secret_file and not is_loopback(host):
         raise BadInput("--hosts needs --secret-file, the same on both hosts; make one: openssl rand -hex 32 > secret")

@@ -1,4 +1,4 @@
-"""Variables that NIXL or Mooncake reads once for the whole process, and that depend on what the engine does."""
+"""Sets the variables that a transfer library reads once for the whole process."""
 
 from __future__ import annotations
 
@@ -6,16 +6,20 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
-from kvpoll.runtime.transports.nixl import ipc_cache
+from kvpoll.runtime.transports import properties_of
 
 
 def before_model_loads(options: Mapping[str, Any]) -> None:
-    """Loading a model can start UCX, as with vLLM's ``--enable-eplb``. options: the server's, completed."""
-    if options["transport"] == "nixl":
-        ipc_cache.choose_early(options.get("options", {}))
+    """Let the transport configure its library, which loading a model can already start.
+
+    options: the server's options, with their defaults filled in.
+    """
+    configure = properties_of(options["transport"]).before_model_loads
+    if configure is not None:
+        configure(options.get("options", {}))
 
 
 def for_extensible_cache(transport: str) -> None:
-    """Like vLLM's MooncakeConnector, register its extensible cache by dma-buf, since nvidia_peermem may refuse it."""
-    if transport == "mooncake":
-        os.environ.setdefault("WITH_NVIDIA_PEERMEM", "0")
+    """Set what the transport needs in order to register vLLM's extensible KV cache."""
+    for name, value in properties_of(transport).extensible_cache_variables.items():
+        os.environ.setdefault(name, value)

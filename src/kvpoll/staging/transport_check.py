@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import signal
-import sysconfig
 import tempfile
 import time
 from pathlib import Path
@@ -13,28 +12,13 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from kvpoll.runtime.system.linux import leave_network
-from kvpoll.runtime.transports import make
-from kvpoll.runtime.transports.agents.libraries import LIBRARIES
+from kvpoll.runtime.transports import make, properties_of
 from kvpoll.runtime.transports.agents.setup_checks import SEE_LOG
 from kvpoll.runtime.transports.interface import Copies, Tag
-from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec.causes import cause_in
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.cluster.child import Child
-
-WHY_NOT_COMPILED: Final = (
-    "free-threaded Python has no native copy routine"
-    if sysconfig.get_config_var("Py_GIL_DISABLED")
-    else "install gcc and python3-dev, then reinstall kvpoll"
-)
-
-TO_KNOW: Final = {
-    "mooncake": "only in its own network namespace: unshare -rn",
-    "shm": "" if memcpy.compiled else f"at half speed: {WHY_NOT_COMPILED}",
-}
-"""Notes for transports that work."""
-
 
 RELEASE: Final = "release of the library: "
 NBYTES: Final = 64 << 10
@@ -62,7 +46,7 @@ def try_one(name: str, limit_s: float) -> Finding:
     if status is None:
         return Finding(name, False, f"timed out after {limit_s:g} s")
     if status == 0:
-        notes = [*re.findall(f"^{RELEASE}(.*)", output, re.MULTILINE), TO_KNOW.get(name)]
+        notes = [*re.findall(f"^{RELEASE}(.*)", output, re.MULTILINE), properties_of(name).note]
         return Finding(name, True, "; ".join(filter(None, notes)))
     _, is_told, why = last.removeprefix("kvpoll: ").partition(": ")  # drop the exception type
     if status < 0 or not is_told:
@@ -84,12 +68,14 @@ def explained(why: str, output: str) -> str:
 
 def use(name: str) -> None:
     """Write some memory from one end of a transport to the other. Errors propagate."""
-    if name == "mooncake":
+    properties = properties_of(name)
+    if properties.listens_everywhere:
         leave_network()
     ends: list[Any] = [make(name, node, 0, lambda: None, lambda *life: None) for node in ("owner", "writer")]
-    if name in LIBRARIES:
-        print(f"{RELEASE}{ends[0].library}", flush=True)
-    if name == "cuda_ipc":  # a process cannot map its own memory: only the presence of a GPU is checked
+    release = getattr(ends[0], "library", None)
+    if release is not None:
+        print(f"{RELEASE}{release}", flush=True)
+    if not properties.moves_host_memory:  # Its start has shown that there is a GPU.
         return
     (owner, writer), (target, source) = ends, [allocate(NBYTES) for _ in ends]
     as_array(source)[:] = np.random.default_rng(0).integers(0, 256, NBYTES, np.uint8)

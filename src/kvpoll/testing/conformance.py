@@ -17,6 +17,7 @@ from typing import Any, ClassVar
 import numpy as np
 import pytest
 
+from kvpoll.runtime import transports
 from kvpoll.runtime.transports.interface import Death, Progress, Region, Transport, Wake
 from kvpoll.runtime.transports.shm.memory import allocate
 from kvpoll.runtime.transports.writing import posting as descriptors
@@ -136,6 +137,7 @@ class TransportConformance:
 
     These attributes may be overridden:
 
+    * transport_name: the name of an installed transport, in place of a method ``make``.
     * in_process: the transport only works within one process, and ``drive`` advances it.
     * page_bytes, pages: the memory of the small checks.
     * big_bytes: the memory of the checks that interrupt a write. catch_attempts: how often they try to.
@@ -144,6 +146,7 @@ class TransportConformance:
     * poll_limit_s, close_limit_s: seconds that ``poll`` and ``close`` may take. They detect blocking, not slowness.
     """
 
+    transport_name: ClassVar[str] = ""
     in_process: ClassVar[bool] = False
     page_bytes: ClassVar[int] = 4096
     pages: ClassVar[int] = 256
@@ -157,11 +160,14 @@ class TransportConformance:
     # --- what to override --------------------------------------------------------------------------
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        """Create the transport, in the process that will use it. Raises TypeError unless it is overridden.
+        """Create the transport, in the process that will use it.
 
+        Raises TypeError unless this method is overridden, or ``transport_name`` is set.
         Pass the arguments on to it. node, epoch: this process instance. wake: called when a write ends. on_death:
         called with the node and epoch of a writer that is proven to have ended.
         """
+        if self.transport_name:
+            return transports.make(self.transport_name, node, epoch, wake, on_death)
         raise TypeError(f"{type(self).__name__} must define make(self, node, epoch, wake, on_death)")
 
     def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:

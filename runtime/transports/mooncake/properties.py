@@ -1,0 +1,28 @@
+"""The properties of the transport ``mooncake``."""
+
+from typing import Final
+
+from kvpoll.runtime.transports.properties import Library, Properties
+
+PROPERTIES: Final = Properties(
+    listens_everywhere=True,
+    note="only in its own network namespace: unshare -rn",
+    library=Library(
+        title="Mooncake",
+        package="mooncake_transfer_engine",
+        tested=("0.3.13.post1", "0.3.14"),
+        sound_from="0.3.12",
+        flaw=(
+            "reports a write over TCP as complete before it has arrived (kvcache-ai/Mooncake#2850)"
+        ),
+        response=(
+            "kvpoll does not start where Mooncake would use TCP; RDMA and NVLink are not refused"
+        ),
+        install=(
+            "pip install mooncake-transfer-engine for CUDA 12, mooncake-transfer-engine-cuda13 for "
+            "CUDA 13, or without a GPU mooncake-transfer-engine-non-cuda"
+        ),
+    ),
+    # nvidia_peermem may refuse such a cache. vLLM's MooncakeConnector also uses dma-buf for it.
+    extensible_cache_variables={"WITH_NVIDIA_PEERMEM": "0"},
+)

@@ -1,0 +1,23 @@
+"""The properties of the transport ``nixl``."""
+
+from typing import Final
+
+from kvpoll.runtime.transports.nixl import ipc_cache
+from kvpoll.runtime.transports.properties import Library, Properties
+
+PROPERTIES: Final = Properties(
+    library=Library(
+        title="NIXL",
+        package="nixl",
+        tested=("1.4.0", "1.5.1", "1.5.2"),
+        sound_from="1.4.0",
+        flaw="keeps a dead prefill's GPU memory mapped although UCX's cache is off",
+        response=(
+            "a new prefill with the same process id and addresses takes a fallback; "
+            "other peers are read as usual"
+        ),
+        install="pip install nixl",
+    ),
+    # UCX reads its variables once, and loading a model can start it, as with vLLM's --enable-eplb.
+    before_model_loads=ipc_cache.choose_early,
+)

@@ -1,0 +1,69 @@
+"""A transport from another package works by its name, as CONTRIBUTING.md describes."""
+
+import json
+
+import pytest
+from support import processes
+
+from kvpoll.runtime import BadInput, transports
+
+MODULE = """
+from kvpoll.runtime.transports import Properties
+from kvpoll.runtime.transports.tcp import TcpTransport
+
+class Mine(TcpTransport):
+    name = "mine"
+    properties = Properties(note="from another package")
+"""
+ENTRY_POINTS = """
+[kvpoll.transports]
+mine = my_transport:Mine
+broken = missing_module:Mine
+misnamed = my_transport:Mine
+tcp = missing_module:Mine
+"""
+SUITE = """
+from kvpoll.testing import TransportConformance
+
+class TestMine(TransportConformance):
+    transport_name = "mine"
+"""
+
+
+@pytest.fixture
+def site(tmp_path):
+    """A folder into which that package is installed."""
+    (tmp_path / "my_transport.py").write_text(MODULE)
+    metadata = tmp_path / "my_transport-1.0.dist-info"
+    metadata.mkdir()
+    (metadata / "METADATA").write_text("Name: my-transport\nVersion: 1.0\n")
+    (metadata / "entry_points.txt").write_text(ENTRY_POINTS)
+    return tmp_path
+
+
+def test_an_entry_point_adds_a_name_and_a_bad_one_harms_no_other(site, monkeypatch):
+    monkeypatch.syspath_prepend(site)
+    assert transports.installed_names() == (*transports.NAMES, "broken", "mine", "misnamed")
+    assert transports.properties_of("mine").note == "from another package"
+    assert not transports.properties_of("tcp").registers_memory
+    for name, error in [
+        ("broken", "missing_module.*reinstall"),
+        ("misnamed", "has the name 'mine'"),
+        ("mien", "did you mean 'mine'"),
+    ]:
+        with pytest.raises(BadInput, match=error):
+            transports.properties_of(name)
+
+
+@pytest.mark.slow
+def test_doctor_and_the_conformance_suite_take_its_name(site):
+    variables = {"PYTHONPATH": str(site)}
+    doctor = processes.kvpoll("doctor", "mine", "broken", "--json")
+    answer = json.loads(processes.run(doctor, variables=variables, status=1).stdout)
+    mine, broken = answer["findings"]
+    assert mine == {"name": "mine", "usable": True, "note": "from another package"}
+    assert not broken["usable"] and "missing_module" in broken["note"]
+
+    (site / "test_mine.py").write_text(SUITE)
+    suite = processes.python("-m", "pytest", "-k", "byte_by_byte or endpoints")
+    assert " passed" in processes.run(suite, cwd=site, variables=variables).stdout
