@@ -1,7 +1,7 @@
 """Figures and pages that are made from traces.
 
-A figure is drawn from the events of ``kvpoll.spec.trace``, so a simulation, an exhaustive search and a production log
-give the same picture::
+A figure is drawn from the events of ``kvpoll.spec.trace``, so a simulation, an exhaustive search
+and a production log give the same picture::
 
     from pathlib import Path
     from kvpoll.reports import Panel, draw, gauge_row
@@ -12,7 +12,8 @@ give the same picture::
     draw([Panel("Before", "profile before-sglang-27028", before)], Path("race.png"), "sglang#26912",
          extra=[gauge_row("num_prefill_bootstrap_queue_reqs")])
 
-The code is in the packages ``drawing``, ``viewer``, ``pages`` and ``model_checking``. All other files are results.
+The code is in the packages ``drawing``, ``viewer``, ``pages`` and ``model_checking``. All other
+files are results.
 
 Names are imported on first use, because matplotlib is optional and takes half a second to import.
 """
@@ -22,7 +23,13 @@ from typing import TYPE_CHECKING, Any
 from kvpoll.lazy import import_lazily
 
 if TYPE_CHECKING:
-    from kvpoll.reports.drawing.gauges import draw_gauge, draw_success_curve, gauge_row, gauge_series, wilson
+    from kvpoll.reports.drawing.gauges import (
+        draw_gauge,
+        draw_success_curve,
+        gauge_row,
+        gauge_series,
+        wilson,
+    )
     from kvpoll.reports.drawing.reading import Story, bars, pick_focus, story
     from kvpoll.reports.drawing.spacetime import ExtraRow, Panel, draw
     from kvpoll.reports.drawing.style import Warp, warp
@@ -45,7 +52,9 @@ __all__ = [
 ]
 
 _HOMES = {
-    **dict.fromkeys(("draw_gauge", "draw_success_curve", "gauge_row", "gauge_series", "wilson"), "gauges"),
+    **dict.fromkeys(
+        ("draw_gauge", "draw_success_curve", "gauge_row", "gauge_series", "wilson"), "gauges"
+    ),
     **dict.fromkeys(("Story", "bars", "pick_focus", "story"), "reading"),
     **dict.fromkeys(("Warp", "warp"), "style"),
 }
@@ -59,4 +68,6 @@ def __getattr__(name: str) -> Any:
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "matplotlib":
             raise
-        raise ImportError("figures need matplotlib, which is missing: pip install '/path/to/kvpoll[reports]'") from None
+        raise ImportError(
+            "figures need matplotlib, which is missing: pip install '/path/to/kvpoll[reports]'"
+        ) from None

@@ -15,7 +15,8 @@ Each package has one job:
 ``campaigns`` plans and repeats runs.
 ``outcomes`` presents what runs have found.
 
-Names are imported on first use, because real rank processes import ``kvpoll.sim.schedulers`` and need no simulator.
+Names are imported on first use, because real rank processes import ``kvpoll.sim.schedulers`` and
+need no simulator.
 """
 
 import sys
@@ -27,7 +28,13 @@ from kvpoll.lazy import import_lazily
 if TYPE_CHECKING:
     from kvpoll.sim.api import Options, explore, run, shrink
     from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available
-    from kvpoll.sim.outcomes.findings import Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
+    from kvpoll.sim.outcomes.findings import (
+        Counterexample,
+        ExploreResult,
+        RunResult,
+        ShrinkResult,
+        Violation,
+    )
     from kvpoll.sim.simulator.run import Outcome, Run
 
 __all__ = [
@@ -37,7 +44,10 @@ __all__ = [
 
 _HOMES = {
     **dict.fromkeys(("Options", "explore", "run", "shrink"), "api"),
-    **dict.fromkeys(("Counterexample", "ExploreResult", "RunResult", "ShrinkResult", "Violation"), "outcomes.findings"),
+    **dict.fromkeys(
+        ("Counterexample", "ExploreResult", "RunResult", "ShrinkResult", "Violation"),
+        "outcomes.findings",
+    ),
     **dict.fromkeys(("Outcome", "Run"), "simulator.run"),
     **dict.fromkeys(("Scenario", "find", "load_scenario", "names_available"), "inputs.scenario"),
 }
@@ -45,7 +55,9 @@ _ALSO_MODULES = ("run", "shrink")
 
 
 class _Package(ModuleType):
-    """Keeps the import of the modules ``run`` and ``shrink`` from replacing the functions of the same names."""
+    """Keeps the import of the modules ``run`` and ``shrink`` from replacing the functions of the
+    same names.
+    """
 
     def __setattr__(self, name: str, value: Any) -> None:
         if not (name in _ALSO_MODULES and isinstance(value, ModuleType)):
@@ -60,7 +72,9 @@ if not TYPE_CHECKING:  # a type checker would accept every misspelled name
         found = globals()[name] = getattr(import_lazily(f"{__name__}.{_HOMES[name]}"), name)
         if name in _ALSO_MODULES:  # released programs may write kvpoll.sim.run.Run
             module = vars(import_lazily(f"{__name__}.{name}"))
-            vars(found).update({key: value for key, value in module.items() if not key.startswith("_")})
+            vars(found).update(
+                {key: value for key, value in module.items() if not key.startswith("_")}
+            )
         return found
 
 

@@ -1,4 +1,6 @@
-"""``run``, ``explore`` and ``shrink``: the public functions of ``kvpoll.sim``, on which the command line is built."""
+"""``run``, ``explore`` and ``shrink``: the public functions of ``kvpoll.sim``, on which the command
+line is built.
+"""
 
 from __future__ import annotations
 
@@ -23,13 +25,22 @@ from kvpoll.sim.hooks import Hooks
 from kvpoll.sim.hooks.doubts import HookWarning
 from kvpoll.sim.inputs.scenario_text import write
 from kvpoll.sim.outcomes.doubts import PartialDefectWarning, UncheckedWarning, never_called_messages
-from kvpoll.sim.outcomes.findings import SAVED, Counterexample, ExploreResult, RunResult, ShrinkResult, Violation
+from kvpoll.sim.outcomes.findings import (
+    SAVED,
+    Counterexample,
+    ExploreResult,
+    RunResult,
+    ShrinkResult,
+    Violation,
+)
 from kvpoll.sim.simulator.run import Progress
 from kvpoll.spec.invariants import Invariant
 from kvpoll.spec.source import BadInput, nearest
 
 ScenarioLike = str | os.PathLike[str] | Mapping[str, Any] | Prepared
-"""The name of a bundled scenario, the path of a scenario file, or the content of one as a dictionary."""
+"""The name of a bundled scenario, the path of a scenario file, or the content of one as a
+dictionary.
+"""
 
 SMALL = "one-room-small"
 
@@ -46,15 +57,21 @@ class Options(TypedDict, total=False):
     invariants: Sequence[Invariant]
     """Your own invariants, checked beside the built-in ones (``--check``)."""
     hooks: Sequence[type[Hooks] | str | os.PathLike[str]]
-    """Your own bugs, as classes of ``kvpoll.sim.hooks`` or as "FILE.py[:NAME]" (``--hooks``). Not for ``explore``."""
+    """Your own bugs, as classes of ``kvpoll.sim.hooks`` or as "FILE.py[:NAME]" (``--hooks``). Not
+    for ``explore``.
+    """
     adapter: str
     """Use the settings of this engine adapter: "vllm" or "sglang" (``--adapter``)."""
     workload: str | os.PathLike[str]
-    """A workload file to take the requests from (``--trace``). Not for ``explore``, nor are the following."""
+    """A workload file to take the requests from (``--trace``). Not for ``explore``, nor are the
+    following.
+    """
     time_unit: str
     """The unit of that file's times: "s", "ms", "us" or "ns" (``--time-unit``)."""
     workload_fields: str | Sequence[str]
-    """The names of that file's fields for time, prompt length and output length (``--trace-fields``)."""
+    """The names of that file's fields for time, prompt length and output length
+    (``--trace-fields``).
+    """
     minutes: float
     """The duration of traffic and faults (``--minutes``)."""
     faults: str
@@ -79,9 +96,10 @@ def run(
     * progress: called with the simulated seconds so far and in total.
     * options: see ``Options``.
 
-    Ctrl-C ends the run early, with ``interrupted`` set in the result. Raises BadInput for input that cannot be run, and
-    TypeError for an unknown option. Warns with ``HookWarning`` about a hook that may have had no effect,
-    and with ``UncheckedWarning`` about an invariant of yours that was never called.
+    Ctrl-C ends the run early, with ``interrupted`` set in the result. Raises BadInput for input
+    that cannot be run, and TypeError for an unknown option. Warns with ``HookWarning`` about a hook
+    that may have had no effect, and with ``UncheckedWarning`` about an invariant of yours that was
+    never called.
     """
     prepared = _prepared(scenario, options)
     prepared.require_requests([seed])
@@ -125,11 +143,13 @@ def explore(
     * liveness: False checks safety only, and saves the memory of the state graph.
     * progress: called during the search, which it stops by returning True.
 
-    Raises BadInput for an unknown invariant or a scenario that cannot be explored, and TypeError for an option that is
-    unknown or applies only to runs.
+    Raises BadInput for an unknown invariant or a scenario that cannot be explored, and TypeError
+    for an option that is unknown or applies only to runs.
     """
     for name in options.keys() & {"workload", "workload_fields", "time_unit", "minutes", "faults"}:
-        raise TypeError(f"explore() takes no {name!r}: it uses the scenario's listed requests and fault budget")
+        raise TypeError(
+            f"explore() takes no {name!r}: it uses the scenario's listed requests and fault budget"
+        )
     prepared = _prepared(scenario, options)
 
     def tell(now: SearchProgress, running: Search) -> None:
@@ -138,7 +158,9 @@ def explore(
     known = prepared.protocol.invariants
     for name in only:
         _require_invariant(name, known)
-    limits = Limits(states, int(memory_gib * 2**30), liveness, depth or math.inf, first, tuple(only) or None)
+    limits = Limits(
+        states, int(memory_gib * 2**30), liveness, depth or math.inf, first, tuple(only) or None
+    )
     explored = search(prepared.scenario, prepared.protocol, prepared.profile, limits, tell)
     found = tuple(
         Counterexample(Violation.of(known, broken.invariant, broken.text), order_of(broken.prefix))
@@ -147,7 +169,10 @@ def explore(
     words = ["kvpoll", "explore", *prepared.plan.words]
     words += [] if states == Limits.states else ["--states", str(states)]
     words += [] if limits.memory_bytes == Limits.memory_bytes else ["--memory", f"{memory_gib:g}"]
-    words += [word for name in only for word in ("--invariant", name)] + ["--max-depth", str(depth)] * bool(depth)
+    words += [word for name in only for word in ("--invariant", name)] + [
+        "--max-depth",
+        str(depth),
+    ] * bool(depth)
     words += ["--first"] * first + ["--no-liveness"] * (not liveness)
     result = ExploreResult(prepared, explored, found, shlex.join(words))
     is_from_command_line = isinstance(scenario, Prepared)  # which prints its own warnings
@@ -170,9 +195,11 @@ def shrink(
     * failure: a result of ``run``, or a scenario to run with ``seed`` and ``options``.
     * invariant: the id of the one that must stay violated; the default is the first to break.
     * budget_s: return the smallest run so far after this many seconds.
-    * progress: called with what is being tried, the number of runs so far, and the smallest scenario so far.
+    * progress: called with what is being tried, the number of runs so far, and the smallest
+      scenario so far.
 
-    Raises BadInput if the run does not fail, and TypeError for an unknown option or for options given with a result.
+    Raises BadInput if the run does not fail, and TypeError for an unknown option or for options
+    given with a result.
     """
     if isinstance(failure, RunResult):
         seed, failure = int(failure.outcome.seed), failure.prepared
@@ -183,7 +210,9 @@ def shrink(
     judge = Judge(original, invariant)
     before = size_of(judge.document, judge)
     shrunk = minimize(judge, tell, budget_s)
-    return ShrinkResult(prepared, original.line, judge, shrunk, before, size_of(shrunk.document, judge))
+    return ShrinkResult(
+        prepared, original.line, judge, shrunk, before, size_of(shrunk.document, judge)
+    )
 
 
 def _require_invariant(name: str, known: Mapping[str, Invariant]) -> None:
@@ -193,14 +222,21 @@ def _require_invariant(name: str, known: Mapping[str, Invariant]) -> None:
 
 def _prepared(scenario: ScenarioLike, options: Options) -> Prepared:
     for name in sorted(options.keys() - Options.__annotations__.keys()):
-        raise TypeError(f"unexpected keyword argument {name!r}{nearest(name, Options.__annotations__)}")
+        raise TypeError(
+            f"unexpected keyword argument {name!r}{nearest(name, Options.__annotations__)}"
+        )
     if isinstance(scenario, Prepared):
         if options:
             raise TypeError(f"{', '.join(options)} cannot be changed here; pass them to run()")
         return scenario
     invariants, defects = options.get("invariants", ()), options.get("defects", ())
-    if isinstance(invariants, Invariant) or not all(isinstance(each, Invariant) for each in invariants):
-        raise TypeError("invariants must be a list of functions or classes decorated with @kvpoll.testing.invariant")
+    if isinstance(invariants, Invariant) or not all(
+        isinstance(each, Invariant) for each in invariants
+    ):
+        raise TypeError(
+            "invariants must be a list of functions or classes decorated with "
+            "@kvpoll.testing.invariant"
+        )
     files, classes = _split_hooks(options.get("hooks", ()))
     name, text = _named(scenario)
     fields = options.get("workload_fields", "")
@@ -226,12 +262,17 @@ def _split_hooks(given: Any) -> tuple[list[str], list[type[Hooks]]]:
     files = [os.fspath(each) for each in given if isinstance(each, str | os.PathLike)]
     classes = [each for each in given if isinstance(each, type) and issubclass(each, Hooks)]
     if len(files) + len(classes) < len(given):
-        raise TypeError("hooks must be a list of files, or of subclasses from kvpoll.sim.hooks (not their instances)")
+        raise TypeError(
+            "hooks must be a list of files, "
+            "or of subclasses from kvpoll.sim.hooks (not their instances)"
+        )
     return files, classes
 
 
 def _named(scenario: str | os.PathLike[str] | Mapping[str, Any]) -> tuple[str, str | None]:
-    """The scenario's name in a command and, for a dictionary, the text of the file that the command will need."""
+    """The scenario's name in a command and, for a dictionary, the text of the file that the command
+    will need.
+    """
     if isinstance(scenario, str):
         return scenario, None
     if not isinstance(scenario, Mapping):

@@ -1,4 +1,6 @@
-"""Dictionaries with a size limit, for tables that would otherwise grow with every request or peer."""
+"""Dictionaries with a size limit, for tables that would otherwise grow with every request
+or peer.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,8 @@ Value = TypeVar("Value")
 
 
 def put_newest(table: dict[Key, Value], key: Key, value: Value, limit: int) -> Value | None:
-    """Store an entry as the newest, and evict the oldest if there are more than ``limit``. Returns the evicted value.
+    """Store an entry as the newest, and evict the oldest if there are more than ``limit``. Returns
+    the evicted value.
 
     It works on a plain dictionary, which the explorer can freeze and compare.
     """

@@ -1,4 +1,6 @@
-"""The set-up faults that break a KV transfer, read from ``causes.toml``, and how their messages are recognized."""
+"""The set-up faults that break a KV transfer, read from ``causes.toml``, and how their messages are
+recognized.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,11 @@ class Cause(NamedTuple):
 def known_causes() -> dict[str, Cause]:
     """All causes by name."""
     kinds = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-    return {name: Cause(name, kind, **entry) for kind, own in kinds.items() for name, entry in own.items()}
+    return {
+        name: Cause(name, kind, **entry)
+        for kind, own in kinds.items()
+        for name, entry in own.items()
+    }
 
 
 def regex_of(text: str) -> re.Pattern[str]:
@@ -51,7 +57,9 @@ def regex_of(text: str) -> re.Pattern[str]:
 
 
 def cause_in(output: str) -> Cause | None:
-    """The first cause that the output of a failed program names: by a text, else by a hint, else a general one."""
+    """The first cause that the output of a failed program names: by a text, else by a hint, else a
+    general one.
+    """
     found = [
         (cause.is_general, is_hint, match.start(), cause.name)
         for cause in known_causes().values()

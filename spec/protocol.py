@@ -1,9 +1,10 @@
 """The reference protocol, the defects that engines shipped, and the profiles that combine them.
 
-``load()`` returns the ``Protocol``. ``Protocol.profile(label)`` returns the tables, decisions, timeouts and limits of
-one variant. A label is a profile name with optional changes, for example
-"sglang-0.5.23+set-up-overwrites-failed,waiting_timeout_s=30". Identifiers and files call timeouts and limits "numbers".
-All input is validated when it is read; an error gives file, line, cause and the nearest valid name.
+``load()`` returns the ``Protocol``. ``Protocol.profile(label)`` returns the tables, decisions,
+timeouts and limits of one variant. A label is a profile name with optional changes, for example
+"sglang-0.5.23+set-up-overwrites-failed,waiting_timeout_s=30". Identifiers and files call timeouts
+and limits "numbers". All input is validated when it is read; an error gives file, line, cause and
+the nearest valid name.
 """
 
 from __future__ import annotations
@@ -35,7 +36,9 @@ Value = str | int | float
 ROLE_FILES: Final = {"attempt": "attempts.toml", "ending": "endings.toml"}
 """The roles whose tables have files of their own."""
 
-_TOP: Final = dict.fromkeys(("poll", "action", "decision", "numbers", "limits", "bounds", "role"), dict)
+_TOP: Final = dict.fromkeys(
+    ("poll", "action", "decision", "numbers", "limits", "bounds", "role"), dict
+)
 _PROFILE: Final = {
     "title": str,
     "upstream": str,
@@ -65,7 +68,9 @@ class Decision:
 
 @dataclass(frozen=True)
 class Number:
-    """A timeout or limit, in the unit that its name ends with. says: its description. env: SGLang's variable for it."""
+    """A timeout or limit, in the unit that its name ends with. says: its description. env: SGLang's
+    variable for it.
+    """
 
     value: float
     says: str = ""
@@ -74,10 +79,12 @@ class Number:
 
 @dataclass(frozen=True)
 class Profile:
-    """One variant of the protocol: the reference with some defects and settings. ``profile[name]`` returns a value.
+    """One variant of the protocol: the reference with some defects and settings. ``profile[name]``
+    returns a value.
 
     name: its label, which ``Protocol.profile`` accepts.
-    chosen: the decisions, timeouts and limits that were set explicitly, not by the reference or a defect.
+    chosen: the decisions, timeouts and limits that were set explicitly, not by the reference or a
+        defect.
     values: every decision, timeout and limit in effect.
     roles: the transition tables in effect, by role.
     upstream: the upstream release or report that it models.
@@ -98,7 +105,9 @@ class Profile:
 
     @property
     def engine_changes(self) -> list[str]:
-        """The names of the settings of ``engine.toml`` in which this profile differs from the reference."""
+        """The names of the settings of ``engine.toml`` in which this profile differs from the
+        reference.
+        """
         return [name for name, value in self.engine.items() if self.values[name] != value]
 
     @property
@@ -110,30 +119,43 @@ class Profile:
         return self.values[decision]
 
     def number(self, name: str) -> float:
-        """A timeout or limit, in the unit that its name ends with (``_s``: seconds). Raises KeyError if unknown."""
+        """A timeout or limit, in the unit that its name ends with (``_s``: seconds). Raises
+        KeyError if unknown.
+        """
         return float(self.values[name])
 
     def with_values(self, values: Mapping[str, Value]) -> Profile:
-        """A copy with these decisions, timeouts or limits. It does not validate them; ``Protocol.changed`` does."""
+        """A copy with these decisions, timeouts or limits. It does not validate them;
+        ``Protocol.changed`` does.
+        """
         if not values:
             return self
         assert values.keys() <= self.values.keys(), values
         name = labelled(self.name, [f"{key}={value}" for key, value in sorted(values.items())])
-        return dataclasses.replace(self, name=name, chosen={**self.chosen, **values}, values={**self.values, **values})
+        return dataclasses.replace(
+            self, name=name, chosen={**self.chosen, **values}, values={**self.values, **values}
+        )
 
     def with_adapter(self, name: str, given: Iterable[str] = ()) -> Profile:
-        """A copy with the default timeouts and limits of an adapter, except those that the profile sets itself.
+        """A copy with the default timeouts and limits of an adapter, except those that the profile
+        sets itself.
 
         name: "vllm", "sglang", or "" for no adapter. Raises BadInput for any other.
         given: the names of further settings that the caller is about to override.
         """
         own = {*self.chosen, *(key for defect in self.defects for key in defect.values)}
         defaults = adapter_named(name).defaults([*own, *given]) if name else {}
-        changed = {key: value for key, value in defaults.items() if key not in own and self.values[key] != value}
+        changed = {
+            key: value
+            for key, value in defaults.items()
+            if key not in own and self.values[key] != value
+        }
         return dataclasses.replace(self, values={**self.values, **changed}) if changed else self
 
     def with_defects(self, defects: Iterable[Defect]) -> Profile:
-        """A copy with these defects added. Raises BadInput, naming both, if two defects contradict each other."""
+        """A copy with these defects added. Raises BadInput, naming both, if two defects contradict
+        each other.
+        """
         profile = self
         for defect in defects:
             before, roles = profile.defects, dict(profile.roles)
@@ -144,39 +166,58 @@ class Profile:
                         raise BadInput(f"{defect.places[key]}: {problem}")
             for name in defect.more:
                 roles[name] = patched(roles[name], defect, before)
-            chosen = {key: value for key, value in profile.chosen.items() if key not in defect.values}
-            values, label = {**profile.values, **defect.values}, labelled(profile.name, [defect.name])
+            chosen = {
+                key: value for key, value in profile.chosen.items() if key not in defect.values
+            }
+            values, label = (
+                {**profile.values, **defect.values},
+                labelled(profile.name, [defect.name]),
+            )
             profile = dataclasses.replace(
-                profile, name=label, defects=(*before, defect), chosen=chosen, values=values, roles=roles
+                profile,
+                name=label,
+                defects=(*before, defect),
+                chosen=chosen,
+                values=values,
+                roles=roles,
             )
         return profile
 
     @property
     def timeouts_s(self) -> float:
         """The longest that a request can take, in seconds, if none of its timeouts is renewed."""
-        return sum(self.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting"))
+        return sum(
+            self.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting")
+        )
 
     @property
     def limit_s(self) -> float:
-        """The overall time limit of a request, in seconds. It is never shorter than ``timeouts_s``."""
+        """The overall time limit of a request, in seconds. It is never shorter
+        than ``timeouts_s``.
+        """
         return max(self.number("request_timeout_s"), self.timeouts_s)
 
     @functools.cached_property
     def digest(self) -> str:
-        """A hash of the tables and values in effect. Comments and defects outside the profile do not change it."""
+        """A hash of the tables and values in effect. Comments and defects outside the profile do
+        not change it.
+        """
         rows = [
             (role.name, *key, *(row[:6] for row in cell))
             for role in self.roles.values()
             for key, cell in role.cells.items()
         ]
-        values = [(name, value) for name, value in self.values.items() if self.engine.get(name) != value]
+        values = [
+            (name, value) for name, value in self.values.items() if self.engine.get(name) != value
+        ]
         values += [("hooks", name) for name in self.hooks]
         return hashlib.sha256(repr((sorted(rows), sorted(values))).encode()).hexdigest()[:12]
 
 
 @dataclass(frozen=True)
 class Protocol:
-    """The parsed contents of ``protocol.toml``, ``defects/`` and ``profiles.toml``. It is immutable; see ``load``.
+    """The parsed contents of ``protocol.toml``, ``defects/`` and ``profiles.toml``. It is
+    immutable; see ``load``.
 
     actions: action name -> description.
     numbers: the timeouts and limits, with the reference's values.
@@ -204,8 +245,8 @@ class Protocol:
     def profile(self, label: str, adapter: str = "") -> Profile:
         """The profile for a label such as "reference" or "reference+DEFECT,NAME=VALUE".
 
-        ``adapter`` ("vllm" or "sglang") adds that adapter's default timeouts and limits. Raises BadInput for an unknown
-        name, an invalid value or contradicting defects.
+        ``adapter`` ("vllm" or "sglang") adds that adapter's default timeouts and limits. Raises
+        BadInput for an unknown name, an invalid value or contradicting defects.
         """
         name = label.partition("+")[0]
         if name not in self.profiles:
@@ -216,9 +257,13 @@ class Protocol:
         return self.changed(self.profiles[name].with_adapter(adapter, values), defects, values)
 
     def changed(
-        self, profile: Profile, defects: Iterable[str] = (), values: Mapping[str, object] | None = None
+        self,
+        profile: Profile,
+        defects: Iterable[str] = (),
+        values: Mapping[str, object] | None = None,
     ) -> Profile:
-        """A copy of ``profile`` with more defects, by name, and other decisions, timeouts or limits.
+        """A copy of ``profile`` with more defects, by name, and other decisions, timeouts or
+        limits.
         Raises BadInput.
         """
         known = {defect.name for defect in profile.defects}
@@ -226,24 +271,42 @@ class Protocol:
         rules = rules_among(values or {})
         for rule, value in rules.items():
             profile = self._with_rule(profile, rule, value)
-        read = {key: self.value(key, given) for key, given in (values or {}).items() if key not in rules}
-        return profile.with_values({key: value for key, value in read.items() if profile.values[key] != value})
+        read = {
+            key: self.value(key, given) for key, given in (values or {}).items() if key not in rules
+        }
+        return profile.with_values(
+            {key: value for key, value in read.items() if profile.values[key] != value}
+        )
 
     def _with_rule(self, profile: Profile, rule: str, value: str) -> Profile:
-        """Apply a rule of the first release to a profile, which adds or removes one defect. Raises BadInput."""
+        """Apply a rule of the first release to a profile, which adds or removes one defect. Raises
+        BadInput.
+        """
         if value not in RULES[rule]:
             raise BadInput(f"{rule} cannot be {value!r}{nearest(value, RULES[rule])}")
         wanted = RULES[rule][value]
-        defects = [each for each in profile.defects if each.name == wanted or each.name not in RULES[rule].values()]
-        defects += [self.defect(wanted)] if wanted and wanted not in (each.name for each in defects) else []
+        defects = [
+            each
+            for each in profile.defects
+            if each.name == wanted or each.name not in RULES[rule].values()
+        ]
+        defects += (
+            [self.defect(wanted)]
+            if wanted and wanted not in (each.name for each in defects)
+            else []
+        )
         if tuple(defects) == profile.defects:
             return profile
         built = self.profiles[REFERENCE].with_defects(defects).with_values(profile.chosen)
         parts = {name: getattr(built, name) for name in ("defects", "chosen", "values", "roles")}
-        return dataclasses.replace(profile, name=labelled(profile.name, [f"{rule}={value}"]), **parts)
+        return dataclasses.replace(
+            profile, name=labelled(profile.name, [f"{rule}={value}"]), **parts
+        )
 
     def bounds_of(self, profile: Profile) -> Bounds:
-        """The invariants' time bounds for a run, extended by as much as its label raises the profile's timeouts."""
+        """The invariants' time bounds for a run, extended by as much as its label raises the
+        profile's timeouts.
+        """
         named = self.profiles.get(profile.name.partition("+")[0], profile)
         announced_s = profile.number("announced_timeout_s") - named.number("announced_timeout_s")
         return self.bounds._replace(
@@ -263,7 +326,9 @@ class Protocol:
         return self.defects[name]
 
     def with_defects(self, defects: Iterable[Defect]) -> Protocol:
-        """A copy in which these defects can be used by name. Raises BadInput if a name is already taken."""
+        """A copy in which these defects can be used by name. Raises BadInput if a name is already
+        taken.
+        """
         known = dict(self.defects)
         for defect in defects:
             if known.setdefault(defect.name, defect).file != defect.file:
@@ -272,7 +337,9 @@ class Protocol:
         return dataclasses.replace(self, defects=known)
 
     def with_invariants(self, invariants: Iterable[Invariant]) -> Protocol:
-        """A copy whose runs also check these invariants. Raises BadInput if an id is already taken."""
+        """A copy whose runs also check these invariants. Raises BadInput if an id is
+        already taken.
+        """
         known = dict(self.invariants)
         for invariant in invariants:
             if known.setdefault(invariant.id, invariant) is not invariant:
@@ -280,14 +347,21 @@ class Protocol:
         return dataclasses.replace(self, invariants=known)
 
     def with_files(self, files: Iterable[str]) -> Protocol:
-        """A copy that also has the defects in these files; "FILE#NAME" picks one of several. Raises BadInput."""
+        """A copy that also has the defects in these files; "FILE#NAME" picks one of several. Raises
+        BadInput.
+        """
         parts = [file.partition("#") for file in files]
         return self.with_defects(
-            [self.read_defect(Source(Path(path)), ("defect", name) if name else ()) for path, _, name in parts]
+            [
+                self.read_defect(Source(Path(path)), ("defect", name) if name else ())
+                for path, _, name in parts
+            ]
         )
 
     def read_defect(self, source: Source, place: Place = ()) -> Defect:
-        """Parse and validate the defect at ``place`` in a file, by default the whole file. Raises BadInput."""
+        """Parse and validate the defect at ``place`` in a file, by default the whole file. Raises
+        BadInput.
+        """
         defect = read_defect(source, place, self.profiles[REFERENCE].roles, self.actions)
         if not defect.is_shipped:
             self._check_words(source, defect)
@@ -299,19 +373,27 @@ class Protocol:
         kind: "guard", "update", "action" or "cause".
         """
         rows = [row for cell in self.roles[role].cells.values() for row in cell]
-        rows += [line.row for defect in self.defects.values() for _, line in defect.lines.get(role, ())]
+        rows += [
+            line.row for defect in self.defects.values() for _, line in defect.lines.get(role, ())
+        ]
         return {word for row in rows for word in WORDS[kind](row)}
 
     def _check_words(self, source: Source, defect: Defect) -> None:
-        """Raise BadInput if a user's defect uses a word that no known row of the role uses: no code implements it."""
+        """Raise BadInput if a user's defect uses a word that no known row of the role uses: no code
+        implements it.
+        """
         for role, lines in defect.lines.items():
             for kind, words in WORDS.items():
-                known = self.words_of(role, kind) | set(defect.entry.get("causes", ()) if kind == "cause" else ())
+                known = self.words_of(role, kind) | set(
+                    defect.entry.get("causes", ()) if kind == "cause" else ()
+                )
                 for _, line in lines:
                     source.require_known(line.place, words(line.row), known, f"{kind} of a {role}")
 
     def read_values(self, source: Source, place: Place) -> dict[str, Value]:
-        """The validated entries of the tables ``decisions`` and ``numbers`` at ``place`` in a file. Raises BadInput."""
+        """The validated entries of the tables ``decisions`` and ``numbers`` at ``place`` in a file.
+        Raises BadInput.
+        """
         values = {}
         for section in ("decisions", "numbers"):
             for key, given in source.table(place).get(section, {}).items():
@@ -320,7 +402,9 @@ class Protocol:
         return values
 
     def value(self, name: str, given: object) -> Value:
-        """Validate and convert the value of a decision, timeout or limit. Raises BadInput for a bad name or value."""
+        """Validate and convert the value of a decision, timeout or limit. Raises BadInput for a bad
+        name or value.
+        """
         if name in self.decisions:
             answers = self.decisions[name].answers
             if given not in answers:
@@ -338,35 +422,49 @@ class Protocol:
         return int(number) if number.is_integer() else number
 
     def sound(self, profile: Profile) -> Profile:
-        """Return ``profile`` if its timeouts satisfy the inequalities in ``limits``. Raises BadInput otherwise.
+        """Return ``profile`` if its timeouts satisfy the inequalities in ``limits``. Raises
+        BadInput otherwise.
 
-        Each inequality protects an invariant, and is skipped if a defect of the profile breaks that invariant anyway.
+        Each inequality protects an invariant, and is skipped if a defect of the profile breaks that
+        invariant anyway.
         """
         broken = {name for defect in profile.defects for name in defect.breaks}
         for invariant, limit in self.limits.items():
             less, more = limit.split(" < ")
             if invariant not in broken and not _amount(less, profile) < _amount(more, profile):
                 problem = f"{limit} is {_amount(less, profile):g} < {_amount(more, profile):g}"
-                places = {name: each.places[name] for each in profile.defects for name in each.values}
+                places = {
+                    name: each.places[name] for each in profile.defects for name in each.values
+                }
                 blamed = next((f"{places[word]}: " for word in limit.split() if word in places), "")
-                raise BadInput(f"{blamed}{problem}, so {invariant} breaks: {INVARIANTS[invariant].sentence}")
+                raise BadInput(
+                    f"{blamed}{problem}, so {invariant} breaks: {INVARIANTS[invariant].sentence}"
+                )
         return profile
 
 
 def _amount(text: str, profile: Profile) -> float:
     """Evaluate "a + b * c", where each name is a timeout or limit of the profile."""
-    return sum(math.prod(profile.number(name) for name in part.split(" * ")) for part in text.split(" + "))
+    return sum(
+        math.prod(profile.number(name) for name in part.split(" * ")) for part in text.split(" + ")
+    )
 
 
 def changes_of(label: str) -> list[str]:
-    """The changes in a label, which "," or "+" separates. The sign in a number (1e+3) is not a separator."""
-    return re.findall(r"[^,+=]+=\+?[\d.]+[eE]\+\d+|[^,+=]+=\+[^,+]*|[^,+]+", label.partition("+")[2])
+    """The changes in a label, which "," or "+" separates. The sign in a number (1e+3) is not a
+    separator.
+    """
+    return re.findall(
+        r"[^,+=]+=\+?[\d.]+[eE]\+\d+|[^,+=]+=\+[^,+]*|[^,+]+", label.partition("+")[2]
+    )
 
 
 def labelled(name: str, changes: Iterable[str]) -> str:
     """Add changes to a label. Defects come first, and the last value of each setting wins."""
     base = name.partition("+")[0]
-    by_name = {change.partition("=")[0]: change for change in (*changes_of(name), *changes) if change}
+    by_name = {
+        change.partition("=")[0]: change for change in (*changes_of(name), *changes) if change
+    }
     defects = [change for name, change in by_name.items() if name == change]
     values = sorted(change for name, change in by_name.items() if name != change)
     return f"{base}+{','.join(defects + values)}" if by_name else base
@@ -382,7 +480,8 @@ def load() -> Protocol:
 
 
 def parse(source: Source) -> Protocol:
-    """Parse a protocol file. The result has only the reference profile and no defects. Raises BadInput.
+    """Parse a protocol file. The result has only the reference profile and no defects. Raises
+    BadInput.
 
     The roles of ``ROLE_FILES`` are added, unless the file declares them itself.
     """
@@ -397,7 +496,9 @@ def parse(source: Source) -> Protocol:
     for each in bundled.values():
         actions = {**actions, **each.texts(("action",))}
     roles = {name: read_role(source, name, actions) for name in data["role"]}
-    roles |= {name: read_role(each, name, actions) for name, each in bundled.items() if name not in roles}
+    roles |= {
+        name: read_role(each, name, actions) for name, each in bundled.items() if name not in roles
+    }
     values = _first_answers(decisions, numbers)
     reference = Profile(
         REFERENCE,
@@ -408,12 +509,16 @@ def parse(source: Source) -> Protocol:
         roles,
     )
     stated = [name for name in Bounds._fields if name not in Bounds._field_defaults]
-    source.require_forms(("bounds",), data["bounds"], dict.fromkeys((*stated, "stall_s"), float), stated, "bounds")
+    source.require_forms(
+        ("bounds",), data["bounds"], dict.fromkeys((*stated, "stall_s"), float), stated, "bounds"
+    )
     source.require_known(("limits",), source.texts(("limits",)), INVARIANTS, "invariant")
     for invariant, limit in data["limits"].items():
         source.require_known(("limits", invariant), re.findall(r"\w+", limit), numbers, "number")
     bounds = Bounds(**data["bounds"], limit_s=reference.limit_s)
-    protocol = Protocol(actions, decisions, numbers, data["limits"], bounds, {}, {REFERENCE: reference})
+    protocol = Protocol(
+        actions, decisions, numbers, data["limits"], bounds, {}, {REFERENCE: reference}
+    )
     with source.blames(("limits",)):
         protocol.sound(reference)
     return protocol
@@ -426,12 +531,18 @@ def _with_engine(protocol: Protocol, source: Source) -> Protocol:
     engine, reference = _first_answers(decisions, numbers), protocol.profiles[REFERENCE]
     reference = dataclasses.replace(reference, values={**reference.values, **engine}, engine=engine)
     decisions, numbers = {**protocol.decisions, **decisions}, {**protocol.numbers, **numbers}
-    return dataclasses.replace(protocol, decisions=decisions, numbers=numbers, profiles={REFERENCE: reference})
+    return dataclasses.replace(
+        protocol, decisions=decisions, numbers=numbers, profiles={REFERENCE: reference}
+    )
 
 
-def _first_answers(decisions: Mapping[str, Decision], numbers: Mapping[str, Number]) -> dict[str, Value]:
+def _first_answers(
+    decisions: Mapping[str, Decision], numbers: Mapping[str, Number]
+) -> dict[str, Value]:
     """The reference's values."""
-    values: dict[str, Value] = {name: next(iter(decision.answers)) for name, decision in decisions.items()}
+    values: dict[str, Value] = {
+        name: next(iter(decision.answers)) for name, decision in decisions.items()
+    }
     return values | {name: number.value for name, number in numbers.items()}
 
 
@@ -442,7 +553,9 @@ def _decision(source: Source, place: Place) -> Decision:
 
 def _number(source: Source, place: Place) -> Number:
     entry = source.table(place)
-    source.require_forms(place, entry, {"value": float, "says": str, "env": str}, ("value",), "a number")
+    source.require_forms(
+        place, entry, {"value": float, "says": str, "env": str}, ("value",), "a number"
+    )
     return Number(**entry)
 
 
@@ -451,17 +564,39 @@ def with_profiles(protocol: Protocol, source: Source) -> Protocol:
     for name, entry in source.data.items():
         place = (name,)
         source.require_forms(place, entry, _PROFILE, ("title",), f"profile {name!r}")
-        source.require_known((name, "base"), [entry.get("base", REFERENCE)], protocol.profiles, "profile")
+        source.require_known(
+            (name, "base"), [entry.get("base", REFERENCE)], protocol.profiles, "profile"
+        )
         base, without = protocol.profiles[entry.get("base", REFERENCE)], entry.get("without", {})
-        source.require_known((name, "without"), without, (defect.name for defect in base.defects), "defect of the base")
-        source.require_known((name, "defects"), entry.get("defects", ()), protocol.defects, "defect")
+        source.require_known(
+            (name, "without"),
+            without,
+            (defect.name for defect in base.defects),
+            "defect of the base",
+        )
+        source.require_known(
+            (name, "defects"), entry.get("defects", ()), protocol.defects, "defect"
+        )
         kept = [defect for defect in base.defects if defect.name not in without]
         with source.blames(place):
-            start = protocol.profiles[REFERENCE].with_defects(kept).with_values(base.chosen) if without else base
-            profile = protocol.sound(
-                protocol.changed(start, entry.get("defects", ()), entry.get("decisions", {}) | entry.get("numbers", {}))
+            start = (
+                protocol.profiles[REFERENCE].with_defects(kept).with_values(base.chosen)
+                if without
+                else base
             )
-        about = {"title": entry["title"], "upstream": entry.get("upstream", ""), "base": base.name, "without": without}
+            profile = protocol.sound(
+                protocol.changed(
+                    start,
+                    entry.get("defects", ()),
+                    entry.get("decisions", {}) | entry.get("numbers", {}),
+                )
+            )
+        about = {
+            "title": entry["title"],
+            "upstream": entry.get("upstream", ""),
+            "base": base.name,
+            "without": without,
+        }
         profile = dataclasses.replace(profile, name=name, **about)
         protocol = dataclasses.replace(protocol, profiles={**protocol.profiles, name: profile})
     return protocol

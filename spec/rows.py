@@ -2,10 +2,11 @@
 
     Failed if not has_routes -> Retired because found_late: note_routes, NotifyPrefill(Abort)  # why
 
-In these states, if all guards hold, go to that state (without an arrow: stay), record the cause unless the room already
-has one, apply the updates (snake_case, see ``statemachine/words.py``) and emit the actions (CamelCase). A row that does
-nothing ends with ``ignored`` or ``illegal``. ``Failed with Exposed -> Draining`` matches a pair of states, poll and
-lease. A list element that begins with a space continues the previous row.
+In these states, if all guards hold, go to that state (without an arrow: stay), record the cause
+unless the room already has one, apply the updates (snake_case, see ``statemachine/words.py``) and
+emit the actions (CamelCase). A row that does nothing ends with ``ignored`` or ``illegal``.
+``Failed with Exposed -> Draining`` matches a pair of states, poll and lease. A list element that
+begins with a space continues the previous row.
 """
 
 from __future__ import annotations
@@ -79,7 +80,9 @@ WORDS: Final[dict[str, Callable[[Row], Iterable[str]]]] = {
 
 
 class Line(NamedTuple):
-    """A parsed row with the states that it applies to. sign: "+", "-" or "". leases: only in a row for pairs."""
+    """A parsed row with the states that it applies to. sign: "+", "-" or "". leases: only in a row
+    for pairs.
+    """
 
     sign: str
     states: tuple[str, ...]
@@ -109,7 +112,12 @@ def read_lines(source: Source, place: Place, texts: list[str], defect: str = "")
         found = _ROW.fullmatch(body.removeprefix(f"{sign} "))
         if found is None or found.end("states") == len(found.string):
             raise source.error(where, f"{body!r} is not a valid row; write {FORM}")
-        guards, to, end, cause = _names(found["guards"]), found["to"] or "", found["end"] or "", found["cause"] or ""
+        guards, to, end, cause = (
+            _names(found["guards"]),
+            found["to"] or "",
+            found["end"] or "",
+            found["cause"] or "",
+        )
         updates, actions = read_effects(found["effects"] or "")
         row = Row(guards, to, end, cause, updates, actions, why, source.where(where), defect)
         yield Line(sign, _names(found["states"]), _names(found["leases"]), row, where)

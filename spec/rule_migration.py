@@ -1,4 +1,5 @@
-"""Maps the rules of the first release to defects, for ``--set``, a scenario's ``rules`` and ``Settings(rules=)``.
+"""Maps the rules of the first release to defects, for ``--set``, a scenario's ``rules`` and
+``Settings(rules=)``.
 
 All other rules kept their names and values, as decisions, timeouts and limits.
 """
@@ -36,7 +37,10 @@ RULES: Final[dict[str, dict[str, str | None]]] = {
 }  # fmt: skip
 """Rule -> value -> the defect that the value stands for; None for the reference's value."""
 
-STILL_DECISIONS: Final = {"liveness_probe": ("rank_epoch", "server_health"), "page_count": ("agreed",)}
+STILL_DECISIONS: Final = {
+    "liveness_probe": ("rank_epoch", "server_health"),
+    "page_count": ("agreed",),
+}
 """Rules whose names are decisions today, and those of their values that are not."""
 
 

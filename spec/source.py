@@ -1,4 +1,6 @@
-"""Reads and validates TOML files, with errors that give file, line, cause and the nearest valid name."""
+"""Reads and validates TOML files, with errors that give file, line, cause and the nearest valid
+name.
+"""
 
 from __future__ import annotations
 
@@ -20,13 +22,15 @@ from typing import Any, Final
 class BadInput(ValueError):
     """A file, name or value from the user is invalid.
 
-    The message is one line: where the problem is (such as "file:line"), what is wrong and, if known, how to fix it. The
-    command line prints it without a traceback.
+    The message is one line: where the problem is (such as "file:line"), what is wrong and, if
+    known, how to fix it. The command line prints it without a traceback.
     """
 
 
 def nearest(name: object, valid: Iterable[str]) -> str:
-    """' (did you mean X?)' for the closest valid name, or the list of valid names when nothing is close."""
+    """' (did you mean X?)' for the closest valid name, or the list of valid names when nothing is
+    close.
+    """
     names = sorted(valid)
     folded = unicodedata.normalize("NFKC", str(name)).strip().casefold()
     same = [valid for valid in names if valid.casefold() == folded and valid != name]
@@ -34,11 +38,17 @@ def nearest(name: object, valid: Iterable[str]) -> str:
     close = same or longer or difflib.get_close_matches(str(name), names, n=1, cutoff=0.5)
     if close:
         return f" (did you mean {close[0]!r}?)"
-    return f" (valid: {', '.join(names)})" if len(names) <= 12 else f" (valid: {', '.join(names[:12])}, ...)"
+    return (
+        f" (valid: {', '.join(names)})"
+        if len(names) <= 12
+        else f" (valid: {', '.join(names[:12])}, ...)"
+    )
 
 
 Place = tuple[str | int, ...]
-"""The path of an entry in a file: keys and list indices such as ("role", "sender", "Cleared", "rows", 3)."""
+"""The path of an entry in a file: keys and list indices such as ("role", "sender", "Cleared",
+"rows", 3).
+"""
 
 _FORMS: Final[dict[type, tuple[tuple[type, ...], str]]] = {
     str: ((str,), "text"),
@@ -50,7 +60,9 @@ _FORMS: Final[dict[type, tuple[tuple[type, ...], str]]] = {
     bool: ((bool,), "true or false"),
     tuple: ((list,), "a list of tables ([[...]])"),
 }
-"""Form -> the types that it accepts, and its name in errors. complex: a signed number. tuple: a list of tables."""
+"""Form -> the types that it accepts, and its name in errors. complex: a signed number. tuple: a
+list of tables.
+"""
 
 
 _LITERAL: Final = re.compile(r"-?\d+(\.\d+)?|true|false")
@@ -59,7 +71,8 @@ _LITERAL: Final = re.compile(r"-?\d+(\.\d+)?|true|false")
 class Source:
     """A parsed TOML file that knows the line of each key. ``data`` is its content.
 
-    If ``text`` is given, ``path`` is only the name in errors. Raises BadInput for an unreadable file or invalid TOML.
+    If ``text`` is given, ``path`` is only the name in errors. Raises BadInput for an unreadable
+    file or invalid TOML.
     """
 
     def __init__(self, path: Path | str, text: str | None = None) -> None:
@@ -71,7 +84,9 @@ class Source:
             self.data: dict[str, Any] = tomllib.loads(text)
         except tomllib.TOMLDecodeError as error:
             line = _line_in(error, text)
-            raise BadInput(f"{self.name}:{line}: not valid TOML: {error}{_paste_hint(text, line)}") from None
+            raise BadInput(
+                f"{self.name}:{line}: not valid TOML: {error}{_paste_hint(text, line)}"
+            ) from None
         except RecursionError:
             raise BadInput(f"{self.name}:1: nested too deeply to be read") from None
         self._lines = _index(text)
@@ -84,7 +99,9 @@ class Source:
         return entry
 
     def texts(self, place: Place, needed: Iterable[str] = (), what: str = "") -> dict[str, str]:
-        """The table at ``place``. Raises BadInput unless all its values are strings and it has the ``needed`` keys."""
+        """The table at ``place``. Raises BadInput unless all its values are strings and it has the
+        ``needed`` keys.
+        """
         entry = self.table(place)
         self.require_forms(place, entry, dict.fromkeys(entry, str), needed, what)
         return entry
@@ -114,8 +131,12 @@ class Source:
         except BadInput as error:
             raise self.error(place, str(error)) from None
 
-    def require_known(self, place: Place, given: Iterable[str], valid: Iterable[str], what: str) -> None:
-        """Raise BadInput, with the nearest valid name, for the first name in ``given`` that is not in ``valid``."""
+    def require_known(
+        self, place: Place, given: Iterable[str], valid: Iterable[str], what: str
+    ) -> None:
+        """Raise BadInput, with the nearest valid name, for the first name in ``given`` that is not
+        in ``valid``.
+        """
         names = set(valid)
         for index, name in enumerate(given):
             if name not in names:
@@ -123,7 +144,12 @@ class Source:
                 raise self.error(where, f"unknown {what} {name!r}{nearest(name, names)}")
 
     def require_forms(
-        self, place: Place, entry: object, forms: Mapping[str, type], needed: Iterable[str] = (), what: str = ""
+        self,
+        place: Place,
+        entry: object,
+        forms: Mapping[str, type],
+        needed: Iterable[str] = (),
+        what: str = "",
     ) -> None:
         """Raise BadInput unless ``entry`` is a table whose keys and values match ``forms``.
 
@@ -140,12 +166,16 @@ class Source:
             types, words = _FORMS[forms[key]]
             fits = isinstance(value, types) and isinstance(value, bool) == (forms[key] is bool)
             if forms[key] in (list, tuple):
-                fits = fits and all(isinstance(each, str if forms[key] is list else dict) for each in value)
+                fits = fits and all(
+                    isinstance(each, str if forms[key] is list else dict) for each in value
+                )
             elif forms[key] in (int, float, complex):
                 fits = fits and math.isfinite(value) and (value >= 0 or forms[key] is complex)
             if not fits:
                 is_quoted = forms[key] in (int, float, complex, bool) and isinstance(value, str)
-                hint = "; write it without quotes" if is_quoted and _LITERAL.fullmatch(value) else ""
+                hint = (
+                    "; write it without quotes" if is_quoted and _LITERAL.fullmatch(value) else ""
+                )
                 raise self.error((*place, key), f"`{key}` must be {words}, got {value!r}{hint}")
         for key in needed:
             if key not in entry:
@@ -153,7 +183,9 @@ class Source:
 
 
 def _read(path: Path) -> str:
-    """The text of a file as editors save it: UTF-8, or UTF-16 with a byte order mark, with any line ending."""
+    """The text of a file as editors save it: UTF-8, or UTF-16 with a byte order mark, with any line
+    ending.
+    """
     try:
         data = path.read_bytes()
         is_utf16 = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -166,7 +198,9 @@ def _read(path: Path) -> str:
 
 
 def _paste_hint(text: str, line: int) -> str:
-    """The fix for a syntax error on this line that comes from pasting out of a web page or a chat; else ""."""
+    """The fix for a syntax error on this line that comes from pasting out of a web page or a chat;
+    else "".
+    """
     content = "".join(text.split("\n")[line - 1 : line])
     if content.lstrip().startswith("```"):
         return "; remove the Markdown code fence"
@@ -218,4 +252,7 @@ def _index(text: str) -> dict[Place, int]:
 
 
 def _split(dotted: str) -> Place:
-    return tuple(next(filter(None, found)) for found in re.findall(r"""\"([^\"]+)\"|'([^']+)'|([^.\s]+)""", dotted))
+    return tuple(
+        next(filter(None, found))
+        for found in re.findall(r"""\"([^\"]+)\"|'([^']+)'|([^.\s]+)""", dotted)
+    )

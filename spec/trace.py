@@ -1,13 +1,14 @@
 """The trace format: the events that explorer, simulator, runtime and validator share.
 
-A trace is JSON lines. The first line is a header object (``{"kvpoll_trace": 1, ...}``: spec, scenario and profile
-identity, seed, topology); each later line is one event, ``{"event": "Stepped", "t": seconds, ...}``. Times are seconds
-since the start of the trace. Nodes are named by what they are: ``R`` the router, ``B0`` the bootstrap server of prefill
-engine 0, ``P0/dp1/pp0/tp1`` a prefill rank, ``D0/dp0/tp1`` a decode rank (dimensions of size one are left out, so a
-lone rank is ``P0``).
+A trace is JSON lines. The first line is a header object (``{"kvpoll_trace": 1, ...}``: spec,
+scenario and profile identity, seed, topology); each later line is one event,
+``{"event": "Stepped", "t": seconds, ...}``. Times are seconds since the start of the trace. Nodes
+are named by what they are: ``R`` the router, ``B0`` the bootstrap server of prefill engine 0,
+``P0/dp1/pp0/tp1`` a prefill rank, ``D0/dp0/tp1`` a decode rank (dimensions of size one are left
+out, so a lone rank is ``P0``).
 
-Invariants (``spec/invariants/``) read these events and nothing else, so the same invariants check a simulation, an
-exhaustive search and a production log alike.
+Invariants (``spec/invariants/``) read these events and nothing else, so the same invariants check a
+simulation, an exhaustive search and a production log alike.
 """
 
 from __future__ import annotations
@@ -31,8 +32,9 @@ WITH_ASSIGNED: Final = 3
 WITH_PEERS: Final = 4
 WITH_CALLS: Final = 5
 VERSIONS: Final = (1, WITH_ASSIGNED, WITH_PEERS, WITH_CALLS)
-"""The values of ``kvpoll_trace``. The third format adds ``Assigned``, the fourth ``FaultBegan.peer``,
-``Overwritten`` and ``Misread``, and the fifth ``Called``. A trace has the lowest number that can hold it.
+"""The values of ``kvpoll_trace``. The third format adds ``Assigned``, the fourth
+``FaultBegan.peer``, ``Overwritten`` and ``Misread``, and the fifth ``Called``. A trace has the
+lowest number that can hold it.
 """
 
 Pair = tuple[int, int]
@@ -54,11 +56,15 @@ def is_of(node: str, name: str) -> bool:
 
 
 def covers(target: str, node: str) -> bool:
-    """Whether a fault's target includes this node. "*" is every node; "P0" is engine P0 with all its ranks."""
+    """Whether a fault's target includes this node. "*" is every node; "P0" is engine P0 with all
+    its ranks.
+    """
     return target == "*" or is_of(node, target)
 
 
-class Event(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True, forbid_unknown_fields=True):
+class Event(
+    msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True, forbid_unknown_fields=True
+):
     """The base class of all events. An event's name in a trace is the name of its class.
 
     t: seconds since the start of the trace. node: the process on which it happened.
@@ -88,14 +94,17 @@ class Event(msgspec.Struct, frozen=True, gc=False, tag_field="event", tag=True, 
 
 
 class Admitted(Event, frozen=True):
-    """The router accepted a request and dispatched it to these ranks (node names), which must all finish it.
+    """The router accepted a request and dispatched it to these ranks (node names), which must all
+    finish it.
 
-    A router that gives the decode leg to another replica reports the request again, with the new ranks.
+    A router that gives the decode leg to another replica reports the request again, with the new
+    ranks.
 
     rid: the request id.
-    writers: for each decode rank, the prefill ranks that must write to it; the first also fills its aux row. () if
-        unknown.
-    share: the fraction of these ranks' capacity that the request takes, according to the topology. 0.0 if unknown.
+    writers: for each decode rank, the prefill ranks that must write to it; the first also fills its
+        aux row. () if unknown.
+    share: the fraction of these ranks' capacity that the request takes, according to the topology.
+        0.0 if unknown.
     """
 
     rid: str
@@ -107,7 +116,8 @@ class Admitted(Event, frozen=True):
 
 
 class Assigned(Event, frozen=True):
-    """An engine that gives its ranks no attempt numbers admitted the router's ``request`` as ``incarnation``.
+    """An engine that gives its ranks no attempt numbers admitted the router's ``request`` as
+    ``incarnation``.
 
     The rank never sees ``request``. Without this event, room and attempt are the same in both.
     """
@@ -140,7 +150,9 @@ class Stepped(Event, frozen=True):
 
 
 class IllegalFactRaised(Event, frozen=True):
-    """A machine received a fact that its table declares illegal in ``state``. Its state did not change."""
+    """A machine received a fact that its table declares illegal in ``state``. Its state did not
+    change.
+    """
 
     role: str
     incarnation: Incarnation
@@ -149,14 +161,18 @@ class IllegalFactRaised(Event, frozen=True):
 
 
 class LoopStopped(Event, frozen=True):
-    """A scheduler or listener loop ended because of ``cause``, although its process is still running."""
+    """A scheduler or listener loop ended because of ``cause``, although its process is still
+    running.
+    """
 
     loop: str
     cause: str
 
 
 class Sent(Event, frozen=True):
-    """A control message left ``node`` for ``to``. ``serial`` pairs it with its Delivered or Lost."""
+    """A control message left ``node`` for ``to``. ``serial`` pairs it with its Delivered
+    or Lost.
+    """
 
     to: str
     message: str
@@ -183,7 +199,9 @@ class Lost(Event, frozen=True):
 
 
 class Requested(Event, frozen=True):
-    """``node`` sent an HTTP request to ``server``. ``repeat`` counts earlier tries for the same purpose."""
+    """``node`` sent an HTTP request to ``server``. ``repeat`` counts earlier tries for the same
+    purpose.
+    """
 
     server: str
     route: str
@@ -207,7 +225,9 @@ class Reserved(Event, frozen=True):
 
 
 class Released(Event, frozen=True):
-    """Pages went back to the free list of ``pool`` on ``node``. free: the pool's count of free pages afterwards."""
+    """Pages went back to the free list of ``pool`` on ``node``. free: the pool's count of free
+    pages afterwards.
+    """
 
     pool: str
     incarnation: Incarnation
@@ -216,7 +236,9 @@ class Released(Event, frozen=True):
 
 
 class Computed(Event, frozen=True):
-    """Prefill rank ``node`` finished the forward pass that fills ``pages`` with ``chunk`` of the request's KV cache."""
+    """Prefill rank ``node`` finished the forward pass that fills ``pages`` with ``chunk`` of the
+    request's KV cache.
+    """
 
     incarnation: Incarnation
     chunk: int
@@ -224,10 +246,12 @@ class Computed(Event, frozen=True):
 
 
 class WritePosted(Event, frozen=True):
-    """A one-sided write was posted: from ``source_pages`` of ``node`` to ``target_pages`` of ``target``.
+    """A one-sided write was posted: from ``source_pages`` of ``node`` to ``target_pages`` of
+    ``target``.
 
-    incarnation: the *decode-side* incarnation whose pages were addressed. ``row`` is the aux row that the write
-    also fills, or None. From here until WriteSettled bytes may be read at the source and placed at the target.
+    incarnation: the *decode-side* incarnation whose pages were addressed. ``row`` is the aux row
+    that the write also fills, or None. From here until WriteSettled bytes may be read at the source
+    and placed at the target.
     """
 
     write: int
@@ -241,7 +265,9 @@ class WritePosted(Event, frozen=True):
 
 
 class WriteLanded(Event, frozen=True):
-    """Bytes of a write reached these pages of ``node`` (all of them, or a part of a partial write)."""
+    """Bytes of a write reached these pages of ``node`` (all of them, or a part of a
+    partial write).
+    """
 
     write: int
     incarnation: Incarnation
@@ -256,7 +282,8 @@ class WriteSettled(Event, frozen=True):
 
 
 class Fenced(Event, frozen=True):
-    """``node``, which copies incoming data into its pages itself, now rejects all writes to this incarnation.
+    """``node``, which copies incoming data into its pages itself, now rejects all writes to this
+    incarnation.
 
     No further byte of such a write is placed, whether or not the write has settled.
     """
@@ -312,9 +339,11 @@ class Committed(Event, frozen=True):
 
 
 class Overwritten(Event, frozen=True):
-    """A write for ``pair`` landed in a page of ``node`` that the engine's own allocator had taken back.
+    """A write for ``pair`` landed in a page of ``node`` that the engine's own allocator had taken
+    back.
 
-    holder: the request that has the page now; None if it is free. posted_by: the source line that posted the write.
+    holder: the request that has the page now; None if it is free. posted_by: the source line that
+    posted the write.
     """
 
     pair: Pair | None
@@ -325,7 +354,9 @@ class Overwritten(Event, frozen=True):
 
 
 class Misread(Event, frozen=True):
-    """A forward pass of ``node`` used wrong data. what: such as "KV of token 3". found: what was there."""
+    """A forward pass of ``node`` used wrong data. what: such as "KV of token 3". found: what was
+    there.
+    """
 
     pair: Pair
     what: str
@@ -335,7 +366,8 @@ class Misread(Event, frozen=True):
 class Called(Event, frozen=True):
     """An engine called its connector. No invariant reads this.
 
-    call: the method with its arguments. result: what it returned, if anything. code: the connector's source line.
+    call: the method with its arguments. result: what it returned, if anything. code: the
+    connector's source line.
     """
 
     pair: Pair | None
@@ -345,9 +377,11 @@ class Called(Event, frozen=True):
 
 
 class CollectiveEntered(Event, frozen=True):
-    """Rank ``node`` entered a collective of ``group``. All ranks of the group must agree on ``kind`` and ``shape``.
+    """Rank ``node`` entered a collective of ``group``. All ranks of the group must agree on
+    ``kind`` and ``shape``.
 
-    sequence: the collective's number in the group, or a name where ranks keep no count (a pipeline's forward passes).
+    sequence: the collective's number in the group, or a name where ranks keep no count (a
+        pipeline's forward passes).
     ranks: the size of the group.
     """
 
@@ -359,7 +393,9 @@ class CollectiveEntered(Event, frozen=True):
 
 
 class Decided(Event, frozen=True):
-    """Rank ``node`` applied a decision of its agreement group about a request: "admit", "conclude" or "drop"."""
+    """Rank ``node`` applied a decision of its agreement group about a request: "admit", "conclude"
+    or "drop".
+    """
 
     group: str
     rid: str
@@ -367,7 +403,9 @@ class Decided(Event, frozen=True):
 
 
 class Queued(Event, frozen=True):
-    """A request moved between scheduler queues, which have the names of SGLang's metrics. "" is no queue."""
+    """A request moved between scheduler queues, which have the names of SGLang's metrics. "" is no
+    queue.
+    """
 
     rid: str
     left: str
@@ -379,14 +417,18 @@ class Queued(Event, frozen=True):
 
 
 class Stalled(Event, frozen=True):
-    """A scheduler step of ``node`` was blocked on a peer for ``blocked_s`` seconds. on: what it waited for."""
+    """A scheduler step of ``node`` was blocked on a peer for ``blocked_s`` seconds. on: what it
+    waited for.
+    """
 
     blocked_s: float
     on: str
 
 
 class Waited(Event, frozen=True):
-    """A request waits on ``node`` for a resource that ``holders`` have. No holders means that the wait has ended."""
+    """A request waits on ``node`` for a resource that ``holders`` have. No holders means that the
+    wait has ended.
+    """
 
     pair: Pair
     resource: str
@@ -394,14 +436,18 @@ class Waited(Event, frozen=True):
 
 
 class GivenUp(Event, frozen=True):
-    """A request was abandoned from outside the protocol: its client disconnected, or an engine aborted it."""
+    """A request was abandoned from outside the protocol: its client disconnected, or an engine
+    aborted it.
+    """
 
     pair: Pair
     cause: str
 
 
 class Resulted(Event, frozen=True):
-    """The client received its response. cause: the error, if not ``ok``. ttft_s: seconds to the first token."""
+    """The client received its response. cause: the error, if not ``ok``. ttft_s: seconds to the
+    first token.
+    """
 
     rid: str
     pair: Pair
@@ -411,7 +457,8 @@ class Resulted(Event, frozen=True):
 
 
 class FaultBegan(Event, frozen=True, omit_defaults=True):
-    """An injected fault took effect on ``node``. severs: the targets that it makes unreachable (see ``covers``).
+    """An injected fault took effect on ``node``. severs: the targets that it makes unreachable (see
+    ``covers``).
 
     peer: from where they are unreachable, if not from everywhere.
     """
@@ -430,13 +477,17 @@ class FaultEnded(Event, frozen=True):
 
 
 class Marked(Event, frozen=True):
-    """A named situation occurred. Scenarios list the marks that they expect, to prove that a run reached them."""
+    """A named situation occurred. Scenarios list the marks that they expect, to prove that a run
+    reached them.
+    """
 
     mark: str
 
 
 class NodeStopped(Event, frozen=True):
-    """The process instance ``epoch`` of ``node`` died. The invariants expect nothing further from it."""
+    """The process instance ``epoch`` of ``node`` died. The invariants expect nothing further from
+    it.
+    """
 
     epoch: int
 
@@ -454,7 +505,9 @@ class HealthReported(Event, frozen=True):
 
 
 class Healed(Event, frozen=True):
-    """The fault phase has ended and every process is up again. From here on the liveness invariants must hold."""
+    """The fault phase has ended and every process is up again. From here on the liveness invariants
+    must hold.
+    """
 
 
 class Surveyed(Event, frozen=True):
@@ -471,7 +524,9 @@ class Surveyed(Event, frozen=True):
 
 
 class Violated(Event, frozen=True):
-    """An invariant was violated. invariant: its id. pair: the request concerned, if any. text: what was observed."""
+    """An invariant was violated. invariant: its id. pair: the request concerned, if any. text: what
+    was observed.
+    """
 
     invariant: str
     pair: Pair | None
@@ -483,27 +538,34 @@ EVENTS: Final[dict[str, type[Any]]] = {kind.__name__: kind for kind in Event.__s
 
 _ENCODER: Final = msgspec.json.Encoder()
 DECODER: Final = msgspec.json.Decoder(Union[tuple(EVENTS.values())])  # noqa: UP007  (built at run time)
-"""Decodes one event from JSON. Raises ValueError for an unknown event or a field of the wrong type."""
+"""Decodes one event from JSON. Raises ValueError for an unknown event or a field of the
+wrong type.
+"""
 
 
 class Stream:
     """Dispatches each event to the subscribers of its type: invariant monitors, gauges, a recorder.
 
-    A producer can ask ``wants(event_type)`` before it builds an event, so a run that is not recorded does not pay for
-    its trace.
+    A producer can ask ``wants(event_type)`` before it builds an event, so a run that is not
+    recorded does not pay for its trace.
     """
 
     def __init__(self) -> None:
-        self.observers: dict[type[Any], list[Callable[[Any], None]]] = {cls: [] for cls in EVENTS.values()}
+        self.observers: dict[type[Any], list[Callable[[Any], None]]] = {
+            cls: [] for cls in EVENTS.values()
+        }
         self.recording = False
-        self.wants: Callable[[type[Any]], object] = self.observers.__getitem__  # true if the type has a subscriber
+        # true if the type has a subscriber
+        self.wants: Callable[[type[Any]], object] = self.observers.__getitem__
 
     def subscribe(self, event_type: type[Any], observer: Callable[[Any], None]) -> None:
         """Call ``observer`` with every later event of this type, in order of subscription."""
         self.observers[event_type].append(observer)
 
     def subscribe_all(self, observer: Callable[[Any], None]) -> None:
-        """Call ``observer`` with every later event of any type, before the observers of that type."""
+        """Call ``observer`` with every later event of any type, before the observers of
+        that type.
+        """
         self.recording = True
         for observers in self.observers.values():
             observers.insert(0, observer)
@@ -520,7 +582,9 @@ def encode(event: Event) -> str:
 
 
 def decode(line: str | bytes, where: str = "trace") -> Any:
-    """Decode one JSON line of the current format. Raises BadInput, prefixed with ``where``, if it is not an event."""
+    """Decode one JSON line of the current format. Raises BadInput, prefixed with ``where``, if it
+    is not an event.
+    """
     try:
         return DECODER.decode(line)
     except (ValueError, RecursionError) as error:
@@ -528,27 +592,32 @@ def decode(line: str | bytes, where: str = "trace") -> Any:
 
 
 def read_header(line: str, where: str = "trace") -> dict[str, Any]:
-    """Decode the first line of a trace. Raises BadInput, prefixed with ``where``, if it is not a header."""
+    """Decode the first line of a trace. Raises BadInput, prefixed with ``where``, if it is not a
+    header.
+    """
     try:
         header = json.loads(line)
     except json.JSONDecodeError:
         header = None
     if not isinstance(header, dict) or header.get("kvpoll_trace") not in VERSIONS:
-        raise BadInput(f'{where}: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}')
+        raise BadInput(
+            f'{where}: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}'
+        )
     return header
 
 
 def read_trace(file: IO[str], name: str) -> tuple[dict[str, Any], Iterator[Any]]:
     """The header of an open trace file of any release, and a lazy iterator over its events.
 
-    Raises BadInput with ``name`` and the line number for a bad header and, during iteration, for a line that is not an
-    event or is out of time order.
+    Raises BadInput with ``name`` and the line number for a bad header and, during iteration, for a
+    line that is not an event or is out of time order.
     """
     return read_header(file.readline(), f"{name}:1"), _events(file, name)
 
 
 def decoder() -> Callable[[Any], list[Any]]:
-    """Make a function that decodes the lines of one trace of any release, in order, each into a list of events.
+    """Make a function that decodes the lines of one trace of any release, in order, each into a
+    list of events.
 
     The function raises ValueError for a line that is not an event.
     """
@@ -571,6 +640,9 @@ def _events(lines: Iterable[str], name: str) -> Iterator[Any]:
             raise BadInput(f"{name}:{number}: {error}") from None
         for event in events:
             if event.t < last:
-                raise BadInput(f"{name}:{number}: time {event.t} is before {last}; events must be sorted by time")
+                raise BadInput(
+                    f"{name}:{number}: time {event.t} is before {last}; "
+                    "events must be sorted by time"
+                )
             last = event.t
             yield event

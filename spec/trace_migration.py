@@ -1,4 +1,6 @@
-"""Migrates trace events of the first release. Its header equals the next format's, so each line is detected by form."""
+"""Migrates trace events of the first release. Its header equals the next format's, so each line is
+detected by form.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +15,18 @@ BEGINNINGS: Final = ('{"t":', b'{"t":')
 """How that release began the line of an event. Later ones begin with "event"."""
 
 UNABLE: Final = "no request can finish"
-"""The mark that stands for ``able = false`` in a health report. Today's monitor concludes that from other events."""
+"""The mark that stands for ``able = false`` in a health report. Today's monitor concludes that from
+other events.
+"""
 
 ADDED_CAUSES: Final = {"PeerAborted": "aborted_by_decode", "StatusReceived": "failed_by_prefill"}
 """Facts that carry the peer's cause today, and the fixed cause that they had."""
 
 
 class Upgrader:
-    """Translates the lines of one trace, in order. It remembers what today's events repeat from earlier ones."""
+    """Translates the lines of one trace, in order. It remembers what today's events repeat from
+    earlier ones.
+    """
 
     def __init__(self) -> None:
         self._computed: defaultdict[tuple[Any, ...], set[int]] = defaultdict(set)
@@ -28,11 +34,15 @@ class Upgrader:
         self._aborted_early: set[tuple[Any, ...]] = set()
 
     def __call__(self, line: str | bytes) -> list[str]:
-        """The equivalent lines in the current format. Raises ValueError for a line that is not an event."""
+        """The equivalent lines in the current format. Raises ValueError for a line that is not an
+        event.
+        """
         try:
             return [json.dumps(event) for event in self._events(json.loads(line))]
         except (KeyError, TypeError, AttributeError, IndexError) as error:
-            raise ValueError(f"a field of this event is missing or has another type ({error})") from None
+            raise ValueError(
+                f"a field of this event is missing or has another type ({error})"
+            ) from None
 
     def _events(self, event: Fields) -> Iterator[Fields]:
         here = {"t": event["t"], "node": event["node"]}
@@ -42,7 +52,8 @@ class Upgrader:
             case "Queued" if "queue" in event:
                 queue, entered = event.pop("queue"), event.pop("delta") > 0
                 event |= {"left": "" if entered else queue, "entered": queue if entered else ""}
-            case "Computed" if "pages" not in event:  # which pages they were shows when they are written
+            # which pages they were shows when they are written
+            case "Computed" if "pages" not in event:
                 self._computed[_owner(event)].add(event["chunk"])
                 event["pages"] = []
             case "WritePosted" if event["chunk"] in self._computed.get(_owner(event), ()):
@@ -55,7 +66,9 @@ class Upgrader:
                 event["ranks"] = max(2, len(self._groups[event["group"]]))
             case "Committed" if isinstance(event["contents"], list):
                 pages = event["contents"]
-                event["contents"] = {rank: [page.get(rank) for page in pages] for rank in event["components"]}
+                event["contents"] = {
+                    rank: [page.get(rank) for page in pages] for rank in event["components"]
+                }
             case "Stepped":
                 self._add_causes(event)
             case "Resulted" if event["cause"] == "client_left":
@@ -63,12 +76,18 @@ class Upgrader:
         yield event
 
     def _add_causes(self, step: Fields) -> None:
-        """Messages carry a cause today, and a room that is aborted before it is opened keeps that cause."""
+        """Messages carry a cause today, and a room that is aborted before it is opened keeps that
+        cause.
+        """
         if step["fact"] in ADDED_CAUSES:
             detail = step["detail"] if isinstance(step["detail"], list) else [step["detail"]]
             if len(detail) == (1 if step["fact"] == "PeerAborted" else 2):
                 step["detail"] = [*detail, ADDED_CAUSES[step["fact"]]]
-        if (step["fact"], step["poll_before"], step["poll_after"]) == ("PeerAborted", "Absent", "Announced"):
+        if (step["fact"], step["poll_before"], step["poll_after"]) == (
+            "PeerAborted",
+            "Absent",
+            "Announced",
+        ):
             self._aborted_early.add(_owner(step))
         if step["poll_after"] == "Absent":
             self._aborted_early.discard(_owner(step))

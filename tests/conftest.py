@@ -1,4 +1,6 @@
-"""Settings that every test needs on every machine: no screen, no stopwatch, the same examples each run."""
+"""Settings that every test needs on every machine: no screen, no stopwatch, the same examples each
+run.
+"""
 
 import gc
 import os
@@ -7,14 +9,17 @@ import signal
 from hypothesis import HealthCheck, settings
 
 os.environ.setdefault("MPLBACKEND", "Agg")
-os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")  # its threads spin whenever a process imports numpy
+# its threads spin whenever a process imports numpy
+os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 gc.set_threshold(100_000)  # imports and simulations make many objects and few cycles
 
-# A shell that starts the tests in the background has them ignore Ctrl-C, and what they start inherits that.
+# A shell that starts the tests in the background has them ignore Ctrl-C, and what they start
+# inherits that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Hypothesis has two stopwatches, and a shared machine makes them fail at random. Derandomised, because a
-# red run must be repeatable by whoever reads it; `--hypothesis-profile=search` looks for new examples.
+# Hypothesis has two stopwatches, and a shared machine makes them fail at random. Derandomised,
+# because a red run must be repeatable by whoever reads it; `--hypothesis-profile=search` looks for
+# new examples.
 PATIENT = {"deadline": None, "suppress_health_check": [HealthCheck.too_slow]}
 settings.register_profile("repeatable", derandomize=True, **PATIENT)
 settings.register_profile("search", derandomize=False, **PATIENT)
@@ -22,6 +27,8 @@ settings.load_profile("repeatable")
 
 
 def pytest_collection_finish() -> None:
-    """What is imported stays. Each full collection would look through all of torch again, while no other thread runs."""
+    """What is imported stays. Each full collection would look through all of torch again, while no
+    other thread runs.
+    """
     gc.collect()
     gc.freeze()

@@ -60,7 +60,9 @@ INTERNAL: Final = {
 """By class, the methods that only kvpoll itself calls."""
 
 OLDER_NAMES: Final = {
-    "Transfer": "pages_free wait_pages_free pages_returned pages_held is_released is_finished is_over"
+    "Transfer": (
+        "pages_free wait_pages_free pages_returned pages_held is_released is_finished is_over"
+    )
 }
 """By class, the methods that are listed apart, because a new program should not need them."""
 
@@ -96,12 +98,16 @@ def _section(name: str, thing: Any) -> Iterator[str]:
 def _class(node: ast.ClassDef) -> Iterator[str]:
     bases = ", ".join(ast.unparse(base) for base in node.bases)
     lines = [f"class {node.name}({bases})" if bases else f"class {node.name}"]
-    fields = [ast.unparse(each) for each in node.body if isinstance(each, ast.AnnAssign | ast.Assign)]
+    fields = [
+        ast.unparse(each) for each in node.body if isinstance(each, ast.AnnAssign | ast.Assign)
+    ]
     lines += [f"    {field}" for field in fields if not field.startswith("_")]
     yield _code("\n".join(lines))
     yield _docstring(node)
 
-    methods = [each for each in node.body if isinstance(each, Function) and _is_shown(each, node.name)]
+    methods = [
+        each for each in node.body if isinstance(each, Function) and _is_shown(each, node.name)
+    ]
     older_names = OLDER_NAMES.get(node.name, "").split()
     older = [each for each in methods if each.name in older_names]
     for method in methods:
@@ -109,7 +115,10 @@ def _class(node: ast.ClassDef) -> Iterator[str]:
             yield from _function(method, f"{node.name}.{method.name}".removesuffix(".__init__"))
     if older:
         yield f"### Older names of `{node.name}`"
-        yield "These keep working, but none of them shows that pages can be freed. Use `pages_reusable`."
+        yield (
+            "These keep working, but none of them shows that pages can be freed. "
+            "Use `pages_reusable`."
+        )
     for method in older:
         yield from _function(method, f"{node.name}.{method.name}")
 
@@ -149,7 +158,9 @@ def _code(text: str) -> str:
 def _docstring(node: Function | ast.ClassDef) -> str:
     text = (ast.get_docstring(node) or "").replace("``", "`")
     # A line that describes an argument or a field becomes an item of a list.
-    text = re.sub(r"^(?:\* |(?<=[.\n]\n))([a-z_][\w, ()]*): ", r"* `\1`: ", text, flags=re.MULTILINE)
+    text = re.sub(
+        r"^(?:\* |(?<=[.\n]\n))([a-z_][\w, ()]*): ", r"* `\1`: ", text, flags=re.MULTILINE
+    )
     # Markdown needs a blank line before a list.
     return re.sub(r"^([^*\s].*\n)(?=\* )", r"\1\n", text, flags=re.MULTILINE)
 

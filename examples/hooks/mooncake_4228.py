@@ -1,4 +1,6 @@
-"""kvcache-ai/Mooncake#4228: the synchronous wrapper submits a failed batch again, and reports the second result."""
+"""kvcache-ai/Mooncake#4228: the synchronous wrapper submits a failed batch again, and reports the
+second result.
+"""
 
 from kvpoll.sim.hooks import Outcome, TransportHooks, Write
 

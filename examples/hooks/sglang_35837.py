@@ -1,4 +1,6 @@
-"""After sgl-project/sglang#35837: decode has the whole prompt cached, and there is nothing to transfer."""
+"""After sgl-project/sglang#35837: decode has the whole prompt cached, and there is nothing to
+transfer.
+"""
 
 from kvpoll.sim.hooks import DecodeHooks, Job, Message, Pages, TransportHooks
 

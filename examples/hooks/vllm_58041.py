@@ -1,4 +1,6 @@
-"""vllm-project/vllm#58041: prefill holds finished KV for a decode engine whose scheduler is paused."""
+"""vllm-project/vllm#58041: prefill holds finished KV for a decode engine whose scheduler
+is paused.
+"""
 
 from kvpoll.sim.hooks import Message, TransportHooks
 

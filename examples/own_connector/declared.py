@@ -1,4 +1,6 @@
-"""Declares a connector's proxy, topologies and library. In this folder: kvpoll fuzz declared.py:Declared"""
+"""Declares a connector's proxy, topologies and library. In this folder: kvpoll fuzz
+declared.py:Declared
+"""
 
 from typing import Any, ClassVar
 

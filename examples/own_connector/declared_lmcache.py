@@ -1,4 +1,6 @@
-"""Declares LMCache's in-process connector with its CPU tier: ``kvpoll fuzz declared_lmcache.py:LMCache``."""
+"""Declares LMCache's in-process connector with its CPU tier:
+``kvpoll fuzz declared_lmcache.py:LMCache``.
+"""
 
 from collections.abc import Mapping
 from importlib import import_module
@@ -12,18 +14,24 @@ CACHED_PAGES = 20
 
 
 class TorchCopies:
-    """Replaces LMCache's CUDA kernels, which copy chunks of tokens between its buffers and vLLM's blocks."""
+    """Replaces LMCache's CUDA kernels, which copy chunks of tokens between its buffers and vLLM's
+    blocks.
+    """
 
     def __init__(self, *arguments: Any, **more: Any) -> None:
         """It needs nothing of LMCache's configuration."""
 
-    def batched_from_gpu(self, chunks: list[Any], starts: list[int], ends: list[int], **step: Any) -> None:
+    def batched_from_gpu(
+        self, chunks: list[Any], starts: list[int], ends: list[int], **step: Any
+    ) -> None:
         """Fill the chunks."""
         for chunk, start, end in zip(chunks, starts, ends, strict=True):
             parts = [part for token in range(start, end) for part in _kv_of(token, step)]
             chunk.tensor.view(-1).copy_(torch.stack(parts).view(-1))
 
-    def batched_to_gpu(self, chunks: list[Any], starts: list[int], ends: list[int], **step: Any) -> None:
+    def batched_to_gpu(
+        self, chunks: list[Any], starts: list[int], ends: list[int], **step: Any
+    ) -> None:
         """Load the chunks. As the kernels do, skip the tokens that vLLM's own cache has."""
         for chunk, start, end in zip(chunks, starts, ends, strict=True):
             saved = chunk.tensor.view(end - start, len(step["kvcaches"]), -1)
@@ -48,7 +56,9 @@ class LMCache(Cache):
 
     def prepare(self) -> None:
         """Replace the kernels."""
-        vars(import_module("lmcache.inprocess.v1.gpu_connector"))["CreateGPUConnector"] = TorchCopies
+        vars(import_module("lmcache.inprocess.v1.gpu_connector"))["CreateGPUConnector"] = (
+            TorchCopies
+        )
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
         """With MLA and TP, LMCache broadcasts the chunks of one rank on a CUDA stream."""
@@ -63,5 +73,7 @@ class LMCache(Cache):
         return {
             "LMCACHE_TRACK_USAGE": "false",
             "LMCACHE_CHUNK_SIZE": "16",
-            "LMCACHE_MAX_LOCAL_CPU_SIZE": format(CACHED_PAGES * (site.page_bytes // site.tp) / (1 << 30), ".15f"),
+            "LMCACHE_MAX_LOCAL_CPU_SIZE": format(
+                CACHED_PAGES * (site.page_bytes // site.tp) / (1 << 30), ".15f"
+            ),
         }

@@ -1,4 +1,6 @@
-"""Declares PegaFlow's cache connector, with a stand-in for its server: ``kvpoll fuzz declared_pegaflow.py:PegaFlow``."""
+"""Declares PegaFlow's cache connector, with a stand-in for its server: ``kvpoll fuzz
+declared_pegaflow.py:PegaFlow``.
+"""
 
 import ctypes
 import itertools
@@ -14,10 +16,13 @@ from kvpoll.testing.fuzzing.api import Cache, Port, Site, Topology
 class Server:
     """The server of one engine. It never evicts.
 
-    blocks: by hash, the bytes of each TP rank and layer. parts: the ranks and layers of a complete block.
+    blocks: by hash, the bytes of each TP rank and layer. parts: the ranks and layers of a complete
+    block.
     """
 
-    blocks: dict[bytes, dict[tuple[int, str], Any]] = field(default_factory=lambda: defaultdict(dict))
+    blocks: dict[bytes, dict[tuple[int, str], Any]] = field(
+        default_factory=lambda: defaultdict(dict)
+    )
     parts: set[tuple[int, str]] = field(default_factory=set)
 
 
@@ -65,15 +70,24 @@ class Client:
 
     def register_context_batch(self, *arguments: Any, **more: Any) -> tuple[bool, str]:
         rank, (names, addresses, _, sizes) = arguments[2], arguments[7:11]
-        self.layers = {name: (pickle.loads(at), size) for name, at, size in zip(names, addresses, sizes, strict=True)}
+        self.layers = {
+            name: (pickle.loads(at), size)
+            for name, at, size in zip(names, addresses, sizes, strict=True)
+        }
         self.server.parts.update((rank, name) for name in names)
         return self.port.set_up("register"), ""
 
     def query_prefetch(self, instance: str, hashes: list[bytes], **more: Any) -> QueryReady:
-        found = list(itertools.takewhile(lambda key: self.server.blocks[key].keys() == self.server.parts, hashes))
+        found = list(
+            itertools.takewhile(
+                lambda key: self.server.blocks[key].keys() == self.server.parts, hashes
+            )
+        )
         return QueryReady(len(found), pickle.dumps(found) if found else b"")
 
-    def save(self, instance: str, rank: int, stage: int, device: int, saves: Any) -> tuple[bool, str]:
+    def save(
+        self, instance: str, rank: int, stage: int, device: int, saves: Any
+    ) -> tuple[bool, str]:
         parts = [
             (key, name, block, ctypes.create_string_buffer(self.layers[name][1]))
             for name, blocks, hashes in saves
@@ -84,7 +98,9 @@ class Client:
             self.server.blocks[key].setdefault((rank, name), data)
         return is_ok, ""
 
-    def load(self, instance: str, rank: int, device: int, state: str, groups: Any, loads: Any) -> tuple[bool, str]:
+    def load(
+        self, instance: str, rank: int, device: int, state: str, groups: Any, loads: Any
+    ) -> tuple[bool, str]:
         rows = [
             self._row(name, block, self.server.blocks[key][rank, name])
             for lease, (blocks,) in loads
@@ -103,7 +119,10 @@ class Client:
 class PegaFlow(Cache):
     """PegaKVConnector of pegaflow-llm 0.25."""
 
-    config: ClassVar = {"kv_connector": "PegaKVConnector", "kv_connector_module_path": "pegaflow.connector"}
+    config: ClassVar = {
+        "kv_connector": "PegaKVConnector",
+        "kv_connector_module_path": "pegaflow.connector",
+    }
     libraries: ClassVar = {
         "pegaflow.ipc_wrapper": {"CudaIPCWrapper": lambda tensor: tensor.data_ptr()},
         "pegaflow.pegaflow": {

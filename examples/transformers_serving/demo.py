@@ -1,4 +1,5 @@
-"""Starts a prefill and a decode server, and acts as their router and client. Exits with 1 if a check fails.
+"""Starts a prefill and a decode server, and acts as their router and client. Exits with 1 if a
+check fails.
 
     python demo.py [MODEL]
 
@@ -40,20 +41,26 @@ class Model:
             self.tokenizer = library.AutoTokenizer.from_pretrained(name)
             self.model = library.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
         except (OSError, ValueError) as error:
-            sys.exit(f"{name} cannot be loaded; name a causal language model or its folder\n{error}")
+            sys.exit(
+                f"{name} cannot be loaded; name a causal language model or its folder\n{error}"
+            )
 
     def prompt(self, question: str) -> list[int]:
         if not self.tokenizer.chat_template:
             return list(self.tokenizer.encode(question))
         chat = [{"role": "user", "content": question}]
-        return list(self.tokenizer.apply_chat_template(chat, add_generation_prompt=True)["input_ids"])
+        return list(
+            self.tokenizer.apply_chat_template(chat, add_generation_prompt=True)["input_ids"]
+        )
 
     def check(self, question: str, tokens: list[int] | str) -> None:
         require(isinstance(tokens, list), f"the request has failed: {tokens}")
         print(f"  {question}\n    {self.tokenizer.decode(tokens, skip_special_tokens=True)!r}")
         prompt = torch.tensor([self.prompt(question)])
         greedy = {"do_sample": False, "repetition_penalty": 1.0, "max_new_tokens": NEW_TOKENS}
-        alone = self.model.generate(prompt, attention_mask=torch.ones_like(prompt), **greedy)[0, prompt.shape[1] :]
+        alone = self.model.generate(prompt, attention_mask=torch.ones_like(prompt), **greedy)[
+            0, prompt.shape[1] :
+        ]
         require(tokens == alone.tolist(), f"one process answers {self.tokenizer.decode(alone)!r}")
 
 
@@ -66,7 +73,9 @@ class Server:
         self.url = self.process.stdout.readline().strip()
         require(bool(self.url), "a server did not start")
 
-    async def generate(self, room: int, prompt: list[int], new_tokens: int = NEW_TOKENS) -> list[int] | str:
+    async def generate(
+        self, room: int, prompt: list[int], new_tokens: int = NEW_TOKENS
+    ) -> list[int] | str:
         """The tokens, or the failure cause."""
         body = {"room": room, "prompt": prompt, "new_tokens": new_tokens}
         async with aiohttp.request("POST", f"{self.url}/generate", json=body) as response:
@@ -87,7 +96,9 @@ class Server:
 def started(role: str, model: str, bootstrap: str) -> Iterator[Server]:
     command = [sys.executable, str(Path(__file__).with_name("server.py")), role, model, bootstrap]
     threads = {"OMP_NUM_THREADS": str(torch.get_num_threads())}
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=os.environ | threads) as process:
+    with subprocess.Popen(
+        command, stdout=subprocess.PIPE, text=True, env=os.environ | threads
+    ) as process:
         try:
             yield Server(process)
         finally:
@@ -101,13 +112,17 @@ def require(holds: bool, problem: str) -> None:
 
 async def ask(model: Model, prefill: Server, decode: Server, questions: tuple[str, ...]) -> None:
     requests = [(next(rooms), model.prompt(question)) for question in questions]
-    answers = await asyncio.gather(*(server.generate(*each) for server in (decode, prefill) for each in requests))
+    answers = await asyncio.gather(
+        *(server.generate(*each) for server in (decode, prefill) for each in requests)
+    )
     for question, tokens in zip(questions, answers, strict=False):
         model.check(question, tokens)
     print("  the same tokens as from one process")
 
 
-async def show(model: Model, prefill: Server, decode: Server, spare: ExitStack, start: tuple[str, str]) -> None:
+async def show(
+    model: Model, prefill: Server, decode: Server, spare: ExitStack, start: tuple[str, str]
+) -> None:
     prompt = model.prompt(QUESTIONS[0])
     print(f"{len(QUESTIONS)} prompts at once:")
     await ask(model, prefill, decode, QUESTIONS)
@@ -146,7 +161,9 @@ def main(name: str = "HuggingFaceTB/SmolLM2-135M-Instruct") -> None:
     model = Model(name)
     with ExitStack() as stack:
         bootstrap = stack.enter_context(BootstrapServer(port=0)).address
-        prefill, decode = (stack.enter_context(started(role, name, bootstrap)) for role in ("prefill", "decode"))
+        prefill, decode = (
+            stack.enter_context(started(role, name, bootstrap)) for role in ("prefill", "decode")
+        )
         prefill.wait_ready()
         decode.wait_ready()
         asyncio.run(show(model, prefill, decode, stack, (name, bootstrap)))

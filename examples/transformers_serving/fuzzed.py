@@ -1,6 +1,7 @@
 """Runs handover.py and engine.py under the fuzzer: kvpoll fuzz fuzzed.py:Example
 
-The scheduler and the paged cache of transformers are real. The fuzzer's model takes the place of the forward pass.
+The scheduler and the paged cache of transformers are real. The fuzzer's model takes the place of
+the forward pass.
 """
 
 import contextvars
@@ -31,9 +32,16 @@ class Example(OwnEngine):
         """A model with one layer gives the cache its shape."""
         library: Any = transformers
         torch.set_num_threads(1)
-        sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 1, "num_hidden_layers": 1}
+        sizes = {
+            "hidden_size": 8,
+            "intermediate_size": 8,
+            "num_attention_heads": 1,
+            "num_hidden_layers": 1,
+        }
         cls.model = tempfile.mkdtemp()
-        library.LlamaForCausalLM(library.LlamaConfig(vocab_size=1024, **sizes)).save_pretrained(cls.model)
+        library.LlamaForCausalLM(library.LlamaConfig(vocab_size=1024, **sizes)).save_pretrained(
+            cls.model
+        )
 
     def create(self, node: Node) -> "Server":
         return Server(self, node.side)
@@ -54,14 +62,18 @@ class CheckedEngine(Engine):
         return request
 
     def holders(self, page: int) -> list[Job] | None:
-        return [self.jobs[name] for name, pages in self.allocator.block_table.items() if page in pages] or None
+        return [
+            self.jobs[name] for name, pages in self.allocator.block_table.items() if page in pages
+        ] or None
 
     def compute(self, *_: object) -> None:
         tensors, tokens = self.batch.inputs_and_outputs, []
         for each in tensors.requests_in_batch:
             name, end = each.state.request_id, each.state.position_offset
             pages = self.allocator.block_table[name]
-            token = self.memory.attend(self.jobs[name], self.words, pages, end - each.query_length, end)
+            token = self.memory.attend(
+                self.jobs[name], self.words, pages, end - each.query_length, end
+            )
             tokens += [token] * each.has_new_token
         tensors.output_ids[0, : len(tokens)] = torch.tensor(tokens)
 
@@ -75,14 +87,19 @@ class Server:
         self.engine, self.memory = CheckedEngine(driver, side), driver.memory
         pool, case = self.engine.pool(), driver.case
         timeouts = {"bootstrap_timeout_s": case.timeout_s, "waiting_timeout_s": case.timeout_s}
-        own: dict[str, Any] = {"transport": "nixl", "options": {"reads": "reads" in case.setup.options}}
+        own: dict[str, Any] = {
+            "transport": "nixl",
+            "options": {"reads": "reads" in case.setup.options},
+        }
         own |= {
             "secret": b"only-for-virtual-processes",
             "numbers": timeouts | {"admission_timeout_s": case.timeout_s - 1},
         }
         if side == "prefill":
             BootstrapServer(port=PORT).start()
-            self.endpoint = PrefillEndpoint(Settings(pool.layout, pool=pool, bootstrap=BOOTSTRAP, **own))
+            self.endpoint = PrefillEndpoint(
+                Settings(pool.layout, pool=pool, bootstrap=BOOTSTRAP, **own)
+            )
             self.endpoint.wait_registered(timeout_s=30)
         else:
             self.endpoint = DecodeEndpoint(Settings(pool.layout, pool=pool, **own))
@@ -97,11 +114,16 @@ class Server:
             if isinstance(endpoint, PrefillEndpoint):
                 await handover.prefill(engine, endpoint, job.room, prompt)
             else:
-                tokens = await handover.decode(engine, endpoint, job.room, BOOTSTRAP, prompt, job.request.answer)
+                tokens = await handover.decode(
+                    engine, endpoint, job.room, BOOTSTRAP, prompt, job.request.answer
+                )
                 self.memory.check_output(job, tokens)
         except handover.TransferFailed as error:
             return str(error)
         return None
 
     def held(self) -> dict[str, int]:
-        return {"pages": self.engine.pages_in_use(), "transfers": self.endpoint.health()["transfers"]}
+        return {
+            "pages": self.engine.pages_in_use(),
+            "transfers": self.endpoint.health()["transfers"],
+        }

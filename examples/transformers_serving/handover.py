@@ -1,4 +1,6 @@
-"""The two halves of a request. This is all the code that moves KV; docs/embedding.md explains it."""
+"""The two halves of a request. This is all the code that moves KV; docs/embedding.md
+explains it.
+"""
 
 import asyncio
 import hashlib
@@ -29,10 +31,17 @@ async def prefill(engine: Engine, endpoint: PrefillEndpoint, room: int, prompt: 
 
 
 async def decode(
-    engine: Engine, endpoint: DecodeEndpoint, room: int, bootstrap: str, prompt: list[int], new_tokens: int
+    engine: Engine,
+    endpoint: DecodeEndpoint,
+    room: int,
+    bootstrap: str,
+    prompt: list[int],
+    new_tokens: int,
 ) -> list[int]:
     request = engine.request(prompt)
-    async with endpoint.admit(room, bootstrap, on_pages_reusable=freeing(engine, request)) as transfer:
+    async with endpoint.admit(
+        room, bootstrap, on_pages_reusable=freeing(engine, request)
+    ) as transfer:
         await expect(transfer, KVPoll.WaitingForInput)
         transfer.publish(await engine.allocate(request, new_tokens), expect=digest(prompt))
         await expect(transfer, KVPoll.Success)
@@ -48,7 +57,9 @@ async def expect(transfer: Transfer, poll: KVPoll) -> None:
 
 
 def freeing(engine: Engine, request: Any) -> Callable[[Transfer], object]:
-    """The only place that frees pages. Callbacks run in the endpoint's thread, so it goes through the event loop."""
+    """The only place that frees pages. Callbacks run in the endpoint's thread, so it goes through
+    the event loop.
+    """
     loop = asyncio.get_running_loop()
     return lambda transfer: loop.call_soon_threadsafe(engine.free, request)
 

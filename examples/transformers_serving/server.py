@@ -2,8 +2,9 @@
 
     python server.py prefill|decode MODEL BOOTSTRAP
 
-POST /generate takes {"room": 1, "prompt": [token ids], "new_tokens": 16}. A router sends that to both servers, and
-decode answers with the new tokens. A client that disconnects cancels its request. GET /health has the endpoint's health.
+POST /generate takes {"room": 1, "prompt": [token ids], "new_tokens": 16}. A router sends that to
+both servers, and decode answers with the new tokens. A client that disconnects cancels its request.
+GET /health has the endpoint's health.
 """
 
 import asyncio
@@ -21,18 +22,26 @@ async def serve(engine: Engine, endpoint: PrefillEndpoint | DecodeEndpoint, boot
     async def generate(http: web.Request) -> web.Response:
         try:
             body = await http.json()
-            room, prompt, new_tokens = int(body["room"]), [*map(int, body["prompt"])], int(body["new_tokens"])
+            room, prompt, new_tokens = (
+                int(body["room"]),
+                [*map(int, body["prompt"])],
+                int(body["new_tokens"]),
+            )
         except (ValueError, KeyError, TypeError):
             raise web.HTTPBadRequest(text="send JSON with room, prompt and new_tokens") from None
         if not prompt or not 0 <= min(prompt) <= max(prompt) < engine.model.config.vocab_size:
             raise web.HTTPBadRequest(text="prompt must be a list of this model's token ids")
         if not 0 < new_tokens <= PAGES * PAGE_TOKENS - len(prompt):
-            raise web.HTTPBadRequest(text=f"new_tokens must be from 1 to {PAGES * PAGE_TOKENS} less the prompt")
+            raise web.HTTPBadRequest(
+                text=f"new_tokens must be from 1 to {PAGES * PAGE_TOKENS} less the prompt"
+            )
         try:
             if isinstance(endpoint, PrefillEndpoint):
                 await handover.prefill(engine, endpoint, room, prompt)
                 return web.json_response([])
-            return web.json_response(await handover.decode(engine, endpoint, room, bootstrap, prompt, new_tokens))
+            return web.json_response(
+                await handover.decode(engine, endpoint, room, bootstrap, prompt, new_tokens)
+            )
         except handover.TransferFailed as error:
             raise web.HTTPServiceUnavailable(text=str(error)) from None
 
@@ -49,7 +58,8 @@ async def serve(engine: Engine, endpoint: PrefillEndpoint | DecodeEndpoint, boot
 
 
 def main(role: str, model: str, bootstrap: str) -> None:
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # closes the endpoint, which tells the peers
+    # closes the endpoint, which tells the peers
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     engine = Engine(model)
     pool = engine.pool()
     if role == "prefill":

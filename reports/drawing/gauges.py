@@ -1,7 +1,8 @@
 """Gauges as an operator's dashboard shows them, and success rates with confidence intervals.
 
-The queues carry SGLang's metric names, because the first sign of most races in production is one of these
-lines that never comes down: sglang#26912 was found as a ``num_prefill_bootstrap_queue_reqs`` that stayed up.
+The queues carry SGLang's metric names, because the first sign of most races in production is one of
+these lines that never comes down: sglang#26912 was found as a ``num_prefill_bootstrap_queue_reqs``
+that stayed up.
 """
 
 from __future__ import annotations
@@ -29,13 +30,14 @@ _DIM: Final = "#A5A9AF"
 
 
 def gauge_series(events: Sequence[Any], queue_name: str) -> Series:
-    """The length of a queue over time, on each node that ever used it, from the first event to the last.
+    """The length of a queue over time, on each node that ever used it, from the first event to the
+    last.
 
     events: a trace's events in time order. queue_name: SGLang's metric name, such as
     "num_prefill_bootstrap_queue_reqs".
 
-    Returns node -> (times in seconds, number of requests from that time on), in lane order and with one value per
-    instant. A process that stops loses its queue.
+    Returns node -> (times in seconds, number of requests from that time on), in lane order and with
+    one value per instant. A process that stops loses its queue.
     """
     series: Series = {}
     if not events:
@@ -84,7 +86,9 @@ def draw_gauge(target: Axes | Path, series: Series, queue_name: str, begin_s: fl
 
 
 def gauge_row(queue_name: str) -> ExtraRow:
-    """A row for ``draw(extra=[...])`` that plots the queue ``queue_name`` below each panel, over the whole trace."""
+    """A row for ``draw(extra=[...])`` that plots the queue ``queue_name`` below each panel, over
+    the whole trace.
+    """
 
     def row(axes: Axes, panel: Panel) -> None:
         draw_gauge(axes, gauge_series(panel.events, queue_name), queue_name)
@@ -108,12 +112,25 @@ def _gauge(axes: Axes, series: Series, queue_name: str, begin_s: float) -> None:
     if series:
         _key(axes)
     else:
-        axes.text(0.5, 0.5, "no data", color=_DIM, fontsize=style.TEXT_PT, ha="center", transform=axes.transAxes)
+        axes.text(
+            0.5,
+            0.5,
+            "no data",
+            color=_DIM,
+            fontsize=style.TEXT_PT,
+            ha="center",
+            transform=axes.transAxes,
+        )
 
 
 def _board(axes: Axes, queue_name: str) -> None:
     axes.set_facecolor(_BOARD)
-    title: dict[str, Any] = {"loc": "left", "fontsize": style.TEXT_PT, "color": style.INK, "family": "monospace"}
+    title: dict[str, Any] = {
+        "loc": "left",
+        "fontsize": style.TEXT_PT,
+        "color": style.INK,
+        "family": "monospace",
+    }
     axes.set_title(f"sglang:{queue_name}", pad=4, **title)
     axes.grid(visible=True, color=_GRID, linewidth=0.6)
     axes.set_axisbelow(True)
@@ -153,12 +170,14 @@ class Interval(NamedTuple):
 def wilson(successes: int, total: int, z: float = 1.959964) -> Interval:
     """Wilson's score interval (1927) of the proportion ``successes / total``, as (low, high).
 
-    ``z`` is the normal quantile; the default gives 95 %. A total of 0 gives (0, 1). The interval stays inside [0, 1]
-    and keeps a width at 0 and ``total`` successes, where the textbook interval has none. Raises ValueError unless 0 <=
-    successes <= total.
+    ``z`` is the normal quantile; the default gives 95 %. A total of 0 gives (0, 1). The interval
+    stays inside [0, 1] and keeps a width at 0 and ``total`` successes, where the textbook interval
+    has none. Raises ValueError unless 0 <= successes <= total.
     """
     if not 0 <= successes <= total:
-        raise ValueError(f"{successes} successes of {total} is not a proportion; give 0 <= successes <= total")
+        raise ValueError(
+            f"{successes} successes of {total} is not a proportion; give 0 <= successes <= total"
+        )
     if total == 0:
         return Interval(0.0, 1.0)
     rate, square = successes / total, z * z / total
@@ -172,7 +191,11 @@ Point = tuple[float, int, int]
 
 
 def draw_success_curve(
-    points: Mapping[str, Iterable[Point]], target: Axes | Path, xlabel: str, ylabel: str, title: str = ""
+    points: Mapping[str, Iterable[Point]],
+    target: Axes | Path,
+    xlabel: str,
+    ylabel: str,
+    title: str = "",
 ) -> None:
     """Plot success rates against x, one line per label, with Wilson's 95 % intervals as error bars.
 
@@ -198,7 +221,9 @@ _LINES: Final = (
 )  # fmt: skip
 
 
-def _curve(axes: Axes, points: Mapping[str, Iterable[Point]], xlabel: str, ylabel: str, title: str) -> None:
+def _curve(
+    axes: Axes, points: Mapping[str, Iterable[Point]], xlabel: str, ylabel: str, title: str
+) -> None:
     for place, (label, given) in enumerate(points.items()):
         colour, marker, dashes = _LINES[place % len(_LINES)]
         line = [point for point in sorted(given) if point[2]]  # a point without trials has no place

@@ -1,7 +1,9 @@
-"""The colours of states, shared by the figures and the HTML page. Importing this needs no matplotlib.
+"""The colours of states, shared by the figures and the HTML page. Importing this needs no
+matplotlib.
 
-They are the eight of Okabe and Ito ("Color Universal Design", 2008), which readers with any of the common colour
-deficiencies can tell apart. Each state also has a short name, so that nothing depends on colour alone.
+They are the eight of Okabe and Ito ("Color Universal Design", 2008), which readers with any of the
+common colour deficiencies can tell apart. Each state also has a short name, so that nothing depends
+on colour alone.
 """
 
 from __future__ import annotations
@@ -27,7 +29,9 @@ NEUTRAL: Final = "#9AA4AF"
 
 
 class Look(NamedTuple):
-    """How one state is painted: fill, matplotlib hatch (or ""), colour of text on it, and a short name."""
+    """How one state is painted: fill, matplotlib hatch (or ""), colour of text on it, and a short
+    name.
+    """
 
     fill: str
     hatch: str
@@ -58,11 +62,15 @@ LEASE_LOOKS: Final[dict[str, Look | None]] = {
     "Settled": Look(GREEN, "", PAPER, "Sett"),
     "Released": Look("#DDE2E7", "", INK, "Rel"),
 }
-"""Known lease states. A name that is not here is painted neutral, hatched, and named in the legend."""
+"""Known lease states. A name that is not here is painted neutral, hatched, and named in
+the legend.
+"""
 
 
 def poll_look(state: str) -> Look | None:
-    """The look of a poll state; neutral for a name that this palette does not know; None for Absent."""
+    """The look of a poll state; neutral for a name that this palette does not know; None for
+    Absent.
+    """
     return POLL_LOOKS[state] if state in POLL_LOOKS else neutral_look(state)
 
 

@@ -1,7 +1,8 @@
-"""One figure per race, from real runs: the same request before and after the fix, with what an operator sees.
+"""One figure per race, from real runs: the same request before and after the fix, with what an
+operator sees.
 
-`draw_all` runs every race scenario under the profiles named here, records the events, and draws them. Nothing in
-a figure is typed in by hand but the choice of the request to follow.
+`draw_all` runs every race scenario under the profiles named here, records the events, and draws
+them. Nothing in a figure is typed in by hand but the choice of the request to follow.
 ``python -m kvpoll.reports.drawing.races FOLDER`` does it.
 """
 
@@ -32,7 +33,8 @@ Progress = Callable[[str], None]
 
 @dataclass(frozen=True)
 class Figure:
-    """What to draw of one scenario: the expectations side by side, the request to follow, a gauge below.
+    """What to draw of one scenario: the expectations side by side, the request to follow, a gauge
+    below.
 
     hidden: the control messages that play no part in the race. "HTTP" hides all HTTP requests.
     """
@@ -62,7 +64,11 @@ FIGURES = (
         "num_prefill_bootstrap_queue_reqs",
         hidden=("HTTP", "AbortAck"),
     ),
-    Figure("sglang-22901", ("before-sglang-22901", "after-sglang-22901", "after-sglang-22901+dp_lookup=query"), "r1"),
+    Figure(
+        "sglang-22901",
+        ("before-sglang-22901", "after-sglang-22901", "after-sglang-22901+dp_lookup=query"),
+        "r1",
+    ),
     Figure("sglang-25125", ("before-sglang-25125", "after-sglang-25125"), "r0"),
     Figure(
         "sglang-21299",
@@ -114,8 +120,12 @@ def draw_race(protocol: Protocol, figure: Figure, out: Path) -> Path:
 
 
 def _heading(label: str) -> str:
-    """Spell out a profile's name, whose number is that of a fix and may differ from the report's."""
-    return re.sub(r"^(before|after)-sglang-(\d+)", r"\1 the fix in sglang#\2", label).replace("+", ", with ")
+    """Spell out a profile's name, whose number is that of a fix and may differ from
+    the report's.
+    """
+    return re.sub(r"^(before|after)-sglang-(\d+)", r"\1 the fix in sglang#\2", label).replace(
+        "+", ", with "
+    )
 
 
 def _events_of_race(events: list[Any], figure: Figure, expectation: Expectation) -> list[Any]:
@@ -144,7 +154,9 @@ def _expectation(scenario: Scenario, label: str) -> Expectation:
     return found
 
 
-def _recorded(protocol: Protocol, scenario: Scenario, expectation: Expectation) -> tuple[list[Any], Any]:
+def _recorded(
+    protocol: Protocol, scenario: Scenario, expectation: Expectation
+) -> tuple[list[Any], Any]:
     events: list[Any] = []
     outcome = Run(protocol, scenario, expectation.profile, 0, collect=events)()
     return sorted(events, key=lambda event: event.t), outcome
@@ -154,7 +166,11 @@ def _pair_to_follow(figure: Figure, run: tuple[list[Any], Any]) -> tuple[int, in
     """The named request, or else the first that a violation names, from the first violation on."""
     events, outcome = run
     if figure.rid:
-        return next(event.pair for event in events if isinstance(event, Admitted) and event.rid == figure.rid)
+        return next(
+            event.pair
+            for event in events
+            if isinstance(event, Admitted) and event.rid == figure.rid
+        )
     for violation in sorted(outcome.violations.values(), key=lambda violation: violation.t):
         if violation.pair is not None:
             return (violation.pair[0], violation.pair[1])
@@ -169,19 +185,26 @@ def _said_of(expectation: Expectation, outcome: Any) -> str:
 
 
 def lateness_points(protocol: Protocol, trials: int) -> dict[str, list[tuple[float, int, int]]]:
-    """(seconds late, requests that succeeded, requests) for each profile; requests come 45 s after it listens."""
+    """(seconds late, requests that succeeded, requests) for each profile; requests come 45 s after
+    it listens.
+    """
     scenario = load_scenario(find("sglang-25125"), protocol)
     points: dict[str, list[tuple[float, int, int]]] = {}
     for label in LATENESS_PROFILES:
         profile = protocol.profile(label)
         points[label] = []
         for late_s in LATENESS_S:
-            wins = sum(_succeeds_when_late(protocol, scenario, profile, late_s, seed) for seed in range(trials))
+            wins = sum(
+                _succeeds_when_late(protocol, scenario, profile, late_s, seed)
+                for seed in range(trials)
+            )
             points[label].append((float(late_s), wins, trials))
     return points
 
 
-def _succeeds_when_late(protocol: Protocol, scenario: Scenario, profile: Any, late_s: float, seed: int) -> bool:
+def _succeeds_when_late(
+    protocol: Protocol, scenario: Scenario, profile: Any, late_s: float, seed: int
+) -> bool:
     timing = dataclasses.replace(scenario.timing, hostile_s=late_s + 80.0, probes=0, quiet_s=1.0)
     late = tuple(dataclasses.replace(fault, for_s=late_s) for fault in scenario.faults)
     run = Run(

@@ -1,4 +1,5 @@
-"""Selects from a `Timeline` what the figure shows of one request: states, arrows, faults and marks, in seconds.
+"""Selects from a `Timeline` what the figure shows of one request: states, arrows, faults and marks,
+in seconds.
 
 Nothing is drawn or checked here.
 """
@@ -23,7 +24,9 @@ from kvpoll.spec.trace import Pair
 
 
 class Bar(NamedTuple):
-    """A stretch of time in one state. machine: "poll" or "lease". begin_s = end_s for a passing state."""
+    """A stretch of time in one state. machine: "poll" or "lease". begin_s = end_s for a passing
+    state.
+    """
 
     node: str
     machine: str
@@ -35,8 +38,10 @@ class Bar(NamedTuple):
 class Arrow(NamedTuple):
     """A message, HTTP request (with its response) or write. kind: "message", "request" or "write".
 
-    * outcome: "arrived", "lost", "failed" or "pending" (the trace ends first; end_s is then the trace's end).
-    * own: False for another attempt at the same room, or for another request's write into this one's pages.
+    * outcome: "arrived", "lost", "failed" or "pending" (the trace ends first; end_s is then the
+      trace's end).
+    * own: False for another attempt at the same room, or for another request's write into this
+      one's pages.
     """
 
     kind: str
@@ -70,7 +75,9 @@ class Mark(NamedTuple):
 
 
 class Beat(NamedTuple):
-    """A collective that a rank entered. agrees: kind and shape are the same on every rank that entered it."""
+    """A collective that a rank entered. agrees: kind and shape are the same on every rank that
+    entered it.
+    """
 
     node: str
     at_s: float
@@ -78,7 +85,8 @@ class Beat(NamedTuple):
 
 
 class Story(NamedTuple):
-    """The data of one panel: what happened to the request ``pair`` between ``begin_s`` and ``end_s``.
+    """The data of one panel: what happened to the request ``pair`` between ``begin_s`` and
+    ``end_s``.
 
     lanes, roles: the nodes from top to bottom, and the role of each, such as "prefill".
     bars: poll and lease states.
@@ -103,8 +111,8 @@ class Story(NamedTuple):
 
     @property
     def anchors(self) -> list[float]:
-        """The times that need space on the axis. Collectives are left out, because a poll loop enters them all the
-        time.
+        """The times that need space on the axis. Collectives are left out, because a poll loop
+        enters them all the time.
         """
         times = [self.begin_s, self.end_s]
         times += [t for bar in self.bars for t in (bar.begin_s, bar.end_s)]
@@ -119,11 +127,14 @@ NOBODY: Final[Pair] = (-1, -1)
 """The placeholder pair for a trace without requests."""
 
 REQUESTS_LIMIT: Final = 24
-"""The most HTTP requests that are all drawn. Beyond it, only the first and last of each kind are."""
+"""The most HTTP requests that are all drawn. Beyond it, only the first and last of each
+kind are.
+"""
 
 
 def bars(events: Sequence[Any], pair: Pair) -> list[Bar]:
-    """The poll and lease states of the request ``pair``, (room, attempt), on every rank, in order of their end.
+    """The poll and lease states of the request ``pair``, (room, attempt), on every rank, in order
+    of their end.
 
     events: a trace's events in time order. Each ``Bar`` has its begin and end in seconds.
     """
@@ -132,7 +143,10 @@ def bars(events: Sequence[Any], pair: Pair) -> list[Bar]:
 
 def _bars(timeline: Timeline, pair: Pair) -> list[Bar]:
     events, spans = timeline.events, (span for span in timeline.spans if span.pair == pair)
-    return [Bar(span.node, span.machine, span.state, events[span.begin].t, events[span.end].t) for span in spans]
+    return [
+        Bar(span.node, span.machine, span.state, events[span.begin].t, events[span.end].t)
+        for span in spans
+    ]
 
 
 def look_of(bar: Bar) -> style.Look | None:
@@ -163,13 +177,22 @@ def _arrows(timeline: Timeline, pair: Pair) -> Iterator[Arrow]:
         elif (room, attempt) != pair:
             continue
         times = timeline.events[link.begin].t, timeline.events[link.end].t
-        yield Arrow(link.kind, label, link.source, link.target, *times, link.outcome, (room, attempt) == pair)
+        yield Arrow(
+            link.kind,
+            label,
+            link.source,
+            link.target,
+            *times,
+            link.outcome,
+            (room, attempt) == pair,
+        )
 
 
 def lanes(events: Sequence[Any], pair: Pair) -> tuple[str, ...]:
     """The nodes that took part in the request, top to bottom.
 
-    They include the bootstrap servers that were called, and any rank that wrote into the request's pages (S1).
+    They include the bootstrap servers that were called, and any rank that wrote into the request's
+    pages (S1).
     """
     return _lanes(Timeline(events), pair)
 
@@ -183,19 +206,27 @@ def _lanes(timeline: Timeline, pair: Pair) -> tuple[str, ...]:
         nodes.add(event.node)
         if isinstance(event, trace.Admitted):
             nodes.update(event.prefill, event.decode)
-        nodes.update(getattr(event, name) for name in ("to", "sender", "target", "peer") if hasattr(event, name))
+        nodes.update(
+            getattr(event, name)
+            for name in ("to", "sender", "target", "peer")
+            if hasattr(event, name)
+        )
     nodes.update(e.server for e in events if isinstance(e, trace.Requested) and e.node in nodes)
     nodes.update(link.source for link, owner in timeline.trespasses if owner == pair)
     engines = {node.split("/")[0][1:] for node in nodes}
     nodes.update(
-        e.node for e in events if isinstance(e, trace.FaultBegan) and e.node.startswith("B") and e.node[1:] in engines
+        e.node
+        for e in events
+        if isinstance(e, trace.FaultBegan) and e.node.startswith("B") and e.node[1:] in engines
     )
     return tuple(sorted(nodes, key=lambda node: lane_order(node, timeline.roles.get(node, ""))))
 
 
 def _everybody(events: Sequence[Any]) -> tuple[str, ...]:
     """All processes of a trace that has no request, and those that they called."""
-    nodes = {event.node for event in events if isinstance(event, trace.NodeStarted | trace.Requested)}
+    nodes = {
+        event.node for event in events if isinstance(event, trace.NodeStarted | trace.Requested)
+    }
     nodes.update(event.server for event in events if isinstance(event, trace.Requested))
     return tuple(sorted(nodes, key=lane_order))
 
@@ -203,8 +234,8 @@ def _everybody(events: Sequence[Any]) -> tuple[str, ...]:
 def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
     """Extract the ``Story`` of one request from a trace's events, which must be in time order.
 
-    focus: the request's (room, attempt); the default is that of ``pick_focus``. If the trace has no request, the story
-    covers all nodes.
+    focus: the request's (room, attempt); the default is that of ``pick_focus``. If the trace has no
+    request, the story covers all nodes.
     """
     pair = focus if focus is not None else pick_focus(events)
     if not events:
@@ -213,23 +244,33 @@ def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
     taking_part = _lanes(timeline, pair) if pair is not None else _everybody(events)
     pair = pair or NOBODY
     drawn = sorted(_arrows(timeline, pair), key=_departure)
-    drawn = [arrow for arrow in drawn if arrow.source in taking_part and arrow.target in taking_part]
+    drawn = [
+        arrow for arrow in drawn if arrow.source in taking_part and arrow.target in taking_part
+    ]
     violations = [e for e in events if isinstance(e, trace.Violated) and e.pair in (pair, None)]
     begin_s, end_s = _window(events, pair, drawn, violations)
-    drawn = _thinned([arrow for arrow in drawn if arrow.begin_s <= end_s and arrow.end_s >= begin_s])
+    drawn = _thinned(
+        [arrow for arrow in drawn if arrow.begin_s <= end_s and arrow.end_s >= begin_s]
+    )
     clipped = [arrow._replace(end_s=min(arrow.end_s, end_s)) for arrow in drawn]
     return Story(
         pair,
         begin_s,
         end_s,
         taking_part,
-        [bar._replace(end_s=min(bar.end_s, end_s)) for bar in _bars(timeline, pair) if bar.begin_s <= end_s],
+        [
+            bar._replace(end_s=min(bar.end_s, end_s))
+            for bar in _bars(timeline, pair)
+            if bar.begin_s <= end_s
+        ],
         clipped,
         _faults(timeline, taking_part, begin_s, end_s),
         _marks(events, pair, taking_part, begin_s, end_s),
         _beats(timeline, taking_part, begin_s, end_s),
         violations,
-        next((e.t for e in events if isinstance(e, trace.Healed) and begin_s <= e.t <= end_s), None),
+        next(
+            (e.t for e in events if isinstance(e, trace.Healed) and begin_s <= e.t <= end_s), None
+        ),
         {lane: timeline.roles.get(lane) or ROLES.get(lane[:1], "") for lane in taking_part},
     )
 
@@ -237,17 +278,23 @@ def story(events: Sequence[Any], focus: Pair | None = None) -> Story:
 def _window(
     events: Sequence[Any], pair: Pair, drawn: Sequence[Arrow], violations: Sequence[Any]
 ) -> tuple[float, float]:
-    """The time range to draw, in seconds: the request's events, and earlier HTTP requests if there are few."""
+    """The time range to draw, in seconds: the request's events, and earlier HTTP requests if there
+    are few.
+    """
     times = [e.t for e in events if pair_of(e) == pair] + [event.t for event in violations]
     begin_s, end_s = min(times, default=events[0].t), max(times, default=events[-1].t)
     settled = [a.end_s for a in drawn if a.kind != "request" and a.own and a.outcome != "pending"]
     end_s = max([end_s, *settled])
-    set_up = [arrow.begin_s for arrow in drawn if arrow.kind == "request" and arrow.begin_s < begin_s]
+    set_up = [
+        arrow.begin_s for arrow in drawn if arrow.kind == "request" and arrow.begin_s < begin_s
+    ]
     return min([begin_s, *set_up]) if len(set_up) <= REQUESTS_LIMIT else begin_s, end_s
 
 
 def _thinned(drawn: list[Arrow]) -> list[Arrow]:
-    """At most the first and last of each kind of HTTP request, once there are more than a figure can hold."""
+    """At most the first and last of each kind of HTTP request, once there are more than a figure
+    can hold.
+    """
     if sum(arrow.kind == "request" for arrow in drawn) <= REQUESTS_LIMIT:
         return drawn
     alike: dict[tuple[str, str], list[Arrow]] = defaultdict(list)
@@ -258,18 +305,31 @@ def _thinned(drawn: list[Arrow]) -> list[Arrow]:
     return [arrow for arrow in drawn if arrow.kind != "request" or id(arrow) in kept]
 
 
-def _faults(timeline: Timeline, taking_part: Sequence[str], begin_s: float, end_s: float) -> list[Fault]:
+def _faults(
+    timeline: Timeline, taking_part: Sequence[str], begin_s: float, end_s: float
+) -> list[Fault]:
     found = []
     for outage in timeline.outages:
         since_s, until_s = timeline.events[outage.begin].t, timeline.events[outage.end].t
         struck = tuple(lane for lane in taking_part if lane in outage.struck or lane == outage.node)
         severed = tuple(lane for lane in taking_part if lane in outage.severed)
         if since_s <= end_s and until_s >= begin_s and struck:
-            found.append(Fault(outage.kind, outage.node, struck, severed, max(since_s, begin_s), min(until_s, end_s)))
+            found.append(
+                Fault(
+                    outage.kind,
+                    outage.node,
+                    struck,
+                    severed,
+                    max(since_s, begin_s),
+                    min(until_s, end_s),
+                )
+            )
     return found
 
 
-def _marks(events: Sequence[Any], pair: Pair, taking_part: Sequence[str], begin_s: float, end_s: float) -> list[Mark]:
+def _marks(
+    events: Sequence[Any], pair: Pair, taking_part: Sequence[str], begin_s: float, end_s: float
+) -> list[Mark]:
     rids = {e.rid for e in events if isinstance(e, trace.Admitted) and e.pair == pair}
     found = ((e, _mark(e, pair, rids)) for e in events if begin_s <= e.t <= end_s)
     return [
@@ -282,7 +342,9 @@ def _marks(events: Sequence[Any], pair: Pair, taking_part: Sequence[str], begin_
 
 
 def _mark(event: Any, pair: Pair, rids: set[str]) -> tuple[str, str] | None:
-    """Kind and label of the mark that stands for an event, or None. An engine's event marks all its ranks."""
+    """Kind and label of the mark that stands for an event, or None. An engine's event marks all its
+    ranks.
+    """
     match event:
         case trace.NodeStopped():
             return "stopped", ""
@@ -304,11 +366,15 @@ def _mark(event: Any, pair: Pair, rids: set[str]) -> tuple[str, str] | None:
     return None
 
 
-def _beats(timeline: Timeline, taking_part: Sequence[str], begin_s: float, end_s: float) -> list[Beat]:
+def _beats(
+    timeline: Timeline, taking_part: Sequence[str], begin_s: float, end_s: float
+) -> list[Beat]:
     return [
         Beat(event.node, event.t, index not in timeline.mismatches)
         for index, event in enumerate(timeline.events)
-        if isinstance(event, trace.CollectiveEntered) and event.node in taking_part and begin_s <= event.t <= end_s
+        if isinstance(event, trace.CollectiveEntered)
+        and event.node in taking_part
+        and begin_s <= event.t <= end_s
     ]
 
 
@@ -327,7 +393,9 @@ def axes_of(stories: Sequence[Story]) -> list[Warp]:
 
 
 def findings(told: Story, most: int = 6) -> list[str]:
-    """One line per violated invariant and node, with a count of repeats. Lines beyond ``most`` are only counted."""
+    """One line per violated invariant and node, with a count of repeats. Lines beyond ``most`` are
+    only counted.
+    """
     first: dict[tuple[str, str], Any] = {}
     count: dict[tuple[str, str], int] = defaultdict(int)
     for event in told.violations:
@@ -335,7 +403,8 @@ def findings(told: Story, most: int = 6) -> list[str]:
         first.setdefault(key, event)
         count[key] += 1
     lines = [
-        f"{event.invariant} at {clock(event.t, 0.001)} s, {event.node}: {plain(event.invariant, event.text)}"
+        f"{event.invariant} at {clock(event.t, 0.001)} s, {event.node}: "
+        f"{plain(event.invariant, event.text)}"
         + (f" (and {count[key] - 1} more)" if count[key] > 1 else "")
         for key, event in first.items()
     ]

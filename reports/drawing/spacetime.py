@@ -1,15 +1,17 @@
 """The space-time diagram of one request: who did what when, on every rank that took part.
 
-Time runs to the right, one lane a node: router, bootstrap servers, prefill ranks, decode ranks. On a lane the thick bar
-is the poll of the request on that rank and the thin bar below it is the lease of its memory: most silent corruption is
-one of the two being mistaken for the other, so both are always drawn. Messages are arrows, one-sided writes are broad
-translucent ones, faults are shaded, violations are dotted lines in red.
+Time runs to the right, one lane a node: router, bootstrap servers, prefill ranks, decode ranks. On
+a lane the thick bar is the poll of the request on that rank and the thin bar below it is the lease
+of its memory: most silent corruption is one of the two being mistaken for the other, so both are
+always drawn. Messages are arrows, one-sided writes are broad translucent ones, faults are shaded,
+violations are dotted lines in red.
 
-``reading`` turns events into values; this file lays the values out on one sheet whose unit is the point (1/72 inch), so
-that every overlap can be computed before anything is drawn.
+``reading`` turns events into values; this file lays the values out on one sheet whose unit is the
+point (1/72 inch), so that every overlap can be computed before anything is drawn.
 
-It checks nothing, and shows only the violations that the trace records. It shows one request, (room, attempt); other
-attempts at the same room, and writes of others into this request's pages, appear in grey or red.
+It checks nothing, and shows only the violations that the trace records. It shows one request,
+(room, attempt); other attempts at the same room, and writes of others into this request's pages,
+appear in grey or red.
 """
 
 from __future__ import annotations
@@ -25,7 +27,16 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from kvpoll.reports.drawing import style
-from kvpoll.reports.drawing.reading import Arrow, Fault, Story, axes_of, findings, lane_order, look_of, story
+from kvpoll.reports.drawing.reading import (
+    Arrow,
+    Fault,
+    Story,
+    axes_of,
+    findings,
+    lane_order,
+    look_of,
+    story,
+)
 from kvpoll.reports.drawing.style import (
     LINE,
     MARGIN,
@@ -48,7 +59,8 @@ class Panel(NamedTuple):
 
     * title, subtitle: the text above it.
     * events: the events of a whole trace, in time order.
-    * focus: the (room, attempt) to show. None selects that of the first violation that has one, else the first request.
+    * focus: the (room, attempt) to show. None selects that of the first violation that has one,
+      else the first request.
     """
 
     title: str
@@ -58,7 +70,9 @@ class Panel(NamedTuple):
 
 
 ExtraRow = Callable[[Axes, Panel], None]
-"""A function (axes, panel) that draws one panel's part of an extra row below the diagrams; see ``gauge_row``."""
+"""A function (axes, panel) that draws one panel's part of an extra row below the diagrams; see
+``gauge_row``.
+"""
 
 
 _GUTTER: Final = 18.0
@@ -72,12 +86,16 @@ _EDGE: Final = 9.0
 """Padding at both ends of the time axis, so that a mark at the first instant is whole."""
 _EXTRA_ROW: Final = 134.0
 _ALIKE: Final = 4.0
-"""Extra rows share the length of their x axis while the longest is at most this many times the shortest."""
+"""Extra rows share the length of their x axis while the longest is at most this many times the
+shortest.
+"""
 _BEAT_APART: Final = 4.0
 _BUNDLE: Final = 14.0
 """Arrows of one label and a common end that leave within this many points share one label."""
 _PASSING: Final = 4.0
-"""Least width of a poll bar: Failed is often left for Retired in the same instant, and must be seen."""
+"""Least width of a poll bar: Failed is often left for Retired in the same instant, and must be
+seen.
+"""
 _STUB: Final = 14.0
 """How far an arrow that never arrives leans to the right."""
 
@@ -106,7 +124,11 @@ _NOTED: Final = ("loop stopped", "illegal fact", "refused")
 """Marks whose label is worth a line of text below the panel."""
 
 _ARROW_COLOURS: Final = {"message": style.INK, "request": "#5A4FB0", "write": style.BLUE}
-_LEGEND_WORDS: Final = {"message": "message", "request": "HTTP, there and back", "write": "one-sided write"}
+_LEGEND_WORDS: Final = {
+    "message": "message",
+    "request": "HTTP, there and back",
+    "write": "one-sided write",
+}
 
 
 Corner = tuple[float, float, float]
@@ -116,7 +138,9 @@ Corner = tuple[float, float, float]
 class _Frame:
     """Where one panel's times and lanes are on the sheet, and which areas are occupied."""
 
-    def __init__(self, sheet: Sheet, told: Story, time: Warp, lane_names: list[str], at: Corner) -> None:
+    def __init__(
+        self, sheet: Sheet, told: Story, time: Warp, lane_names: list[str], at: Corner
+    ) -> None:
         self.sheet, self.told, self.time = sheet, told, time
         self.left, self.top, self.width = at
         self.right = self.left + self.width
@@ -133,7 +157,9 @@ class _Frame:
 
 
 class _Legend:
-    """The symbols that the figure uses, for its legend. Labels that did not fit are replaced by numbers."""
+    """The symbols that the figure uses, for its legend. Labels that did not fit are replaced by
+    numbers.
+    """
 
     def __init__(self) -> None:
         self.polls: set[str] = set()
@@ -148,28 +174,39 @@ class _Legend:
 
 
 def draw(
-    panels: Sequence[Panel], out: Path, title: str, extra: Sequence[ExtraRow] | None = None, by_order: bool = False
+    panels: Sequence[Panel],
+    out: Path,
+    title: str,
+    extra: Sequence[ExtraRow] | None = None,
+    by_order: bool = False,
 ) -> Path:
-    """Draw 1 to 4 panels side by side, with common lanes, into ``out`` (.png, .svg or .pdf). Returns its path.
+    """Draw 1 to 4 panels side by side, with common lanes, into ``out`` (.png, .svg or .pdf).
+    Returns its path.
 
     * title: the heading of the figure.
-    * extra: each callable adds a row of ordinary axes, and is called with (axes, panel) for each panel; see
-      ``gauge_row``.
+    * extra: each callable adds a row of ordinary axes, and is called with (axes, panel) for each
+      panel; see ``gauge_row``.
     * by_order: space the instants evenly, whatever time lies between them.
 
-    The file holds no date and no version, so the same traces give the same bytes. Raises ValueError for no panels, more
-    than four, another suffix, or a folder that does not exist.
+    The file holds no date and no version, so the same traces give the same bytes. Raises ValueError
+    for no panels, more than four, another suffix, or a folder that does not exist.
     """
     out = style.check_target(out)
     if not 1 <= len(panels) <= 4:
-        raise ValueError(f"{out}: a space-time figure has 1 to 4 panels side by side, not {len(panels)}")
+        raise ValueError(
+            f"{out}: a space-time figure has 1 to 4 panels side by side, not {len(panels)}"
+        )
     with style.dressed():
         style.save(compose(panels, title, extra or (), by_order), out)
     return out
 
 
-def compose(panels: Sequence[Panel], title: str, extra: Sequence[ExtraRow] = (), by_order: bool = False) -> Figure:
-    """The figure that ``draw`` saves, for callers that want it unsaved. Call inside ``style.dressed()``."""
+def compose(
+    panels: Sequence[Panel], title: str, extra: Sequence[ExtraRow] = (), by_order: bool = False
+) -> Figure:
+    """The figure that ``draw`` saves, for callers that want it unsaved. Call inside
+    ``style.dressed()``.
+    """
     sheet, legend = Sheet(), _Legend()
     stories = [story(panel.events, panel.focus) for panel in panels]
     roles = {lane: role for told in stories for lane, role in told.roles.items()}
@@ -182,13 +219,18 @@ def compose(panels: Sequence[Panel], title: str, extra: Sequence[ExtraRow] = (),
     y = _title(sheet, title)
     top = max(_heading(sheet, panel, x, y, width) for panel, x in zip(panels, columns, strict=True))
     frames = [
-        _Frame(sheet, told, time, names, (x, top, width)) for told, time, x in zip(stories, axes, columns, strict=True)
+        _Frame(sheet, told, time, names, (x, top, width))
+        for told, time, x in zip(stories, axes, columns, strict=True)
     ]
     _lane_labels(frames[0], roles, label_width)
     sheet.text(MARGIN + label_width, frames[0].floor + 9.5, "t (s)", style.QUIET, ha="right")
     for frame in frames:
         _panel(frame, legend)
-    wordless = {label for frame in frames for label in _arrow_labels(frame, frame.places.copy(), set(), None)}
+    wordless = {
+        label
+        for frame in frames
+        for label in _arrow_labels(frame, frame.places.copy(), set(), None)
+    }
     for frame in frames:
         _arrow_labels(frame, frame.places, wordless, legend)
     y = max(_findings(frame) for frame in frames)
@@ -256,7 +298,9 @@ def _ground(frame: _Frame) -> None:
                 sheet.line([begin, end], [y, y], style.NEUTRAL, 0.7, zorder=1)
     if frame.told.healed_s is not None:
         x = frame.x(frame.told.healed_s)
-        sheet.line([x, x], [frame.top + 4, frame.floor], style.GREEN, 1.0, linestyle=(0, (6, 3)), zorder=1)
+        sheet.line(
+            [x, x], [frame.top + 4, frame.floor], style.GREEN, 1.0, linestyle=(0, (6, 3)), zorder=1
+        )
         _beside(frame, x, frame.top + 8, "faults over", style.GREEN)
     if not frame.lane_names:
         sheet.text(frame.left, frame.top + 8, "no request in this trace", style.QUIET)
@@ -298,16 +342,22 @@ def _axis(frame: _Frame) -> None:
 
 
 def _break(frame: _Frame, begin_s: float, end_s: float) -> None:
-    """Draw a cut through the lanes where idle time is left out, with the gap's duration above it."""
+    """Draw a cut through the lanes where idle time is left out, with the gap's duration
+    above it.
+    """
     sheet, x = frame.sheet, (frame.x(begin_s) + frame.x(end_s)) / 2
     top, floor = frame.top + _HEADROOM, frame.floor
     sheet.rectangle((x - 2.2, top, x + 2.2, floor), style.PAPER, zorder=3)
     for side in (-2.2, 2.2):
-        sheet.line([x + side] * 2, [top, floor], style.NEUTRAL, 0.6, linestyle=(0, (2, 2)), zorder=3)
+        sheet.line(
+            [x + side] * 2, [top, floor], style.NEUTRAL, 0.6, linestyle=(0, (2, 2)), zorder=3
+        )
         sheet.line([x + side - 2, x + side + 2], [floor + 4, floor - 4], style.INK, 1.1, zorder=5)
     words = _span(end_s - begin_s)
     width, y = style.text_width_pt(words) + 4, frame.top + 9
-    box = frame.places.best([centred(x + dx, y, width, 10) for dx in (0, -12, 12, -20, 20)], crossings=99)
+    box = frame.places.best(
+        [centred(x + dx, y, width, 10) for dx in (0, -12, 12, -20, 20)], crossings=99
+    )
     if box is not None:
         sheet.text((box[0] + box[2]) / 2, y, words, style.QUIET, ha="center")
 
@@ -319,7 +369,9 @@ def _span(seconds: float) -> str:
 
 
 def _ticks(frame: _Frame) -> list[tuple[float, str]]:
-    """The times that get a label: ends and breaks first, then violations, then any others that fit."""
+    """The times that get a label: ends and breaks first, then violations, then any others
+    that fit.
+    """
     told = frame.told
     wanted = [told.begin_s, told.end_s]
     wanted += [t for gap in frame.time.breaks for t in gap if told.begin_s <= t <= told.end_s]
@@ -340,7 +392,9 @@ def _ticks(frame: _Frame) -> list[tuple[float, str]]:
 
 def _bars(frame: _Frame, legend: _Legend) -> None:
     ends = ("Success", "Failed")
-    passing_last = sorted(frame.told.bars, key=lambda bar: (bar.begin_s == bar.end_s, bar.state in ends))
+    passing_last = sorted(
+        frame.told.bars, key=lambda bar: (bar.begin_s == bar.end_s, bar.state in ends)
+    )
     for bar in passing_last:
         look = look_of(bar)
         if look is None or bar.end_s < frame.told.begin_s or bar.node not in frame.lane_names:
@@ -349,17 +403,26 @@ def _bars(frame: _Frame, legend: _Legend) -> None:
         y = frame.y(bar.node)
         low, high = (-_BAR, _BAR) if bar.machine == "poll" else _LEASE
         begin = frame.x(bar.begin_s)
-        box = (begin, y + low, max(frame.x(bar.end_s), begin + (_PASSING if bar.machine == "poll" else 0)), y + high)
+        box = (
+            begin,
+            y + low,
+            max(frame.x(bar.end_s), begin + (_PASSING if bar.machine == "poll" else 0)),
+            y + high,
+        )
         passing = bar.begin_s == bar.end_s
         edge = {"edgecolor": style.PAPER if not look.hatch else style.NEUTRAL, "linewidth": 0.5}
-        frame.sheet.rectangle(box, look.fill, hatch=look.hatch, zorder=2.5 if passing else 2, **edge)
+        frame.sheet.rectangle(
+            box, look.fill, hatch=look.hatch, zorder=2.5 if passing else 2, **edge
+        )
         frame.places.claim(box)
         if bar.machine == "poll":
             _bar_name(frame, box, bar.state, look)
 
 
 def _bar_name(frame: _Frame, box: Box, state: str, look: style.Look) -> None:
-    """Write the state's name, or its short name, in its bar, where it fits and the fewest arrows cross it."""
+    """Write the state's name, or its short name, in its bar, where it fits and the fewest arrows
+    cross it.
+    """
     for words in (state, look.short):
         width = style.text_width_pt(words) + 4
         spots = [
@@ -382,7 +445,10 @@ def _uncut(frame: _Frame, begin: float, end: float) -> list[tuple[float, float]]
     """The parts of a stretch of the axis between the cuts of its idle gaps."""
     cuts = [(frame.x(gap[0]) + frame.x(gap[1])) / 2 for gap in frame.time.breaks]
     edges = [begin, *(cut for cut in cuts if begin < cut < end), end]
-    return [(left + 2.5 * (left in cuts), right - 2.5 * (right in cuts)) for left, right in pairwise(edges)]
+    return [
+        (left + 2.5 * (left in cuts), right - 2.5 * (right in cuts))
+        for left, right in pairwise(edges)
+    ]
 
 
 def _marks_on(frame: _Frame, legend: _Legend) -> None:
@@ -395,7 +461,9 @@ def _marks_on(frame: _Frame, legend: _Legend) -> None:
 
 
 def _beats_on(frame: _Frame, legend: _Legend) -> None:
-    """Draw collectives as ticks below the lease bar. Those that are too close together share a tick."""
+    """Draw collectives as ticks below the lease bar. Those that are too close together share a
+    tick.
+    """
     last: dict[tuple[str, bool], float] = {}
     for beat in frame.told.beats:
         x, y = frame.x(beat.at_s), frame.y(beat.node) + _LEASE[1] + 1.5
@@ -415,12 +483,22 @@ def _violation_flags(frame: _Frame) -> None:
         flagged.add((event.invariant, event.node))
         x, width = frame.x(event.t), style.text_width_pt(event.invariant, weight="bold") + 7
         y = frame.y(event.node) - _BAR - 8 if event.node in frame.lane_names else frame.top + 9
-        steps = [(side * part * (width + 1) / 2, dy) for part in range(12) for dy in (0, -6, 30) for side in (-1, 1)]
-        boxes = [centred(x + dx, y + dy, width, 12) for dx, dy in sorted(steps, key=lambda step: math.hypot(*step))]
+        steps = [
+            (side * part * (width + 1) / 2, dy)
+            for part in range(12)
+            for dy in (0, -6, 30)
+            for side in (-1, 1)
+        ]
+        boxes = [
+            centred(x + dx, y + dy, width, 12)
+            for dx, dy in sorted(steps, key=lambda step: math.hypot(*step))
+        ]
         box = frame.places.best(boxes, crossings=99) or boxes[0]
         frame.sheet.flag(box, event.invariant)
         top = frame.top + (_HEADROOM if event.node in frame.lane_names else 9)
-        frame.sheet.line([x, x], [top, frame.floor], style.ALARM, 0.9, linestyle=(0, (1, 2)), zorder=3.2)
+        frame.sheet.line(
+            [x, x], [top, frame.floor], style.ALARM, 0.9, linestyle=(0, (1, 2)), zorder=3.2
+        )
 
 
 def _fault_bands(frame: _Frame) -> None:
@@ -447,12 +525,23 @@ def _fault_name(frame: _Frame, fault: Fault, x0: float, y: float) -> None:
     words = fault.kind.replace("_", " ")
     width = style.text_width_pt(words) + 3
     rows = (y - _PITCH / 2 + 7, y + _PITCH / 2 - 6, y - _BAR - 6)
-    boxes = [(x, row - 5, x + width, row + 5) for row in rows for x in (x0 + 1, x0 + 8, x0 - width - 1, x0 + 20)]
-    boxes += [(x0 + step * 6, row - 5, x0 + step * 6 + width, row + 5) for row in rows for step in range(-20, 20)]
-    boxes = [box for box in boxes if box[2] >= x0 - 6]  # further left it would seem to name something else
+    boxes = [
+        (x, row - 5, x + width, row + 5)
+        for row in rows
+        for x in (x0 + 1, x0 + 8, x0 - width - 1, x0 + 20)
+    ]
+    boxes += [
+        (x0 + step * 6, row - 5, x0 + step * 6 + width, row + 5)
+        for row in rows
+        for step in range(-20, 20)
+    ]
+    # further left it would seem to name something else
+    boxes = [box for box in boxes if box[2] >= x0 - 6]
     box = frame.places.best(boxes, crossings=99)
     if box is not None:
-        frame.sheet.text(box[0] + 1.5, (box[1] + box[3]) / 2, words, "#8F3D00", style="italic", zorder=6)
+        frame.sheet.text(
+            box[0] + 1.5, (box[1] + box[3]) / 2, words, "#8F3D00", style="italic", zorder=6
+        )
 
 
 def _segments(frame: _Frame) -> list[tuple[Arrow, list[Segment]]]:
@@ -473,7 +562,12 @@ def _segments(frame: _Frame) -> list[tuple[Arrow, list[Segment]]]:
             x1 = min(x1, x0 + _STUB) if arrow.outcome == "pending" else x1
             path = _stroke(frame, arrow.source, arrow.target, x0, x1)
             found.append(
-                (arrow, [(path[0], path[1], *_along(path, 0.6))] if arrow.outcome in ("lost", "pending") else [path])
+                (
+                    arrow,
+                    [(path[0], path[1], *_along(path, 0.6))]
+                    if arrow.outcome in ("lost", "pending")
+                    else [path],
+                )
             )
     return found
 
@@ -484,7 +578,9 @@ def _stroke(frame: _Frame, source: str, target: str, x0: float, x1: float) -> Se
 
 
 def _rim(frame: _Frame, node: str, below: bool) -> float:
-    """Where arrows touch a lane: at the rim of its bars, or near the line of a lane that has none."""
+    """Where arrows touch a lane: at the rim of its bars, or near the line of a lane that
+    has none.
+    """
     y = frame.y(node)
     if node[:1] in ("R", "B"):
         return y + 3 if below else y - 3
@@ -513,11 +609,15 @@ def _arrow_colour(arrow: Arrow) -> str:
     return _ARROW_COLOURS[arrow.kind]
 
 
-def _arrow_labels(frame: _Frame, places: Places, wordless: set[str], legend: _Legend | None) -> set[str]:
-    """Label each bundle of arrows: with text where it fits, else with a number that the legend explains.
+def _arrow_labels(
+    frame: _Frame, places: Places, wordless: set[str], legend: _Legend | None
+) -> set[str]:
+    """Label each bundle of arrows: with text where it fits, else with a number that the legend
+    explains.
 
-    Returns the labels whose text did not fit. Without a legend nothing is drawn: that first pass only finds the labels
-    that must be numbers, so that the second labels every arrow of a kind alike.
+    Returns the labels whose text did not fit. Without a legend nothing is drawn: that first pass
+    only finds the labels that must be numbers, so that the second labels every arrow of a kind
+    alike.
     """
     failed: set[str] = set()
     for arrow, path in _bundled(frame.segments):
@@ -550,7 +650,9 @@ def _bundled(segments: Sequence[tuple[Arrow, list[Segment]]]) -> list[tuple[Arro
 
 def _label_colour(arrow: Arrow) -> str:
     colour = _arrow_colour(arrow)
-    return {style.NEUTRAL: style.QUIET, style.BLUE: "#0A4F7D", style.VERMILLION: "#8F3D00"}.get(colour, colour)
+    return {style.NEUTRAL: style.QUIET, style.BLUE: "#0A4F7D", style.VERMILLION: "#8F3D00"}.get(
+        colour, colour
+    )
 
 
 def _along(segment: Segment, share: float) -> tuple[float, float]:
@@ -566,7 +668,9 @@ def _word_boxes(arrow: Arrow, segment: Segment) -> list[Box]:
     return [*right, *left]
 
 
-def _number_arrow(frame: _Frame, places: Places, arrow: Arrow, path: Segment, legend: _Legend | None) -> None:
+def _number_arrow(
+    frame: _Frame, places: Places, arrow: Arrow, path: Segment, legend: _Legend | None
+) -> None:
     shares = [0.5 + sign * step / 20 for step in range(9) for sign in (1, -1)]
     discs = [centred(*_along(path, share), 11.6, 11.6) for share in shares]
     disc = places.best(discs, crossings=99)
@@ -593,14 +697,26 @@ def _findings(frame: _Frame) -> float:
     return y + 2
 
 
-def _extra(sheet: Sheet, row: ExtraRow, panels: Sequence[Panel], columns: list[float], y: float, width: float) -> float:
-    """One row of ordinary axes below the diagrams, with one height of the y axis for all of them."""
+def _extra(
+    sheet: Sheet,
+    row: ExtraRow,
+    panels: Sequence[Panel],
+    columns: list[float],
+    y: float,
+    width: float,
+) -> float:
+    """One row of ordinary axes below the diagrams, with one height of the y axis for all
+    of them.
+    """
     drawn = []
     for panel, x in zip(panels, columns, strict=True):
         axes = sheet.window((x, y + 18, x + width, y + _EXTRA_ROW - 24))
         row(axes, panel)
         drawn.append(axes)
-    tallest, ends = max(axes.get_ylim()[1] for axes in drawn), [axes.get_xlim()[1] for axes in drawn]
+    tallest, ends = (
+        max(axes.get_ylim()[1] for axes in drawn),
+        [axes.get_xlim()[1] for axes in drawn],
+    )
     for axes in drawn:
         axes.set_ylim(axes.get_ylim()[0], tallest)
         if max(ends) <= _ALIKE * min(ends):
@@ -633,7 +749,9 @@ def _themes(sheet: Sheet, legend: _Legend) -> list[tuple[str, list[Item]]]:
     leases += sorted(legend.leases - set(leases))
     numbered = sorted((number, label, colour) for label, (number, colour) in legend.numbers.items())
     drawn: list[Item] = [
-        (words, _sample(sheet, kind)) for kind, words in _LEGEND_WORDS.items() if kind in legend.arrows
+        (words, _sample(sheet, kind))
+        for kind, words in _LEGEND_WORDS.items()
+        if kind in legend.arrows
     ]
     drawn += [(kind, _symbol(sheet, look)) for kind, look in _MARKS.items() if kind in legend.marks]
     beats = [kind for kind in ("collective", "collective of unlike shape") if kind in legend.marks]
@@ -641,8 +759,14 @@ def _themes(sheet: Sheet, legend: _Legend) -> list[tuple[str, list[Item]]]:
     return [
         ("poll (thick bar)", [(s, _swatch(sheet, style.poll_look(s), _BAR - 1.5)) for s in polls]),
         ("lease (thin bar)", [(s, _swatch(sheet, style.lease_look(s), 2.2)) for s in leases]),
-        ("drawn as", [*drawn, ("idle time cut short", _cut_sample(sheet))] if legend.has_cuts else drawn),
-        ("numbers", [(label, _number(sheet, number, colour)) for number, label, colour in numbered]),
+        (
+            "drawn as",
+            [*drawn, ("idle time cut short", _cut_sample(sheet))] if legend.has_cuts else drawn,
+        ),
+        (
+            "numbers",
+            [(label, _number(sheet, number, colour)) for number, label, colour in numbered],
+        ),
     ]
 
 

@@ -1,9 +1,10 @@
-"""The drawing primitives and the time axis of kvpoll's figures. This module knows nothing about requests.
+"""The drawing primitives and the time axis of kvpoll's figures. This module knows nothing about
+requests.
 
-The colours come from ``palette``. A figure is 11 inches wide at 150 dots per inch and is read at 900 pixels in a
-README, where 8 point type is about 9 pixels high: no text is smaller than that. A ``Sheet`` is measured in points,
-``Places`` tracks its occupied areas, ``warp`` makes the time axis, and ``save`` writes files that are
-byte-identical when nothing has changed.
+The colours come from ``palette``. A figure is 11 inches wide at 150 dots per inch and is read at
+900 pixels in a README, where 8 point type is about 9 pixels high: no text is smaller than that. A
+``Sheet`` is measured in points, ``Places`` tracks its occupied areas, ``warp`` makes the time axis,
+and ``save`` writes files that are byte-identical when nothing has changed.
 """
 
 from __future__ import annotations
@@ -81,7 +82,8 @@ PARAMETERS: Final[dict[str, object]] = {
     "svg.fonttype": "path",
 }
 
-# matplotlib otherwise writes its version and the hour into the file, and a rerun would differ for no reason.
+# matplotlib otherwise writes its version and the hour into the file, and a rerun would differ for
+# no reason.
 _METADATA: Final[dict[str, dict[str, None]]] = {
     ".png": {"Software": None},
     ".svg": {"Date": None, "Creator": None},
@@ -91,8 +93,14 @@ _METADATA: Final[dict[str, dict[str, None]]] = {
 
 @contextmanager
 def dressed() -> Iterator[None]:
-    """Draw inside this context: kvpoll's parameters over matplotlib's defaults, whatever the user's are."""
-    defaults = {name: value for name, value in matplotlib.rcParamsDefault.items() if not name.startswith("backend")}
+    """Draw inside this context: kvpoll's parameters over matplotlib's defaults, whatever the user's
+    are.
+    """
+    defaults = {
+        name: value
+        for name, value in matplotlib.rcParamsDefault.items()
+        if not name.startswith("backend")
+    }
     with matplotlib.rc_context():
         matplotlib.rcParams.update(defaults)
         matplotlib.rcParams.update(PARAMETERS)  # type: ignore[arg-type]
@@ -107,11 +115,15 @@ def blank(height_in: float, width_in: float = WIDTH_IN) -> Figure:
 
 
 def check_target(out: Path) -> Path:
-    """``out`` as a Path. Raises ValueError unless its suffix is .png, .svg or .pdf and its folder exists."""
+    """``out`` as a Path. Raises ValueError unless its suffix is .png, .svg or .pdf and its folder
+    exists.
+    """
     out = Path(out)
     if out.suffix not in _METADATA:
         nearest = difflib.get_close_matches(out.suffix, _METADATA, n=1, cutoff=0.3) or [".png"]
-        raise ValueError(f"{out}: figures are .png, .svg or .pdf, not {out.suffix!r}; try {nearest[0]!r}")
+        raise ValueError(
+            f"{out}: figures are .png, .svg or .pdf, not {out.suffix!r}; try {nearest[0]!r}"
+        )
     if not out.parent.is_dir():
         raise ValueError(f"{out}: there is no folder {str(out.parent)!r}; create it first")
     return out
@@ -132,7 +144,8 @@ def text_width_pt(text: str, size_pt: float = SMALL_PT, weight: str = "normal") 
 
 
 def wrapped(text: str, width_pt: float, size_pt: float = SMALL_PT, indent: str = "") -> list[str]:
-    """``text`` broken between words into lines of at most ``width_pt``; later lines start with ``indent``.
+    """``text`` broken between words into lines of at most ``width_pt``; later lines start with
+    ``indent``.
 
     A single word that is wider than the line keeps a line of its own.
     """
@@ -169,14 +182,28 @@ class Sheet:
         self.width = WIDTH_IN * POINTS_PER_INCH
         self._windows: list[tuple[Axes, Box]] = []
 
-    def text(self, x: float, y: float, words: str, colour: str = INK, size_pt: float = SMALL_PT, **how: Any) -> None:
-        """Draw text that starts at x and is vertically centred on y, unless ``how`` overrides that."""
+    def text(
+        self,
+        x: float,
+        y: float,
+        words: str,
+        colour: str = INK,
+        size_pt: float = SMALL_PT,
+        **how: Any,
+    ) -> None:
+        """Draw text that starts at x and is vertically centred on y, unless ``how``
+        overrides that.
+        """
         how = {"ha": "left", "va": "center", "zorder": 8, **how}
         self.axes.text(x, y, words, color=colour, fontsize=size_pt, parse_math=False, **how)
 
-    def line(self, xs: Sequence[float], ys: Sequence[float], colour: str, width: float = 0.8, **how: Any) -> None:
+    def line(
+        self, xs: Sequence[float], ys: Sequence[float], colour: str, width: float = 0.8, **how: Any
+    ) -> None:
         """Draw a polyline."""
-        self.axes.plot(xs, ys, color=colour, linewidth=width, solid_capstyle="butt", clip_on=False, **how)
+        self.axes.plot(
+            xs, ys, color=colour, linewidth=width, solid_capstyle="butt", clip_on=False, **how
+        )
 
     def rectangle(self, box: Box, fill: str, **how: Any) -> None:
         """Draw a filled box."""
@@ -184,17 +211,29 @@ class Sheet:
         how = {"linewidth": 0, **how}
         self.axes.add_patch(Rectangle((x0, y0), x1 - x0, y1 - y0, facecolor=fill, **how))
 
-    def arrow(self, segment: Segment, colour: str, width: float, head: bool = True, **how: Any) -> None:
+    def arrow(
+        self, segment: Segment, colour: str, width: float, head: bool = True, **how: Any
+    ) -> None:
         """Draw an arrow, or a plain stroke without ``head``."""
         x0, y0, x1, y1 = segment
-        shape = f"-|>,head_length={2.2 + width * 0.35},head_width={1.1 + width * 0.25}" if head else "-"
+        shape = (
+            f"-|>,head_length={2.2 + width * 0.35},head_width={1.1 + width * 0.25}" if head else "-"
+        )
         how = {"shrinkA": 0, "shrinkB": 0, "mutation_scale": 2, "zorder": 4, **how}
-        self.axes.add_patch(FancyArrowPatch((x0, y0), (x1, y1), arrowstyle=shape, color=colour, linewidth=width, **how))
+        self.axes.add_patch(
+            FancyArrowPatch(
+                (x0, y0), (x1, y1), arrowstyle=shape, color=colour, linewidth=width, **how
+            )
+        )
 
-    def mark(self, x: float, y: float, marker: str, colour: str, size_pt: float, **how: Any) -> None:
+    def mark(
+        self, x: float, y: float, marker: str, colour: str, size_pt: float, **how: Any
+    ) -> None:
         """Draw one matplotlib marker."""
         how = {"markeredgecolor": INK, "markeredgewidth": 0.6, "zorder": 6, **how}
-        self.axes.plot([x], [y], marker=marker, color=colour, markersize=size_pt, linestyle="none", **how)
+        self.axes.plot(
+            [x], [y], marker=marker, color=colour, markersize=size_pt, linestyle="none", **how
+        )
 
     def flag(self, box: Box, words: str) -> None:
         """Words in white on a small red plate."""
@@ -213,8 +252,12 @@ class Sheet:
 
     def badge(self, x: float, y: float, number: int, colour: str) -> None:
         """Draw a number in a circle, which the legend explains."""
-        self.axes.add_patch(Circle((x, y), 5.6, facecolor=PAPER, edgecolor=colour, linewidth=0.9, zorder=7))
-        self.text(x, y + 0.2, str(number), colour, 8 if number < 10 else 7.4, ha="center", weight="bold")
+        self.axes.add_patch(
+            Circle((x, y), 5.6, facecolor=PAPER, edgecolor=colour, linewidth=0.9, zorder=7)
+        )
+        self.text(
+            x, y + 0.2, str(number), colour, 8 if number < 10 else 7.4, ha="center", weight="bold"
+        )
 
     def window(self, box: Box) -> Axes:
         """Ordinary axes somewhere on the sheet."""
@@ -228,7 +271,9 @@ class Sheet:
         self.axes.set_xlim(0, self.width)
         self.axes.set_ylim(height, 0)
         for axes, (x0, y0, x1, y1) in self._windows:
-            axes.set_position((x0 / self.width, 1 - y1 / height, (x1 - x0) / self.width, (y1 - y0) / height))
+            axes.set_position(
+                (x0 / self.width, 1 - y1 / height, (x1 - x0) / self.width, (y1 - y0) / height)
+            )
         return self.figure
 
 
@@ -265,8 +310,14 @@ class Places:
         return sum(touches(segment, box) for segment in self._segments)
 
     def best(self, candidates: Iterable[Box], crossings: int) -> Box | None:
-        """The free candidate with the fewest crossings, at most ``crossings``, now claimed; or None."""
-        rated = [(self.crossings(box), place, box) for place, box in enumerate(candidates) if self.free(box)]
+        """The free candidate with the fewest crossings, at most ``crossings``, now claimed; or
+        None.
+        """
+        rated = [
+            (self.crossings(box), place, box)
+            for place, box in enumerate(candidates)
+            if self.free(box)
+        ]
         if not rated or min(rated)[0] > crossings:
             return None
         self.claim(min(rated)[2])
@@ -282,7 +333,10 @@ def touches(segment: Segment, box: Box) -> bool:
     """Does the segment enter the box? (Liang and Barsky's clipping.)"""
     x0, y0, x1, y1 = segment
     enter, leave = 0.0, 1.0
-    for step, low, high in ((x1 - x0, box[0] - x0, box[2] - x0), (y1 - y0, box[1] - y0, box[3] - y0)):
+    for step, low, high in (
+        (x1 - x0, box[0] - x0, box[2] - x0),
+        (y1 - y0, box[1] - y0, box[3] - y0),
+    ):
         if step == 0:
             if low > 0 or high < 0:
                 return False
@@ -297,8 +351,12 @@ def centred(x: float, y: float, width: float, height: float) -> Box:
     return (x - width / 2, y - height / 2, x + width / 2, y + height / 2)
 
 
-def flow(sheet: Sheet, name: str, items: Sequence[tuple[str, Picture]], y: float, indent: float) -> float:
-    """Draw one legend row of samples with their labels, wrapped at the sheet's edge. Returns the y below it."""
+def flow(
+    sheet: Sheet, name: str, items: Sequence[tuple[str, Picture]], y: float, indent: float
+) -> float:
+    """Draw one legend row of samples with their labels, wrapped at the sheet's edge. Returns the y
+    below it.
+    """
     sheet.text(MARGIN, y, name, QUIET, weight="bold")
     x = indent
     for words, picture in items:
@@ -320,11 +378,14 @@ _SLOPE: Final = 0.6
 _IDLE: Final = 25.0
 """A gap this many times the median is idle: so much coarser a scale must be marked with //."""
 _BREAK_SHARE: Final = 0.09
-"""Least share of the axis that an idle gap keeps, so that its sign and its two times can be read."""
+"""Least share of the axis that an idle gap keeps, so that its sign and its two times can
+be read.
+"""
 
 
 class Warp(NamedTuple):
-    """A time axis: maps seconds to [0, 1], piecewise linear, strictly increasing between its knots, clamped outside.
+    """A time axis: maps seconds to [0, 1], piecewise linear, strictly increasing between its knots,
+    clamped outside.
 
     * times_s, places: the knots in seconds, and their positions on the axis.
     * breaks: the idle gaps (begin_s, end_s) that were shortened and need a // on the axis.
@@ -354,11 +415,13 @@ def _interpolate(x: float, xs: Sequence[float], ys: Sequence[float]) -> float:
 
 
 def warp(times: Iterable[float]) -> Warp:
-    """A time axis for events at ``times`` (seconds, any order): ordinary gaps to scale, idle ones cut short.
+    """A time axis for events at ``times`` (seconds, any order): ordinary gaps to scale, idle ones
+    cut short.
 
-    A request with 2 s of activity and 300 s of waiting has no legible linear axis. Gaps up to the median are linear
-    (with a floor, so that bursts stay readable), longer ones grow with their logarithm, and idle ones are reported in
-    ``breaks``. Evenly spaced times give exactly the linear axis. No times, or one, map to 0.5.
+    A request with 2 s of activity and 300 s of waiting has no legible linear axis. Gaps up to the
+    median are linear (with a floor, so that bursts stay readable), longer ones grow with their
+    logarithm, and idle ones are reported in ``breaks``. Evenly spaced times give exactly the linear
+    axis. No times, or one, map to 0.5.
     """
     knots = sorted(set(times))
     if len(knots) < 2:
@@ -371,7 +434,9 @@ def warp(times: Iterable[float]) -> Warp:
     busy = sum(width for width, cut in zip(widths, idle, strict=True) if not cut)
     if any(idle):
         least = min(_BREAK_SHARE, 0.45 / sum(idle)) * busy
-        widths = [max(width, least) if cut else width for width, cut in zip(widths, idle, strict=True)]
+        widths = [
+            max(width, least) if cut else width for width, cut in zip(widths, idle, strict=True)
+        ]
     places = [0.0]
     for width in widths:
         places.append(places[-1] + width)
@@ -380,7 +445,9 @@ def warp(times: Iterable[float]) -> Warp:
 
 
 def evenly(times: Iterable[float]) -> Warp:
-    """An axis on which the distinct ``times`` (seconds, any order) are equally far apart, however long the gaps are."""
+    """An axis on which the distinct ``times`` (seconds, any order) are equally far apart, however
+    long the gaps are.
+    """
     knots = sorted(set(times))
     if len(knots) < 2:
         return warp(knots)
@@ -393,7 +460,11 @@ def _width(gap: float) -> float:
 
 
 def clock(t: float, beside_s: float) -> str:
-    """A time as the axis writes it: to a tenth of the distance to its neighbour, in 1 to 4 decimals."""
-    decimals = min(4, max(1, math.ceil(-math.log10(beside_s)) + 1)) if 0 < beside_s < math.inf else 1
+    """A time as the axis writes it: to a tenth of the distance to its neighbour, in 1 to 4
+    decimals.
+    """
+    decimals = (
+        min(4, max(1, math.ceil(-math.log10(beside_s)) + 1)) if 0 < beside_s < math.inf else 1
+    )
     text = f"{t:.{decimals}f}"
     return text.rstrip("0").rstrip(".")

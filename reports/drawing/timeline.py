@@ -1,8 +1,8 @@
 """Reads a trace once into states, links, page ownership and faults, for every request in it.
 
-The HTML page, the matplotlib figure and the Perfetto export all draw from a `Timeline`. Positions are indexes into
-``Timeline.events``, so simultaneous events keep their order. Nothing is checked here: the violations are the
-``Violated`` events of the trace.
+The HTML page, the matplotlib figure and the Perfetto export all draw from a `Timeline`. Positions
+are indexes into ``Timeline.events``, so simultaneous events keep their order. Nothing is checked
+here: the violations are the ``Violated`` events of the trace.
 """
 
 from __future__ import annotations
@@ -21,7 +21,13 @@ ROLES: Final = {"R": "router", "B": "bootstrap", "P": "prefill", "D": "decode"}
 
 _NAMED_BY_ROLE: Final = re.compile(r"[RBPD]\d*(/|$)")
 
-_ABOUT_A_TARGET: Final = (trace.FaultBegan, trace.FaultEnded, trace.Violated, trace.Marked, trace.Healed)
+_ABOUT_A_TARGET: Final = (
+    trace.FaultBegan,
+    trace.FaultEnded,
+    trace.Violated,
+    trace.Marked,
+    trace.Healed,
+)
 """Events whose ``node`` need not be a process: it may be an engine, a group or the network."""
 
 
@@ -37,9 +43,11 @@ class Span(NamedTuple):
 
 
 class Link(NamedTuple):
-    """Something sent from one node to another. kind: "message", "request" (HTTP, there and back) or "write".
+    """Something sent from one node to another. kind: "message", "request" (HTTP, there and back) or
+    "write".
 
-    outcome: "arrived", "lost", "failed" or "pending" (the trace ends first; ``end`` is then its last event).
+    outcome: "arrived", "lost", "failed" or "pending" (the trace ends first; ``end`` is then its
+        last event).
     pair: None for HTTP. ``begin`` equals ``end`` for a message whose sender was not recorded.
     """
 
@@ -83,7 +91,9 @@ def pair_of(event: Any) -> Pair | None:
 
 
 def lane_order(node: str, role: str = "") -> tuple[int, tuple[int | str, ...]]:
-    """Sort key of lanes: router, bootstrap servers, prefill ranks, decode ranks; numbers as numbers."""
+    """Sort key of lanes: router, bootstrap servers, prefill ranks, decode ranks; numbers as
+    numbers.
+    """
     roles = [*ROLES.values(), ""]
     pieces = re.split(r"(\d+)", node)
     place = roles.index(role or ROLES.get(node[:1], ""))
@@ -91,14 +101,18 @@ def lane_order(node: str, role: str = "") -> tuple[int, tuple[int | str, ...]]:
 
 
 class Timeline:
-    """The events of one run, in order of time, and what they add up to. Each part is computed on first use."""
+    """The events of one run, in order of time, and what they add up to. Each part is computed on
+    first use.
+    """
 
     def __init__(self, events: Sequence[Any]) -> None:
         self.events = events
         self.last = len(events) - 1
 
     def _of(self, *kinds: type[Any]) -> Iterator[tuple[int, Any]]:
-        return ((index, event) for index, event in enumerate(self.events) if isinstance(event, kinds))
+        return (
+            (index, event) for index, event in enumerate(self.events) if isinstance(event, kinds)
+        )
 
     @cached_property
     def pairs(self) -> list[Pair | None]:
@@ -116,27 +130,42 @@ class Timeline:
 
     @cached_property
     def blamed(self) -> dict[int, Pair | None]:
-        """The request that each violation is about, by event index; None if it is only about its node.
+        """The request that each violation is about, by event index; None if it is only about its
+        node.
 
-        A violation that names no request belongs to the event that caused it. A leak, which is found when a node is
-        inspected, belongs to the oldest request that is stuck there.
+        A violation that names no request belongs to the event that caused it. A leak, which is
+        found when a node is inspected, belongs to the oldest request that is stuck there.
         """
         surveyed = {(event.t, event.node) for _, event in self._of(trace.Surveyed)}
         found: dict[int, Pair | None] = {}
         for index, event in self._of(trace.Violated):
             before, where = self.events[index - 1], (event.t, event.node)
-            cause = found.get(index - 1, self.pairs[index - 1]) if (before.t, before.node) == where else None
-            found[index] = event.pair or cause or (self._stuck(event.node, index) if where in surveyed else None)
+            cause = (
+                found.get(index - 1, self.pairs[index - 1])
+                if (before.t, before.node) == where
+                else None
+            )
+            found[index] = (
+                event.pair
+                or cause
+                or (self._stuck(event.node, index) if where in surveyed else None)
+            )
         return found
 
     def _stuck(self, node: str, index: int) -> Pair | None:
-        live = (span for span in self.spans if span.begin <= index <= span.end and span.state != "Retired")
+        live = (
+            span
+            for span in self.spans
+            if span.begin <= index <= span.end and span.state != "Retired"
+        )
         stuck = [span for span in live if span.machine == "poll" and trace.is_of(span.node, node)]
         return min(stuck, key=_begin).pair if stuck else None
 
     @cached_property
     def focus(self) -> Pair | None:
-        """The request to show first: the first that a violation is about, else the first that fails, else the first."""
+        """The request to show first: the first that a violation is about, else the first that
+        fails, else the first.
+        """
         if pair := next(filter(None, self.blamed.values()), None):
             return pair
         failed = (span.pair for span in self.spans if span.state == "Failed")
@@ -144,7 +173,9 @@ class Timeline:
 
     @cached_property
     def names(self) -> dict[Pair, str]:
-        """A unique name for each request, in order of appearance: its id if a router was recorded, else its room."""
+        """A unique name for each request, in order of appearance: its id if a router was recorded,
+        else its room.
+        """
         rids = {event.pair: event.rid for _, event in self._of(trace.Admitted)}
         names: dict[Pair, str] = {}
         taken: set[str] = set()
@@ -182,8 +213,9 @@ class Timeline:
     def spans(self) -> list[Span]:
         """Poll and lease states in order of their end.
 
-        A state ends when its process stops, or with the trace. One that predates the first step begins with the trace,
-        unless the trace has the request's admission: then it was the state of an earlier request with the same room.
+        A state ends when its process stops, or with the trace. One that predates the first step
+        begins with the trace, unless the trace has the request's admission: then it was the state
+        of an earlier request with the same room.
         """
         current: dict[tuple[str, Pair, str], tuple[str, int]] = {}
         done: list[Span] = []
@@ -197,10 +229,16 @@ class Timeline:
                 for key in [key for key in current if trace.is_of(key[0], event.node)]:
                     close(key, index)
                 continue
-            steps = (("poll", event.poll_before, event.poll_after), ("lease", event.lease_before, event.lease_after))
+            steps = (
+                ("poll", event.poll_before, event.poll_after),
+                ("lease", event.lease_before, event.lease_after),
+            )
             for machine, before, after in steps:
                 key = (event.node, event.incarnation.pair, machine)
-                if after != current.setdefault(key, (before, index if key[1] in admitted else 0))[0]:
+                if (
+                    after
+                    != current.setdefault(key, (before, index if key[1] in admitted else 0))[0]
+                ):
                     close(key, index)
                     current[key] = (after, index)
         for key in list(current):
@@ -210,7 +248,10 @@ class Timeline:
     @cached_property
     def links(self) -> list[Link]:
         """Messages, HTTP requests and writes in order of departure."""
-        return sorted([*self._messages(), *self._requests(), *self._writes()], key=lambda link: (link.begin, link.end))
+        return sorted(
+            [*self._messages(), *self._requests(), *self._writes()],
+            key=lambda link: (link.begin, link.end),
+        )
 
     def _messages(self) -> Iterator[Link]:
         """Messages are matched by their ends and serial; a duplicate arrives twice."""
@@ -223,10 +264,31 @@ class Timeline:
                 continue
             begin = sent.get((event.sender, event.node, event.serial), index)
             pending.pop(begin, None)
-            first, outcome = self.events[begin], "arrived" if isinstance(event, trace.Delivered) else "lost"
-            yield Link("message", first.message, event.sender, event.node, pair_of(first), begin, index, outcome)
+            first, outcome = (
+                self.events[begin],
+                "arrived" if isinstance(event, trace.Delivered) else "lost",
+            )
+            yield Link(
+                "message",
+                first.message,
+                event.sender,
+                event.node,
+                pair_of(first),
+                begin,
+                index,
+                outcome,
+            )
         for begin, event in pending.items():
-            yield Link("message", event.message, event.node, event.to, pair_of(event), begin, self.last, "pending")
+            yield Link(
+                "message",
+                event.message,
+                event.node,
+                event.to,
+                pair_of(event),
+                begin,
+                self.last,
+                "pending",
+            )
 
     def _requests(self) -> Iterator[Link]:
         """HTTP answers are matched by node, server and route, in order."""
@@ -236,15 +298,41 @@ class Timeline:
             if isinstance(event, trace.Requested):
                 asked.append(index)
             elif asked:
-                outcome = "lost" if isinstance(event.status, str) else "failed" if event.status >= 400 else "arrived"
+                outcome = (
+                    "lost"
+                    if isinstance(event.status, str)
+                    else "failed"
+                    if event.status >= 400
+                    else "arrived"
+                )
                 label = f"{event.route} {event.status}"
-                yield Link("request", label, event.node, event.server, None, asked.popleft(), index, outcome)
+                yield Link(
+                    "request",
+                    label,
+                    event.node,
+                    event.server,
+                    None,
+                    asked.popleft(),
+                    index,
+                    outcome,
+                )
         for (node, server, route), left in waiting.items():
             for begin in left:
-                yield Link("request", f"{route} unanswered", node, server, None, begin, self.last, "pending")
+                yield Link(
+                    "request",
+                    f"{route} unanswered",
+                    node,
+                    server,
+                    None,
+                    begin,
+                    self.last,
+                    "pending",
+                )
 
     def _writes(self) -> Iterator[Link]:
-        """A write ends where its last bytes land, or where it settles if it failed or was not seen to land."""
+        """A write ends where its last bytes land, or where it settles if it failed or was not seen
+        to land.
+        """
         ends: dict[int, tuple[int, str]] = {}
         for index, event in self._of(trace.WriteLanded, trace.WriteSettled):
             if isinstance(event, trace.WriteLanded):
@@ -254,11 +342,22 @@ class Timeline:
         for index, event in self._of(trace.WritePosted):
             label = f"chunk {event.chunk}, last" if event.last else f"chunk {event.chunk}"
             end, outcome = ends.get(event.write, (self.last, "pending"))
-            yield Link("write", label, event.node, event.target, pair_of(event), index, max(index, end), outcome)
+            yield Link(
+                "write",
+                label,
+                event.node,
+                event.target,
+                pair_of(event),
+                index,
+                max(index, end),
+                outcome,
+            )
 
     @cached_property
     def holds(self) -> list[Hold]:
-        """Who owned which pages when, in order of reservation. A process that stops loses its pages."""
+        """Who owned which pages when, in order of reservation. A process that stops loses its
+        pages.
+        """
         held: dict[tuple[str, Pair, str], list[Hold]] = {}
         done: list[Hold] = []
         for index, event in self._of(trace.Reserved, trace.Released, trace.NodeStopped):
@@ -271,15 +370,23 @@ class Timeline:
                 held.setdefault(key, []).append(Hold(*key, pages, index, self.last))
                 continue
             before = held.pop(key, [])
-            done += [hold._replace(pages=hold.pages & pages, end=index) for hold in before if hold.pages & pages]
-            if left := [hold._replace(pages=hold.pages - pages) for hold in before if hold.pages - pages]:
+            done += [
+                hold._replace(pages=hold.pages & pages, end=index)
+                for hold in before
+                if hold.pages & pages
+            ]
+            if left := [
+                hold._replace(pages=hold.pages - pages) for hold in before if hold.pages - pages
+            ]:
                 held[key] = left
         done += [hold._replace(is_open=True) for holds in held.values() for hold in holds]
         return sorted(done, key=lambda hold: hold.begin)
 
     @cached_property
     def trespasses(self) -> list[tuple[Link, Pair]]:
-        """Each write that was in flight to KV pages while another request owned them, with that owner."""
+        """Each write that was in flight to KV pages while another request owned them, with that
+        owner.
+        """
         writes = [link for link in self.links if link.kind == "write"]
         owned: dict[str, list[Hold]] = defaultdict(list)
         flying: dict[str, list[Link]] = defaultdict(list)
@@ -296,18 +403,26 @@ class Timeline:
                 owned[node].append(each)
                 met = [(link, each) for link in flying[node]]
             for link, hold in met:
-                if link.pair != hold.pair and not hold.pages.isdisjoint(self.events[link.begin].target_pages):
+                if link.pair != hold.pair and not hold.pages.isdisjoint(
+                    self.events[link.begin].target_pages
+                ):
                     found[link, hold.pair] = None
         return list(found)
 
     @cached_property
     def outages(self) -> list[Outage]:
-        """The injected faults. One that names no node is a fault of the network, and strikes every lane."""
+        """The injected faults. One that names no node is a fault of the network, and strikes every
+        lane.
+        """
         ended = {(event.node, event.fault): index for index, event in self._of(trace.FaultEnded)}
         found = []
         for index, event in self._of(trace.FaultBegan):
-            struck = self.lanes_of(event.node) or (() if _NAMED_BY_ROLE.match(event.node) else tuple(self.roles))
-            severed = tuple(lane for lane in self.roles if any(trace.is_of(lane, cut) for cut in event.severs))
+            struck = self.lanes_of(event.node) or (
+                () if _NAMED_BY_ROLE.match(event.node) else tuple(self.roles)
+            )
+            severed = tuple(
+                lane for lane in self.roles if any(trace.is_of(lane, cut) for cut in event.severs)
+            )
             end = max(index, ended.get((event.node, event.fault), self.last))
             found.append(Outage(event.kind, event.node, struck, severed, index, end))
         return found
@@ -325,8 +440,12 @@ class Timeline:
             if isinstance(event, trace.NodeStopped):
                 stops[engine] += 1
             else:
-                entered[event.group, stops[engine], event.sequence][index] = repr((event.kind, event.shape))
-        return {index for forms in entered.values() if len(set(forms.values())) > 1 for index in forms}
+                entered[event.group, stops[engine], event.sequence][index] = repr(
+                    (event.kind, event.shape)
+                )
+        return {
+            index for forms in entered.values() if len(set(forms.values())) > 1 for index in forms
+        }
 
 
 def _begin(each: Link | Hold | Span) -> int:

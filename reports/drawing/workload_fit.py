@@ -1,8 +1,9 @@
-"""Fit ``sim/workloads/conversation.toml`` to a recorded hour, and show how close the drawn arrivals come.
+"""Fit ``sim/workloads/conversation.toml`` to a recorded hour, and show how close the drawn arrivals
+come.
 
-``python -m kvpoll.reports.drawing.workload_fit TRACE`` reads a trace in the Mooncake format, writes the model, draws
-the figure and prints the tables that docs/workload.md repeats. The same trace gives the same model, byte for
-byte.
+``python -m kvpoll.reports.drawing.workload_fit TRACE`` reads a trace in the Mooncake format, writes
+the model, draws the figure and prints the tables that docs/workload.md repeats. The same trace
+gives the same model, byte for byte.
 """
 
 from __future__ import annotations
@@ -26,20 +27,51 @@ Number = TypeVar("Number", int, float)
 
 FIGURE: Final = Path(__file__).parents[1] / "figures" / "workload_fit.png"
 TREND_BIN_S: Final = 60.0
-LEVEL_S: Final = 30.0  # the excess over Poisson is slight at 3 s and full at 60 s: levels last something between
+# the excess over Poisson is slight at 3 s and full at 60 s: levels last something between
+LEVEL_S: Final = 30.0
 PROBABILITIES: Final = (
-    *(0.0, 0.005, 0.01, 0.02, 0.03, 0.04, 0.05, 0.06, 0.08, 0.1, 0.125, 0.15, 0.2, 0.25, 0.3, 0.35, 0.4),
+    *(
+        0.0,
+        0.005,
+        0.01,
+        0.02,
+        0.03,
+        0.04,
+        0.05,
+        0.06,
+        0.08,
+        0.1,
+        0.125,
+        0.15,
+        0.2,
+        0.25,
+        0.3,
+        0.35,
+        0.4,
+    ),
     *(0.45, 0.5, 0.55, 0.6, 0.65, 0.7, 0.75, 0.8, 0.85, 0.9, 0.95, 0.975, 0.99, 0.995, 0.999, 1.0),
 )
-SHOWN: Final = {"p1": 0.01, "p10": 0.1, "p25": 0.25, "p50": 0.5, "p75": 0.75, "p90": 0.9, "p99": 0.99, "max": 1.0}
-BLUE, VERMILION, GREY = ("#0072B2", "#D55E00", "#666666")  # Okabe and Ito: apart for every kind of colour vision
+SHOWN: Final = {
+    "p1": 0.01,
+    "p10": 0.1,
+    "p25": 0.25,
+    "p50": 0.5,
+    "p75": 0.75,
+    "p90": 0.9,
+    "p99": 0.99,
+    "max": 1.0,
+}
+# Okabe and Ito: apart for every kind of colour vision
+BLUE, VERMILION, GREY = ("#0072B2", "#D55E00", "#666666")
 
 
-# ------------------------------------------------------------------------------------------- measuring
+# ---------------------------------------------------------------------------------------- measuring
 
 
 class Sample(NamedTuple):
-    """Arrivals reduced to what is compared: tick numbers (time over ``tick_s``) and lengths in tokens."""
+    """Arrivals reduced to what is compared: tick numbers (time over ``tick_s``) and lengths in
+    tokens.
+    """
 
     tick_s: float
     ticks: list[int]
@@ -58,9 +90,11 @@ class Sample(NamedTuple):
 
 
 def tick_s(arrivals: Sequence[Arrival]) -> float:
-    """The recorder's time step: 3 s for the conversation hour, whose requests share 1,180 stamps; else 1 ms.
+    """The recorder's time step: 3 s for the conversation hour, whose requests share 1,180 stamps;
+    else 1 ms.
 
-    Where most requests share their stamp with the one before, the median distance of stamps is the step.
+    Where most requests share their stamp with the one before, the median distance of stamps is the
+    step.
     """
     gaps_s = [after.t - before.t for before, after in pairwise(arrivals)]
     steps_s = [gap_s for gap_s in gaps_s if gap_s > 0]
@@ -68,13 +102,17 @@ def tick_s(arrivals: Sequence[Arrival]) -> float:
 
 
 def recorded(arrivals: Sequence[Arrival]) -> Sample:
-    """The ``Sample`` of a recorded trace. Times are rounded, because they lie a few milliseconds off the ticks."""
+    """The ``Sample`` of a recorded trace. Times are rounded, because they lie a few milliseconds
+    off the ticks.
+    """
     step_s = tick_s(arrivals)
     return _sample(arrivals, step_s, (round(arrival.t / step_s) for arrival in arrivals))
 
 
 def drawn(arrivals: Sequence[Arrival], step_s: float) -> Sample:
-    """Drawn arrivals as a recorder with that step would have stamped them: at the start of their tick."""
+    """Drawn arrivals as a recorder with that step would have stamped them: at the start of their
+    tick.
+    """
     return _sample(arrivals, step_s, (int(arrival.t / step_s) for arrival in arrivals))
 
 
@@ -89,7 +127,9 @@ def dispersion(counts: Sequence[int]) -> float:
 
 
 def dispersion_about_trend(counts: Sequence[int]) -> float:
-    """Like ``dispersion``, but about a fitted line instead of the mean, so a rising load does not count as bursts."""
+    """Like ``dispersion``, but about a fitted line instead of the mean, so a rising load does not
+    count as bursts.
+    """
     line = linear_regression(range(len(counts)), counts)
     squares = sum((count - line.intercept - line.slope * x) ** 2 for x, count in enumerate(counts))
     return squares / (len(counts) - 2) * len(counts) / sum(counts)
@@ -106,13 +146,15 @@ def ks_distance(one: Sequence[float], other: Sequence[float]) -> float:
     return max(abs(bisect_right(a, x) / len(a) - bisect_right(b, x) / len(b)) for x in {*a, *b})
 
 
-# --------------------------------------------------------------------------------------------- fitting
+# ------------------------------------------------------------------------------------------ fitting
 
 
 def fit(arrivals: Sequence[Arrival]) -> dict[str, Any]:
-    """The tables of a model file: arrivals (rates, levels), input_tokens and output_tokens (quantiles).
+    """The tables of a model file: arrivals (rates, levels), input_tokens and output_tokens
+    (quantiles).
 
-    Raises BadInput if the trace is shorter than five minutes, too little to tell a trend from levels.
+    Raises BadInput if the trace is shorter than five minutes, too little to tell a trend from
+    levels.
     """
     sample = recorded(arrivals)
     return {
@@ -129,12 +171,17 @@ def _duration_s(sample: Sample) -> float:
 def _fit_arrivals(sample: Sample, duration_s: float) -> dict[str, float]:
     counts = sample.counts(TREND_BIN_S, duration_s)
     if len(counts) < 5:
-        raise BadInput(f"the trace lasts {duration_s:.0f} s; give one of at least {5 * TREND_BIN_S:.0f} s")
+        raise BadInput(
+            f"the trace lasts {duration_s:.0f} s; give one of at least {5 * TREND_BIN_S:.0f} s"
+        )
     line = linear_regression([(x + 0.5) * TREND_BIN_S for x in range(len(counts))], counts)
     mean_per_s = sum(counts) / (len(counts) * TREND_BIN_S)
     # A bin holds whole levels, so its dispersion is 1 + (mean arrivals in a level) * cv squared.
     excess = max(dispersion_about_trend(counts) - 1.0, 0.0)
-    start_per_s, end_per_s = (line.intercept / TREND_BIN_S, (line.intercept + line.slope * duration_s) / TREND_BIN_S)
+    start_per_s, end_per_s = (
+        line.intercept / TREND_BIN_S,
+        (line.intercept + line.slope * duration_s) / TREND_BIN_S,
+    )
     least_per_s = mean_per_s / 100  # a steep line may cross zero, a rate may not
     return {
         "start_rate_per_s": round(max(start_per_s, least_per_s), 4),
@@ -152,15 +199,19 @@ def _fit_lengths(tokens: Sequence[int]) -> dict[str, list[Any]]:
 
 
 def to_toml(model: dict[str, Any], requests: int) -> str:
-    """The model file's text; ``requests`` is how many arrivals it was fitted to, for the comment on top."""
+    """The model file's text; ``requests`` is how many arrivals it was fitted to, for the comment on
+    top.
+    """
     arrivals = model["arrivals"]
     lines = [
         f"# Fitted to {requests:,} requests in {arrivals['ramp_s']:.0f} s by",
         "#     python -m kvpoll.reports.drawing.workload_fit TRACE",
-        "# Quantiles are stored, not requests. docs/workload.md names the trace and shows the match.",
+        "# Quantiles are stored, not requests. "
+        "docs/workload.md names the trace and shows the match.",
         "",
         "[arrivals]",
-        f"start_rate_per_s = {arrivals['start_rate_per_s']}  # the mean goes in a straight line from here",
+        f"start_rate_per_s = {arrivals['start_rate_per_s']}  # the mean goes in a straight line "
+        "from here",
         f"end_rate_per_s = {arrivals['end_rate_per_s']}  # to here",
         f"ramp_s = {arrivals['ramp_s']}  # over this long, and then stays",
         f"level_s = {arrivals['level_s']}  # this often it gets a fresh gamma factor of mean 1",
@@ -177,17 +228,28 @@ def _toml_list(key: str, numbers: Sequence[float]) -> list[str]:
     return [f"{key} = [", *(f"    {', '.join(map(str, row))}," for row in rows), "]"]
 
 
-# ------------------------------------------------------------------------------------------- comparing
+# ---------------------------------------------------------------------------------------- comparing
 
 
 def comparison(real: Sample, synthetic: Sample, duration_s: float) -> str:
-    """Two Markdown tables, rates and quantiles, of a recorded sample and a drawn one on the same ticks."""
-    return "\n".join([*_rate_table(real, synthetic, duration_s), "", *_quantile_table(real, synthetic, duration_s)])
+    """Two Markdown tables, rates and quantiles, of a recorded sample and a drawn one on the same
+    ticks.
+    """
+    return "\n".join(
+        [
+            *_rate_table(real, synthetic, duration_s),
+            "",
+            *_quantile_table(real, synthetic, duration_s),
+        ]
+    )
 
 
 def _rate_table(real: Sample, synthetic: Sample, duration_s: float) -> list[str]:
     tick = _tick_bin_s(real)
-    head = f"| | requests | requests/s | dispersion {tick:g} s | dispersion 60 s | 60 s about the trend |"
+    head = (
+        f"| | requests | requests/s | dispersion {tick:g} s | dispersion 60 s | 60 s about the "
+        "trend |"
+    )
     rows = [head, "|---|--:|--:|--:|--:|--:|"]
     for name, sample in (("recorded", real), ("drawn", synthetic)):
         requests, minutes = len(sample.ticks), sample.counts(60.0, duration_s)
@@ -204,7 +266,10 @@ def _quantile_table(real: Sample, synthetic: Sample, duration_s: float) -> list[
         "input tokens": (real.input_tokens, synthetic.input_tokens),
         "output tokens": (real.output_tokens, synthetic.output_tokens),
         "inter-arrival (s)": (real.gaps_s(), synthetic.gaps_s()),
-        f"requests in {tick:g} s": (real.counts(tick, duration_s), synthetic.counts(tick, duration_s)),
+        f"requests in {tick:g} s": (
+            real.counts(tick, duration_s),
+            synthetic.counts(tick, duration_s),
+        ),
         "requests in 60 s": (real.counts(60.0, duration_s), synthetic.counts(60.0, duration_s)),
     }
     rows = [f"| | | {' | '.join(SHOWN)} | KS |", f"|---|---|{'--:|' * (len(SHOWN) + 1)}"]
@@ -223,18 +288,22 @@ def _tick_bin_s(sample: Sample) -> float:
     return max(sample.tick_s, 1.0)
 
 
-# --------------------------------------------------------------------------------------------- drawing
+# ------------------------------------------------------------------------------------------ drawing
 
 
 def draw_figure(path: Path, real: Sample, synthetic: Sample, duration_s: float) -> None:
-    """Write a PNG, 1,800 pixels wide: arrivals per minute above, the two length distributions below."""
+    """Write a PNG, 1,800 pixels wide: arrivals per minute above, the two length distributions
+    below.
+    """
     from matplotlib.figure import Figure  # imported here so that fitting needs nothing but Python
 
     figure = Figure(figsize=(9, 6), dpi=200, layout="constrained", facecolor="white")
     panels = figure.subplot_mosaic([["minutes", "minutes"], ["input", "output"]])
     _draw_minutes(panels["minutes"], real, synthetic, duration_s)
     _draw_cdf(panels["input"], "Prompt length (tokens)", real.input_tokens, synthetic.input_tokens)
-    _draw_cdf(panels["output"], "Answer length (tokens)", real.output_tokens, synthetic.output_tokens)
+    _draw_cdf(
+        panels["output"], "Answer length (tokens)", real.output_tokens, synthetic.output_tokens
+    )
     path.parent.mkdir(parents=True, exist_ok=True)
     figure.savefig(path, metadata={"Software": None})
 
@@ -243,7 +312,9 @@ def _draw_minutes(axes: Any, real: Sample, synthetic: Sample, duration_s: float)
     for sample, style in ((real, _recorded_style()), (synthetic, _drawn_style())):
         counts = sample.counts(60.0, duration_s)
         axes.stairs(counts, baseline=None, **style)
-    axes.set(xlabel="Minute", ylabel="Requests in the minute", xlim=(0, duration_s / 60), ylim=(0, None))
+    axes.set(
+        xlabel="Minute", ylabel="Requests in the minute", xlim=(0, duration_s / 60), ylim=(0, None)
+    )
     axes.set_title("The load rises through the hour", loc="left")
     axes.legend(loc="lower right", ncols=2, frameon=False)
     _tidy(axes)
@@ -255,7 +326,13 @@ def _draw_cdf(axes: Any, label: str, real: Sequence[int], synthetic: Sequence[in
     axes.set_xscale("log")
     axes.set(xlabel=label, ylabel="Share of requests", ylim=(0, 1.02))
     axes.xaxis.set_major_formatter(lambda tokens, _: f"{tokens:,.0f}")
-    axes.text(0.04, 0.93, f"KS distance {ks_distance(real, synthetic):.3f}", transform=axes.transAxes, va="top")
+    axes.text(
+        0.04,
+        0.93,
+        f"KS distance {ks_distance(real, synthetic):.3f}",
+        transform=axes.transAxes,
+        va="top",
+    )
     _tidy(axes)
 
 
@@ -264,7 +341,12 @@ def _recorded_style() -> dict[str, Any]:
 
 
 def _drawn_style() -> dict[str, Any]:
-    return {"color": VERMILION, "linewidth": 1.7, "linestyle": (0, (4, 1.2)), "label": "drawn from the fit"}
+    return {
+        "color": VERMILION,
+        "linewidth": 1.7,
+        "linestyle": (0, (4, 1.2)),
+        "label": "drawn from the fit",
+    }
 
 
 def _tidy(axes: Any) -> None:
@@ -272,11 +354,13 @@ def _tidy(axes: Any) -> None:
     axes.spines[["top", "right"]].set_visible(False)
 
 
-# ---------------------------------------------------------------------------------------- command line
+# ------------------------------------------------------------------------------------- command line
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Fit the model, write it, print the comparison and draw it. Returns 0, or 2 after reporting bad input."""
+    """Fit the model, write it, print the comparison and draw it. Returns 0, or 2 after reporting
+    bad input.
+    """
     options = _options(arguments)
     try:
         _run(options)
@@ -284,18 +368,27 @@ def main(arguments: Sequence[str] | None = None) -> int:
         print(error, file=sys.stderr)
         return 2
     except ModuleNotFoundError as error:
-        print(f"{error.name} is not installed; pip install '/path/to/kvpoll[reports]'", file=sys.stderr)
+        print(
+            f"{error.name} is not installed; pip install '/path/to/kvpoll[reports]'",
+            file=sys.stderr,
+        )
         return 2
     return 0
 
 
 def _options(arguments: Sequence[str] | None) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m kvpoll.reports.drawing.workload_fit", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="python -m kvpoll.reports.drawing.workload_fit", description=__doc__
+    )
     parser.add_argument("trace", type=Path, metavar="TRACE", help="a trace in the Mooncake format")
     parser.add_argument("--seed", type=int, default=1, help="of the drawn hour (default 1)")
     model = WORKLOADS / "conversation.toml"
-    parser.add_argument("--model", type=Path, default=model, metavar="TOML", help=f"written (default {model})")
-    parser.add_argument("--figure", type=Path, default=FIGURE, metavar="PNG", help=f"written (default {FIGURE})")
+    parser.add_argument(
+        "--model", type=Path, default=model, metavar="TOML", help=f"written (default {model})"
+    )
+    parser.add_argument(
+        "--figure", type=Path, default=FIGURE, metavar="PNG", help=f"written (default {FIGURE})"
+    )
     return parser.parse_args(arguments)
 
 
@@ -304,7 +397,9 @@ def _run(options: argparse.Namespace) -> None:
     real = recorded(arrivals)
     options.model.write_text(to_toml(fit(arrivals), len(arrivals)))
     duration_s = _duration_s(real)
-    synthetic = drawn(from_model(random.Random(options.seed), read_model(options.model), duration_s), real.tick_s)
+    synthetic = drawn(
+        from_model(random.Random(options.seed), read_model(options.model), duration_s), real.tick_s
+    )
     print(comparison(real, synthetic, duration_s))
     draw_figure(options.figure, real, synthetic, duration_s)
 

@@ -1,7 +1,8 @@
 """Writes the tables of one profile as the TLA+ module that ``spec/tla/Pair.tla`` reads.
 
-The module is generated for each run of TLC and never committed, so TLC and the ranks use the same rows and share
-nothing else. Pair.tla implements the guards, updates and actions a second time, by hand.
+The module is generated for each run of TLC and never committed, so TLC and the ranks use the same
+rows and share nothing else. Pair.tla implements the guards, updates and actions a second time, by
+hand.
 """
 
 from __future__ import annotations
@@ -27,8 +28,13 @@ def tables(profile: Profile, faults: Iterable[str]) -> str:
         "Faults": {*faults},
         "Poll": POLL_NUMBERS,
         "Terminal": TERMINAL_POLLS,
-        "Decisions": {name: value for name, value in profile.values.items() if isinstance(value, str)},
-        **{name.capitalize(): _role(profile.roles[name]) for name in ("sender", "receiver", "router")},
+        "Decisions": {
+            name: value for name, value in profile.values.items() if isinstance(value, str)
+        },
+        **{
+            name.capitalize(): _role(profile.roles[name])
+            for name in ("sender", "receiver", "router")
+        },
     }
     lines = [f"{name} == {written(value)}" for name, value in said.items()]
     return "\n".join([HEAD.format(profile=profile.name), *lines, "====\n"])
@@ -43,7 +49,9 @@ def _role(role: Role) -> dict[str, dict[str, list[Any]]]:
 
 def _row(row: Row, role: Role) -> dict[str, Any]:
     return {
-        "guards": [(guard.removeprefix("not "), not guard.startswith("not ")) for guard in row.guards],
+        "guards": [
+            (guard.removeprefix("not "), not guard.startswith("not ")) for guard in row.guards
+        ],
         "to": row.to,
         "is_lease": row.to in role.leases,
         "is_illegal": row.end == ILLEGAL,
@@ -64,5 +72,7 @@ def written(value: Any) -> str:
             return f"{{{', '.join(map(written, sorted(value)))}}}"
         case dict():
             gap = "\n  " if any(isinstance(each, dict) for each in value.values()) else " "
-            return f"[{','.join(f'{gap}{name} |-> {written(each)}' for name, each in value.items())}]"
+            return (
+                f"[{','.join(f'{gap}{name} |-> {written(each)}' for name, each in value.items())}]"
+            )
     return f"<<{', '.join(map(written, value))}>>"

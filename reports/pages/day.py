@@ -1,6 +1,8 @@
-"""The records of an operator's day with kvpoll and with a built-in connector: their comparison, and their page.
+"""The records of an operator's day with kvpoll and with a built-in connector: their comparison, and
+their page.
 
-``python -m kvpoll.reports.pages.day FOLDER`` makes ``day.md`` from ``day.json``, which ``make day`` writes.
+``python -m kvpoll.reports.pages.day FOLDER`` makes ``day.md`` from ``day.json``, which ``make day``
+writes.
 """
 
 from __future__ import annotations
@@ -14,21 +16,28 @@ from typing import Final
 import msgspec
 
 RIGHT, WRONG, ABORTED = "right", "wrong", "aborted"
-"""Outcomes of a request. ABORTED: it was open while the operator aborted all requests. Any other is an error's text."""
-
-SLOWER_FACTOR, SLOWER_S = 1.5, 5.0
-"""An operation is clearly slower if it takes more than the built-in connector's time by this factor, plus these
-seconds. SGLang checks only every five seconds whether it has drained.
+"""Outcomes of a request. ABORTED: it was open while the operator aborted all requests. Any other is
+an error's text.
 """
 
-TITLES: Final = {"vllm": "vLLM", "sglang": "SGLang", "nixl": "NixlConnector", "mooncake": "Mooncake"}
+SLOWER_FACTOR, SLOWER_S = 1.5, 5.0
+"""An operation is clearly slower if it takes more than the built-in connector's time by this
+factor, plus these seconds. SGLang checks only every five seconds whether it has drained.
+"""
+
+TITLES: Final = {
+    "vllm": "vLLM",
+    "sglang": "SGLang",
+    "nixl": "NixlConnector",
+    "mooncake": "Mooncake",
+}
 
 
 class Episode(msgspec.Struct):
     """What one fleet made of one episode.
 
-    outcomes: by request. took: seconds, by operation. failed_probes: by route. ended: the servers that have exited
-    without being told to. error: with which an operation has failed, or "".
+    outcomes: by request. took: seconds, by operation. failed_probes: by route. ended: the servers
+    that have exited without being told to. error: with which an operation has failed, or "".
     """
 
     name: str
@@ -46,9 +55,14 @@ Days = dict[str, list[tuple[Episode, Episode]]]
 
 
 def regressions(ours: Episode, theirs: Episode, slower_s: float = SLOWER_S) -> Iterator[str]:
-    """In what kvpoll has done worse than the built-in connector, and what keeps the two from being compared."""
+    """In what kvpoll has done worse than the built-in connector, and what keeps the two from being
+    compared.
+    """
     if RIGHT not in theirs.outcomes.values() or not ours.probes:
-        yield "nothing to compare: the built-in connector has answered no request, or no server was probed"
+        yield (
+            "nothing to compare: the built-in connector has answered no request, "
+            "or no server was probed"
+        )
     for request, outcome in ours.outcomes.items():
         # Only kvpoll gets the steady requests of the time by which its episode is longer.
         is_due = theirs.outcomes.get(request, RIGHT) == RIGHT
@@ -57,7 +71,8 @@ def regressions(ours: Episode, theirs: Episode, slower_s: float = SLOWER_S) -> I
     for operation, seconds in ours.took.items():
         if seconds > theirs.took.get(operation, seconds) * SLOWER_FACTOR + slower_s:
             yield f"{operation}: {seconds:g} s instead of {theirs.took[operation]:g}"
-    has_pause = "pause" in ours.name or ours.name == "RL cycle"  # a probe may hit only one fleet's short pause
+    # a probe may hit only one fleet's short pause
+    has_pause = "pause" in ours.name or ours.name == "RL cycle"
     for route in ours.failed_probes.keys() - theirs.failed_probes.keys():
         if route != "/ready" or not has_pause:  # a paused server may well be not ready
             yield f"{route} has failed {ours.failed_probes[route]} times"
@@ -68,11 +83,16 @@ def regressions(ours: Episode, theirs: Episode, slower_s: float = SLOWER_S) -> I
 
 def cell(episode: Episode) -> str:
     """An episode in a few words."""
-    kinds = Counter(each if each in (RIGHT, WRONG, ABORTED) else "errors" for each in episode.outcomes.values())
+    kinds = Counter(
+        each if each in (RIGHT, WRONG, ABORTED) else "errors" for each in episode.outcomes.values()
+    )
     parts = [
         ", ".join(f"{count} {kind}" for kind, count in kinds.most_common()),
         ", ".join(f"{operation} {seconds:g} s" for operation, seconds in episode.took.items()),
-        ", ".join(f"`{route}` failed {count} times" for route, count in sorted(episode.failed_probes.items())),
+        ", ".join(
+            f"`{route}` failed {count} times"
+            for route, count in sorted(episode.failed_probes.items())
+        ),
         ", ".join(f"{server} exited" for server in episode.ended),
         episode.error and f"`{episode.error[:120]}`",
     ]
@@ -88,8 +108,13 @@ def store(path: Path, engine: str, played: tuple[Episode, Episode]) -> None:
     """Add an episode to a file, in place of an earlier run of it. Each has a line of its own."""
     days = read(path)
     days[engine] = [*{each[0].name: each for each in (*days.get(engine, ()), played)}.values()]
-    lines = {name: ",\n".join(msgspec.json.encode(each).decode() for each in day) for name, day in days.items()}
-    text = ",\n".join(f'"{name}": [\n{episodes}\n]' for name, episodes in sorted(lines.items(), reverse=True))
+    lines = {
+        name: ",\n".join(msgspec.json.encode(each).decode() for each in day)
+        for name, day in days.items()
+    }
+    text = ",\n".join(
+        f'"{name}": [\n{episodes}\n]' for name, episodes in sorted(lines.items(), reverse=True)
+    )
     path.write_text(f"{{{text}}}\n", encoding="utf-8")
 
 
@@ -97,7 +122,11 @@ def page(days: Mapping[str, Sequence[tuple[Episode, Episode]]]) -> str:
     """The page in Markdown."""
     lines = [INTRODUCTION]
     for engine, day in days.items():
-        lines += [f"## {TITLES[engine]}", "", f"| episode | kvpoll | {TITLES[day[0][1].connector]} | kvpoll is worse |"]
+        lines += [
+            f"## {TITLES[engine]}",
+            "",
+            f"| episode | kvpoll | {TITLES[day[0][1].connector]} | kvpoll is worse |",
+        ]
         lines.append("|---|---|---|---|")
         for ours, theirs in day:
             row = ours.name, cell(ours), cell(theirs), "; ".join(regressions(ours, theirs)) or "no"
@@ -126,4 +155,6 @@ the cores with each other and with any other work, so compare the times only wit
 """
 
 if __name__ == "__main__":
-    Path(sys.argv[1], "day.md").write_text(page(read(Path(sys.argv[1], "day.json"))), encoding="utf-8")
+    Path(sys.argv[1], "day.md").write_text(
+        page(read(Path(sys.argv[1], "day.json"))), encoding="utf-8"
+    )

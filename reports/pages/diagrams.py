@@ -1,12 +1,13 @@
 """The machines of the protocol as pictures, and the page that shows them with all defects.
 
-``python -m kvpoll.reports.pages.diagrams`` rewrites docs/protocol.md and docs/diagrams/; a test fails when they are
-stale. The page does not repeat the rows of ``spec/protocol.toml``.
+``python -m kvpoll.reports.pages.diagrams`` rewrites docs/protocol.md and docs/diagrams/; a test
+fails when they are stale. The page does not repeat the rows of ``spec/protocol.toml``.
 
-The SVG is drawn here, with plain rectangles and lines, because no pure Python library lays out labelled edges. States
-are placed in one column in the order of the spec; every label is on the line that leaves its state; all lines into one
-state share one vertical trunk, in one colour, with one arrow head. So labels cannot overlap, whatever the table
-contains, and the same table gives the same bytes on every machine.
+The SVG is drawn here, with plain rectangles and lines, because no pure Python library lays out
+labelled edges. States are placed in one column in the order of the spec; every label is on the line
+that leaves its state; all lines into one state share one vertical trunk, in one colour, with one
+arrow head. So labels cannot overlap, whatever the table contains, and the same table gives the same
+bytes on every machine.
 """
 
 from __future__ import annotations
@@ -30,13 +31,15 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS
 HOUSE: Final = Path(__file__).resolve().parents[2]
 COMMAND: Final = "python -m kvpoll.reports.pages.diagrams"
 
-# ----------------------------------------------------------------------------------------------------
+# --------------------------------------------------------------------------------------------------
 # Edges: what both pictures draw
-# ----------------------------------------------------------------------------------------------------
+# --------------------------------------------------------------------------------------------------
 
 
 class Edges(NamedTuple):
-    """One machine as a graph. moves: (source, target) -> labels. stays: state -> facts that keep it."""
+    """One machine as a graph. moves: (source, target) -> labels. stays: state -> facts that keep
+    it.
+    """
 
     states: tuple[str, ...]
     terminal: tuple[str, ...]
@@ -80,15 +83,17 @@ def _add(edges: Edges, source: str, target: str, label: str) -> None:
 
 
 def _guarded(label: str, guards: Sequence[str]) -> str:
-    """The label of a transition: its fact and guards. A ``timer_is_*`` guard becomes the fact's argument."""
+    """The label of a transition: its fact and guards. A ``timer_is_*`` guard becomes the fact's
+    argument.
+    """
     timers = [guard.removeprefix("timer_is_") for guard in guards if guard.startswith("timer_is_")]
     others = ", ".join(guard for guard in guards if not guard.startswith("timer_is_"))
     return label + (f"({timers[0]})" if timers else "") + (f" [{others}]" if others else "")
 
 
-# ----------------------------------------------------------------------------------------------------
+# --------------------------------------------------------------------------------------------------
 # Mermaid
-# ----------------------------------------------------------------------------------------------------
+# --------------------------------------------------------------------------------------------------
 
 
 def mermaid(role: Role) -> str:
@@ -111,15 +116,16 @@ def _mermaid_edges(edges: Edges, prefix: str, indent: str) -> Iterator[str]:
         yield f"{indent}{prefix}{source} --> {prefix}{target} : {'<br/>'.join(labels)}"
 
 
-# ----------------------------------------------------------------------------------------------------
+# --------------------------------------------------------------------------------------------------
 # SVG
-# ----------------------------------------------------------------------------------------------------
+# --------------------------------------------------------------------------------------------------
 
 MONO: Final = "ui-monospace, 'DejaVu Sans Mono', Menlo, Consolas, monospace"
 SANS: Final = "'DejaVu Sans', Verdana, Helvetica, Arial, sans-serif"
 LABEL_PX: Final = 10
 STAY_PX: Final = 9
-ADVANCE: Final = 0.61  # a monospaced letter is at most this much of its size wide, in every font named above
+# a monospaced letter is at most this much of its size wide, in every font named above
+ADVANCE: Final = 0.61
 LINE_PX: Final = 13
 LABEL_CHARS: Final = 42
 BOX_PX: Final = 150
@@ -137,13 +143,24 @@ LINES: Final = {
     "WaitingForInput": "#2A86BF",
     "Bootstrapping": "#9A8700",
 }
-"""Trunk colours of the polls: those of the figures, darker where a thin line would be hard to see."""
+"""Trunk colours of the polls: those of the figures, darker where a thin line would be hard
+to see.
+"""
 
-OTHER_LINES: Final = (style.PURPLE, "#B87A00", style.QUIET, style.BLUE, style.GREEN, style.VERMILLION)
+OTHER_LINES: Final = (
+    style.PURPLE,
+    "#B87A00",
+    style.QUIET,
+    style.BLUE,
+    style.GREEN,
+    style.VERMILLION,
+)
 
 
 class Placed(NamedTuple):
-    """A state in the column, in pixels: top and height of its box, where lines arrive, where each leaves."""
+    """A state in the column, in pixels: top and height of its box, where lines arrive, where each
+    leaves.
+    """
 
     top: int
     height: int
@@ -152,7 +169,9 @@ class Placed(NamedTuple):
 
 
 def svg(role: Role, profile: str) -> str:
-    """The role's machine, and its lease beside it, as SVG text. The same input gives the same bytes."""
+    """The role's machine, and its lease beside it, as SVG text. The same input gives the same
+    bytes.
+    """
     panels = [("poll" if role.leases else "", edges_of(role, role.states))]
     if role.leases:
         panels.append(("lease", edges_of(role, role.leases)))
@@ -173,7 +192,9 @@ def _document(width: int, height: int, title: str, parts: Sequence[str]) -> str:
     size = f'width="{width}" height="{height}"'
     head = f'<svg xmlns="http://www.w3.org/2000/svg" {size} viewBox="0 0 {width} {height}"'
     paper = f'<rect {size} fill="{style.PAPER}"/>'
-    return "\n".join([f'{head} role="img">', f"<title>{escape(title)}</title>", paper, *parts, "</svg>", ""])
+    return "\n".join(
+        [f'{head} role="img">', f"<title>{escape(title)}</title>", paper, *parts, "</svg>", ""]
+    )
 
 
 def _panel_width(edges: Edges) -> int:
@@ -185,7 +206,9 @@ def _targets(edges: Edges) -> list[str]:
 
 
 def _place(edges: Edges) -> dict[str, Placed]:
-    """Lay out the states from top to bottom. Each box is tall enough for its outgoing labels and "stays on" facts."""
+    """Lay out the states from top to bottom. Each box is tall enough for its outgoing labels and
+    "stays on" facts.
+    """
     placed = {}
     top = TOP_PX
     for state in edges.states:
@@ -204,7 +227,11 @@ def _place(edges: Edges) -> dict[str, Placed]:
 
 
 def _wrapped(labels: Sequence[str]) -> list[str]:
-    return [line for label in labels for line in textwrap.wrap(label, LABEL_CHARS, subsequent_indent="    ")]
+    return [
+        line
+        for label in labels
+        for line in textwrap.wrap(label, LABEL_CHARS, subsequent_indent="    ")
+    ]
 
 
 def _panel(left: int, heading: str, edges: Edges, placed: Mapping[str, Placed]) -> Iterator[str]:
@@ -232,7 +259,9 @@ def _lanes(left: int, edges: Edges, placed: Mapping[str, Placed]) -> dict[str, i
         return max(ends) - min(ends)
 
     first = left + BOX_PX + LABEL_AREA_PX
-    inside_out = sorted(_targets(edges), key=lambda target: (length(target), edges.states.index(target)))
+    inside_out = sorted(
+        _targets(edges), key=lambda target: (length(target), edges.states.index(target))
+    )
     return {target: first + LANE_PX * number for number, target in enumerate(inside_out)}
 
 
@@ -240,14 +269,20 @@ def _joins(target: str, placed: Mapping[str, Placed]) -> list[int]:
     return [state.exits[target] for state in placed.values() if target in state.exits]
 
 
-def _trunk(right: int, x: int, target: str, colour: str, placed: Mapping[str, Placed]) -> Iterator[str]:
-    """Every line into ``target``: from its source to the trunk, along it, and one arrow into the box."""
+def _trunk(
+    right: int, x: int, target: str, colour: str, placed: Mapping[str, Placed]
+) -> Iterator[str]:
+    """Every line into ``target``: from its source to the trunk, along it, and one arrow into the
+    box.
+    """
     port, joins = placed[target].port, _joins(target, placed)
     pen = f'stroke="{colour}" stroke-width="1.6" fill="none"'
     yield f'<path d="M{x} {min(port, *joins)}V{max(port, *joins)}M{x} {port}H{right + 7}" {pen}/>'
     yield f'<path d="M{right} {port}l9 -4.5v9z" fill="{colour}"/>'
     for y in joins:
-        yield f'<path d="M{right} {y}H{x}" {pen}/><circle cx="{x}" cy="{y}" r="2.6" fill="{colour}"/>'
+        yield (
+            f'<path d="M{right} {y}H{x}" {pen}/><circle cx="{x}" cy="{y}" r="2.6" fill="{colour}"/>'
+        )
 
 
 def _box(left: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:
@@ -257,7 +292,10 @@ def _box(left: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:
     yield f'<rect {frame} height="{placed.height}" fill="{style.BAND}" stroke="{style.QUIET}"/>'
     yield f'<rect {frame} height="{HEAD_PX - 4}" fill="{fill}" stroke="{style.QUIET}"/>'
     if state in edges.terminal:
-        inner = f'x="{left + 3}" y="{placed.top + 3}" width="{BOX_PX - 6}" height="{HEAD_PX - 10}" rx="3"'
+        inner = (
+            f'x="{left + 3}" y="{placed.top + 3}" width="{BOX_PX - 6}" height="{HEAD_PX - 10}" '
+            'rx="3"'
+        )
         yield f'<rect {inner} fill="none" stroke="{ink}"/>'
     if state == edges.states[0]:
         y = placed.top + (HEAD_PX - 4) // 2
@@ -279,14 +317,16 @@ def _labels(x: int, state: str, edges: Edges, placed: Placed) -> Iterator[str]:
             yield _text(round(x + indent), y - above, line.lstrip(), LABEL_PX, style.INK, MONO)
 
 
-def _text(x: int, y: int, text: str, size: int, colour: str, family: str, weight: str = "normal") -> str:
+def _text(
+    x: int, y: int, text: str, size: int, colour: str, family: str, weight: str = "normal"
+) -> str:
     font = f'font-family="{family}" font-size="{size}" font-weight="{weight}"'
     return f'<text x="{x}" y="{y}" {font} fill="{colour}">{escape(text)}</text>'
 
 
-# ----------------------------------------------------------------------------------------------------
+# --------------------------------------------------------------------------------------------------
 # The page
-# ----------------------------------------------------------------------------------------------------
+# --------------------------------------------------------------------------------------------------
 
 PREFACE: Final = f"""# Protocol reference
 
@@ -314,15 +354,21 @@ def page(protocol: Protocol) -> str:
         for role in roles
     )
     defects = [
-        (f"[{defect.name}](../spec/defects/{defect.name}.toml)", defect.title, ", ".join(defect.breaks), defect.source)
+        (
+            f"[{defect.name}](../spec/defects/{defect.name}.toml)",
+            defect.title,
+            ", ".join(defect.breaks),
+            defect.source,
+        )
         for defect in protocol.defects.values()
     ]
     invariants = [(name, each.klass, each.sentence) for name, each in INVARIANTS.items()]
     parts = [
         PREFACE,
         "## Invariants",
-        "A *room* is the number of a request, an *epoch* identifies one run of a process, and an *incarnation* is one "
-        "attempt to use a room in one epoch. For the cases that a check lets pass, see [Exemptions](exemptions.md).",
+        "A *room* is the number of a request, an *epoch* identifies one run of a process, and an "
+        "*incarnation* is one attempt to use a room in one epoch. "
+        "For the cases that a check lets pass, see [Exemptions](exemptions.md).",
         markdown(("invariant", "class", "what must hold"), invariants),
         "## Defects",
         DEFECTS,
@@ -337,7 +383,9 @@ def page(protocol: Protocol) -> str:
 def markdown(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """A Markdown table. Cells may hold any text without line breaks."""
     lines = [head, ["---"] * len(head), *rows]
-    return "\n".join("| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines)
+    return "\n".join(
+        "| " + " | ".join(cell.replace("|", "\\|") for cell in line) + " |" for line in lines
+    )
 
 
 def documents(protocol: Protocol) -> dict[str, str]:
@@ -350,7 +398,9 @@ def documents(protocol: Protocol) -> dict[str, str]:
 
 
 def write_docs(root: Path, protocol: Protocol | None = None) -> list[Path]:
-    """Write docs/protocol.md, docs/exemptions.md and docs/diagrams/ below ``root``; returns the files written."""
+    """Write docs/protocol.md, docs/exemptions.md and docs/diagrams/ below ``root``; returns the
+    files written.
+    """
     written = []
     for name, text in documents(protocol or load()).items():
         path = Path(root) / name

@@ -39,4 +39,12 @@ def _described(scope: Scope) -> str:
     if not rows:
         return f"{text}, and has no exemption."
     shared = f" The exemptions of {scope.like} apply too." if scope.like else ""
-    return "\n".join([f"{text}.{shared}", "", "| Exemption | Effect | When | Bound |", "|---|---|---|---|", *rows])
+    return "\n".join(
+        [
+            f"{text}.{shared}",
+            "",
+            "| Exemption | Effect | When | Bound |",
+            "|---|---|---|---|",
+            *rows,
+        ]
+    )

@@ -1,4 +1,6 @@
-"""Adds an invariant's name wherever a page has only its code, so that no reader has to look a code up."""
+"""Adds an invariant's name wherever a page has only its code, so that no reader has to look a code
+up.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +12,12 @@ from kvpoll.spec.invariants import INVARIANTS
 VERBATIM: Final = r"^```.*?^```$|^ {4}[^\n]*|`[^`]*`|\]\([^)]*\)"
 """Code blocks, code spans and link targets."""
 
-WITH_NAME: Final = "|".join(rf"{code}[\s(|,]+{each.name}|{each.name}\s\({code}\)" for code, each in INVARIANTS.items())
+WITH_NAME: Final = "|".join(
+    rf"{code}[\s(|,]+{each.name}|{each.name}\s\({code}\)" for code, each in INVARIANTS.items()
+)
 CODE: Final = re.compile(
-    rf"{VERBATIM}|{WITH_NAME}|(?<![\w-])(?P<code>{'|'.join(INVARIANTS)})(?![\w-])", re.MULTILINE | re.DOTALL
+    rf"{VERBATIM}|{WITH_NAME}|(?<![\w-])(?P<code>{'|'.join(INVARIANTS)})(?![\w-])",
+    re.MULTILINE | re.DOTALL,
 )
 
 

@@ -1,8 +1,9 @@
-"""Builds the invariant matrix: each invariant under each profile, from explorations and runs of the known races.
+"""Builds the invariant matrix: each invariant under each profile, from explorations and runs of the
+known races.
 
-``python -m kvpoll.reports.pages.matrix FOLDER [SCENARIO ...]`` writes ``matrix.json`` and ``matrix.md``, with one
-process per core. If scenarios are named, only those are explored. A counterexample is replayed in the simulator before
-it is recorded.
+``python -m kvpoll.reports.pages.matrix FOLDER [SCENARIO
+...]`` writes ``matrix.json`` and ``matrix.md``, with one process per core. If scenarios are named,
+only those are explored. A counterexample is replayed in the simulator before it is recorded.
 """
 
 from __future__ import annotations
@@ -42,24 +43,33 @@ STATES: Final = 4_000
 """The default state limit of an exploration. It is low because violations show early."""
 
 STATES_OF_REFERENCE: Final = 400_000_000
-"""The state limit for the reference, which only an exhaustive search can prove correct. It fits into 8 GiB."""
+"""The state limit for the reference, which only an exhaustive search can prove correct. It fits
+into 8 GiB.
+"""
 
 STATES_OF_CANDIDATE: Final = 500_000
 
 CLOCKED: Final[Mapping[str, tuple[str, Callable[[Any], bool]]]] = {
     "L5": ("an idle node is looked at", lambda event: type(event) is Surveyed),
     "L6": ("a scheduler waits", lambda event: type(event) is Stalled),
-    "L7": ("a deadline passes", lambda event: type(event) is Stepped and event.fact == "DeadlineReached"),
+    "L7": (
+        "a deadline passes",
+        lambda event: type(event) is Stepped and event.fact == "DeadlineReached",
+    ),
     "R3": ("a request is repeated", lambda event: type(event) is Requested and event.repeat > 0),
 }
-"""The invariants that need a clock, so that only runs check them -> the event that a run needs: (description, test)."""
+"""The invariants that need a clock, so that only runs check them -> the event that a run needs:
+(description, test).
+"""
 
 MAIN: Final = "main"
 CANDIDATES: Final = Path(__file__).with_name("candidates.toml")
 
 
 class Task(NamedTuple):
-    """One scenario under one profile, explored or run. transport, adapter: settings that replace the scenario's."""
+    """One scenario under one profile, explored or run. transport, adapter: settings that replace
+    the scenario's.
+    """
 
     how: str
     scenario: str
@@ -74,15 +84,31 @@ def task_of(found: Mapping[str, Any]) -> Task:
 
 
 def tasks(names: Sequence[str], profiles: Iterable[str]) -> list[Task]:
-    """All tasks of the matrix. Candidates are explored under their own profiles, and adapters under the reference."""
-    todo = [("run", name) for name in names_available() if name != MAIN] + [("explored", name) for name in names]
+    """All tasks of the matrix. Candidates are explored under their own profiles, and adapters under
+    the reference.
+    """
+    todo = [("run", name) for name in names_available() if name != MAIN] + [
+        ("explored", name) for name in names
+    ]
     found = [Task(how, name, profile) for how, name in todo for profile in profiles]
-    found += [Task(how, name, REFERENCE, adapter=adapter) for how, name in todo for adapter in ADAPTERS]
-    found += [Task("explored", each["model"], profile) for each in candidates() for profile in _profiles_of(each)]
-    found += [Task("explored", name, REFERENCE, transport) for name, transport in presets.cases() if name in names]
+    found += [
+        Task(how, name, REFERENCE, adapter=adapter) for how, name in todo for adapter in ADAPTERS
+    ]
+    found += [
+        Task("explored", each["model"], profile)
+        for each in candidates()
+        for profile in _profiles_of(each)
+    ]
+    found += [
+        Task("explored", name, REFERENCE, transport)
+        for name, transport in presets.cases()
+        if name in names
+    ]
     if set(names) >= set(names_available("small")):
         found += [Task("explored", name, REFERENCE) for name in names_available("clock")]
-    return [task for task in dict.fromkeys(found) if not (task.adapter and _loaded(task.scenario).order)]
+    return [
+        task for task in dict.fromkeys(found) if not (task.adapter and _loaded(task.scenario).order)
+    ]
 
 
 @functools.cache
@@ -102,8 +128,8 @@ def scenario_of(task: Task) -> Scenario:
 def batches(todo: Iterable[Task], took_s: Mapping[tuple[str, str], float]) -> list[list[Task]]:
     """Group the tasks that have the same settings, and so the same result.
 
-    The longest come first, which keeps all processes busy to the end. took_s: (scenario, profile) -> the seconds that
-    its exploration took last time.
+    The longest come first, which keeps all processes busy to the end. took_s: (scenario, profile)
+    -> the seconds that its exploration took last time.
     """
     together: dict[tuple[Any, ...], list[Task]] = {}
     for task in todo:
@@ -118,24 +144,37 @@ def batches(todo: Iterable[Task], took_s: Mapping[tuple[str, str], float]) -> li
 
 def _size_of(name: str) -> int:
     scenario = _loaded(name)
-    ranks = sum(math.prod(side.sizes) for side in (scenario.topology.prefill, scenario.topology.decode))
+    ranks = sum(
+        math.prod(side.sizes) for side in (scenario.topology.prefill, scenario.topology.decode)
+    )
     return ranks * len(scenario.requests or ()) * (1 + scenario.budget.get("total", 0))
 
 
 def _limits_of(task: Task, states: int) -> Limits:
-    """The search limits of a task. A candidate is explored for its own invariant only, until the first violation."""
+    """The search limits of a task. A candidate is explored for its own invariant only, until the
+    first violation.
+    """
     if task.profile == REFERENCE:
         return Limits(STATES_OF_REFERENCE)
-    asked = [each for each in candidates() if each["model"] == task.scenario and task.profile in _profiles_of(each)]
+    asked = [
+        each
+        for each in candidates()
+        if each["model"] == task.scenario and task.profile in _profiles_of(each)
+    ]
     if asked:
-        return Limits(STATES_OF_CANDIDATE, first=True, only=tuple(each["invariant"] for each in asked))
+        return Limits(
+            STATES_OF_CANDIDATE, first=True, only=tuple(each["invariant"] for each in asked)
+        )
     return Limits(states)
 
 
 def perform(task: Task, states: int = STATES) -> dict[str, Any]:
-    """Run one task. The result has the steps (seconds, for a run) until each violation, and what was checked."""
+    """Run one task. The result has the steps (seconds, for a run) until each violation, and what
+    was checked.
+    """
     protocol, scenario = load(), scenario_of(task)
-    label = scenario.profile if scenario.timing.tick_s else task.profile  # with the timeouts that fit its clock
+    # with the timeouts that fit its clock
+    label = scenario.profile if scenario.timing.tick_s else task.profile
     profile = protocol.with_defects(scenario.defects).profile(label)
     if task.how == "run":
         events: list[Any] = []
@@ -147,13 +186,17 @@ def perform(task: Task, states: int = STATES) -> dict[str, Any]:
     explored = explore(scenario, protocol, profile, _limits_of(task, states))
     seconds = time.process_time() - began_s
     gc.collect()
-    dreamt = [name for name, each in explored.broken.items() if write(protocol, explored, each) is None]
+    dreamt = [
+        name for name, each in explored.broken.items() if write(protocol, explored, each) is None
+    ]
     return {
         **task._asdict(),
         "states": explored.states,
         "seconds": round(seconds, 1),
         "whole": not explored.stopped,
-        "broken": {name: each.depth for name, each in explored.broken.items() if name not in dreamt},
+        "broken": {
+            name: each.depth for name, each in explored.broken.items() if name not in dreamt
+        },
         "not_played": dreamt,
         "unjudged": dict(explored.unjudged),
         "unfired": sorted(explored.unfired),
@@ -163,7 +206,9 @@ def perform(task: Task, states: int = STATES) -> dict[str, Any]:
 def perform_all(
     todo: Sequence[Task], jobs: int, states: int, advance: Callable[[int, int], None]
 ) -> list[dict[str, Any]]:
-    """The results of some tasks, in their order. ``advance`` is called with how many are done, and of how many."""
+    """The results of some tasks, in their order. ``advance`` is called with how many are done, and
+    of how many.
+    """
     found = []
     with multiprocessing.get_context("fork").Pool(jobs) as pool:
         for result in pool.imap(functools.partial(perform, states=states), todo):
@@ -173,15 +218,19 @@ def perform_all(
 
 
 def profile_digests(protocol: Protocol) -> dict[str, str]:
-    """The profiles of the matrix. Those with engine mechanisms are left out, because the explorer has none."""
-    return {name: each.digest for name, each in protocol.profiles.items() if not each.engine_changes}
+    """The profiles of the matrix. Those with engine mechanisms are left out, because the explorer
+    has none.
+    """
+    return {
+        name: each.digest for name, each in protocol.profiles.items() if not each.engine_changes
+    }
 
 
 def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
     """Compute the matrix in ``jobs`` processes.
 
-    Each result is saved at once, so an interrupted run resumes unless the code has changed. Profiles with the same
-    digest are computed once.
+    Each result is saved at once, so an interrupted run resumes unless the code has changed.
+    Profiles with the same digest are computed once.
     """
     protocol, path = load(), folder / "matrix.json"
     digests = profile_digests(protocol)
@@ -191,7 +240,9 @@ def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
     if former.get("code") == matrix["code"]:
         matrix |= {"seconds": former["seconds"], "found": former["found"]}
     known = set(map(task_of, matrix["found"]))
-    timed = sorted([each for each in former.get("found", ()) if "seconds" in each], key=itemgetter("seconds"))
+    timed = sorted(
+        [each for each in former.get("found", ()) if "seconds" in each], key=itemgetter("seconds")
+    )
     took_s = {(each["scenario"], each["profile"]): each["seconds"] for each in timed}
     distinct = {digest: name for name, digest in reversed(digests.items())}
     todo = batches([task for task in tasks(names, distinct.values()) if task not in known], took_s)
@@ -209,33 +260,44 @@ def make(folder: Path, names: Sequence[str], jobs: int) -> dict[str, Any]:
 
 
 def _code() -> str:
-    """A digest of every file that can change a result. An interrupted run is resumed only if it is the same."""
+    """A digest of every file that can change a result. An interrupted run is resumed only if it is
+    the same.
+    """
     rooms = [Path(str(room.__file__)).parent for room in (spec, statemachine, sim)]
-    files = sorted(path for room in rooms for path in room.rglob("*") if path.suffix in (".py", ".toml", ".c"))
+    files = sorted(
+        path for room in rooms for path in room.rglob("*") if path.suffix in (".py", ".toml", ".c")
+    )
     return hashlib.sha256(b"".join(path.read_bytes() for path in files)).hexdigest()[:12]
 
 
-# ------------------------------------------------------------------------------------------------ as a page
+# ---------------------------------------------------------------------------------------- as a page
 
 
 def candidates() -> list[dict[str, Any]]:
-    """The suspected SGLang bugs in ``candidates.toml`` that name defects, and so can be explored."""
+    """The suspected SGLang bugs in ``candidates.toml`` that name defects, and so can
+    be explored.
+    """
     entries = tomllib.loads(CANDIDATES.read_text(encoding="utf-8"))["candidate"]
     return [each for each in entries if "defects" in each]
 
 
 def _profiles_of(candidate: Mapping[str, Any]) -> tuple[str, str]:
-    """The labels of a candidate's two profiles: the reference with its ``given`` defects, then with its own too."""
+    """The labels of a candidate's two profiles: the reference with its ``given`` defects, then with
+    its own too.
+    """
     given = candidate.get("given", [])
     labels = (
-        "+".join(["reference", ",".join(names)]).rstrip("+") for names in (given, [*given, *candidate["defects"]])
+        "+".join(["reference", ",".join(names)]).rstrip("+")
+        for names in (given, [*given, *candidate["defects"]])
     )
     without, with_it = labels
     return without, with_it
 
 
 def cell(found: Sequence[Mapping[str, Any]], invariant: str, notes: dict[str, int]) -> str:
-    """What is known of one invariant under one profile. notes: why something is not known -> its number."""
+    """What is known of one invariant under one profile. notes: why something is not known -> its
+    number.
+    """
     explored = [each for each in found if each["how"] == "explored"]
     steps = [each["broken"][invariant] for each in explored if invariant in each["broken"]]
     if steps:
@@ -259,7 +321,9 @@ def page(matrix: Mapping[str, Any]) -> str:
     """The matrix as Markdown."""
     by_profile: dict[str, list[Any]] = defaultdict(list)
     profiles = matrix["spec"]
-    for each in (each for each in matrix["found"] if not each.get("transport") and not each.get("adapter")):
+    for each in (
+        each for each in matrix["found"] if not each.get("transport") and not each.get("adapter")
+    ):
         same = [name for name in profiles if profiles[name] == profiles.get(each["profile"])]
         for name in same or [each["profile"]]:
             by_profile[name].append(each)
@@ -268,26 +332,31 @@ def page(matrix: Mapping[str, Any]) -> str:
     columns = [REFERENCE, *map(_as, ADAPTERS), *(name for name in profiles if name != REFERENCE)]
     explored = [each for each in matrix["found"] if each["how"] == "explored"]
     clocked = names_available("clock")
-    names = sorted({each["scenario"] for each in explored if each["profile"] in profiles} - set(clocked))
+    names = sorted(
+        {each["scenario"] for each in explored if each["profile"] in profiles} - set(clocked)
+    )
     whole = sum(each["whole"] for each in explored)
     states = sum(each["states"] for each in explored)
     notes: dict[str, int] = {}
     lines = [
         "# Invariant matrix",
         "",
-        "Generated by `make matrix`; do not edit. [Limits](../docs/limits.md#simulator-and-explorer) states what "
-        "these results do not cover.",
+        "Generated by `make matrix`; do not edit. "
+        "[Limits](../docs/limits.md#simulator-and-explorer) states what these results do not "
+        "cover.",
         "",
-        f"Each profile was explored in {len(names)} small scenarios ({', '.join(names)}) and simulated in the "
-        f"{len(names_available()) - 1} others. The reference was also explored with a clock ({', '.join(clocked)}). "
-        f"Of {len(explored)} explorations, {whole} were exhaustive. The rest "
-        f"stopped at {STATES:,} states, or at {STATES_OF_REFERENCE:,} for the reference. They visited "
-        f"{states:,} states in {sum(each['seconds'] for each in explored):,.0f} s of CPU time."
+        f"Each profile was explored in {len(names)} small scenarios ({', '.join(names)}) and "
+        f"simulated in the {len(names_available()) - 1} others. The reference was also explored "
+        f"with a clock ({', '.join(clocked)}). Of {len(explored)} explorations, {whole} were "
+        f"exhaustive. The rest stopped at {STATES:,} states, or at {STATES_OF_REFERENCE:,} for "
+        f"the reference. They visited {states:,} states in "
+        f"{sum(each['seconds'] for each in explored):,.0f} s of CPU time."
         + f" {matrix['left']} are not done yet; `make matrix` resumes them."
         * bool(matrix["left"]),
         "",
         "- *as vLLM*, *as SGLang*: the reference with the settings of that adapter (`--adapter`).",
-        "- A number is the length of the shortest counterexample, which was also replayed in the simulator.",
+        "- A number is the length of the shortest counterexample, "
+        "which was also replayed in the simulator.",
         "- **run**: violated in a timed simulation.",
         "- `holds`: no violation was found, and at least one exploration was exhaustive.",
         "- `holds so far`: no violation was found, but no exploration was exhaustive.",
@@ -298,7 +367,9 @@ def page(matrix: Mapping[str, Any]) -> str:
         "|---" * (1 + len(columns)) + "|",
     ]
     lines += [
-        f"| {name} {invariant.name} | " + " | ".join(cell(by_profile[each], name, notes) for each in columns) + " |"
+        f"| {name} {invariant.name} | "
+        + " | ".join(cell(by_profile[each], name, notes) for each in columns)
+        + " |"
         for name, invariant in INVARIANTS.items()
     ]
     lines += [
@@ -328,7 +399,10 @@ def _where(by_profile: Mapping[str, Sequence[Any]], profiles: Sequence[str]) -> 
     for profile in profiles:
         left = {name for each in by_profile[profile] for name in each["broken"]}
         while left:
-            best = max(by_profile[profile], key=lambda each: (len(left & each["broken"].keys()), each["how"]))
+            best = max(
+                by_profile[profile],
+                key=lambda each: (len(left & each["broken"].keys()), each["how"]),
+            )
             verb = "explore" if best["how"] == "explored" else "run"
             shown = sorted(left & best["broken"].keys(), key=list(INVARIANTS).index)
             flag = f"--adapter {best['adapter']}" if best.get("adapter") else f"--profile {profile}"
@@ -344,10 +418,16 @@ def _candidates(by_profile: Mapping[str, Sequence[Any]]) -> Iterator[str]:
         if "defects" in each:
             verdict, evidence = _settled(each, by_profile)
         yield f"\n### {each['id']}: {each['title']} ({verdict})\n"
-        yield "\n\n".join(part.strip() for part in (each.get("claim", ""), evidence, each.get("advice", "")) if part)
+        yield "\n\n".join(
+            part.strip()
+            for part in (each.get("claim", ""), evidence, each.get("advice", ""))
+            if part
+        )
 
 
-def _settled(candidate: Mapping[str, Any], by_profile: Mapping[str, Sequence[Any]]) -> tuple[str, str]:
+def _settled(
+    candidate: Mapping[str, Any], by_profile: Mapping[str, Sequence[Any]]
+) -> tuple[str, str]:
     model = candidate["model"]
     both = [
         each
@@ -361,22 +441,36 @@ def _settled(candidate: Mapping[str, Any], by_profile: Mapping[str, Sequence[Any
     name = candidate["invariant"]
     is_confirmed = name in with_it["broken"] and name not in without["broken"]
     is_open = name not in with_it["broken"] and not with_it["whole"]
-    seen = f"in none of the first {with_it['states']:,} states, and there are more" if is_open else "in no interleaving"
+    seen = (
+        f"in none of the first {with_it['states']:,} states, and there are more"
+        if is_open
+        else "in no interleaving"
+    )
     told = f"after {with_it['broken'][name]} steps" if name in with_it["broken"] else seen
-    how = f"`kvpoll explore {candidate['model']} --profile {with_it['profile']}`: {name} is violated {told}"
+    how = (
+        f"`kvpoll explore {candidate['model']} --profile {with_it['profile']}`: "
+        f"{name} is violated {told}"
+    )
     rest = "" if name not in without["broken"] else ", but without the suspected defect as well"
-    return ("confirmed" if is_confirmed else "open" if is_open else "not confirmed"), f"{how}{rest}."
+    return (
+        "confirmed" if is_confirmed else "open" if is_open else "not confirmed"
+    ), f"{how}{rest}."
 
 
 def main(folder: Path, names: Sequence[str]) -> None:
-    """Compute or resume the matrix, and write its page. Exits with 1 if a counterexample did not replay."""
+    """Compute or resume the matrix, and write its page. Exits with 1 if a counterexample did not
+    replay.
+    """
     if not folder.is_dir():
         sys.exit(f"{folder}: no such folder; give the one for matrix.json and matrix.md")
     matrix = make(folder, names or names_available("small"), os.cpu_count() or 1)
     (folder / "matrix.md").write_text(page(matrix), encoding="utf-8")
     dreamt = [each for each in matrix["found"] if each.get("not_played")]
     for each in dreamt:
-        print(f"\n{each['scenario']} {each['profile']}: no run shows {', '.join(each['not_played'])}", file=sys.stderr)
+        print(
+            f"\n{each['scenario']} {each['profile']}: no run shows {', '.join(each['not_played'])}",
+            file=sys.stderr,
+        )
     sys.exit(bool(dreamt))
 
 

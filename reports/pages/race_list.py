@@ -1,6 +1,7 @@
 """Generates the tables of docs/races.md from the scenario files.
 
-``make docs`` runs ``python -m kvpoll.reports.pages.race_list docs/races.md``; a test fails when the page is stale.
+``make docs`` runs ``python -m kvpoll.reports.pages.race_list docs/races.md``; a test fails when the
+page is stale.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from kvpoll.sim.inputs.scenario import SCENARIOS, find
 from kvpoll.sim.outcomes.catalogue import Race, known_races, link
 from kvpoll.spec.protocol import load
 
-BEGIN: Final = "<!-- Generated from sim/scenarios by `make docs`; do not edit up to the next comment. -->"
+BEGIN: Final = (
+    "<!-- Generated from sim/scenarios by `make docs`; do not edit up to the next comment. -->"
+)
 END: Final = "<!-- End of the generated part. -->"
 
 
@@ -23,8 +26,8 @@ def tables() -> str:
     races = known_races(load())
     analogues = sum(bool(race.analogue) for race in races)
     lines = [
-        f"Of these {len(races)} scenarios, {len(races) - analogues} model the mechanism of their report. Those marked "
-        "*analogue* share only its symptom.",
+        f"Of these {len(races)} scenarios, {len(races) - analogues} model the mechanism of their "
+        "report. Those marked *analogue* share only its symptom.",
         "",
         "| Report | Symptom | Cause | Violates | Scenario |",
         "|---|---|---|---|---|",
@@ -37,7 +40,10 @@ def _row(race: Race) -> str:
     file = f"../sim/scenarios/{find(race.name).relative_to(SCENARIOS).as_posix()}"
     cause = race.cause + (f" *Analogue:* {race.analogue}." if race.analogue else "")
     symptom = f"[{race.symptom[0].upper()}{race.symptom[1:]}]({file})"
-    return f"| {_linked(race.upstream)} | {symptom} | {cause} | {', '.join(race.invariants)} | `{race.name}` |"
+    return (
+        f"| {_linked(race.upstream)} | {symptom} | {cause} | {', '.join(race.invariants)} | "
+        f"`{race.name}` |"
+    )
 
 
 def _linked(upstream: str) -> str:

@@ -1,8 +1,8 @@
 """Packs one or two runs, the scripts and the style sheet into a single HTML file.
 
-Text from a trace reaches the page in two ways only: inside the gzipped, base64-encoded data, which the scripts put into
-text nodes, and HTML-escaped in the title and the summary. The content security policy allows the page's own script and
-no network access.
+Text from a trace reaches the page in two ways only: inside the gzipped, base64-encoded data, which
+the scripts put into text nodes, and HTML-escaped in the title and the summary. The content security
+policy allows the page's own script and no network access.
 """
 
 from __future__ import annotations
@@ -54,10 +54,11 @@ ROUTINE: Final = (
 class Shown:
     """One run on the page.
 
-    name: its heading, usually the profile's name. profile: None if it is not known. notices: what the reader must know,
-    such as a truncation. rows, unexplained: by event index, the table rows that a step took, or why there are none.
-    is_shrunk: every request plays a part in the violation, so all are shown at first, unless ``leaked`` names the rooms
-    of a leak.
+    name: its heading, usually the profile's name. profile: None if it is not known. notices: what
+    the reader must know, such as a truncation. rows, unexplained: by event index, the table rows
+    that a step took, or why there are none.
+    is_shrunk: every request plays a part in the violation, so all are shown at first, unless
+    ``leaked`` names the rooms of a leak.
     """
 
     name: str
@@ -71,14 +72,23 @@ class Shown:
     leaked: Sequence[object] = ()
 
     def headline(self) -> tuple[int | None, str]:
-        """The index of the first violation, else of the first unexplained step, else None; and a sentence about it."""
+        """The index of the first violation, else of the first unexplained step, else None; and a
+        sentence about it.
+        """
         events = self.timeline.events
         for index, event in enumerate(events):
             if isinstance(event, trace.Violated):
                 what = symptom(event.invariant, self.invariants)
-                return (index, f"{what[0].upper()}{what[1:]} on {event.node}: {self.evidence(event)}.")
+                return (
+                    index,
+                    f"{what[0].upper()}{what[1:]} on {event.node}: {self.evidence(event)}.",
+                )
         for index, why in self.unexplained.items():
-            return index, f"{self.name} does not explain {events[index].fact} on {events[index].node}: {why}."
+            return (
+                index,
+                f"{self.name} does not explain {events[index].fact} on {events[index].node}: "
+                f"{why}.",
+            )
         results = [event.ok for event in events if isinstance(event, trace.Resulted)]
         served = f"; {sum(results):,} of {len(results):,} requests succeed" if results else ""
         where = f" in these {len(events):,} events" if self.notices else ""
@@ -101,7 +111,8 @@ def html(
 ) -> str:
     """The whole page. The same runs give the same text.
 
-    command: what makes this page again. request: the name of the request to open with, if not the run's own focus.
+    command: what makes this page again. request: the name of the request to open with, if not the
+    run's own focus.
     """
     data = {
         "title": title,
@@ -113,9 +124,13 @@ def html(
         "looks": _looks(runs),
         "runs": [_run(shown) for shown in runs],
     }
-    packed = gzip.compress(json.dumps(data, separators=(",", ":")).encode(), compresslevel=6, mtime=0)
+    packed = gzip.compress(
+        json.dumps(data, separators=(",", ":")).encode(), compresslevel=6, mtime=0
+    )
     script = "\n".join(['"use strict";', *map(_asset, SCRIPTS)])
-    summary = [f"{shown.name}: {line}" for shown in runs for line in (shown.headline()[1], *shown.notices)]
+    summary = [
+        f"{shown.name}: {line}" for shown in runs for line in (shown.headline()[1], *shown.notices)
+    ]
     return Template(_asset("page.html")).substitute(
         title=escape(title),
         summary="".join(f"<p>{escape(line)}</p>" for line in summary),
@@ -131,8 +146,12 @@ def _asset(name: str) -> str:
 
 
 def _looks(runs: Sequence[Shown]) -> list[list[str]]:
-    """[machine, state, fill, text colour, short name] of each state that occurs, in the palette's order."""
-    seen = dict.fromkeys((span.machine, span.state) for shown in runs for span in shown.timeline.spans)
+    """[machine, state, fill, text colour, short name] of each state that occurs, in the palette's
+    order.
+    """
+    seen = dict.fromkeys(
+        (span.machine, span.state) for shown in runs for span in shown.timeline.spans
+    )
     found = []
     for machine, looks in (("poll", palette.POLL_LOOKS), ("lease", palette.LEASE_LOOKS)):
         for state in dict.fromkeys([*looks, *(state for _, state in seen)]):
@@ -155,7 +174,10 @@ def _run(shown: Shown) -> dict[str, Any]:
     timeline = shown.timeline
     events = timeline.events
     lane = {name: index for index, name in enumerate(timeline.roles)}
-    request: dict[Pair | None, int] = {None: -1, **{pair: index for index, pair in enumerate(timeline.names)}}
+    request: dict[Pair | None, int] = {
+        None: -1,
+        **{pair: index for index, pair in enumerate(timeline.names)},
+    }
     nodes, notes, details = _Table(), _Table(), _Table()
     micros = [round(event.t * 1e6) for event in events]
     columns = {
@@ -183,12 +205,26 @@ def _run(shown: Shown) -> dict[str, Any]:
         "notes": list(notes),
         "details": list(details),
         "spans": [
-            [lane[span.node], request[span.pair], span.machine, span.state, span.begin, span.end - span.begin]
+            [
+                lane[span.node],
+                request[span.pair],
+                span.machine,
+                span.state,
+                span.begin,
+                span.end - span.begin,
+            ]
             for span in timeline.spans
             if span.node in lane
         ],
         "links": [
-            [link.kind, lane[link.source], lane[link.target], link.begin, link.end - link.begin, link.outcome]
+            [
+                link.kind,
+                lane[link.source],
+                lane[link.target],
+                link.begin,
+                link.end - link.begin,
+                link.outcome,
+            ]
             for link in timeline.links
             if link.source in lane and link.target in lane
         ],
@@ -204,14 +240,19 @@ def _run(shown: Shown) -> dict[str, Any]:
             if hold.node in lane
         ],
         "faults": [
-            [sorted(lane[name] for name in {*each.struck, *each.severed}), each.begin, each.end - each.begin]
+            [
+                sorted(lane[name] for name in {*each.struck, *each.severed}),
+                each.begin,
+                each.end - each.begin,
+            ]
             for each in timeline.outages
         ],
     }
 
 
 def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[list[Any]]:
-    """[name, room, attempt, related requests]. Requests are related by a room, a page or a violation.
+    """[name, room, attempt, related requests]. Requests are related by a room, a page or a
+    violation.
 
     The room is text, because JavaScript's numbers have only 53 bits.
     """
@@ -225,11 +266,20 @@ def _requests(timeline: Timeline, request: Mapping[Pair | None, int]) -> list[li
     for event in timeline.events:
         if isinstance(event, trace.Violated):
             named = pairs_in(event.text)
-            related[event.pair] += [pair for pair in named if pair != event.pair and pair in request]
+            related[event.pair] += [
+                pair for pair in named if pair != event.pair and pair in request
+            ]
     found = []
     for pair, name in timeline.names.items():
         attempts = [other for other in rooms[pair[0]] if abs(other[1] - pair[1]) == 1]
-        found.append([name, str(pair[0]), pair[1], sorted({request[other] for other in (*related[pair], *attempts)})])
+        found.append(
+            [
+                name,
+                str(pair[0]),
+                pair[1],
+                sorted({request[other] for other in (*related[pair], *attempts)}),
+            ]
+        )
     return found
 
 
@@ -253,7 +303,11 @@ def _tone(shown: Shown, index: int) -> str:
     if isinstance(event, TROUBLE) or index in timeline.mismatches or not getattr(event, "ok", True):
         return "trouble"
     is_chatter = isinstance(event, trace.Sent | trace.Delivered) and timeline.pairs[index] is None
-    if is_chatter or isinstance(event, ROUTINE) or (isinstance(event, trace.NodeStarted) and event.t == 0):
+    if (
+        is_chatter
+        or isinstance(event, ROUTINE)
+        or (isinstance(event, trace.NodeStarted) and event.t == 0)
+    ):
         return "routine"
     return "step" if isinstance(event, trace.Stepped) else "plain"
 
@@ -266,18 +320,32 @@ def _detail(shown: Shown, index: int) -> Hashable:
         facts = {"Not explained": shown.unexplained[index], **facts}
     elif isinstance(event, trace.Stepped) and not rows:
         unknown = "unknown: the step could not be replayed"
-        facts["Table row"] = unknown if rows is None else "none: the event is for another attempt or epoch"
+        facts["Table row"] = (
+            unknown if rows is None else "none: the event is for another attempt or epoch"
+        )
     elif isinstance(event, trace.Violated) and shown.profile:
-        suspects = [f"{each.name}: {each.title}" for each in shown.profile.defects if event.invariant in each.breaks]
+        suspects = [
+            f"{each.name}: {each.title}"
+            for each in shown.profile.defects
+            if event.invariant in each.breaks
+        ]
         facts = {"Defects that can break it": "\n".join(suspects)} if suspects else {}
     effective = [(key, row) for key, row in rows or () if row.end != IGNORED] or rows or ()
-    return tuple(facts.items()), tuple(_row(shown.profile, event, key, row) for key, row in effective)
+    return tuple(facts.items()), tuple(
+        _row(shown.profile, event, key, row) for key, row in effective
+    )
 
 
 def _row(profile: Profile | None, event: Any, key: Key, row: Row) -> Hashable:
-    """(the row as in its file, its comment, file name and line, the defect that added it, what that defect breaks)."""
+    """(the row as in its file, its comment, file name and line, the defect that added it, what that
+    defect breaks).
+    """
     is_pair = profile is not None and key[1] in profile.roles[event.role].leases
     text = f"{key[0]} with {key[1]}{row}" if is_pair else f"{key[1]}: {key[0]}{row}"
-    defect = next((each for each in profile.defects if each.name == row.defect), None) if profile else None
+    defect = (
+        next((each for each in profile.defects if each.name == row.defect), None)
+        if profile
+        else None
+    )
     about = (f"{defect.name}: {defect.title}", defect.breaks) if defect else ("", ())
     return text, row.why, Path(row.place).name, *about

@@ -1,4 +1,5 @@
-"""Takes the README's screenshot of a page: ``python -m kvpoll.reports.viewer.screenshot PAGE.html OUT.png``.
+"""Takes the README's screenshot of a page: ``python -m kvpoll.reports.viewer.screenshot PAGE.html
+OUT.png``.
 
 It needs Playwright and a ``chromium`` on the PATH.
 """

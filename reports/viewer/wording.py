@@ -44,7 +44,10 @@ _TEMPLATES: Final = {
 
 def ranges(pages: Iterable[int]) -> str:
     """Page numbers in short: "3-5, 9"."""
-    runs = [[page for _, page in run] for _, run in groupby(enumerate(sorted(pages)), lambda at: at[1] - at[0])]
+    runs = [
+        [page for _, page in run]
+        for _, run in groupby(enumerate(sorted(pages)), lambda at: at[1] - at[0])
+    ]
     words = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs[:RANGES_MAX]]
     left = sum(map(len, runs[RANGES_MAX:]))
     return (", ".join(words) or "none") + (f" and {left} more" if left else "")
@@ -60,8 +63,15 @@ def label(event: Any) -> str:
     """What the node of an event did, in one line."""
     match event:
         case trace.Stepped():
-            moves = ((event.poll_before, event.poll_after, ""), (event.lease_before, event.lease_after, "lease "))
-            moved = [f"{machine}{before} → {after}" for before, after, machine in moves if before != after]
+            moves = (
+                (event.poll_before, event.poll_after, ""),
+                (event.lease_before, event.lease_after, "lease "),
+            )
+            moved = [
+                f"{machine}{before} → {after}"
+                for before, after, machine in moves
+                if before != after
+            ]
             return f"{event.fact}: {', '.join(moved)}" if moved else event.fact
         case trace.Called():
             return f"{event.call} → {event.result}" if event.result else event.call
@@ -77,13 +87,17 @@ def label(event: Any) -> str:
             return f"queued in {event.entered}" if event.entered else f"leaves {event.left}"
         case trace.Waited():
             holders = ", ".join(map(said, event.holders[:RANGES_MAX]))
-            return f"waits for {event.resource}; depends on {holders}" if holders else "stops waiting"
+            return (
+                f"waits for {event.resource}; depends on {holders}" if holders else "stops waiting"
+            )
         case trace.Resulted():
             return "client gets its answer" if event.ok else f"client gets an error: {event.cause}"
         case trace.HealthReported():
             return "reports healthy" if event.healthy else "reports unhealthy"
     name = type(event).__name__
-    return _TEMPLATES.get(name, name).format_map({field: getattr(event, field) for field in event.__struct_fields__})
+    return _TEMPLATES.get(name, name).format_map(
+        {field: getattr(event, field) for field in event.__struct_fields__}
+    )
 
 
 def facts(event: Any) -> dict[str, str]:
@@ -105,14 +119,20 @@ def facts(event: Any) -> dict[str, str]:
         case trace.Admitted():
             found = {"Prefill": ", ".join(event.prefill), "Decode": ", ".join(event.decode)}
         case trace.WritePosted():
-            found = {"From": pages_of("kv", event.source_pages), "To": pages_of("kv", event.target_pages)}
+            found = {
+                "From": pages_of("kv", event.source_pages),
+                "To": pages_of("kv", event.target_pages),
+            }
             found |= {"Aux row": event.row, "Last chunk": "yes" if event.last else "no"}
         case trace.Released():
             found = {"Free afterwards": event.free}
         case trace.Requested():
             found = {"Earlier tries": event.repeat or None}
         case trace.Addressed():
-            found = {"Peer's epoch, as known": event.peer_epoch, "Peer's actual epoch": event.current_epoch}
+            found = {
+                "Peer's epoch, as known": event.peer_epoch,
+                "Peer's actual epoch": event.current_epoch,
+            }
         case trace.CollectiveEntered():
             found = {"Group": event.group, "Sequence": event.sequence, "Ranks": event.ranks}
         case trace.FaultBegan():

@@ -23,7 +23,9 @@ from kvpoll.spec.invariants.coverage import coverage_json, total_of
 from kvpoll.spec.source import BadInput
 
 Record = dict[str, Any]
-"""One seed's result as ``kvpoll run --json`` prints it, or the verdict "crashed" with the error and the command."""
+"""One seed's result as ``kvpoll run --json`` prints it, or the verdict "crashed" with the error and
+the command.
+"""
 
 
 CRASHED: Final = "crashed"
@@ -34,16 +36,20 @@ _prepared: Prepared
 
 
 def played(prepared: Prepared, seeds: Sequence[int], jobs: int) -> Generator[Record]:
-    """Run seeds in ``jobs`` processes and yield each record when it is ready. Closing the generator ends them.
+    """Run seeds in ``jobs`` processes and yield each record when it is ready. Closing the generator
+    ends them.
 
-    The processes are forked, so they run the input that was validated here even if the files change meanwhile.
+    The processes are forked, so they run the input that was validated here even if the files change
+    meanwhile.
     """
     if not seeds:
         return
     ended: SimpleQueue[Future[Record] | None] = SimpleQueue()
     others = set(multiprocessing.active_children())
     with _deferring_interrupts(ended) as interrupts:
-        executor = ProcessPoolExecutor(jobs, multiprocessing.get_context("fork"), _begin, (prepared,))
+        executor = ProcessPoolExecutor(
+            jobs, multiprocessing.get_context("fork"), _begin, (prepared,)
+        )
         try:
             with _collector_paused():  # the first submit forks
                 for seed in takewhile(lambda _: not interrupts, seeds):
@@ -73,7 +79,8 @@ def _collector_paused() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _deferring_interrupts(wake: SimpleQueue[Any]) -> Iterator[list[int]]:
-    """Turn Ctrl-C into None on a queue and an entry of the yielded list, and raise KeyboardInterrupt at the end.
+    """Turn Ctrl-C into None on a queue and an entry of the yielded list, and raise
+    KeyboardInterrupt at the end.
 
     Raised at any other place, it can leave a lock of the executor held or released twice.
     """
@@ -83,7 +90,10 @@ def _deferring_interrupts(wake: SimpleQueue[Any]) -> Iterator[list[int]]:
         interrupts.append(number)
         wake.put(None)
 
-    is_ours = current_thread() is main_thread() and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    is_ours = (
+        current_thread() is main_thread()
+        and signal.getsignal(signal.SIGINT) is signal.default_int_handler
+    )
     if is_ours:
         signal.signal(signal.SIGINT, note)
     try:
@@ -104,7 +114,8 @@ def record_of(prepared: Prepared, seed: int) -> Record:
 def _begin(prepared: Prepared) -> None:
     global _prepared
     _prepared = prepared
-    gc.freeze()  # destructors of the parent's garbage, such as Ray's, may need threads that a fork does not have
+    # destructors of the parent's garbage, such as Ray's, may need threads that a fork does not have
+    gc.freeze()
     gc.enable()
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C and ends this process
 
@@ -114,7 +125,9 @@ def _one(seed: int) -> Record:
 
 
 def record_or_crash(prepared: Prepared, seed: int) -> Record:
-    """Run one seed in a worker. A crash of the simulator becomes a record, so that the other seeds continue."""
+    """Run one seed in a worker. A crash of the simulator becomes a record, so that the other seeds
+    continue.
+    """
     try:
         return record_of(prepared, seed)
     except HookError:
@@ -143,7 +156,11 @@ def summary(records: Sequence[Record]) -> Record:
         "crashed": len(records) - len(done),
         "by_fault": [_of_fault(kind, done, len(broken)) for kind in by_count(kinds)],
         "by_first_cause": [
-            {"cause": cause, "requests": count, "seeds": sum(cause in each["failed_by_first_cause"] for each in done)}
+            {
+                "cause": cause,
+                "requests": count,
+                "seeds": sum(cause in each["failed_by_first_cause"] for each in done),
+            }
             for cause, count in by_count(causes).items()
         ],
         "by_invariant": [_of_invariant(name, broken) for name in by_count(names)],
@@ -152,14 +169,24 @@ def summary(records: Sequence[Record]) -> Record:
 
 
 def section_summary(section: Section, identity: Mapping[str, Any]) -> Record:
-    """Results that another simulator, protocol or scenario text left in the store, with their own summary."""
+    """Results that another simulator, protocol or scenario text left in the store, with their own
+    summary.
+    """
     runs = [section.results[seed] for seed in sorted(section.results)]
-    return {"identity": section.identity, "differs_in": section.differences(identity), **summary(runs), "runs": runs}
+    return {
+        "identity": section.identity,
+        "differs_in": section.differences(identity),
+        **summary(runs),
+        "runs": runs,
+    }
 
 
 def _of_fault(kind: str, done: Sequence[Record], broken: int) -> Record:
     drawn = [record for record in done if any(fault["kind"] == kind for fault in record["faults"])]
-    fired = sum(any(fault["kind"] == kind and fault["fired"] for fault in record["faults"]) for record in drawn)
+    fired = sum(
+        any(fault["kind"] == kind and fault["fired"] for fault in record["faults"])
+        for record in drawn
+    )
     with_it = sum(record["verdict"] == "breaks" for record in drawn)
     return {
         "kind": kind,
@@ -171,8 +198,21 @@ def _of_fault(kind: str, done: Sequence[Record], broken: int) -> Record:
 
 
 def _of_invariant(name: str, broken: Sequence[Record]) -> Record:
-    """Count the seeds that violate an invariant, those that violate it first, and its violations in total."""
-    found = [(record, each) for record in broken for each in record["violations"] if each["invariant"] == name]
+    """Count the seeds that violate an invariant, those that violate it first, and its violations in
+    total.
+    """
+    found = [
+        (record, each)
+        for record in broken
+        for each in record["violations"]
+        if each["invariant"] == name
+    ]
     first_in = sum(record["violations"][0] is each for record, each in found)
     times, repeat = sum(each["times"] for _, each in found), found[0][0]["repeat"]
-    return {"invariant": name, "seeds": len(found), "first_in": first_in, "times": times, "repeat": repeat}
+    return {
+        "invariant": name,
+        "seeds": len(found),
+        "first_in": first_in,
+        "times": times,
+        "repeat": repeat,
+    }

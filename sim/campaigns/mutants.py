@@ -1,7 +1,8 @@
-"""Mutation tests: every invariant must catch a deliberate bug, which proves that its monitor can fail.
+"""Mutation tests: every invariant must catch a deliberate bug, which proves that its monitor can
+fail.
 
-A mutant replaces one function, guard or update of the shipped code. One simulated run catches it, and the same run
-passes on the unchanged code. `kvpoll mutants` prints the table.
+A mutant replaces one function, guard or update of the shipped code. One simulated run catches it,
+and the same run passes on the unchanged code. `kvpoll mutants` prints the table.
 """
 
 from __future__ import annotations
@@ -13,7 +14,13 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 from unittest import mock
 
-from kvpoll.sim.inputs.scenario import Scenario, find, load_scenario, names_available, parse_scenario
+from kvpoll.sim.inputs.scenario import (
+    Scenario,
+    find,
+    load_scenario,
+    names_available,
+    parse_scenario,
+)
 from kvpoll.sim.schedulers.router import Router
 from kvpoll.sim.simulator.run import Enough, Outcome, Run
 from kvpoll.spec.protocol import load
@@ -25,7 +32,7 @@ from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.pool import Pool
 from kvpoll.statemachine.words import GUARDS, UPDATES
 
-# ---------------------------------------------------------------------------------------------------- scenarios
+# ---------------------------------------------------------------------------------------- scenarios
 
 ONE = """
 [workload]
@@ -61,7 +68,9 @@ after_s = 0.2
 """
 
 LATE_READS = '[topology]\ntransport = "nvlink"\nends_reads = false\n'
-SLOW_PREFILL = '[[fault]]\nkind = "message_delay"\ntarget = "P0"\nat_s = 1.1\nfor_s = 1\ndelay_s = 1.0\n'
+SLOW_PREFILL = (
+    '[[fault]]\nkind = "message_delay"\ntarget = "P0"\nat_s = 1.1\nfor_s = 1\ndelay_s = 1.0\n'
+)
 
 LOSS = """
 [[fault]]
@@ -317,10 +326,12 @@ def scenario(name: str) -> Scenario:
     if name in names_available() + names_available("field"):
         return load_scenario(find(name), load())
     timing = "" if "[timing]" in SMALL[name] else "[timing]\nhostile_s = 20\n"
-    return parse_scenario(Source(f"{name}.toml", f'title = "{name}"\n{timing}{SMALL[name]}'), load(), name)
+    return parse_scenario(
+        Source(f"{name}.toml", f'title = "{name}"\n{timing}{SMALL[name]}'), load(), name
+    )
 
 
-# ---------------------------------------------------------------------------------------------------- the bugs
+# ----------------------------------------------------------------------------------------- the bugs
 
 
 def yes(*_: Any) -> bool:
@@ -380,7 +391,9 @@ def publish_unreserved(self: Receiver, entry: Any, pages: Any) -> None:
 def see_own_failures(self: Any, changes: Any) -> Any:
     """Act on a stage's own failures without waiting for the pipeline's verdict."""
     seen = REAL["take_verdicts"](self, changes)
-    return seen | {rid: own for rid, job in self.jobs.items() if (own := self.report(job)).poll == FAILED}
+    return seen | {
+        rid: own for rid, job in self.jobs.items() if (own := self.report(job)).poll == FAILED
+    }
 
 
 def final_when_failed(*given: Any) -> Any:
@@ -389,7 +402,9 @@ def final_when_failed(*given: Any) -> Any:
     return verdict._replace(is_quiet=verdict.poll == FAILED)
 
 
-def post_the_whole_prompt(self: Any, entry: Any, targets: Any, first: int, pages: Any, last: bool, aux: Any) -> None:
+def post_the_whole_prompt(
+    self: Any, entry: Any, targets: Any, first: int, pages: Any, last: bool, aux: Any
+) -> None:
     """Write all pages of the prompt with every chunk, including those not computed yet."""
     client = self.rank.client
     REAL["post"](self, entry, targets, 0, client.by_pair[entry.incarnation.pair].pages, last, aux)
@@ -428,7 +443,8 @@ def ring_the_first_only(self: Any, name: str, at: float) -> None:
 
 def never_ring(self: Any, incarnation: Any, name: str) -> None:
     """Arm no timer."""
-    self.repeat = nothing  # the periodic check, which enforces the overall limit, is never scheduled either
+    # the periodic check, which enforces the overall limit, is never scheduled either
+    self.repeat = nothing
 
 
 def renew_for_ever(self: Any) -> bool:
@@ -508,17 +524,23 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "statemachine.pins.FailedLoads.add", nothing),
     ("S1", "a failed load is reported as over although its pin has failed", "pinned-blocks",
      "statemachine.pins.Pins.finished", lambda self, loads, failed: loads),
-    ("S1", "prefill's acknowledgement frees pages under decode's own read", "a late read, and its request is given up",
+    ("S1", (
+        "prefill's acknowledgement frees pages under decode's own read"
+), "a late read, and its request is given up",
      "statemachine.decode.receiver.Receiver._may_be_reading", no),
     ("S2", "what was meant for another attempt is taken", REUSED,
      "statemachine.machine.RoomMachine._take_foreign", take_the_fact),
     ("S3", "the end of a failed write brings its room back", "writes fail",
      "update uncount_write", revive),
-    ("S4", "a room is forgotten with its tombstone", "decode is paused for longer than prefill's tombstone",
+    ("S4", "a room is forgotten with its tombstone", (
+        "decode is paused for longer than prefill's tombstone"
+),
      RANKS + "attempt_numbers.AttemptNumbers.remember", nothing),
     ("S5", "one prefill rank's Success completes the room", "one of two prefill ranks has a slow link",
      "guard response_completes", lambda state, detail, profile: detail[1] == "Success"),
-    ("S5", "decode commits a read that prefill has not confirmed", "a read ends before prefill's failure is known",
+    ("S5", (
+        "decode commits a read that prefill has not confirmed"
+), "a read ends before prefill's failure is known",
      "sim.schedulers.worker.Worker.read_late", commit_unconfirmed),
     ("S5", "a stage without the first token fills the aux row", "two pipeline stages",
      "statemachine.decode.finder.contacts", contact_backwards),
@@ -550,21 +572,29 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      RANKS + "timers.Timers.arm", never_ring),
     ("L1", "timeouts are renewed without an overall limit", "decode has no memory for an hour",
      RANKS + "rank.Rank._renew", renew_for_ever),
-    ("L1", "a rank renews its requests although its scheduler hangs", "a scheduler hangs for ten minutes",
+    ("L1", (
+        "a rank renews its requests although its scheduler hangs"
+), "a scheduler hangs for ten minutes",
      RANKS + "rank.Rank.progressed", nothing),
-    ("L2", "decode does not say that it waits for memory", "prefill fails a request for which decode has no memory",
+    ("L2", "decode does not say that it waits for memory", (
+        "prefill fails a request for which decode has no memory"
+),
      "statemachine.decode.backoff.Backoff.schedule", nothing),
     ("L2", "an abort that nobody has received is forgotten", "a partition outlasts decode's tombstone",
      "statemachine.decode.endings.DecodeEndings.keeps_room", no),
     ("L3", "a request that was computed ahead of decode never gives way", "sglang-31473",
      "sim.simulator.mechanisms.prefill.DetailedPrefill._yield", nothing),
-    ("L4", "nobody registers again with a server that lost its memory", "the bootstrap server loses its memory",
+    ("L4", (
+        "nobody registers again with a server that lost its memory"
+), "the bootstrap server loses its memory",
      "sim.simulator.engines.watches_server", no),
     ("L5", "the reaper needs new work", "one request",
      RANKS + "timers.Timers._ring", ring_the_first_only),
     ("L6", "the scheduler waits for HTTP", "the bootstrap server is slow",
      "statemachine.decode.finder.waits_for_http", yes),
-    ("L7", "decode's wait for its own memory counts as prefill's silence", "decode has no memory for two minutes",
+    ("L7", (
+        "decode's wait for its own memory counts as prefill's silence"
+), "decode has no memory for two minutes",
      "statemachine.decode.receiver.Receiver.arm_deadline", accuse_the_peer),
     ("L8", "eight pages are never granted", "one request",
      RANKS + "pool.Pool.reserve", reserve_seldom),
@@ -578,25 +608,37 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
      "statemachine.prefill.sender.Sender.restored", nothing),
     ("L9", "a restarted server is not told the DP ranks", "the bootstrap server forgets a DP rank",
      "statemachine.decisions.registers_until_heard", no),
-    ("L9", "a DP rank is not registered again", "decode gets a request after its DP rank has expired",
+    ("L9", "a DP rank is not registered again", (
+        "decode gets a request after its DP rank has expired"
+),
      "statemachine.prefill.registration.Registrar._refresh", no),
-    ("L10", "aborted rooms keep their quota", "decode aborts thousands of requests that prefill never gets",
+    ("L10", "aborted rooms keep their quota", (
+        "decode aborts thousands of requests that prefill never gets"
+),
      "statemachine.prefill.backlog.Backlog.mark_over", nothing),
-    ("L10", "prefill computes nothing while a request waits for decode", "one of two decode engines is paused",
+    ("L10", (
+        "prefill computes nothing while a request waits for decode"
+), "one of two decode engines is paused",
      "sim.schedulers.prefill.PrefillScheduler._pick", pick_in_order),
     ("R1", "a finished transfer keeps its source pages", "one request",
      "statemachine.prefill.sender.Sender.release_pages", nothing),
-    ("R1", "nothing is sent again after Success", "the metadata for a rank that writes nothing is lost",
+    ("R1", "nothing is sent again after Success", (
+        "the metadata for a rank that writes nothing is lost"
+),
      "statemachine.decode.receiver.Receiver._remind_dummies", nothing),
     ("R1", "a failed write keeps its aux row for ever", "writes fail",
      "statemachine.prefill.aux_rows.AuxRows.ended", keep_failed_rows),
     ("L4", "writes that wait for an aux row are never posted", "prefill-rows",
      "statemachine.prefill.aux_rows.AuxRows._start_waiting", nothing),
-    ("L11", "a request does not take the attempt that decode has announced", "retry-reaches-decode-first",
+    ("L11", (
+        "a request does not take the attempt that decode has announced"
+), "retry-reaches-decode-first",
      "statemachine.prefill.attempts.Attempts.takes_announced", no),
     ("R2", "an announced room waits for its owner for ever", "prefill never hears of a request",
      "statemachine.prefill.sender.Sender.arm_deadline", announce_for_ever),
-    ("R3", "a server is asked again a hundred times a second", "a server is asked for a rank that it does not know",
+    ("R3", "a server is asked again a hundred times a second", (
+        "a server is asked for a rank that it does not know"
+),
      "statemachine.decode.finder.Finder._arm_retry", ask_at_once),
     ("O1", "a request that leaves a queue is still counted", "one request",
      "sim.schedulers.scheduler.Scheduler.move", leave_untold),
@@ -637,7 +679,9 @@ def run(name: str) -> Outcome:
 
 
 def caught_by(mutant: Mutant) -> Violated | None:
-    """The first violation of the mutant's invariant, at which the run ends, or None if the mutant survives."""
+    """The first violation of the mutant's invariant, at which the run ends, or None if the mutant
+    survives.
+    """
 
     def stop_at_violation(violated: Violated) -> None:
         if violated.invariant == mutant.invariant:

@@ -1,7 +1,8 @@
-"""The plan of a run: scenario, profile and overrides as a user names them, and the command that repeats the run.
+"""The plan of a run: scenario, profile and overrides as a user names them, and the command that
+repeats the run.
 
-A `Plan` is plain text, so it can be sent to worker processes and printed as a command. ``prepare`` reads and checks
-every file that it names; after that the input cannot cause an error.
+A `Plan` is plain text, so it can be sent to worker processes and printed as a command. ``prepare``
+reads and checks every file that it names; after that the input cannot cause an error.
 """
 
 from __future__ import annotations
@@ -31,10 +32,14 @@ from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, label
 from kvpoll.spec.source import BadInput, Source, nearest
 
 HOUSE = Path(__file__).resolve().parents[2]
-"""The directory that holds ``spec``, ``statemachine`` and ``sim``: a checkout, or the installed package."""
+"""The directory that holds ``spec``, ``statemachine`` and ``sim``: a checkout, or the installed
+package.
+"""
 
 MAIN = "main"
-"""The default scenario of `kvpoll run`, and the only one whose faults are drawn from the seed by default."""
+"""The default scenario of `kvpoll run`, and the only one whose faults are drawn from the seed by
+default.
+"""
 
 FAULT_MODES = ("all", "none", "scenario")
 
@@ -49,11 +54,13 @@ def shown(path: Path) -> str:
 
 @dataclass(frozen=True)
 class Plan:
-    """The options of a run, except its seed, as the user gave them. None means the scenario's value or the default.
+    """The options of a run, except its seed, as the user gave them. None means the scenario's value
+    or the default.
 
     scenario, defects: by name or path.
     changes: "name=value" each.
-    trace: the path of a workload file, whose times are in ``time_unit``. trace_fields: "TIME,INPUT,OUTPUT".
+    trace: the path of a workload file, whose times are in ``time_unit``. trace_fields:
+        "TIME,INPUT,OUTPUT".
     minutes: the duration of traffic and faults.
     faults: one of FAULT_MODES, or SWARM.
     checks, hooks: the user's invariants and hook classes, "FILE.py:NAME" each.
@@ -91,13 +98,24 @@ class Plan:
         }
         return [
             self.scenario,
-            *(word for option, given in options.items() for each in given for word in (option, each)),
+            *(
+                word
+                for option, given in options.items()
+                for each in given
+                for word in (option, each)
+            ),
         ]
 
     def line(self, seed: int, *more: str) -> str:
-        """The command that repeats this run exactly. It omits defaults, but never the profile or the seed."""
+        """The command that repeats this run exactly. It omits defaults, but never the profile or
+        the seed.
+        """
         words = ["kvpoll", "run", *self.words]
-        trace = {"--trace": self.trace, "--trace-fields": self.trace_fields, "--time-unit": self.time_unit}
+        trace = {
+            "--trace": self.trace,
+            "--trace-fields": self.trace_fields,
+            "--time-unit": self.time_unit,
+        }
         for option, value in trace.items():
             words += [] if value is None else [option, value]
         if self.minutes is not None:
@@ -124,28 +142,47 @@ class Prepared:
     played: Played | None = None
 
     def run(self, seed: int, **more: Any) -> Run:
-        """The run of one seed; ``more`` are further fields of Run (trace, record, collect, progress)."""
+        """The run of one seed; ``more`` are further fields of Run (trace, record, collect,
+        progress).
+        """
         if self.scenario.has_moves:
-            problem = "the moves of [schedule] belong to the hand-written models of the first release, which are gone"
-            fix = f"`kvpoll explore {shlex.quote(self.plan.scenario)}` finds this counterexample again and writes it"
-            raise self.scenario.source.error(("schedule",), f"{problem}; {fix} as a scenario that runs")
+            problem = (
+                "the moves of [schedule] belong to the hand-written models of the first release, "
+                "which are gone"
+            )
+            fix = (
+                f"`kvpoll explore {shlex.quote(self.plan.scenario)}` finds this counterexample "
+                "again and writes it"
+            )
+            raise self.scenario.source.error(
+                ("schedule",), f"{problem}; {fix} as a scenario that runs"
+            )
         line = self.plan.line(seed)
         faults = self.faults(seed)
         given = {"arrivals": self.arrivals, "faults": faults, **more}
         return Run(self.protocol, self.scenario, self.profile, seed, line, **given)
 
     def require_requests(self, seeds: Iterable[int]) -> None:
-        """Raises BadInput if the workload is too large, or if none of these seeds would play any of it."""
+        """Raises BadInput if the workload is too large, or if none of these seeds would play any of
+        it.
+        """
         scenario, timing = self.scenario, self.scenario.timing
         if self.played is not None or scenario.order or scenario.requests == ():
             return
         end_s = timing.hostile_s + timing.grace_s + timing.quiet_s
         for seed in itertools.islice(seeds, 1000):
-            arrivals = scenario.workload(random.Random(f"{scenario.seed + seed}/workload"), timing.hostile_s)
+            arrivals = scenario.workload(
+                random.Random(f"{scenario.seed + seed}/workload"), timing.hostile_s
+            )
             if arrivals and arrivals[0].t < end_s:
                 return
-        problem = f"no request of the workload arrives in {timing.hostile_s:g} s, so the run would check nothing"
-        raise scenario.source.error(("workload",), f"{problem}; raise the duration (--minutes) or the rate")
+        problem = (
+            f"no request of the workload arrives in {timing.hostile_s:g} s, "
+            "so the run would check nothing"
+        )
+        raise scenario.source.error(
+            ("workload",), f"{problem}; raise the duration (--minutes) or the rate"
+        )
 
     def faults(self, seed: int) -> tuple[Fault, ...]:
         """The fault schedule of one seed."""
@@ -174,7 +211,9 @@ class Prepared:
 
     @property
     def identity(self) -> dict[str, Any]:
-        """Everything except the seed that determines the outcome. Results with equal identity can be combined."""
+        """Everything except the seed that determines the outcome. Results with equal identity can
+        be combined.
+        """
         workload = None if self.arrivals is None else _digest(repr(self.arrivals).encode())
         return {
             "spec": self.profile.digest,
@@ -184,7 +223,11 @@ class Prepared:
             "hostile_s": self.scenario.timing.hostile_s,
             "faults": self.plan.fault_mode,
             "workload": workload,
-        } | {key: own for key, own in (("checks", self._own_invariants()), ("hooks", self._own_hooks())) if own}
+        } | {
+            key: own
+            for key, own in (("checks", self._own_invariants()), ("hooks", self._own_hooks()))
+            if own
+        }
 
     @property
     def pulls(self) -> bool:
@@ -203,11 +246,14 @@ class Prepared:
             if defect.name in included or not any(defect.lines.values()):
                 continue
             decisions = defect.entry.get("decisions", {})
-            shared = [f"{name}={value}" for name, value in decisions.items() if by_hand.get(name) == value]
+            shared = [
+                f"{name}={value}" for name, value in decisions.items() if by_hand.get(name) == value
+            ]
             if shared:
                 found.append(
-                    f"{', '.join(shared)} is only a part of the known bug {defect.name}, which also "
-                    f"changes the state machines; to run all of it, add --defect {defect.name}"
+                    f"{', '.join(shared)} is only a part of the known bug {defect.name}, which "
+                    "also changes the state machines; to run all of it, "
+                    f"add --defect {defect.name}"
                 )
         return found
 
@@ -220,13 +266,21 @@ class Prepared:
         return [f"{name} {_digest(file.read_bytes())}" for name, file in files.items()]
 
     def _own_invariants(self) -> list[str]:
-        own = [each for each in self.protocol.invariants.values() if each.origin and self.plan.checks]
+        own = [
+            each for each in self.protocol.invariants.values() if each.origin and self.plan.checks
+        ]
         return sorted(f"{each.id} {_digest(Path(str(each.origin)).read_bytes())}" for each in own)
 
 
 def simulator_digest(house: Path = HOUSE) -> str:
-    """A hash of the code that a seed runs. Results are valid only for the code that produced them."""
-    paths = sorted(path for package in ("spec", "statemachine", "sim") for path in (house / package).rglob("*.py"))
+    """A hash of the code that a seed runs. Results are valid only for the code that
+    produced them.
+    """
+    paths = sorted(
+        path
+        for package in ("spec", "statemachine", "sim")
+        for path in (house / package).rglob("*.py")
+    )
     return _digest(b"".join(path.read_bytes() for path in (*paths, house / "spec" / "faults.toml")))
 
 
@@ -235,18 +289,27 @@ def _digest(text: bytes) -> str:
 
 
 def prepare(
-    plan: Plan, invariants: Sequence[Invariant] = (), text: str | None = None, hooks: Sequence[type[Hooks]] = ()
+    plan: Plan,
+    invariants: Sequence[Invariant] = (),
+    text: str | None = None,
+    hooks: Sequence[type[Hooks]] = (),
 ) -> Prepared:
     """Read and validate everything that a plan names. Raises BadInput.
 
-    invariants, hooks: in addition to the plan's. text: the scenario's text, if its file is not written yet.
+    invariants, hooks: in addition to the plan's. text: the scenario's text, if its file is not
+    written yet.
     """
     _check_options(plan)
     protocol = load().with_invariants(
         [*(each for check in plan.checks for each in load_invariants(check)), *invariants]
     )
-    plan = replace(plan, checks=[*plan.checks, *map(reference_to, invariants)]) if invariants else plan
-    own = [*(each for reference in plan.hooks for each in loading.load_hooks(reference)), *map(loading.checked, hooks)]
+    plan = (
+        replace(plan, checks=[*plan.checks, *map(reference_to, invariants)]) if invariants else plan
+    )
+    own = [
+        *(each for reference in plan.hooks for each in loading.load_hooks(reference)),
+        *map(loading.checked, hooks),
+    ]
     protocol = loading.with_hooks(protocol, own)
     plan = replace(plan, hooks=[*plan.hooks, *map(loading.reference_to, hooks)]) if hooks else plan
     path = find(plan.scenario)
@@ -257,16 +320,25 @@ def prepare(
     plan = replace(plan, profile=scenario.profile_named(plan.profile or scenario.profile))
     scenario = scenario if plan.adapter is None else scenario.as_adapter(plan.adapter)
     protocol, adapter = protocol.with_defects(scenario.defects), scenario.topology.adapter
-    profile = chosen_profile(protocol, str(plan.profile), plan.defects, plan.changes, path.parent, adapter)
+    profile = chosen_profile(
+        protocol, str(plan.profile), plan.defects, plan.changes, path.parent, adapter
+    )
     file = scenario.workload if plan.trace is None else WorkloadFile(plan.trace)
     played = None
     if isinstance(file, WorkloadFile):
-        file.time_unit, file.fields = plan.time_unit or file.time_unit, plan.trace_fields or file.fields
+        file.time_unit, file.fields = (
+            plan.time_unit or file.time_unit,
+            plan.trace_fields or file.fields,
+        )
         played = file.played(scenario.timing.hostile_s)
     elif plan.time_unit or plan.trace_fields:
-        raise BadInput(f"{'--time-unit' if plan.time_unit else '--trace-fields'} requires --trace FILE")
+        raise BadInput(
+            f"{'--time-unit' if plan.time_unit else '--trace-fields'} requires --trace FILE"
+        )
     arrivals = played.arrivals if played is not None and plan.trace is not None else None
-    return Prepared(plan, protocol, scenario, profile, _expectation(plan, scenario, profile), arrivals, played)
+    return Prepared(
+        plan, protocol, scenario, profile, _expectation(plan, scenario, profile), arrivals, played
+    )
 
 
 def prepare_with_listed_hooks(plan: Plan) -> Prepared:
@@ -279,7 +351,9 @@ def prepare_with_listed_hooks(plan: Plan) -> Prepared:
 
 
 def _check_options(plan: Plan) -> None:
-    """Validate the options that only the command line's parser would otherwise check. Raises BadInput."""
+    """Validate the options that only the command line's parser would otherwise check. Raises
+    BadInput.
+    """
     for name, given, valid in (
         ("faults", plan.faults, (*FAULT_MODES, SWARM)),
         ("time_unit", plan.time_unit, TIME_UNITS),
@@ -298,31 +372,44 @@ def chosen_profile(
     folder: Path = Path(),
     adapter: str = "",
 ) -> Profile:
-    """The profile that --profile, --defect and --set select, with all hooks that the protocol has loaded.
+    """The profile that --profile, --defect and --set select, with all hooks that the protocol has
+    loaded.
 
-    A defect is a known name, a path, or the NAME of a file NAME.toml in ``folder``. Raises BadInput.
+    A defect is a known name, a path, or the NAME of a file NAME.toml in ``folder``. Raises
+    BadInput.
     """
     for change in changes:
         if "=" not in change:
-            raise BadInput(f"--set {change}: expected NAME=VALUE; `kvpoll list decisions numbers` shows the names")
+            raise BadInput(
+                f"--set {change}: expected NAME=VALUE; "
+                "`kvpoll list decisions numbers` shows the names"
+            )
     files = [defect for defect in defects if defect.endswith(".toml")]
     names = [Path(defect).stem if defect in files else defect for defect in defects]
     label = labelled(label, [*names, *changes])
     protocol = knowing(protocol.with_files(files), [label], folder)
-    hooked = loading.defects_with(protocol.hooks.values(), list(protocol.defects.values()), changes_of(label))
+    hooked = loading.defects_with(
+        protocol.hooks.values(), list(protocol.defects.values()), changes_of(label)
+    )
     label = labelled(label, [each.name for each in hooked])
     return protocol.sound(protocol.with_defects(hooked).profile(label, adapter))
 
 
 def recorded_profile(header: Mapping[str, Any]) -> str:
-    """The label by which a trace is checked. Hooks change no table, so defects that have nothing else are left out."""
+    """The label by which a trace is checked. Hooks change no table, so defects that have nothing
+    else are left out.
+    """
     label, hooked = str(header.get("profile", REFERENCE)), header.get("hook_defects")
     if not isinstance(hooked, list):
         return label
-    return labelled(label.partition("+")[0], [each for each in changes_of(label) if each not in hooked])
+    return labelled(
+        label.partition("+")[0], [each for each in changes_of(label) if each not in hooked]
+    )
 
 
 def _expectation(plan: Plan, scenario: Scenario, profile: Profile) -> Expectation | None:
-    """The scenario's expectation for this run. None if the plan changes the workload, the duration or the faults."""
+    """The scenario's expectation for this run. None if the plan changes the workload, the duration
+    or the faults.
+    """
     is_changed = plan.trace is not None or plan.minutes is not None or plan.fault_mode != "scenario"
     return None if is_changed else scenario.expectation(profile.name)

@@ -1,4 +1,6 @@
-"""The known races: one run for each expectation of a scenario, and its outcome beside that expectation."""
+"""The known races: one run for each expectation of a scenario, and its outcome beside that
+expectation.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +16,16 @@ from kvpoll.spec.protocol import Protocol, load
 from kvpoll.spec.source import BadInput, nearest
 
 FIELD: Final = "field"
-"""The folder of the races that only ``kvpoll reproduce --all`` runs. The demo and the matrix leave them out."""
+"""The folder of the races that only ``kvpoll reproduce --all`` runs. The demo and the matrix leave
+them out.
+"""
 
 
 class Row(NamedTuple):
     """The outcome of one scenario under one profile.
 
-    said: the scenario's expectation. simulated: for a run on real processes, what its simulation violates.
+    said: the scenario's expectation. simulated: for a run on real processes, what its simulation
+    violates.
     """
 
     race: str
@@ -36,7 +41,9 @@ class Row(NamedTuple):
 
 
 def race_names(protocol: Protocol) -> list[str]:
-    """Every scenario that reproduces a known race: those of the demo, then those of further public reports."""
+    """Every scenario that reproduces a known race: those of the demo, then those of further public
+    reports.
+    """
     return [*_races(protocol), *names_available(FIELD)]
 
 
@@ -51,23 +58,37 @@ def choose(names: Sequence[str], profile: str | None, hooks: Sequence[str] = ())
     if profile is not None:
         known = {str(plan.profile) for plan in chosen}
         scenarios = {plan.scenario: load_scenario(find(plan.scenario), protocol) for plan in chosen}
-        chosen = [plan for plan in chosen if plan.profile == scenarios[plan.scenario].profile_named(profile)]
+        chosen = [
+            plan
+            for plan in chosen
+            if plan.profile == scenarios[plan.scenario].profile_named(profile)
+        ]
         if not chosen:
             raise BadInput(
-                f"--profile: none of these scenarios has an expectation for {profile!r}{nearest(profile, known)}"
+                "--profile: none of these scenarios has an expectation for "
+                f"{profile!r}{nearest(profile, known)}"
             )
     return [prepare_with_listed_hooks(replace(plan, hooks=hooks)) for plan in chosen]
 
 
 def _races(protocol: Protocol) -> list[str]:
-    """The scenarios that name a race, sorted by that name so that variants of one race are adjacent."""
+    """The scenarios that name a race, sorted by that name so that variants of one race are
+    adjacent.
+    """
     races = {name: load_scenario(find(name), protocol).race for name in names_available()}
-    return [name for _, name in sorted((race, name) for name, race in races.items() if race is not None)]
+    return [
+        name for _, name in sorted((race, name) for name, race in races.items() if race is not None)
+    ]
 
 
 def _plans(name: str, protocol: Protocol) -> list[Plan]:
     scenario = load_scenario(find(name), protocol)
     if not scenario.expectations:
-        raise scenario.source.error((), "the scenario has no expectations; add [[expect]], or use `kvpoll run`")
-    # Expectations hold only for the faults that the file lists, so `main` too runs without drawn faults.
-    return [Plan(name, expected.profile.name, faults="scenario") for expected in scenario.expectations]
+        raise scenario.source.error(
+            (), "the scenario has no expectations; add [[expect]], or use `kvpoll run`"
+        )
+    # Expectations hold only for the faults that the file lists, so `main` too runs without drawn
+    # faults.
+    return [
+        Plan(name, expected.profile.name, faults="scenario") for expected in scenario.expectations
+    ]

@@ -1,6 +1,7 @@
 """Runs the seeds of a campaign on a Ray cluster. Needs the ``ray`` extra.
 
-The driver reads and checks all input once and ships it, so the nodes need the same kvpoll but none of the files.
+The driver reads and checks all input once and ships it, so the nodes need the same kvpoll but none
+of the files.
 """
 
 from __future__ import annotations
@@ -30,8 +31,12 @@ RETRIES: Final = 8
 KEPT: Final = "what is in the --store is kept"
 
 
-def played_on_ray(prepared: Prepared, seeds: Sequence[int], jobs: int | None = None) -> Generator[Record]:
-    """Yield the record of each seed as it ends, with at most ``jobs`` running at once. Raises BadInput."""
+def played_on_ray(
+    prepared: Prepared, seeds: Sequence[int], jobs: int | None = None
+) -> Generator[Record]:
+    """Yield the record of each seed as it ends, with at most ``jobs`` running at once. Raises
+    BadInput.
+    """
     if not seeds:
         return
     with connected(jobs) as ray:
@@ -57,14 +62,20 @@ def played_on_ray(prepared: Prepared, seeds: Sequence[int], jobs: int | None = N
 
 @contextlib.contextmanager
 def connected(cores: int | None = None) -> Iterator[Any]:
-    """The module ``ray``, connected to the cluster in RAY_ADDRESS or on this machine, or else to a private one.
+    """The module ``ray``, connected to the cluster in RAY_ADDRESS or on this machine, or else to a
+    private one.
 
-    A private cluster listens on loopback only. Ray's usage statistics are off unless the user has turned them on.
+    A private cluster listens on loopback only. Ray's usage statistics are off unless the user has
+    turned them on.
     """
     if find_spec("ray") is None:
-        raise BadInput("--backend ray needs Ray, which is not installed: pip install '/path/to/kvpoll[ray]'")
+        raise BadInput(
+            "--backend ray needs Ray, which is not installed: pip install '/path/to/kvpoll[ray]'"
+        )
     os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
-    started_here = Path(os.environ.get("RAY_TMPDIR") or tempfile.gettempdir(), "ray", "ray_current_cluster")
+    started_here = Path(
+        os.environ.get("RAY_TMPDIR") or tempfile.gettempdir(), "ray", "ray_current_cluster"
+    )
     address = os.environ.get("RAY_ADDRESS") or ("auto" if started_here.exists() else "local")
     if address == "local":  # despite its name, this is what confines Ray to loopback on Linux too
         os.environ.setdefault("RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER", "0")
@@ -82,12 +93,15 @@ def connected(cores: int | None = None) -> Iterator[Any]:
         try:
             yield ray
         finally:
-            with contextlib.redirect_stdout(sys.stderr):  # it prints the messages that it had held back
+            # it prints the messages that it had held back
+            with contextlib.redirect_stdout(sys.stderr):
                 ray.shutdown()
 
 
 class _OwnOutput:
-    """Standard output for this thread only. Ray's threads print the loss of a node there, which would spoil --json."""
+    """Standard output for this thread only. Ray's threads print the loss of a node there, which
+    would spoil --json.
+    """
 
     def __init__(self) -> None:
         self._stdout, self._owner = sys.stdout, threading.get_ident()
@@ -111,7 +125,9 @@ def _result(ray: Any, done: Any, seed: int) -> Record:
         fix = "install the same kvpoll[sim] on every node, and check their memory"
         raise BadInput(f"seed {seed} could not run on Ray: {reason}; {fix}; {KEPT}") from None
     if record is None:
-        raise BadInput(f"a Ray node has another version of kvpoll; install the same one on every node; {KEPT}")
+        raise BadInput(
+            f"a Ray node has another version of kvpoll; install the same one on every node; {KEPT}"
+        )
     return record
 
 

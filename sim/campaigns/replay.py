@@ -16,8 +16,8 @@ from kvpoll.spec.trace import read_header
 class Replayed(NamedTuple):
     """The result of a replay.
 
-    lines: how many were compared. difference: the last of them as (recorded, repeated), if they differ; a side is None
-    where its trace has ended.
+    lines: how many were compared. difference: the last of them as (recorded, repeated), if they
+    differ; a side is None where its trace has ended.
     """
 
     outcome: Outcome
@@ -26,7 +26,9 @@ class Replayed(NamedTuple):
 
 
 def replay(run: Run, path: Path) -> Replayed:
-    """Simulate ``run``, which was made from the command in the trace at ``path``, and compare. Raises BadInput."""
+    """Simulate ``run``, which was made from the command in the trace at ``path``, and compare.
+    Raises BadInput.
+    """
     run.scenario = as_recorded(run.scenario, _header(path).get("scenario_digest"))
     run.line = recorded_line(path)  # it is part of the header, so even its spacing must be the same
     with (
@@ -57,6 +59,7 @@ def recorded_line(path: Path) -> str:
     line = _header(path).get("repeat")
     if not isinstance(line, str) or not line:
         raise BadInput(
-            f"{path}:1: the header has no command to repeat; only traces of `kvpoll run --record` can be replayed"
+            f"{path}:1: the header has no command to repeat; "
+            "only traces of `kvpoll run --record` can be replayed"
         )
     return line

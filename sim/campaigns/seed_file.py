@@ -17,9 +17,11 @@ from kvpoll.spec.source import BadInput
 def open_store(
     name: str | None, identity: Mapping[str, Any]
 ) -> tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]:
-    """Lock a store. Returns this run's results, the sections of other versions, and a function that appends a result.
+    """Lock a store. Returns this run's results, the sections of other versions, and a function that
+    appends a result.
 
-    A seed that crashed the simulator is not stored, so the next call tries it again. Raises BadInput.
+    A seed that crashed the simulator is not stored, so the next call tries it again. Raises
+    BadInput.
     """
     if name is None:
         return {}, [], lambda record: None
@@ -36,7 +38,9 @@ def open_store(
 
 
 def append_to(name: str) -> tuple[bytes, Callable[[Mapping[str, Any]], None]]:
-    """Lock a file of JSON lines. Returns its content and a function that appends a line. Raises BadInput."""
+    """Lock a file of JSON lines. Returns its content and a function that appends a line. Raises
+    BadInput.
+    """
     try:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         if Path(name).exists() and not Path(name).is_file():  # a device may never end
@@ -44,13 +48,20 @@ def append_to(name: str) -> tuple[bytes, Callable[[Mapping[str, Any]], None]]:
         file = Path(name).open("a+b", buffering=0)  # noqa: SIM115  (closed with the process)
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        reason = "another kvpoll is writing to it" if isinstance(error, BlockingIOError) else error.strerror
-        raise BadInput(f"{name}: cannot be used as a store: {reason}; choose another --store") from None
+        reason = (
+            "another kvpoll is writing to it"
+            if isinstance(error, BlockingIOError)
+            else error.strerror
+        )
+        raise BadInput(
+            f"{name}: cannot be used as a store: {reason}; choose another --store"
+        ) from None
     text = Path(name).read_bytes()
     cut_off = [text.rfind(b"\n") + 1]
 
     def write(record: Mapping[str, Any]) -> None:
-        if cut_off:  # a line that a crash has cut off is dropped only once the caller has accepted the file
+        # a line that a crash has cut off is dropped only once the caller has accepted the file
+        if cut_off:
             file.truncate(cut_off.pop())
         file.write(json.dumps(record, separators=(",", ":")).encode() + b"\n")
 

@@ -1,11 +1,13 @@
 """The format of a seed store, the file behind ``kvpoll run --seeds N --store FILE``.
 
-A store is JSON lines, in sections. A section is a header, which identifies everything that decides the outcome of a
-seed, followed by one line for each finished seed. Format 1 has exactly one section; format 2 may have several.
+A store is JSON lines, in sections. A section is a header, which identifies everything that decides
+the outcome of a seed, followed by one line for each finished seed. Format 1 has exactly one
+section; format 2 may have several.
 In format 3, a seed's line also counts what each invariant checked and exempted.
 
-A result says nothing about another simulator, protocol or scenario text, so results of different sections are never
-summed. They are never dropped either: after an upgrade the same command appends a new section and runs its seeds again.
+A result says nothing about another simulator, protocol or scenario text, so results of different
+sections are never summed. They are never dropped either: after an upgrade the same command appends
+a new section and runs its seeds again.
 """
 
 from __future__ import annotations
@@ -21,28 +23,36 @@ from kvpoll.spec.source import BadInput
 FORMAT_KEY: Final = "kvpoll_seeds"
 FORMAT_VERSION: Final = 3
 
-_RESULT_KEYS: Final = frozenset({"seed", "verdict", "violations", "faults", "failed_by_first_cause", "repeat"})
+_RESULT_KEYS: Final = frozenset(
+    {"seed", "verdict", "violations", "faults", "failed_by_first_cause", "repeat"}
+)
 """What a summary reads of each seed."""
 
 
 @dataclass
 class Section:
-    """The results that share one header. identity: that header without its format version. results: by seed."""
+    """The results that share one header. identity: that header without its format version. results:
+    by seed.
+    """
 
     identity: dict[str, Any]
     results: dict[int, dict[str, Any]] = field(default_factory=dict)
 
     def differences(self, identity: Mapping[str, Any]) -> list[str]:
         """The keys for which this section and ``identity`` have different values."""
-        return [key for key in {**identity, **self.identity} if self.identity.get(key) != identity.get(key)]
+        return [
+            key
+            for key in {**identity, **self.identity}
+            if self.identity.get(key) != identity.get(key)
+        ]
 
 
 @dataclass
 class SeedStore:
     """A store as one run sees it.
 
-    current: the section of this run. earlier: all other sections, oldest first. header: the line to append before the
-    next result, or None if the file already ends in the current section.
+    current: the section of this run. earlier: all other sections, oldest first. header: the line to
+    append before the next result, or None if the file already ends in the current section.
     """
 
     current: Section
@@ -51,9 +61,11 @@ class SeedStore:
 
 
 def read_store(text: bytes, name: str, identity: Mapping[str, Any]) -> SeedStore:
-    """Parse the store ``name`` for a run with this identity. An unterminated last line, left by a crash, is ignored.
+    """Parse the store ``name`` for a run with this identity. An unterminated last line, left by a
+    crash, is ignored.
 
-    Raises BadInput if the text is not a store, is damaged, has a newer format, or belongs to another command line.
+    Raises BadInput if the text is not a store, is damaged, has a newer format, or belongs to
+    another command line.
     """
     sections: list[Section] = []
     last = None
@@ -66,14 +78,23 @@ def read_store(text: bytes, name: str, identity: Mapping[str, Any]) -> SeedStore
         elif record.keys() >= _RESULT_KEYS and _has_valid_counts(record):
             last.results[record["seed"]] = record
         else:
-            raise BadInput(f"{name}:{number}: this line is damaged; remove only this line, and its seed is run again")
+            raise BadInput(
+                f"{name}:{number}: this line is damaged; remove only this line, "
+                "and its seed is run again"
+            )
     if text and not sections:
-        raise BadInput(f"{name}:1: it was not written by `kvpoll run --seeds`; choose another --store")
+        raise BadInput(
+            f"{name}:1: it was not written by `kvpoll run --seeds`; choose another --store"
+        )
     for section in sections:
         if _is_another_command(section, identity):
             different = ", ".join(section.differences(identity))
-            raise BadInput(f"{name}:1: it holds seeds with another {different}; choose another --store")
-    current = next((each for each in sections if not each.differences(identity)), None) or Section(dict(identity))
+            raise BadInput(
+                f"{name}:1: it holds seeds with another {different}; choose another --store"
+            )
+    current = next((each for each in sections if not each.differences(identity)), None) or Section(
+        dict(identity)
+    )
     header = None if current is last else {FORMAT_KEY: FORMAT_VERSION, **current.identity}
     return SeedStore(current, [each for each in sections if each is not current], header)
 
@@ -100,9 +121,13 @@ def _section_of(header: dict[str, Any], sections: list[Section], where: str) -> 
 
 
 def _is_another_command(section: Section, identity: Mapping[str, Any]) -> bool:
-    """Whether the section was written with other options, as opposed to another kvpoll or an edited scenario."""
+    """Whether the section was written with other options, as opposed to another kvpoll or an edited
+    scenario.
+    """
     different = set(section.differences(identity))
-    old_name, new_name = (str(each.get("scenario")).rpartition(" ")[0] for each in (section.identity, identity))
+    old_name, new_name = (
+        str(each.get("scenario")).rpartition(" ")[0] for each in (section.identity, identity)
+    )
     if old_name != new_name or different & {"profile", "faults"}:
         return True
     # Duration and workload also depend on the scenario's text and on the code that reads it.

@@ -1,8 +1,8 @@
 """Minimizes a failing run: fewest faults first, then least reordering, then the shortest file.
 
-It edits the data of the run's scenario file, by removing entries and moving numbers towards zero. Any entry is a
-candidate, so a new key of a fault or topology needs no change here. A candidate is accepted if it is simpler
-(`_weight`) and still violates the invariant (`Judge`).
+It edits the data of the run's scenario file, by removing entries and moving numbers towards zero.
+Any entry is a candidate, so a new key of a fault or topology needs no change here. A candidate is
+accepted if it is simpler (`_weight`) and still violates the invariant (`Judge`).
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Admitted, Delivered, Stepped, Stream, Violated
 
 DONE, BUDGET, INTERRUPTED = "done", "budget", "interrupted"
-"""Why a search ended: no smaller run fails, the time budget is spent, or Ctrl-C. Each keeps the best result so far."""
+"""Why a search ended: no smaller run fails, the time budget is spent, or Ctrl-C. Each keeps the
+best result so far.
+"""
 
 
 class Judge:
@@ -39,9 +41,11 @@ class Judge:
     def __init__(self, run: Run, wanted: str | None = None) -> None:
         """Execute the original run.
 
-        wanted: the invariant to preserve. None selects the first one violated, which must then stay the first.
+        wanted: the invariant to preserve. None selects the first one violated, which must then stay
+        the first.
 
-        Raises BadInput if the run does not violate it. Like every later check, raises KeyboardInterrupt on Ctrl-C.
+        Raises BadInput if the run does not violate it. Like every later check, raises
+        KeyboardInterrupt on Ctrl-C.
         """
         self.protocol, self.profile = run.protocol, run.profile
         self.document = document_of(run)
@@ -54,7 +58,9 @@ class Judge:
         self.seen, self.unfired = seen
 
     def __call__(self, document: Document, collect: list[Any] | None = None) -> bool:
-        """Run a candidate and return whether it violates the invariant. ``collect`` receives its events."""
+        """Run a candidate and return whether it violates the invariant. ``collect`` receives its
+        events.
+        """
         seen = self._first_violation(document, collect)
         if seen is None or seen[0].invariant != self.seen.invariant:
             return False
@@ -75,7 +81,9 @@ class Judge:
             stream.subscribe(Violated, on_violation)
 
         scenario = read(document, self.protocol)
-        outcome = Run(self.protocol, scenario, self.profile, listen=listen, collect=collect, progress=progress)()
+        outcome = Run(
+            self.protocol, scenario, self.profile, listen=listen, collect=collect, progress=progress
+        )()
         if outcome.interrupted:
             raise KeyboardInterrupt
         return (found[0], {*outcome.unfired}) if found else None
@@ -87,7 +95,8 @@ class Size:
 
     departures: messages that overtook an earlier one to the same node, or were duplicated.
     steps: the steps of all room state machines.
-    story: the steps of the violating request or, if the violation names none, of all unfinished requests.
+    story: the steps of the violating request or, if the violation names none, of all unfinished
+        requests.
     """
 
     faults: int
@@ -105,24 +114,34 @@ def size_of(document: Document, judge: Judge) -> Size:
     scenario = read(document, judge.protocol)
     steps = [event for event in events if type(event) is Stepped]
     last = {(step.node, step.incarnation.pair): step.poll_after for step in steps}
-    story = {judge.seen.pair} if judge.seen.pair else {pair for (_, pair), poll in last.items() if poll not in GONE}
+    story = (
+        {judge.seen.pair}
+        if judge.seen.pair
+        else {pair for (_, pair), poll in last.items() if poll not in GONE}
+    )
     return Size(
         faults=_fault_count(scenario),
         departures=_departures([event for event in events if type(event) is Delivered]),
         requests=sum(type(event) is Admitted for event in events),
         ranks=len(scenario.topology.ranks),
         steps=len(steps),
-        story=sum(step.incarnation.pair in story or step.fact_incarnation.pair in story for step in steps),
+        story=sum(
+            step.incarnation.pair in story or step.fact_incarnation.pair in story for step in steps
+        ),
     )
 
 
 def _fault_count(scenario: Scenario) -> int:
     """The number of faults, counting each client that leaves as one."""
-    return len(scenario.faults) + sum(arrival.leaves_at_s is not None for arrival in scenario.requests or ())
+    return len(scenario.faults) + sum(
+        arrival.leaves_at_s is not None for arrival in scenario.requests or ()
+    )
 
 
 def _departures(delivered: Sequence[Delivered]) -> int:
-    """Count the reordered messages: those after which the same or an earlier serial is delivered."""
+    """Count the reordered messages: those after which the same or an earlier serial
+    is delivered.
+    """
     lowest: dict[str, int] = {}
     count = 0
     for event in reversed(delivered):
@@ -132,16 +151,20 @@ def _departures(delivered: Sequence[Delivered]) -> int:
     return count
 
 
-# ------------------------------------------------------------------------------------------------- the search
+# --------------------------------------------------------------------------------------- the search
 
 EVEN: Final = {"random": 0.0, "delay_s": 0.0, "late_s": 0.0, "factor": 1.0, "share": 1.0}
 """Fault parameters that reorder or randomize events -> the value at which they do neither."""
 
 
 def _weight(scenario: Scenario, text: str) -> tuple[float, ...]:
-    """The complexity of a run, compared lexicographically. Every accepted step lowers it, so the search ends."""
+    """The complexity of a run, compared lexicographically. Every accepted step lowers it, so the
+    search ends.
+    """
     topology, parameters = scenario.topology, [fault.parameters for fault in scenario.faults]
-    upset = sum(abs(each[name] - even) for each in parameters for name, even in EVEN.items() if name in each)
+    upset = sum(
+        abs(each[name] - even) for each in parameters for name, even in EVEN.items() if name in each
+    )
     return (
         _fault_count(scenario),
         topology.jitter + topology.prefill.skew + topology.decode.skew + upset,
@@ -159,7 +182,9 @@ Tell = Callable[[str, int, Document], None]
 
 @dataclass(frozen=True)
 class Shrunk:
-    """The result of a search. tried: the number of runs. crashed: how many of them made the simulator raise."""
+    """The result of a search. tried: the number of runs. crashed: how many of them made the
+    simulator raise.
+    """
 
     document: Document
     tried: int
@@ -167,7 +192,9 @@ class Shrunk:
     ended: str
 
 
-def shrink(judge: Judge, tell: Tell = lambda what, tried, best: None, budget_s: float = math.inf) -> Shrunk:
+def shrink(
+    judge: Judge, tell: Tell = lambda what, tried, best: None, budget_s: float = math.inf
+) -> Shrunk:
     """Minimize the failing run until no smaller one fails, or for at most ``budget_s`` seconds."""
     search = _Search(judge, tell, time.monotonic() + budget_s)
     ended = DONE
@@ -186,17 +213,24 @@ class _OutOfTime(BaseException):
 
 
 class _Search:
-    """The state of one search: the best run so far, the candidates already tried, and the deadline."""
+    """The state of one search: the best run so far, the candidates already tried, and
+    the deadline.
+    """
 
     def __init__(self, judge: Judge, tell: Tell, until_s: float) -> None:
-        self.best, self.judge = _with_defaults(judge.document, read(judge.document, judge.protocol)), judge
+        self.best, self.judge = (
+            _with_defaults(judge.document, read(judge.document, judge.protocol)),
+            judge,
+        )
         self.tried = self.crashed = 0
         self._weight = _weight(read(self.best, judge.protocol), write(self.best))
         self._seen_texts: set[int] = set()
         self._progress, self._until_s, self._what = tell, until_s, ""
 
     def improves(self) -> bool:
-        """Try every kind of simplification once, the most important first. Returns whether any succeeded."""
+        """Try every kind of simplification once, the most important first. Returns whether any
+        succeeded.
+        """
         before = self._weight
         self._leave_out("steps of the order", r"order\.\d+")
         self._take("the phase after the faults", self._cut)
@@ -206,8 +240,12 @@ class _Search:
         self._take("one request", _single_request)
         self._leave_out("requests", r"workload\.requests\.\d+")
         self._take("moments", _shifted_earlier)
-        self._lessen("numbers", r"seed|timing\.probes|topology\..*(jitter|skew)|(workload|fault)\..*")
-        self._leave_out("optional settings", r"(?!format|order|faults|defect|profile|workload).*[a-z_]")
+        self._lessen(
+            "numbers", r"seed|timing\.probes|topology\..*(jitter|skew)|(workload|fault)\..*"
+        )
+        self._leave_out(
+            "optional settings", r"(?!format|order|faults|defect|profile|workload).*[a-z_]"
+        )
         return self._weight < before
 
     def _fails(self, document: Document) -> bool:
@@ -241,17 +279,22 @@ class _Search:
             pass
 
     def _leave_out(self, what: str, entries: str) -> None:
-        """Remove as many matching entries as possible: all at once, then halves, and finally one by one."""
+        """Remove as many matching entries as possible: all at once, then halves, and finally one by
+        one.
+        """
         self._what = what
         size = len(_paths(self.best, entries))
         while size:
             paths = _paths(self.best, entries)
-            for end in range(len(paths), 0, -size):  # from the end, so that the other indices stay valid
+            # from the end, so that the other indices stay valid
+            for end in range(len(paths), 0, -size):
                 self._fails(_with(self.best, dict.fromkeys(paths[max(end - size, 0) : end])))
             size //= 2
 
     def _lessen(self, what: str, entries: str) -> None:
-        """Move numbers towards zero: all with the same key together, and also one by one if they are few."""
+        """Move numbers towards zero: all with the same key together, and also one by one if they
+        are few.
+        """
         self._what = what
         alike: dict[str | int, list[Path]] = {}
         for path in _paths(self.best, entries):
@@ -260,7 +303,9 @@ class _Search:
         for paths in alike.values():
             for some in [paths, *([path] for path in paths if 1 < len(paths) <= FEW)]:
                 for lesser in LESSER:
-                    while self._fails(_with(self.best, {path: lesser(_at(self.best, path)) for path in some})):
+                    while self._fails(
+                        _with(self.best, {path: lesser(_at(self.best, path)) for path in some})
+                    ):
                         pass
 
     def _cut(self, document: Document) -> Iterator[Document]:
@@ -276,22 +321,34 @@ class _Search:
             yield {**document, "timing": timing, "workload": workload, "fault": faults}
 
 
-# --------------------------------------------------------------------------------------------------- candidates
+# --------------------------------------------------------------------------------------- candidates
 
 FEW: Final = 8
-"""The most requests or faults that are simplified one by one. With more it is slow and gains little."""
+"""The most requests or faults that are simplified one by one. With more it is slow and gains
+little.
+"""
 
 BEFORE_S: Final = (
     -0.1, -0.01, 0.001, 0.002, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.3, 0.5, 1.0, 2.0,
 )  # fmt: skip
-"""How long before a fault's start or end to try a request, so that the fault hits it in different states."""
+"""How long before a fault's start or end to try a request, so that the fault hits it in different
+states.
+"""
 
 
 def _with_defaults(document: Document, scenario: Scenario) -> Document:
-    """The document with the defaults for jitter, skew and probes written out, so that they can be reduced."""
-    topology, timing = scenario.topology, {"probes": scenario.timing.probes, **document.get("timing", {})}
+    """The document with the defaults for jitter, skew and probes written out, so that they can be
+    reduced.
+    """
+    topology, timing = (
+        scenario.topology,
+        {"probes": scenario.timing.probes, **document.get("timing", {})},
+    )
     table = {"jitter": topology.jitter, **document.get("topology", {})}
-    table |= {side: {"skew": getattr(topology, side).skew, **table.get(side, {})} for side in ("prefill", "decode")}
+    table |= {
+        side: {"skew": getattr(topology, side).skew, **table.get(side, {})}
+        for side in ("prefill", "decode")
+    }
     return {**document, "topology": table, "timing": timing}
 
 
@@ -300,8 +357,16 @@ Path = tuple[str | int, ...]
 
 
 def _paths(value: Any, wanted: str, path: Path = ()) -> list[Path]:
-    """The paths whose dotted form, such as fault.0.at_s, matches the regular expression ``wanted``."""
-    entries = value.items() if isinstance(value, dict) else enumerate(value) if isinstance(value, list) else ()
+    """The paths whose dotted form, such as fault.0.at_s, matches the regular
+    expression ``wanted``.
+    """
+    entries = (
+        value.items()
+        if isinstance(value, dict)
+        else enumerate(value)
+        if isinstance(value, list)
+        else ()
+    )
     found = []
     for key, entry in entries:
         here = (*path, key)
@@ -327,7 +392,9 @@ def _with(document: Document, changes: dict[Path, Any]) -> Document:
 
 
 def _rounded(by: float, digits: int) -> Callable[[Any], Any]:
-    """A function that divides a number and rounds it to ``digits`` digits, unless that makes its text longer."""
+    """A function that divides a number and rounds it to ``digits`` digits, unless that makes its
+    text longer.
+    """
 
     def lesser(number: Any) -> Any:
         found = type(number)(float(f"{number / by:.{digits}g}"))
@@ -345,25 +412,42 @@ LESSER: Final = (
 
 
 def _fewer_ranks(document: Document) -> Iterator[Document]:
-    """Candidates with one or half of the engines, replicas, stages or ranks, also with faults moved to the first."""
-    first = json.loads(re.sub(r'"([PDB])\d[^"]*"', r'"\g<1>0"', json.dumps(document.get("fault", []))))
+    """Candidates with one or half of the engines, replicas, stages or ranks, also with faults moved
+    to the first.
+    """
+    first = json.loads(
+        re.sub(r'"([PDB])\d[^"]*"', r'"\g<1>0"', json.dumps(document.get("fault", [])))
+    )
     for size in ("count", "dp", "pp", "cp", "tp"):
         paths = _paths(document, rf"topology\..*\.{size}")
         for some in (paths, *([path] for path in paths)):
             for by in (math.inf, 2):
-                fewer = _with(document, {path: max(1, int(_at(document, path) / by)) for path in some})
+                fewer = _with(
+                    document, {path: max(1, int(_at(document, path) / by)) for path in some}
+                )
                 yield from (fewer, {**fewer, "fault": first})
 
 
 def _single_request(document: Document) -> Iterator[Document]:
-    """Candidates with a single short request near the start or end of a fault. Most races need no more.
+    """Candidates with a single short request near the start or end of a fault. Most races need no
+    more.
 
-    Removing requests one by one does not find these, because the affected request was queued behind the others.
+    Removing requests one by one does not find these, because the affected request was queued behind
+    the others.
     """
-    timed, timing = [entry for entry in document.get("fault", []) if "trigger" not in entry], document.get("timing", {})
-    moments = {entry.get("at_s", 0.0) + late_s for entry in timed for late_s in (0.0, entry.get("for_s", 0.0))}
+    timed, timing = (
+        [entry for entry in document.get("fault", []) if "trigger" not in entry],
+        document.get("timing", {}),
+    )
+    moments = {
+        entry.get("at_s", 0.0) + late_s
+        for entry in timed
+        for late_s in (0.0, entry.get("for_s", 0.0))
+    }
     if len(document["workload"]["requests"]) + timing.get("probes", Timing.probes) > 1:
-        for at_s in (round(moment - before_s, 3) for moment in sorted(moments) for before_s in BEFORE_S):
+        for at_s in (
+            round(moment - before_s, 3) for moment in sorted(moments) for before_s in BEFORE_S
+        ):
             request = {"at_s": at_s, "input_tokens": 1, "output_tokens": 1}
             workload = {"kind": "requests", "requests": [request]}
             yield {**document, "workload": workload, "timing": {**timing, "probes": 0}}

@@ -1,11 +1,14 @@
-"""Swarm testing: each seed first draws which kinds of fault exist at all, and how many and how strong they are.
+"""Swarm testing: each seed first draws which kinds of fault exist at all, and how many and how
+strong they are.
 
-With one fault of every kind in every run, kinds hide each other: a crash every minute leaves no request for a lost
-message to affect. Groce et al. (Swarm Testing, ISSTA 2012) found more defects by leaving features out at random. So a
-seed draws a probability, and with it each kind is in or out: some seeds have two kinds, some twenty. A kind that is in
-gets a strength, one third of every range that ``spec/faults.toml`` declares for it, and a number.
+With one fault of every kind in every run, kinds hide each other: a crash every minute leaves no
+request for a lost message to affect. Groce et al. (Swarm Testing, ISSTA 2012) found more defects by
+leaving features out at random. So a seed draws a probability, and with it each kind is in or out:
+some seeds have two kinds, some twenty. A kind that is in gets a strength, one third of every range
+that ``spec/faults.toml`` declares for it, and a number.
 
-Every kind has its own random generator, so adding or removing a kind does not change the draws of the others.
+Every kind has its own random generator, so adding or removing a kind does not change the draws of
+the others.
 """
 
 from __future__ import annotations
@@ -42,7 +45,9 @@ class Pick:
 
 @dataclass(frozen=True)
 class Swarm:
-    """What one seed drew: the kinds, and the fault schedule made of them. ``of`` is how many kinds there are."""
+    """What one seed drew: the kinds, and the fault schedule made of them. ``of`` is how many kinds
+    there are.
+    """
 
     picks: tuple[Pick, ...]
     faults: tuple[Fault, ...]
@@ -68,7 +73,9 @@ def draw_swarm(seed: int | str, scenario: Scenario) -> Swarm:
 
 
 def _draw_kind(rng: random.Random, kind: Kind, scenario: Scenario) -> tuple[Pick, list[Fault]]:
-    """Draw the strength and number of a kind's faults, and the faults. A kind with its own ``at_s`` occurs once."""
+    """Draw the strength and number of a kind's faults, and the faults. A kind with its own ``at_s``
+    occurs once.
+    """
     third = rng.randrange(len(STRENGTHS))
     [number] = rng.choices(NUMBERS, WEIGHTS)
     number = 1 if "at_s" in kind.draw else number
@@ -76,5 +83,7 @@ def _draw_kind(rng: random.Random, kind: Kind, scenario: Scenario) -> tuple[Pick
     faults = []
     for count in range(1, number + 1):
         fault = draw_fault(rng, kind, scenario.topology, scenario.timing.hostile_s, part)
-        faults.append(dataclasses.replace(fault, id=kind.name if count == 1 else f"{kind.name}-{count}"))
+        faults.append(
+            dataclasses.replace(fault, id=kind.name if count == 1 else f"{kind.name}-{count}")
+        )
     return Pick(kind.name, number, STRENGTHS[third]), faults

@@ -1,4 +1,6 @@
-"""The events that can happen to one process. Each function applies one by running the shipped code."""
+"""The events that can happen to one process. Each function applies one by running the
+shipped code.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ from kvpoll.statemachine.serials import Serials
 
 
 def go_on(process: Process, place: int, when: str = "soon") -> None:
-    """Run the pending call at index ``place`` of the ``Process`` queue ``when``: "soon", "later", "again" or "last"."""
+    """Run the pending call at index ``place`` of the ``Process`` queue ``when``: "soon", "later",
+    "again" or "last".
+    """
     getattr(process, when).pop(place)()
 
 
@@ -52,7 +56,9 @@ LINK_RESTORED: Final = "link restored"
 
 
 def hear(process: Process, to: str, message: tuple[Any, ...], begins: bool) -> None:
-    """Deliver a message from another rank, or a link's recovery. begins: also begin the turn that consumes it."""
+    """Deliver a message from another rank, or a link's recovery. begins: also begin the turn that
+    consumes it.
+    """
     worker = process.body.workers[to]
     if message[0] == GAP:
         _see_gap(process, worker.rank, message[1])
@@ -65,15 +71,17 @@ def hear(process: Process, to: str, message: tuple[Any, ...], begins: bool) -> N
 
 
 def _see_gap(process: Process, rank: Rank, sender: str) -> None:
-    """The heartbeat after a lost message arrives. Serials are not part of the state: only their difference counts,
-    and whether the lost message may have been the first.
+    """The heartbeat after a lost message arrives. Serials are not part of the state: only their
+    difference counts, and whether the lost message may have been the first.
     """
     serials, is_known = Serials(1), bool(rank.peers.instances(sender))
     if is_known:
         serials.accept(sender, 0, 1, 1, 0.0)
     if serials.accept(sender, 0, 2 + is_known, 1, 0.0) and not rank.stopped:
         if process.body.host.alive[engine_of(sender)]:
-            process.body.host.sent.append((f"{rank.node} > {sender}", (LINK_RESTORED, engine_of(rank.node))))
+            process.body.host.sent.append(
+                (f"{rank.node} > {sender}", (LINK_RESTORED, engine_of(rank.node)))
+            )
         rank.restored(engine_of(sender))
 
 
@@ -103,7 +111,9 @@ def tell(process: Process, what: str, *arguments: Any) -> None:
 def serve(process: Process, route: str, detail: Any) -> None:
     """Let the bootstrap server handle a request. The response is the only thing that it sends."""
     status, body = process.body.serve(route, detail)
-    process.body.world.sent.append(("answer", (status, tuple(body.items()) if isinstance(body, dict) else None)))
+    process.body.world.sent.append(
+        ("answer", (status, tuple(body.items()) if isinstance(body, dict) else None))
+    )
 
 
 def answer(process: Process, place: int, status: int | str, body: tuple[Any, ...] | None) -> None:
@@ -113,8 +123,12 @@ def answer(process: Process, place: int, status: int | str, body: tuple[Any, ...
 
 
 def disturb(process: Process, target: str) -> None:
-    """Notify the process that ``target`` has started or stopped. Pending HTTP calls to it will be refused."""
-    process.calls = [(target, None, *call[2:]) if call[0] == target else call for call in process.calls]
+    """Notify the process that ``target`` has started or stopped. Pending HTTP calls to it will be
+    refused.
+    """
+    process.calls = [
+        (target, None, *call[2:]) if call[0] == target else call for call in process.calls
+    ]
     process.body.disturb(target)
 
 
@@ -147,7 +161,9 @@ def call(process: Process, node: str, name: str) -> None:
 
 
 def end_write(process: Process, number: int, outcome: WriteOutcome) -> None:
-    """Report a write as "completed", or a failed one as "settled". None of its bytes moves afterwards."""
+    """Report a write as "completed", or a failed one as "settled". None of its bytes moves
+    afterwards.
+    """
     process.end_write(number, outcome)
 
 
@@ -222,23 +238,34 @@ def leave(process: Process) -> None:
 def pause_for_good(process: Process) -> None:
     """The process is paused and its place is free for a successor. Its writes can still land."""
     writes = {
-        number: write if write.destination.is_read and write.state == "dropped" else write._replace(state="orphan")
+        number: write
+        if write.destination.is_read and write.state == "dropped"
+        else write._replace(state="orphan")
         for number, write in process.writes.items()
     }
     body = process.body
     die(process)
     if not isinstance(body, BootstrapServer):
         process.writes = writes
-        body.host.alive[SURVIVOR + body.name], body.host.epochs[SURVIVOR + body.name] = True, body.epoch
+        body.host.alive[SURVIVOR + body.name], body.host.epochs[SURVIVOR + body.name] = (
+            True,
+            body.epoch,
+        )
 
 
 def resume_write(process: Process, number: int, lands: bool) -> None:
-    """A write of the replaced process ends. If it was the whole prompt, that process reports Success."""
+    """A write of the replaced process ends. If it was the whole prompt, that process reports
+    Success.
+    """
     write, host = process.writes.pop(number), process.body.host
     host.emit(WriteSettled(0.0, write.source, number, lands))
     if lands and write.last and not write.first:
         index = process.body.ranks[write.source].unique_index
-        host.send(write.source, write.destination.node, Status(write.destination.incarnation, index, "Success"))
+        host.send(
+            write.source,
+            write.destination.node,
+            Status(write.destination.incarnation, index, "Success"),
+        )
 
 
 def stop(process: Process, amnesia: bool) -> None:

@@ -11,13 +11,19 @@ from kvpoll.spec.trace import FaultBegan
 
 CELL = "faults"
 Budget = tuple[tuple[str, int], ...]
-"""Sorted pairs of (fault kind, how many may still occur). The entry "total" bounds all kinds together."""
+"""Sorted pairs of (fault kind, how many may still occur). The entry "total" bounds all kinds
+together.
+"""
 
 HEALED: Final[Budget] = (("total", -1),)
-"""The budget once the fault phase has ended. Even an empty budget must reach it, because the probes wait for it."""
+"""The budget once the fault phase has ended. Even an empty budget must reach it, because the probes
+wait for it.
+"""
 
 SPENT: Final[Budget] = (("total", 0),)
-"""The budget after the last fault. It forgets which kinds were unused, so that equal states merge."""
+"""The budget after the last fault. It forgets which kinds were unused, so that equal
+states merge.
+"""
 
 
 def budget(faults: Mapping[str, int]) -> Budget:
@@ -42,8 +48,12 @@ def is_spent(left: Budget) -> bool:
     return dict(left)["total"] < 1
 
 
-def fault(name: str, kind: str, scope: tuple[str, ...], act: Callable[..., Iterable[Outcome]]) -> Move:
-    """A move that costs one fault of its kind. ``act`` sees the scope without the budget, which is written last."""
+def fault(
+    name: str, kind: str, scope: tuple[str, ...], act: Callable[..., Iterable[Outcome]]
+) -> Move:
+    """A move that costs one fault of its kind. ``act`` sees the scope without the budget, which is
+    written last.
+    """
 
     def spending(*values: object) -> Iterable[Outcome]:
         rest = spend(values[-1], kind)
@@ -51,8 +61,11 @@ def fault(name: str, kind: str, scope: tuple[str, ...], act: Callable[..., Itera
             return
         for outcome in act(*values[:-1]):
             events = outcome.events
-            if not events or type(events[0]) is not FaultBegan:  # else the act has named its victim itself
+            # else the act has named its victim itself
+            if not events or type(events[0]) is not FaultBegan:
                 events = (FaultBegan(0.0, scope[0], kind, kind, ()), *events)
-            yield outcome._replace(after=(*outcome.after, rest), events=events, marks=(*outcome.marks, f"fault {kind}"))
+            yield outcome._replace(
+                after=(*outcome.after, rest), events=events, marks=(*outcome.marks, f"fault {kind}")
+            )
 
     return Move(name, "fault", (*scope, CELL), spending, needs=(CELL, partial(spend, kind=kind)))

@@ -1,8 +1,10 @@
-"""The moves of a cluster with a clock, for scenarios that set ``tick_s``: keep-alives, renewals and expiries.
+"""The moves of a cluster with a clock, for scenarios that set ``tick_s``: keep-alives, renewals and
+expiries.
 
-Time passes only when nothing else can happen, up to the next tick in which something is due. Requests arrive at their
-``at_s``, and the invariants check their real time bounds. Only a partition makes messages take time: it begins between
-any two steps and ends at any later tick, with its messages either delivered or lost.
+Time passes only when nothing else can happen, up to the next tick in which something is due.
+Requests arrive at their ``at_s``, and the invariants check their real time bounds. Only a partition
+makes messages take time: it begins between any two steps and ends at any later tick, with its
+messages either delivered or lost.
 """
 
 from __future__ import annotations
@@ -39,15 +41,21 @@ def check_clock(scenario: Scenario, profile: Profile) -> None:
         problem = f"with tick_s the explorer does not support {', '.join(others)}"
         raise scenario.source.error(place, f"{problem}; remove tick_s, or use {', '.join(FAULTS)}")
     if profile["transfer"] == "pull":
-        raise scenario.source.error(place, "the pull protocol is explored with a clock of its own; remove tick_s")
+        raise scenario.source.error(
+            place, "the pull protocol is explored with a clock of its own; remove tick_s"
+        )
     if scenario.timing.probes:
-        raise scenario.source.error(place, "with tick_s every request needs a time; set probes = 0, and list one more")
+        raise scenario.source.error(
+            place, "with tick_s every request needs a time; set probes = 0, and list one more"
+        )
     if not 0.01 <= scenario.timing.tick_s <= 1:
         raise scenario.source.error(place, "tick_s must be between 0.01 and 1, or 0 for no clock")
 
 
 class Agenda(NamedTuple):
-    """The time of a process, and what it waits for. calls: (when, name). timers: (when, which rank, which timer)."""
+    """The time of a process, and what it waits for. calls: (when, name). timers: (when, which rank,
+    which timer).
+    """
 
     now_s: float
     calls: list[tuple[float, str]]
@@ -86,7 +94,11 @@ class ClockedCluster(Cluster):
             self.add(f"{name} wakes", "step", name, self._wake)
 
     def next_asks(self, router: State) -> list[Ask]:
-        return super().next_asks(router) if self.arrivals_s[router.admitted] <= self.agenda(router).now_s else []
+        return (
+            super().next_asks(router)
+            if self.arrivals_s[router.admitted] <= self.agenda(router).now_s
+            else []
+        )
 
     def landed(self, outcome: Outcome, number: int, write: Write) -> Outcome:
         outcome, now_s = super().landed(outcome, number, write), self.agenda(outcome.after[0]).now_s
@@ -117,8 +129,12 @@ class ClockedCluster(Cluster):
         dues_s += [due_s for each in states for due_s, _, _ in self.agenda(each).timers]
         next_s = min([*dues_s, self.arrivals_s[router.admitted]])
         if now_s < next_s < math.inf and not (_is_cut(lives) and next_s > self.hostile_s):
-            first, *rest = [self.host.step(each, (), clock_host.set_time, next_s).state for each in states]
-            yield Outcome((first, lives, *rest), f"{next_s - now_s:g} s", events=(TimePassed(next_s),))
+            first, *rest = [
+                self.host.step(each, (), clock_host.set_time, next_s).state for each in states
+            ]
+            yield Outcome(
+                (first, lives, *rest), f"{next_s - now_s:g} s", events=(TimePassed(next_s),)
+            )
 
     # -- partitions
 
@@ -127,24 +143,37 @@ class ClockedCluster(Cluster):
             links = [(left, right) for left, right in self.links() if left[0] != right[0]]
             cells = [f"{left} > {right}" for left, right in links]
             self.add("a partition begins", kind, "R", self._cut)
-            ends = partial(self._restore, links)  # not by ``add``, which would wait for a message on the last channel
+            # not by ``add``, which would wait for a message on the last channel
+            ends = partial(self._restore, links)
             self.moves.append(Move("the partition ends", "deadline", ("R", LIVES, *cells), ends))
         return kind == "partition"
 
-    def hear(self, to: str, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
+    def hear(
+        self, to: str, state: State, lives: Lives, channel: tuple[Any, ...]
+    ) -> Iterator[Outcome]:
         return iter(()) if _is_cut(lives) else super().hear(to, state, lives, channel)
 
     def _cut(self, router: State, lives: Lives) -> Iterator[Outcome]:
         now_s = self.agenda(router).now_s
         if router.admitted and not _is_cut(lives) and now_s < self.hostile_s:
             probes = [
-                (part, (acts.disturb, each)) for part in self.parts for each in self.engines if each[0] != part[0]
+                (part, (acts.disturb, each))
+                for part in self.parts
+                for each in self.engines
+                if each[0] != part[0]
             ]
-            yield Outcome((router, _with_links(lives, False)), "", tuple(probes), (partition_began(now_s),))
+            yield Outcome(
+                (router, _with_links(lives, False)), "", tuple(probes), (partition_began(now_s),)
+            )
 
-    def _restore(self, links: list[tuple[str, str]], router: State, lives: Lives, *channels: Any) -> Iterator[Outcome]:
+    def _restore(
+        self, links: list[tuple[str, str]], router: State, lives: Lives, *channels: Any
+    ) -> Iterator[Outcome]:
         if _is_cut(lives):
-            after, events = (router, _with_links(lives, True)), (partition_ended(self.agenda(router).now_s),)
+            after, events = (
+                (router, _with_links(lives, True)),
+                (partition_ended(self.agenda(router).now_s),),
+            )
             yield Outcome((*after, *channels), "its messages arrive", events=events)
             if any(channels):
                 restored = [((acts.LINK_RESTORED, engine_of(left)),) for left, _ in links]

@@ -1,7 +1,8 @@
 """The explorer's host with a clock, which advances in ticks.
 
-A delay of a tick or more is rounded up to whole ticks, and so is every timer and retry. Anything shorter takes no time,
-and happens in any order with all else in that tick. Each process holds the time, so its steps can still be cached.
+A delay of a tick or more is rounded up to whole ticks, and so is every timer and retry. Anything
+shorter takes no time, and happens in any order with all else in that tick. Each process holds the
+time, so its steps can still be cached.
 """
 
 from __future__ import annotations
@@ -49,7 +50,9 @@ class ClockedHost(Host):
 
     def due_s(self, delay_s: float) -> float:
         """When a delay that starts now is over."""
-        return round(self.process.now_s + math.ceil(round(delay_s / self.tick_s, 6)) * self.tick_s, 6)
+        return round(
+            self.process.now_s + math.ceil(round(delay_s / self.tick_s, 6)) * self.tick_s, 6
+        )
 
     def is_silent(self, node: str, other: str) -> bool:
         return not self.alive.get(LINKS, True) and other[0] != "B"
@@ -57,7 +60,9 @@ class ClockedHost(Host):
     def emit(self, event: Any) -> None:
         super().emit(event._replace(t=self.process.now_s))
 
-    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+    def timers(
+        self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+    ) -> Timers:
         timers = ClockedTimers(self, durations_s, fire)
         self.process.timers.append(timers)
         return timers
@@ -69,18 +74,25 @@ class ClockedHost(Host):
             self.later(delay_s, function, *arguments)
 
     def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        self.process.due.append((self.due_s(delay_s), name_of(function), partial(function, *arguments)))
+        self.process.due.append(
+            (self.due_s(delay_s), name_of(function), partial(function, *arguments))
+        )
 
     forget_after = later
 
 
 class ClockedTimers(Timers):
-    """The timers of one rank. due: when each running one fires. repeated: the names of its periodic calls."""
+    """The timers of one rank. due: when each running one fires. repeated: the names of its periodic
+    calls.
+    """
 
     host: ClockedHost
 
     def __init__(
-        self, host: ClockedHost, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+        self,
+        host: ClockedHost,
+        durations_s: dict[str, float],
+        fire: Callable[[Incarnation, str], None],
     ) -> None:
         super().__init__(host, fire)
         self.durations_s = durations_s

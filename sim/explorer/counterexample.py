@@ -1,4 +1,6 @@
-"""Turns a path that the explorer found into a scenario, so that the simulator confirms it independently."""
+"""Turns a path that the explorer found into a scenario, so that the simulator confirms it
+independently.
+"""
 
 from __future__ import annotations
 
@@ -26,26 +28,44 @@ def _line(taken: Taken) -> str:
 
 
 def ordered(explored: Explored, broken: Broken) -> Scenario:
-    """The explored scenario with the violating path as its ``order``, and without any randomness."""
+    """The explored scenario with the violating path as its ``order``, and without
+    any randomness.
+    """
     scenario = explored.scenario
     requests = scenario.requests or ()
-    asked = [each._replace(room=ask.room) for each, ask in zip(requests, asks_of(requests, 0), strict=True)]
+    asked = [
+        each._replace(room=ask.room)
+        for each, ask in zip(requests, asks_of(requests, 0), strict=True)
+    ]
     timing = dataclasses.replace(scenario.timing, probes=min(scenario.timing.probes, 1))
     return dataclasses.replace(
-        scenario, timing=timing, workload=lambda rng, until_s: asked, faults=(), order=order_of(broken.prefix), seed=0
+        scenario,
+        timing=timing,
+        workload=lambda rng, until_s: asked,
+        faults=(),
+        order=order_of(broken.prefix),
+        seed=0,
     )
 
 
 def write(protocol: Protocol, explored: Explored, broken: Broken, repeat: str = "") -> str | None:
-    """The text of a scenario in which the invariant breaks, or None if it does not when the simulator plays it."""
-    run, invariant = Run(protocol, ordered(explored, broken), explored.profile), protocol.invariants[broken.invariant]
+    """The text of a scenario in which the invariant breaks, or None if it does not when the
+    simulator plays it.
+    """
+    run, invariant = (
+        Run(protocol, ordered(explored, broken), explored.profile),
+        protocol.invariants[broken.invariant],
+    )
     try:
         outcome = run()
     except Missing:
         return None
     if broken.invariant not in outcome.violations:
         return None
-    remarks = [f"Found by `kvpoll explore {explored.scenario.name}`: the shortest order that does it.", repeat]
+    remarks = [
+        f"Found by `kvpoll explore {explored.scenario.name}`: the shortest order that does it.",
+        repeat,
+    ]
     about = {
         "title": f"{invariant.id} {invariant.name} breaks under {explored.profile.name}",
         "story": f"{invariant.sentence} Here: {broken.text}.",

@@ -26,8 +26,12 @@ from kvpoll.spec.invariants.coverage import Coverage, unchecked
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Admitted, FaultBegan, FaultEnded, NodeStarted, NodeStopped, Stepped
 
-COMMONPLACE: Final = frozenset({Stepped, Admitted, NodeStarted, NodeStopped, FaultBegan, FaultEnded})
-"""Events that every cluster emits. If a monitor handles others too, these alone do not count as checking it."""
+COMMONPLACE: Final = frozenset(
+    {Stepped, Admitted, NodeStarted, NodeStopped, FaultBegan, FaultEnded}
+)
+"""Events that every cluster emits. If a monitor handles others too, these alone do not count as
+checking it.
+"""
 
 UNENDED: Final = "the search did not end, so that nothing can be said of what must come true"
 """The reason for which liveness is left unchecked in an incomplete search."""
@@ -92,13 +96,17 @@ def explore(
     progress: Callable[[Progress, Search], None] = lambda progress, search: None,
     reductions: frozenset[str] = ALL,
 ) -> Explored:
-    """Search every interleaving. ``progress`` may set ``search.stop``. Raises BadInput for an unsupported scenario."""
+    """Search every interleaving. ``progress`` may set ``search.stop``. Raises BadInput for an
+    unsupported scenario.
+    """
     profile = scenario.tuned(profile)
     scenario = replace(scenario, topology=replace(scenario.topology, **SERIALS))
     scenario.require_plain(profile, "the explorer", has_pull=True)
     scenario.check_topology(profile, scenario.faults)
     if scenario.requests is None:
-        problem = 'only requests that are listed one by one can be explored: write kind = "requests"'
+        problem = (
+            'only requests that are listed one by one can be explored: write kind = "requests"'
+        )
         raise scenario.source.error(("workload", "kind"), problem)
     asks = asks_of(scenario.requests, scenario.timing.probes, scenario.timing.hostile_s)
     kind, has_clock = _kind_of(scenario, profile), scenario.timing.tick_s > 0
@@ -120,13 +128,20 @@ def explore(
         return Search(system, judged, limits.liveness, limits.memory_bytes)
 
     search = search_with(reductions - OF_PROOFS)
-    reached, stopped, broken, seen = _searched(search, lambda: search_with(reductions), limits, progress)
+    reached, stopped, broken, seen = _searched(
+        search, lambda: search_with(reductions), limits, progress
+    )
     coverage = {each.invariant: each.coverage for each in judged}
     idle = {name: why for name, why in unchecked(coverage).items() if name not in broken}
     heard = seen.kinds | set(map(type, search.system.start))
     unjudged = _unjudged(heard, idle, limits.liveness and not stopped, known)
     unjudged |= {name: "it was not asked for" for name in known if name not in wanted}
-    fired = {"total", *AT_START, *ALWAYS_TRIED, *(mark.removeprefix("fault ") for mark in seen.marks)}
+    fired = {
+        "total",
+        *AT_START,
+        *ALWAYS_TRIED,
+        *(mark.removeprefix("fault ") for mark in seen.marks),
+    }
     return Explored(
         scenario,
         profile,
@@ -162,16 +177,23 @@ class _Searched(NamedTuple):
 
 
 def _searched(
-    search: Search, reduced: Callable[[], Search], limits: Limits, progress: Callable[[Progress, Search], None]
+    search: Search,
+    reduced: Callable[[], Search],
+    limits: Limits,
+    progress: Callable[[Progress, Search], None],
 ) -> _Searched:
     """Run the breadth-first search and, if needed, the depth-first one.
 
-    Breadth first comes first, since most defects show early. If none does, the depth-first search of a more reduced
-    system proves that there is none. If that finds a violation or reaches the limit, the breadth-first search resumes,
-    to find the shortest counterexamples.
+    Breadth first comes first, since most defects show early. If none does, the depth-first search
+    of a more reduced system proves that there is none. If that finds a violation or reaches the
+    limit, the breadth-first search resumes, to find the shortest counterexamples.
     """
     deep = None
-    if native.compiled is not None and limits.depth == math.inf and limits.breadth_first < limits.states:
+    if (
+        native.compiled is not None
+        and limits.depth == math.inf
+        and limits.breadth_first < limits.states
+    ):
         search.run(lambda now: progress(now, search), limits.breadth_first, until_first=True)
         if search.stopped == "limit" and not search.found and search.visited.count < limits.states:
             deep = proof.Proof(reduced(), progress, limits.states)
@@ -182,10 +204,15 @@ def _searched(
                 limits = replace(limits, states=min(limits.states, Limits.states))
     if search.stopped in ("", "limit", "depth"):
         search.run(lambda now: progress(now, search), limits.states, limits.depth, limits.first)
-    promises = broken_promises(search, limits.only) if limits.liveness and not search.stopped else {}
-    reached = Progress(search.visited.count, search.edge_count, search.depth, 0, search.seconds, search.bytes())
+    promises = (
+        broken_promises(search, limits.only) if limits.liveness and not search.stopped else {}
+    )
+    reached = Progress(
+        search.visited.count, search.edge_count, search.depth, 0, search.seconds, search.bytes()
+    )
     broken = search.found | promises
-    if deep is not None and search.stopped and not broken:  # any violation is too deep for breadth first
+    # any violation is too deep for breadth first
+    if deep is not None and search.stopped and not broken:
         broken, reached = deep.found, max(reached, deep.reached)
     return _Searched(reached, search.stopped, broken, search.witnessed())
 
@@ -195,7 +222,8 @@ def _unjudged(
 ) -> dict[str, str]:
     """The invariants that this search could not check, with the reason.
 
-    heard: the types of all emitted events. idle: the invariants that have counted nothing, with the reason.
+    heard: the types of all emitted events. idle: the invariants that have counted nothing, with the
+    reason.
     """
     reasons: dict[str, str] = {}
     for name, invariant in known.items():
@@ -207,7 +235,10 @@ def _unjudged(
         if name in NOT_JUDGED:
             reasons[name] = NOT_JUDGED[name]
         elif not heard & wanted and name not in INVARIANTS:
-            reasons[name] = f"nothing that it judges happens here ({', '.join(sorted(e.__name__ for e in wanted))})"
+            reasons[name] = (
+                "nothing that it judges happens here "
+                f"({', '.join(sorted(e.__name__ for e in wanted))})"
+            )
         elif invariant.klass == "liveness" and not is_whole:
             reasons[name] = UNENDED
         elif name in idle:

@@ -1,7 +1,8 @@
 """The explorer's moves for each kind of fault.
 
-The kinds are named as in ``spec/faults.toml``; each function adds the moves of one kind to a cluster. A kind that only
-takes longer than usual is no fault here, because every interleaving is tried anyway.
+The kinds are named as in ``spec/faults.toml``; each function adds the moves of one kind to a
+cluster. A kind that only takes longer than usual is no fault here, because every interleaving is
+tried anyway.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import engine_of
 
 ALWAYS_TRIED: Final = ("message_delay", "message_reorder", "slow_link")
-"""Fault kinds that need no move, because the search delivers messages and writes in every interleaving anyway."""
+"""Fault kinds that need no move, because the search delivers messages and writes in every
+interleaving anyway.
+"""
 
 AT_START: Final = ("bootstrap_late",)
 """Fault kinds that are part of the initial state instead of being moves."""
@@ -31,10 +34,16 @@ AT_START: Final = ("bootstrap_late",)
 def _slow(kind: str, cluster: Cluster) -> None:
     """Let a deadline pass early, as if a healthy peer were slow. No message outlives a tombstone.
 
-    A paused process needs no move of its own, because its pending work is already delayed in some interleaving.
+    A paused process needs no move of its own, because its pending work is already delayed in some
+    interleaving.
     """
     for part in cluster.parts:
-        cluster.add(f"a deadline of {part} passes early", kind, part, partial(cluster.ring, False, is_early=True))
+        cluster.add(
+            f"a deadline of {part} passes early",
+            kind,
+            part,
+            partial(cluster.ring, False, is_early=True),
+        )
 
 
 def client_abort(cluster: Cluster) -> None:
@@ -50,7 +59,9 @@ def client_abort(cluster: Cluster) -> None:
 def _abort(kind: str, side: str | None, cluster: Cluster) -> None:
     def act(router: State, lives: Lives) -> Iterator[Outcome]:
         for request in router.active:
-            step = cluster.host.step(router, lives, acts.tell, "cancel", request, side, cluster.cause(kind))
+            step = cluster.host.step(
+                router, lives, acts.tell, "cancel", request, side, cluster.cause(kind)
+            )
             yield cluster.outcome(step, request.rid)
 
     cluster.add(f"{side or 'everybody'} gives up", kind, "R", act)
@@ -64,7 +75,9 @@ def pp_abort(cluster: Cluster) -> None:
             for job in worker.jobs.values():
                 if job.entry.rejected is None:
                     cause = cluster.cause("stage_abort")
-                    step = cluster.host.step(state, lives, acts.abort_stage, worker.node, job.request, cause)
+                    step = cluster.host.step(
+                        state, lives, acts.abort_stage, worker.node, job.request, cause
+                    )
                     yield cluster.outcome(step, f"{worker.node} {job.request.rid}")
 
     for part in cluster.parts:
@@ -86,7 +99,9 @@ def allocation_failure(cluster: Cluster) -> None:
 
 
 def clock_offset(cluster: Cluster) -> None:
-    """Set the wall clock back, so that timers which follow it never fire. A jump forward is like a slow rank."""
+    """Set the wall clock back, so that timers which follow it never fire. A jump forward is like a
+    slow rank.
+    """
 
     def act(state: State, lives: Lives) -> Iterator[Outcome]:
         if state.timers:
@@ -106,7 +121,13 @@ def message_duplicate(cluster: Cluster) -> None:
     for left, right in cluster.links():
         if left[0] != right[0]:
             name, channel = f"{right} hears {left} twice", f"{left} > {right}"
-            cluster.add(name, "message_duplicate", cluster.host.process_of[right], partial(act, right), channel)
+            cluster.add(
+                name,
+                "message_duplicate",
+                cluster.host.process_of[right],
+                partial(act, right),
+                channel,
+            )
 
 
 def message_loss(cluster: Cluster) -> None:
@@ -119,15 +140,25 @@ def message_loss(cluster: Cluster) -> None:
     for left, right in cluster.links() if cluster.faults.get("message_loss", 0) else ():
         if left[0] != right[0]:
             name = f"the link from {left} to {right} loses"
-            cluster.moves.append(budget.fault(name, "message_loss", (f"{left} > {right}",), partial(act, left)))
+            cluster.moves.append(
+                budget.fault(name, "message_loss", (f"{left} > {right}",), partial(act, left))
+            )
 
 
 def _link_breaks(kind: str, cluster: Cluster) -> None:
     """A link breaks, loses the messages in flight in both directions, and recovers."""
 
-    def act(left: str, right: str, there: tuple[Any, ...], back: tuple[Any, ...]) -> Iterator[Outcome]:
+    def act(
+        left: str, right: str, there: tuple[Any, ...], back: tuple[Any, ...]
+    ) -> Iterator[Outcome]:
         if there or back:
-            yield Outcome((((acts.LINK_RESTORED, engine_of(left)),), ((acts.LINK_RESTORED, engine_of(right)),)), "")
+            yield Outcome(
+                (
+                    ((acts.LINK_RESTORED, engine_of(left)),),
+                    ((acts.LINK_RESTORED, engine_of(right)),),
+                ),
+                "",
+            )
 
     for left, right in cluster.links():
         if (left[0], right[0]) == ("P", "D") and cluster.faults.get(kind, 0):
@@ -137,8 +168,10 @@ def _link_breaks(kind: str, cluster: Cluster) -> None:
 
 
 def _write(kind: str, state_after: str, cluster: Cluster) -> None:
-    """Add the moves that put a posted write into another state. "failed": its bytes may still land before it is over;
-    "over": they never will; "late": it is blocked for longer than any deadline, and the writer is not notified;
+    """Add the moves that put a posted write into another state. "failed": its bytes may still land
+    before it is over;
+    "over": they never will; "late": it is blocked for longer than any deadline, and the writer is
+        not notified;
     "unconfirmed": as "failed", and its end is confirmed late or never.
     """
     is_told = state_after != "late"
@@ -146,7 +179,8 @@ def _write(kind: str, state_after: str, cluster: Cluster) -> None:
 
     def act(state: State, lives: Lives) -> Iterator[Outcome]:
         for number, name in cluster.posted(state, lives):
-            if is_told and dict(state.writes)[number].has_arrived:  # a read fails on decode, see ``offers.py``
+            # a read fails on decode, see ``offers.py``
+            if is_told and dict(state.writes)[number].has_arrived:
                 continue
             step = cluster.host.step(state, lives, acts.mark_write, number, state_after, is_told)
             yield cluster.outcome(step, name)
@@ -168,20 +202,26 @@ def quick_restart(cluster: Cluster) -> None:
     def act(state: State, lives: Lives, *servers: State) -> Iterator[Outcome]:
         for dead in cluster.die(state, lives, *servers):
             for back in cluster.start(*dead.after):
-                yield back._replace(label="and is back", effects=dead.effects, events=(*dead.events, *back.events))
+                yield back._replace(
+                    label="and is back", effects=dead.effects, events=(*dead.events, *back.events)
+                )
 
     for engine in cluster.engines:
         cluster.add(f"{engine} restarts", "quick_restart", *cluster.of_engine(engine, act))
 
 
 def connection_refused(cluster: Cluster) -> None:
-    """A link loses its messages in flight, or ranks falsely suspect a peer. With a budget of two, both can happen."""
+    """A link loses its messages in flight, or ranks falsely suspect a peer. With a budget of two,
+    both can happen.
+    """
     _link_breaks("connection_refused", cluster)
     false_suspicion(cluster, "connection_refused")
 
 
 def false_suspicion(cluster: Cluster, kind: str = "false_suspicion") -> None:
-    """The ranks of a process consider a live engine lost. Their next heartbeat is answered again."""
+    """The ranks of a process consider a live engine lost. Their next heartbeat is
+    answered again.
+    """
 
     def act(target: str, state: State, lives: Lives) -> Iterator[Outcome]:
         step = cluster.host.step(state, lives, acts.suspect_falsely, target)
@@ -194,7 +234,9 @@ def false_suspicion(cluster: Cluster, kind: str = "false_suspicion") -> None:
 
 
 def stale_resume(cluster: Cluster) -> None:
-    """A prefill engine is paused and replaced. The old process ends its writes at any time, and then exits."""
+    """A prefill engine is paused and replaced. The old process ends its writes at any time, and
+    then exits.
+    """
 
     def replace(state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
         if state.up and not any(up and name == SURVIVOR + state.name for name, up, _ in lives):
@@ -212,15 +254,27 @@ def stale_resume(cluster: Cluster) -> None:
             yield cluster.landed(outcome, number, write) if lands else outcome
 
     def leave(state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
-        after = tuple((name, up and name != SURVIVOR + state.name, epoch) for name, up, epoch in lives)
-        if after != lives and not any(write.state == "orphan" for each in (state, *others) for _, write in each.writes):
+        after = tuple(
+            (name, up and name != SURVIVOR + state.name, epoch) for name, up, epoch in lives
+        )
+        if after != lives and not any(
+            write.state == "orphan" for each in (state, *others) for _, write in each.writes
+        ):
             yield cluster.with_news(Outcome((state, after, *others), ""), lives, state.name)
 
-    for engine in [each for each in cluster.engines if each[0] == "P"] if cluster.faults["stale_resume"] else ():
-        cluster.add(f"{engine} is paused and replaced", "stale_resume", *cluster.of_engine(engine, replace))
+    for engine in (
+        [each for each in cluster.engines if each[0] == "P"]
+        if cluster.faults["stale_resume"]
+        else ()
+    ):
+        cluster.add(
+            f"{engine} is paused and replaced", "stale_resume", *cluster.of_engine(engine, replace)
+        )
         cluster.add(f"the former {engine} exits", "late", *cluster.of_engine(engine, leave))
         for part in [each for each in cluster.parts if engine_of(each) == engine]:
-            cluster.add(f"a write of the former {part} ends", "late", part, resume, REFUSED, waits="writes")
+            cluster.add(
+                f"a write of the former {part} ends", "late", part, resume, REFUSED, waits="writes"
+            )
 
 
 def drain(cluster: Cluster) -> None:
@@ -228,14 +282,24 @@ def drain(cluster: Cluster) -> None:
 
     def begin(engine: str, router: State, lives: Lives) -> Iterator[Outcome]:
         if not router.draining and any(up and name == engine for name, up, _ in lives):
-            outcome = cluster.outcome(cluster.host.step(router, lives, acts.tell, "drain", engine), "")
-            yield outcome._replace(events=(FaultBegan(0.0, engine, "drain", "drain", ()), *outcome.events))
+            outcome = cluster.outcome(
+                cluster.host.step(router, lives, acts.tell, "drain", engine), ""
+            )
+            yield outcome._replace(
+                events=(FaultBegan(0.0, engine, "drain", "drain", ()), *outcome.events)
+            )
 
-    def leave(count: int, cells: list[str], state: State, lives: Lives, *rest: Any) -> Iterator[Outcome]:
+    def leave(
+        count: int, cells: list[str], state: State, lives: Lives, *rest: Any
+    ) -> Iterator[Outcome]:
         others, channels = rest[:count], rest[count:]
-        if all(each.is_drained for each in (state, *others) if each.nodes) and not any(map(has_news, channels)):
+        if all(each.is_drained for each in (state, *others) if each.nodes) and not any(
+            map(has_news, channels)
+        ):
             outcome = cluster.turn_over((acts.leave,), state, lives, *others)
-            sent = [tuple([message for to, message in outcome.effects if to == cell]) for cell in cells]
+            sent = [
+                tuple([message for to, message in outcome.effects if to == cell]) for cell in cells
+            ]
             goodbyes = [before + now for before, now in zip(channels, sent, strict=True)]
             effects = tuple([each for each in outcome.effects if each[0] not in cells])
             yield outcome._replace(after=(*outcome.after, *goodbyes), effects=effects)
@@ -243,11 +307,17 @@ def drain(cluster: Cluster) -> None:
     for engine in cluster.engines if cluster.faults["drain"] else ():
         cluster.add(f"R drains {engine}", "drain", "R", partial(begin, engine))
         first, _, *others = cluster.of_engine(engine, leave)
-        ends = {cell: [engine_of(node) for node in cell.split(" > ")] for cell in cluster.channels()}
+        ends = {
+            cell: [engine_of(node) for node in cell.split(" > ")] for cell in cluster.channels()
+        }
         cells = [cell for cell, (left, right) in ends.items() if left == engine != right]
         act = partial(leave, len(others), cells)
         scope = (first, LIVES, *others, *cells)
-        cluster.moves.append(Move(f"{engine} has drained", "step", scope, act, needs=(first, attrgetter("is_drained"))))
+        cluster.moves.append(
+            Move(
+                f"{engine} has drained", "step", scope, act, needs=(first, attrgetter("is_drained"))
+            )
+        )
 
 
 def engine_call(cluster: Cluster) -> None:

@@ -1,15 +1,17 @@
-"""Snapshots of a process: it is frozen into a hashable value between two steps, compared, and thawed again.
+"""Snapshots of a process: it is frozen into a hashable value between two steps, compared, and
+thawed again.
 
-A ``Frozen`` follows every attribute of every object, so nothing that a rank remembers can be left out by mistake. A
-class names in ``FORGETTABLE`` its caches and statistics, which are reset on thawing. What all processes share (tables,
-profile, topology, the host) is named once by its type, and held by reference.
+A ``Frozen`` follows every attribute of every object, so nothing that a rank remembers can be left
+out by mistake. A class names in ``FORGETTABLE`` its caches and statistics, which are reset on
+thawing. What all processes share (tables, profile, topology, the host) is named once by its type,
+and held by reference.
 
-Two frozen processes are equal if they behave the same: dictionaries with integer keys (rooms) and sets are sorted, and
-objects are numbered in the order in which they are visited. Dictionaries with string keys keep their order, because
-they may be queues.
+Two frozen processes are equal if they behave the same: dictionaries with integer keys (rooms) and
+sets are sorted, and objects are numbered in the order in which they are visited. Dictionaries with
+string keys keep their order, because they may be queues.
 
-The walk exists twice: here, and in ``_freezer.c``, which is many times faster. Both look up how to freeze a type in
-``_How``.
+The walk exists twice: here, and in ``_freezer.c``, which is many times faster. Both look up how to
+freeze a type in ``_How``.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ from types import MethodType
 from typing import Any, Final, Protocol
 
 Text = tuple[Any, ...]
-"""A frozen value: (the function that rebuilds it, its contents ...). Anything but a plain tuple is stored as it is."""
+"""A frozen value: (the function that rebuilds it, its contents ...). Anything but a plain tuple is
+stored as it is.
+"""
 
 try:
     compiled: Any = import_module("kvpoll.sim.explorer._freezer")
@@ -32,10 +36,14 @@ except ImportError:
 
 
 class Freezer(Protocol):
-    """Converts object graphs to hashable values ("texts") and back. Only texts of one freezer can be compared."""
+    """Converts object graphs to hashable values ("texts") and back. Only texts of one freezer can
+    be compared.
+    """
 
     def freeze(self, thing: Any, orderless: type[Any], /) -> Any:
-        """Freeze an object graph. orderless: the key type of the dictionaries whose order does not matter."""
+        """Freeze an object graph. orderless: the key type of the dictionaries whose order does not
+        matter.
+        """
 
     def thaw(self, text: Any, /) -> Any:
         """Build a new object graph from a text."""
@@ -166,7 +174,9 @@ def _make_mapping(text: Text, objects: list[Any]) -> Any:
 
 
 def _pairs(value: Any, walk: _Freezing) -> tuple[Text, Text]:
-    """Freeze a mapping's keys and values. If its order does not matter, sort it in place, as it will be when thawed."""
+    """Freeze a mapping's keys and values. If its order does not matter, sort it in place, as it
+    will be when thawed.
+    """
     keys: Any = walk.texts(value)
     if len(value) > 1 and _is_orderless(next(iter(value)), walk):
         pairs = sorted(zip(map(repr, keys), keys, value.items(), strict=True), key=itemgetter(0))
@@ -203,7 +213,11 @@ def _make_named_mapping(text: Text, objects: list[Any]) -> Any:
 
 def _defaults(value: Any, walk: _Freezing) -> Text:
     """Freeze a defaultdict. An empty entry that only a lookup has created counts as absent."""
-    for key in [key for key, each in value.items() if not each and isinstance(each, dict | set | list | deque)]:
+    for key in [
+        key
+        for key, each in value.items()
+        if not each and isinstance(each, dict | set | list | deque)
+    ]:
         del value[key]
     return (_make_defaults, value.default_factory, *_pairs(value, walk))
 
@@ -235,7 +249,9 @@ def _numbered(text: Text, objects: list[Any]) -> Any:
 
 
 class _Objects:
-    """Freezes the instances of one class: each is replaced by a number, and its attributes are stored in the walk."""
+    """Freezes the instances of one class: each is replaced by a number, and its attributes are
+    stored in the walk.
+    """
 
     def __init__(self, kind: type[Any]) -> None:
         self.kind = kind
@@ -255,9 +271,15 @@ class _Objects:
         objects.append(None)
         if self.settle is not None:
             self.settle(value)
-        fields = value.__dict__ if not self.slots else {name: getattr(value, name) for name in self.slots}
+        fields = (
+            value.__dict__
+            if not self.slots
+            else {name: getattr(value, name) for name in self.slots}
+        )
         if self.forgettable:
-            fields = fields | {name: type(fields[name])() for name in self.forgettable if name in fields}
+            fields = fields | {
+                name: type(fields[name])() for name in self.forgettable if name in fields
+            }
         texts = [*fields.values()]  # as ``walk.texts``, without the call
         for index, how, empty in _CHANGED[tuple(map(type, texts))]:
             each = texts[index]
@@ -266,7 +288,8 @@ class _Objects:
             else:
                 texts[index] = how(each, walk) if each else empty
         names = tuple(fields)
-        if names == self.names:  # one tuple for all objects of a class: less memory, and quicker to compare
+        # one tuple for all objects of a class: less memory, and quicker to compare
+        if names == self.names:
             names = self.names
         self.names = names
         objects[place] = (self.kind, names, tuple(texts))
@@ -276,7 +299,8 @@ class _Objects:
 class _How(dict[type[Any], Callable[[Any, _Freezing], Text] | None]):
     """Type -> the function that freezes its values.
 
-    None means that they are stored as they are, like every type from outside kvpoll that is not a container.
+    None means that they are stored as they are, like every type from outside kvpoll that is not a
+    container.
     """
 
     def __missing__(self, kind: type[Any]) -> Callable[[Any, _Freezing], Text] | None:
@@ -294,20 +318,37 @@ class _How(dict[type[Any], Callable[[Any, _Freezing], Text] | None]):
 
 
 def _is_constant(kind: type[Any]) -> bool:
-    """Whether a class is a frozen dataclass, or declares with ``SHARED`` that all processes share its instances."""
+    """Whether a class is a frozen dataclass, or declares with ``SHARED`` that all processes share
+    its instances.
+    """
     parameters = getattr(kind, "__dataclass_params__", None)
     return bool(parameters and parameters.frozen) or bool(getattr(kind, "SHARED", False))
 
 
-_HOW: Final = _How({set: _set, frozenset: _set, defaultdict: _defaults, MethodType: _method, partial: _partial})
+_HOW: Final = _How(
+    {set: _set, frozenset: _set, defaultdict: _defaults, MethodType: _method, partial: _partial}
+)
 
 
-_KINDS: Final = (None, tuple, _sequence, _set, _mapping, _named_mapping, _defaults, _method, _partial, _Objects)
+_KINDS: Final = (
+    None,
+    tuple,
+    _sequence,
+    _set,
+    _mapping,
+    _named_mapping,
+    _defaults,
+    _method,
+    _partial,
+    _Objects,
+)
 """The ways to freeze a type, as ``_freezer.c`` numbers them. ``tuple`` stands for named tuples."""
 
 
 def _describe(kind: type[Any]) -> tuple[Any, ...]:
-    """For ``_freezer.c``: how a type is frozen, its slots, its forgettable attributes, and its ``settle``."""
+    """For ``_freezer.c``: how a type is frozen, its slots, its forgettable attributes, and its
+    ``settle``.
+    """
     how = _HOW[kind]
     if isinstance(how, _Objects):
         return _KINDS.index(_Objects), how.slots, tuple(how.forgettable), how.settle
@@ -318,7 +359,8 @@ _LASTING: Final = new_freezer()
 
 
 class _Changed(dict[tuple[type[Any], ...], list[Any]]):
-    """Tuple of types -> (index, freezing function, frozen form when empty) of each value that needs freezing.
+    """Tuple of types -> (index, freezing function, frozen form when empty) of each value that needs
+    freezing.
 
     The empty form is precomputed because most containers are empty.
     """
@@ -326,7 +368,11 @@ class _Changed(dict[tuple[type[Any], ...], list[Any]]):
     def __missing__(self, kinds: tuple[type[Any], ...]) -> list[Any]:
         hows = [(place, kind, _HOW[kind]) for place, kind in enumerate(kinds)]
         plain = (_sequence, _set, _mapping)
-        self[kinds] = [(place, how, (_make_empty, kind) if how in plain else None) for place, kind, how in hows if how]
+        self[kinds] = [
+            (place, how, (_make_empty, kind) if how in plain else None)
+            for place, kind, how in hows
+            if how
+        ]
         return self[kinds]
 
 
@@ -349,14 +395,21 @@ def share(kinds: Iterable[type[Any]]) -> None:
 
 
 def _fill(objects: list[Any], root: Any, texts: Iterable[Text]) -> Any:
-    """Set the attributes of already created objects from their frozen forms, and return the thawed root."""
+    """Set the attributes of already created objects from their frozen forms, and return the thawed
+    root.
+    """
     for thing, (_, names, held) in zip(objects, texts, strict=True):
-        values = [*held]  # as ``_again``, without a call for what is empty or only refers to an object
+        # as ``_again``, without a call for what is empty or only refers to an object
+        values = [*held]
         for place in _WRITTEN[tuple(map(type, held))]:
             text = held[place]
             make = text[0]
             values[place] = (
-                text[1]() if make is _make_empty else objects[text[1]] if make is _numbered else make(text, objects)
+                text[1]()
+                if make is _make_empty
+                else objects[text[1]]
+                if make is _numbered
+                else make(text, objects)
             )
         if hasattr(thing, "__dict__"):
             thing.__dict__ = dict(zip(names, values, strict=True))

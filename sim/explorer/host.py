@@ -1,9 +1,10 @@
-"""The explorer's host of the ranks. A requested call happens when the search selects it; ``clock_host`` adds a clock.
+"""The explorer's host of the ranks. A requested call happens when the search selects it;
+``clock_host`` adds a clock.
 
-A *process* is a bootstrap server, the router, or the ranks of an engine that take their turns together, with all its
-pending calls. A step applies one event to one process: the process is thawed, runs the shipped code, and is frozen
-again. The result depends only on the process and on which others are up, so it is computed once and cached. This module
-contains no protocol logic.
+A *process* is a bootstrap server, the router, or the ranks of an engine that take their turns
+together, with all its pending calls. A step applies one event to one process: the process is
+thawed, runs the shipped code, and is frozen again. The result depends only on the process and on
+which others are up, so it is computed once and cached. This module contains no protocol logic.
 """
 
 from __future__ import annotations
@@ -29,12 +30,21 @@ from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.agreement import FAILED, REPORTS, SUCCESS
 from kvpoll.statemachine.machine import Machine, RoomMachine
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.ranks.host import Destination, PeerInstance, Request, Writer, engine_of, is_of
+from kvpoll.statemachine.ranks.host import (
+    Destination,
+    PeerInstance,
+    Request,
+    Writer,
+    engine_of,
+    is_of,
+)
 from kvpoll.statemachine.ranks.messages import AnyMessage, trace_name
 from kvpoll.statemachine.roles import Machines
 
 Lives = tuple[tuple[str, bool, int], ...]
-"""(name, up, epoch) of every process that can die. One that was replaced while paused is ``SURVIVOR`` + engine."""
+"""(name, up, epoch) of every process that can die. One that was replaced while paused is
+``SURVIVOR`` + engine.
+"""
 
 SURVIVOR: Final = "former "
 
@@ -48,7 +58,9 @@ WRITES_MAX: Final = 100
 """The size of each rank's range of write numbers, which bounds its writes in flight."""
 
 
-OVER: Final = frozenset(poll for poll, report in REPORTS.items() if report.poll in (FAILED, SUCCESS))
+OVER: Final = frozenset(
+    poll for poll, report in REPORTS.items() if report.poll in (FAILED, SUCCESS)
+)
 """The polls of a room that has ended."""
 
 Shared = TypeVar("Shared")
@@ -62,8 +74,12 @@ def time_of(lives: Lives) -> float:
 
 @functools.lru_cache(maxsize=1 << 10)
 def _tables_of(lives: Lives) -> tuple[dict[str, bool], dict[str, int], dict[str, int]]:
-    """Index ``lives`` by name: whether each process is up, its epoch, and the epochs of replaced ones still alive."""
-    survivors = {name.removeprefix(SURVIVOR): epoch for name, up, epoch in lives if up and SURVIVOR in name}
+    """Index ``lives`` by name: whether each process is up, its epoch, and the epochs of replaced
+    ones still alive.
+    """
+    survivors = {
+        name.removeprefix(SURVIVOR): epoch for name, up, epoch in lives if up and SURVIVOR in name
+    }
     return {name: up for name, up, _ in lives}, {name: epoch for name, _, epoch in lives}, survivors
 
 
@@ -76,8 +92,8 @@ class Write(NamedTuple):
     * "over": failed, and no more bytes will land.
     * "unconfirmed", "cut": like "failed" and "over", but without a confirmation of its end.
     * "orphan": posted by a process that has since been replaced.
-    * "dropped": the writer has destroyed the agent and no longer tracks the write, and bytes may still land. Also a
-      read of decode whose offer prefill has given up.
+    * "dropped": the writer has destroyed the agent and no longer tracks the write, and bytes may
+      still land. Also a read of decode whose offer prefill has given up.
 
     has_arrived: it is an offer, and has reached decode.
     """
@@ -95,7 +111,9 @@ class Write(NamedTuple):
 
 
 class Even:
-    """A stand-in for a random generator that returns constants, because the explorer makes all choices."""
+    """A stand-in for a random generator that returns constants, because the explorer makes all
+    choices.
+    """
 
     SHARED = True
 
@@ -137,8 +155,12 @@ class Timers:
         return 0.0
 
     def repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
-        """A poll may happen at any moment. Other periodic calls need time to pass, and so ``tick_s``."""
-        if interval_s <= POLL_MAX_S and name_of(function) not in map(name_of, self.host.process.soon):
+        """A poll may happen at any moment. Other periodic calls need time to pass, and so
+        ``tick_s``.
+        """
+        if interval_s <= POLL_MAX_S and name_of(function) not in map(
+            name_of, self.host.process.soon
+        ):
             self.host.after(interval_s, self._repeat, interval_s, function)
 
     def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
@@ -146,7 +168,9 @@ class Timers:
             self.repeat(interval_s, function)
 
     def spread(self, function: Callable[[Shared], object], items: Sequence[Shared]) -> None:
-        """Call a function with each item now: an explored cluster has fewer rooms than one slice."""
+        """Call a function with each item now: an explored cluster has fewer rooms than
+        one slice.
+        """
         for item in items:
             function(item)
 
@@ -168,7 +192,8 @@ class Process:
 
     soon: pending calls that may run at any time.
     later: pending calls that wait until everything in flight has happened.
-    again: ``later`` calls that were tried before without success (``tried``); deadlines need not wait for them.
+    again: ``later`` calls that were tried before without success (``tried``); deadlines need not
+        wait for them.
     last: expiries, which wait for everything else.
     calls: HTTP requests, as (server, its epoch, caller, route, detail, reply).
     writes: by number.
@@ -180,7 +205,9 @@ class Process:
         self.forget()
 
     def forget(self) -> None:
-        """Drop all pending work of a new or dead process. A replaced predecessor's writes stay, as do reads."""
+        """Drop all pending work of a new or dead process. A replaced predecessor's writes stay, as
+        do reads.
+        """
         self.soon: list[Any] = []
         self.later: list[Any] = []
         self.again: list[Any] = []
@@ -195,9 +222,15 @@ class Process:
         self.timers: list[Timers] = []
 
     def writer_of(self, write: Write) -> Writer:
-        """The object that is notified when a write ends: the holder of its aux row, or else its rank."""
+        """The object that is notified when a write ends: the holder of its aux row, or else its
+        rank.
+        """
         rank, key = self.body.ranks[write.source], (write.own, write.destination.node)
-        holders = [each for each in rank.rows.in_use.values() if write.last and (each.own, each.target) == key]
+        holders = [
+            each
+            for each in rank.rows.in_use.values()
+            if write.last and (each.own, each.target) == key
+        ]
         writer: Writer = holders[0] if holders else rank
         return writer
 
@@ -208,9 +241,12 @@ class Process:
         self.writer_of(write).write_ended(write.own, outcome)
 
     def end_offer(self, number: int, is_completed: bool = False, may_land: bool = True) -> None:
-        """Report an offer as completed, or as failed and settled. may_land: its read is not over."""
+        """Report an offer as completed, or as failed and settled. may_land: its read is
+        not over.
+        """
         write = self.writes.pop(number)
-        if may_land:  # before the report, since a write that the rank posts in response must get another number
+        # before the report, since a write that the rank posts in response must get another number
+        if may_land:
             self.writes[number] = write._replace(state="dropped")
         if not is_completed:
             self.writer_of(write).write_ended(write.own, "failed")
@@ -229,7 +265,8 @@ class Process:
 
 
 class State:
-    """A frozen process, and what may happen to it next. Equal states are one object, so comparing them is fast.
+    """A frozen process, and what may happen to it next. Equal states are one object, so comparing
+    them is fast.
 
     soon, later, again, last: the names of its pending calls.
     calls: (server, its epoch, caller, route, detail).
@@ -283,18 +320,30 @@ class State:
             )
         )
         self.name = str(getattr(body, "name", "R"))
-        self.waits = len(process.soon) + len(process.later) + len(process.calls) + len(process.writes)
+        self.waits = (
+            len(process.soon) + len(process.later) + len(process.calls) + len(process.writes)
+        )
         workers, ended, self.is_met = getattr(body, "workers", {}), [], False
         for node, worker in workers.items():
-            ended += [(node, number) for number, room in worker.rank.rooms.items() if room[1].poll in OVER]
+            ended += [
+                (node, number) for number, room in worker.rank.rooms.items() if room[1].poll in OVER
+            ]
             self.is_met |= isinstance(worker, Scheduler) and worker.collectives.is_open
         self.nodes, self.ended = tuple(workers), _one_of(frozenset(ended))
-        self.closed = self.ended and _one_of(frozenset([key for each in workers.values() for key in _closed(each)]))
-        self.is_drained = any(each.rank.is_draining for each in workers.values()) and body.is_drained
+        self.closed = self.ended and _one_of(
+            frozenset([key for each in workers.values() for key in _closed(each)])
+        )
+        self.is_drained = (
+            any(each.rank.is_draining for each in workers.values()) and body.is_drained
+        )
         self.up = bool(getattr(body, "up", True))
         self.draining = bool(getattr(body, "draining", ()))
         self.admitted = int(getattr(body, "admitted", 0))
-        self.active = tuple([request for request, _ in body.active.values()]) if hasattr(body, "active") else ()
+        self.active = (
+            tuple([request for request, _ in body.active.values()])
+            if hasattr(body, "active")
+            else ()
+        )
 
     def thaw(self) -> Any:
         """A new, mutable copy of the process."""
@@ -302,18 +351,30 @@ class State:
 
 
 def _closed(worker: Worker) -> list[tuple[str, int]]:
-    """The ended rooms of a rank whose last messages cannot interleave with messages about another room.
+    """The ended rooms of a rank whose last messages cannot interleave with messages about another
+    room.
 
-    On prefill, no other room has anything left to report. On decode, the room holds all pages, so no other is written.
+    On prefill, no other room has anything left to report. On decode, the room holds all pages, so
+    no other is written.
     """
     rank = worker.rank
     if not isinstance(rank, Sender):
         is_alone = len(worker.kv.held) == 1 and not worker.kv.free
         holders = [rank.rooms.get(number) for number, _ in rank.held] if is_alone else []
-        return [(rank.node, room[0].room) for room in holders if room and room.local.poll == "Failed"]
-    unended = {number for number, (_, local) in rank.rooms.items() if local.poll not in OVER or local.outstanding}
-    engaged = unended.intersection([key[0] for key in (*rank.decodes.destinations, *rank.decodes.askers)])
-    over = [number for number, (_, local) in rank.rooms.items() if local.owned and local.poll in OVER]
+        return [
+            (rank.node, room[0].room) for room in holders if room and room.local.poll == "Failed"
+        ]
+    unended = {
+        number
+        for number, (_, local) in rank.rooms.items()
+        if local.poll not in OVER or local.outstanding
+    }
+    engaged = unended.intersection(
+        [key[0] for key in (*rank.decodes.destinations, *rank.decodes.askers)]
+    )
+    over = [
+        number for number, (_, local) in rank.rooms.items() if local.owned and local.poll in OVER
+    ]
     return [(rank.node, number) for number in over if engaged <= {number}]
 
 
@@ -341,17 +402,23 @@ class Neighbour(NamedTuple):
 
 
 class Host(Simulated):
-    """The host of ranks, router, engines and bootstrap servers. It acts for one process at a time."""
+    """The host of ranks, router, engines and bootstrap servers. It acts for one process at
+    a time.
+    """
 
     SHARED = True
     PROCESS: ClassVar[type[Process]] = Process
 
     def __init__(self, protocol: Protocol, profile: Profile, topology: Topology) -> None:
         self.protocol, self.profile, self.topology = protocol, profile, topology
-        self.machines = Machines(protocol, profile, Watch(Stream(), protocol.bounds, known=protocol.invariants).heeds)
+        self.machines = Machines(
+            protocol, profile, Watch(Stream(), protocol.bounds, known=protocol.invariants).heeds
+        )
         self.stream, self.even = Stream(), Even()
         self.world = self
-        self.prefill = [Neighbour(f"P{number}", f"B{number}") for number in range(topology.prefill.count)]
+        self.prefill = [
+            Neighbour(f"P{number}", f"B{number}") for number in range(topology.prefill.count)
+        ]
         self.decode = [Neighbour(f"D{number}") for number in range(topology.decode.count)]
         self.parts = {
             process_name(each.name, shape.sizes, *place): (each.name, place)
@@ -360,7 +427,9 @@ class Host(Simulated):
             for place in places_of(shape.sizes, each.name)
         }
         self.ranks = topology.ranks
-        self.process_of = {rank: next(part for part in self.parts if is_of(rank, part)) for rank in self.ranks}
+        self.process_of = {
+            rank: next(part for part in self.parts if is_of(rank, part)) for rank in self.ranks
+        }
         self.fleet = Fleet(self)  # type: ignore[arg-type]
         self.process, self.now = self.PROCESS(), 0.0
         self.tidying: list[Callable[[Process], None]] = []
@@ -395,7 +464,9 @@ class Host(Simulated):
         return self._run(self.PROCESS(), lives, start)
 
     def step(self, state: State, lives: Lives, act: Callable[..., None], *arguments: Any) -> Step:
-        """Apply ``act(process, *arguments)`` to a process. The result is cached for each combination."""
+        """Apply ``act(process, *arguments)`` to a process. The result is cached for each
+        combination.
+        """
         key = (state, lives, act, arguments)
         found = self.learned.get(key)
         if found is None:
@@ -403,7 +474,9 @@ class Host(Simulated):
             self.freezer.scrap()
         return found
 
-    def _run(self, process: Process, lives: Lives, act: Callable[..., None], *arguments: Any) -> Step:
+    def _run(
+        self, process: Process, lives: Lives, act: Callable[..., None], *arguments: Any
+    ) -> Step:
         self._clear()
         self.process = process
         alive, epochs, survivors = _tables_of(lives)
@@ -413,7 +486,10 @@ class Host(Simulated):
         self.finish()
         if self.alive != alive or self.epochs != epochs:
             lives = tuple([(name, self.alive[name], self.epochs[name]) for name, _, _ in lives])
-        return tuple.__new__(Step, (self.keep(process), lives, tuple(self.sent), tuple(self.events), tuple(self.marks)))
+        return tuple.__new__(
+            Step,
+            (self.keep(process), lives, tuple(self.sent), tuple(self.events), tuple(self.marks)),
+        )
 
     def finish(self) -> None:
         """Run the pending calls that have no delay."""
@@ -462,7 +538,9 @@ class Host(Simulated):
         """The delay unchanged: only whether it is 0 matters here."""
         return delay_s
 
-    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+    def timers(
+        self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+    ) -> Timers:
         """The deadlines of a rank."""
         timers = Timers(self, fire)
         self.process.timers.append(timers)
@@ -491,7 +569,9 @@ class Host(Simulated):
         if self.alive[engine_of(to)]:
             self.sent.append((f"{node} > {to}", (trace_name(message), message)))
 
-    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Any) -> None:
+    def request(
+        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Any
+    ) -> None:
         """Send an HTTP request."""
         server = f"B{engine[1:]}"
         self.emit(Requested(self.now, node, server, route, repeat))
@@ -512,7 +592,10 @@ class Host(Simulated):
         """Post a write."""
         pages, placed = tuple(pages), tuple(destination.pages[first : first + len(pages)])
         worker = self.process.body.workers[rank.node]
-        request, first = worker.request_of(own), worker.kv.part_of(own, pages, first) if destination.spans else first
+        request, first = (
+            worker.request_of(own),
+            worker.kv.part_of(own, pages, first) if destination.spans else first,
+        )
         write = Write(rank.node, own, destination, chunk, first, placed, last, request=request)
         self.start_transfer(rank.node, write, pages)
 
@@ -534,16 +617,32 @@ class Host(Simulated):
 
     def _withdraw_offers(self, node: str, own: Incarnation) -> None:
         for number, write in list(self.process.writes.items()):
-            if (write.source, write.own) == (node, own) and write.destination.is_read and write.state != "dropped":
+            if (
+                (write.source, write.own) == (node, own)
+                and write.destination.is_read
+                and write.state != "dropped"
+            ):
                 self.process.end_offer(number)
 
     def start_transfer(self, poster: str, write: Write, source_pages: tuple[int, ...]) -> int:
-        """Record a write or a read of a rank. Returns its number: the lowest that is free, so numbers do not grow."""
+        """Record a write or a read of a rank. Returns its number: the lowest that is free, so
+        numbers do not grow.
+        """
         start = WRITES_MAX * self.ranks.index(poster)
-        number = next(n for n in range(start + 1, start + WRITES_MAX) if n not in self.process.writes)
+        number = next(
+            n for n in range(start + 1, start + WRITES_MAX) if n not in self.process.writes
+        )
         self.process.writes[number] = write
         source, _, target, chunk, _, placed, last, *_ = write
-        posted = (target.incarnation, target.node, chunk, last, source_pages, placed, target.row if last else None)
+        posted = (
+            target.incarnation,
+            target.node,
+            chunk,
+            last,
+            source_pages,
+            placed,
+            target.row if last else None,
+        )
         self.emit(WritePosted(self.now, source, number, *posted))
         return number
 
@@ -575,7 +674,9 @@ class Fleet(cluster.Fleet):
 
     SHARED = True
 
-    def command(self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]) -> bool:
+    def command(
+        self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]
+    ) -> bool:
         """Send a command to an engine. Returns False if the engine is down."""
         host: Any = self.cluster
         if host.alive[engine]:

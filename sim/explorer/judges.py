@@ -1,13 +1,15 @@
-"""The invariants of ``spec/`` as cells of the global state: the same monitors, checking every interleaving.
+"""The invariants of ``spec/`` as cells of the global state: the same monitors, checking every
+interleaving.
 
-A monitor folds events into a state of its own, so it is one more local state machine: its cell holds what it has seen,
-an operation on the cell is one event. A monitor's response to an event in a given state is computed once and
-remembered, like every other local step.
+A monitor folds events into a state of its own, so it is one more local state machine: its cell
+holds what it has seen, an operation on the cell is one event. A monitor's response to an event in a
+given state is computed once and remembered, like every other local step.
 
-The explorer's time advances only when a process dies or starts, so that a death excuses the obligations that began
-before it, but not later ones. A monitor with a time bound therefore never finds a deadline passed. What it would report
-if time went by for ever without another event is *pending*; a behaviour in which the same thing is pending for ever
-breaks the invariant (``properties.py``). In a search with a clock (``clock.py``), deadlines also lapse on time.
+The explorer's time advances only when a process dies or starts, so that a death excuses the
+obligations that began before it, but not later ones. A monitor with a time bound therefore never
+finds a deadline passed. What it would report if time went by for ever without another event is
+*pending*; a behaviour in which the same thing is pending for ever breaks the invariant
+(``properties.py``). In a search with a clock (``clock.py``), deadlines also lapse on time.
 """
 
 from __future__ import annotations
@@ -51,7 +53,11 @@ class Judged(Frozen):
 
     def __init__(self, monitor: Monitor | None, violated: Violated | None = None) -> None:
         state = vars(monitor).items() if monitor else ()
-        known = monitor and {name: value for name, value in state if name not in _OWN and not isinstance(value, Tally)}
+        known = monitor and {
+            name: value
+            for name, value in state
+            if name not in _OWN and not isinstance(value, Tally)
+        }
         super().__init__(known, orderless=object)
         self.violated = violated
         self.pending: dict[Any, Violated] = {}
@@ -77,7 +83,11 @@ class Judge:
 
     def hears(self, event: Any) -> bool:
         """Whether the monitor handles this event."""
-        return self._class.advance is not Monitor.advance if type(event) is TimePassed else self._class.hears(event)
+        return (
+            self._class.advance is not Monitor.advance
+            if type(event) is TimePassed
+            else self._class.hears(event)
+        )
 
     def hear(self, events: Iterable[Any], seen: Judged | None = None) -> Judged:
         """The monitor's state after these events, starting from ``seen``."""
@@ -109,7 +119,9 @@ class Judge:
         return monitor
 
     def _with_pending(self, judged: Judged) -> Judged:
-        """Fill in ``pending`` with what the monitor would report if every deadline passed. Drops settled deadlines."""
+        """Fill in ``pending`` with what the monitor would report if every deadline passed. Drops
+        settled deadlines.
+        """
         found: list[Violated] = []
         trial, kept = self._monitor(judged, found), list[int]()
         deadlines, pending = list(trial._deadlines), dict[Any, Violated]()
@@ -132,11 +144,15 @@ class Judge:
 def judges(
     bounds: Bounds, only: tuple[str, ...] | None = None, known: Mapping[str, Invariant] = INVARIANTS
 ) -> list[Judge]:
-    """A ``Judge`` for every invariant that can be checked without a clock, or for those in ``only``."""
+    """A ``Judge`` for every invariant that can be checked without a clock, or for those in
+    ``only``.
+    """
     return [
         Judge(invariant.monitor, bounds)
         for name, invariant in known.items()
-        if invariant.monitor is not None and name not in NOT_JUDGED and (only is None or name in only)
+        if invariant.monitor is not None
+        and name not in NOT_JUDGED
+        and (only is None or name in only)
     ]
 
 

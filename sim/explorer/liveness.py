@@ -1,15 +1,18 @@
 """Checks liveness under weak fairness, on a graph that was explored completely.
 
-The question is TLA+'s: is there a behaviour that starts in an initial state, comes to a state where the premise holds,
-never reaches the goal, and is fair? Fair means that every fairness class takes a step infinitely often, or is disabled
-infinitely often. Nothing obliges a behaviour to move at all: where every class is disabled it may stutter for ever, and
-that is how a deadlock violates a liveness property.
+The question is TLA+'s: is there a behaviour that starts in an initial state, comes to a state where
+the premise holds, never reaches the goal, and is fair? Fair means that every fairness class takes a
+step infinitely often, or is disabled infinitely often. Nothing obliges a behaviour to move at all:
+where every class is disabled it may stutter for ever, and that is how a deadlock violates a
+liveness property.
 
-The states that such a behaviour visits for ever lie in one strongly connected component of the states that are not
-goals. Fairness only gets easier with more states and more edges, so each whole component is checked, not its parts: it
-holds a fair behaviour if every class is disabled in one of its states or has an edge that stays inside.
+The states that such a behaviour visits for ever lie in one strongly connected component of the
+states that are not goals. Fairness only gets easier with more states and more edges, so each whole
+component is checked, not its parts: it holds a fair behaviour if every class is disabled in one of
+its states or has an edge that stays inside.
 
-The algorithms work on numpy arrays, a level or a column at a time; no Python loop runs over states or edges.
+The algorithms work on numpy arrays, a level or a column at a time; no Python loop runs over states
+or edges.
 """
 
 from __future__ import annotations
@@ -42,11 +45,17 @@ class Graph(NamedTuple):
     target: Ints
     move: Ints
     fair_class: Ints
-    """For each move, its weak-fairness class; -1 for a move that need never happen, such as a fault."""
+    """For each move, its weak-fairness class; -1 for a move that need never happen, such as a
+    fault.
+    """
     hasty: Ints = np.zeros(0, np.int64)
-    """States of which only one step was explored, since all others stay enabled after it. They disable no class."""
+    """States of which only one step was explored, since all others stay enabled after it. They
+    disable no class.
+    """
     patience: Ints = np.zeros(0, np.int64)
-    """For each move, its level (``search.PATIENCE``), if any. It was not tried where a lower-level move is enabled."""
+    """For each move, its level (``search.PATIENCE``), if any. It was not tried where a lower-level
+    move is enabled.
+    """
     hurries: Flags = np.zeros(0, np.bool_)
     """For each move, whether moves of higher levels wait for it."""
 
@@ -71,14 +80,18 @@ class Lasso(NamedTuple):
 
 
 class Tree(NamedTuple):
-    """Shortest paths to states. ``depth`` is -1 for an unreachable state; ``edge`` is the last edge, -1 at a root."""
+    """Shortest paths to states. ``depth`` is -1 for an unreachable state; ``edge`` is the last
+    edge, -1 at a root.
+    """
 
     depth: Ints
     edge: Ints
 
 
 class Region(NamedTuple):
-    """The subgraph that a violating behaviour can stay in: its states, edges and strongly connected components."""
+    """The subgraph that a violating behaviour can stay in: its states, edges and strongly connected
+    components.
+    """
 
     members: Ints
     bounds: Ints
@@ -91,12 +104,19 @@ class Region(NamedTuple):
 
 
 class FairGraph:
-    """A graph prepared for checking many properties: sorted edges, enabled classes, and shortest paths."""
+    """A graph prepared for checking many properties: sorted edges, enabled classes, and shortest
+    paths.
+    """
 
     def __init__(self, graph: Graph) -> None:
-        source, target, move = (np.asarray(column) for column in (graph.source, graph.target, graph.move))
+        source, target, move = (
+            np.asarray(column) for column in (graph.source, graph.target, graph.move)
+        )
         if bool((source == target).any()):
-            raise ValueError("an edge leads back to its own state; such moves change nothing and must be left out")
+            raise ValueError(
+                "an edge leads back to its own state; "
+                "such moves change nothing and must be left out"
+            )
         if bool((source[1:] < source[:-1]).any()):
             order = np.argsort(source, kind="stable")
             source, target, move = source[order], target[order], move[order]
@@ -123,17 +143,21 @@ class FairGraph:
         return self._tree(roots, np.zeros(len(roots), np.int64), everywhere, self._moves_of(None))
 
     def leads_to(self, premise: Flags, goal: Flags, allowed: Flags | None = None) -> Lasso | None:
-        """The shortest found fair behaviour in which the premise once holds and the goal is not reached then or later.
+        """The shortest found fair behaviour in which the premise once holds and the goal is not
+        reached then or later.
 
-        ``allowed`` flags the moves that the behaviour may still take once the premise holds. A class that has a move
-        which is not allowed is exempt from fairness, with all its moves: otherwise forbidding deadlines would make all
-        waiting unfair.
+        ``allowed`` flags the moves that the behaviour may still take once the premise holds. A
+        class that has a move which is not allowed is exempt from fairness, with all its moves:
+        otherwise forbidding deadlines would make all waiting unfair.
         """
         lasso = self._lasso_within(premise, ~np.asarray(goal), allowed)
         if lasso is None or not lasso.cycle or not self.graph.patience.any():
             return lasso
         levels = range(int(self.graph.patience.max()) + 1)
-        lassos = [self._up_to(level)._lasso_within(premise, ~np.asarray(goal), allowed, level) for level in levels]
+        lassos = [
+            self._up_to(level)._lasso_within(premise, ~np.asarray(goal), allowed, level)
+            for level in levels
+        ]
         return min(filter(None, lassos), key=lambda each: len(each.prefix), default=None)
 
     @cached_property
@@ -141,20 +165,24 @@ class FairGraph:
         """For each state the highest level of moves that was tried in it."""
         graph, top = self.graph, self.graph.patience.max()
         levels = np.full(graph.states, top)
-        np.minimum.at(levels, graph.source, np.where(graph.hurries, graph.patience, top)[graph.move])
+        np.minimum.at(
+            levels, graph.source, np.where(graph.hurries, graph.patience, top)[graph.move]
+        )
         return levels
 
     def _up_to(self, level: int) -> FairGraph:
         """A copy of the graph for finding cycles whose states have at most this level.
 
-        A timer that waits for a step is still running, so a class does not count as disabled where it was not tried.
-        Otherwise one rank that retries for ever would excuse all other timers from firing. Classes of higher levels
-        never run, and count as disabled.
+        A timer that waits for a step is still running, so a class does not count as disabled where
+        it was not tried. Otherwise one rank that retries for ever would excuse all other timers
+        from firing. Classes of higher levels never run, and count as disabled.
         """
         graph, other = self.graph, copy.copy(self)
         other.enabled = self.enabled.copy()
         for each in range(1, int(graph.patience.max()) + 1):
-            words = np.bitwise_or.reduce(self._bits[:, graph.patience == each], axis=1, initial=0)[:, None]
+            words = np.bitwise_or.reduce(self._bits[:, graph.patience == each], axis=1, initial=0)[
+                :, None
+            ]
             if each <= level:
                 other.enabled[:, self._levels < each] |= words
             else:
@@ -164,12 +192,16 @@ class FairGraph:
     def _lasso_within(
         self, premise: Flags, outside: Flags, allowed: Flags | None, level: int | None = None
     ) -> Lasso | None:
-        """Find a fair lasso that avoids the goal. outside: the non-goal states. level: the cycle's highest level."""
+        """Find a fair lasso that avoids the goal. outside: the non-goal states. level: the cycle's
+        highest level.
+        """
         moves = self._moves_of(allowed)
         opened = np.flatnonzero((self.from_start.depth >= 0) & premise & outside)
         tree = self._tree(opened, self.from_start.depth[opened], outside, moves)
         is_member = tree.depth >= 0
-        region = self._region(is_member if level is None else is_member & (self._levels <= level), moves)
+        region = self._region(
+            is_member if level is None else is_member & (self._levels <= level), moves
+        )
         obliged = self._obliged(allowed)
         fair = self._fair_components(region, obliged)[region.labels]
         if not fair.any():
@@ -182,28 +214,40 @@ class FairGraph:
         return self._lasso(knot, tree, _Loop(self, inside, moves).around(knot, obliged))
 
     def _moves_of(self, allowed: Flags | None) -> Flags:
-        return np.ones(len(self.graph.fair_class), np.bool_) if allowed is None else np.asarray(allowed)
+        return (
+            np.ones(len(self.graph.fair_class), np.bool_)
+            if allowed is None
+            else np.asarray(allowed)
+        )
 
     def _obliged(self, allowed: Flags | None) -> Flags:
-        """For each class, whether fairness applies to it. The extra last entry is for -1, the moves without a class."""
+        """For each class, whether fairness applies to it. The extra last entry is for -1, the moves
+        without a class.
+        """
         obliged = np.ones(self.classes + 1, np.bool_)
         obliged[self.graph.fair_class[~self._moves_of(allowed)]] = False
         obliged[-1] = False
         return obliged
 
     def edges_of(self, states: Ints) -> tuple[Ints, Ints]:
-        """The outgoing edges of these states, in order, and the offsets that delimit each state's edges."""
+        """The outgoing edges of these states, in order, and the offsets that delimit each state's
+        edges.
+        """
         first = self.bounds[states]
         count = self.bounds[states + 1] - first
         bounds = np.concatenate([[0], np.cumsum(count)])
         return np.arange(bounds[-1]) + np.repeat(first - bounds[:-1], count), bounds
 
     def _tree(self, roots: Ints, ready: Ints, inside: Flags, moves: Flags) -> Tree:
-        """Shortest paths within the states ``inside``, from roots that each join at their depth in ``ready``.
+        """Shortest paths within the states ``inside``, from roots that each join at their depth in
+        ``ready``.
 
-        A premise state joins at its distance from the start, so the depths found are lengths of whole prefixes.
+        A premise state joins at its distance from the start, so the depths found are lengths of
+        whole prefixes.
         """
-        tree = Tree(np.full(self.graph.states, -1, np.int32), np.full(self.graph.states, -1, np.int64))
+        tree = Tree(
+            np.full(self.graph.states, -1, np.int32), np.full(self.graph.states, -1, np.int64)
+        )
         order = np.argsort(ready, kind="stable")
         roots, ready = roots[order], ready[order]
         frontier, used, level = roots[:0], 0, 0
@@ -222,7 +266,9 @@ class FairGraph:
         return tree
 
     def _region(self, is_member: Flags, moves: Flags) -> Region:
-        """The subgraph of the member states and allowed moves. Edges that leave it, such as to a goal, are dropped."""
+        """The subgraph of the member states and allowed moves. Edges that leave it, such as to a
+        goal, are dropped.
+        """
         members = np.flatnonzero(is_member)
         place = np.full(self.graph.states, -1, np.int32)
         place[members] = np.arange(len(members), dtype=np.int32)
@@ -234,7 +280,9 @@ class FairGraph:
         return Region(members, bounds, edges, targets, _components(bounds, targets))
 
     def _fair_components(self, region: Region, obliged: Flags) -> Flags:
-        """For each component, whether every obliged class is disabled in one of its states or has an edge inside it."""
+        """For each component, whether every obliged class is disabled in one of its states or has
+        an edge inside it.
+        """
         if not region.members.size:
             return np.zeros(0, np.bool_)
         stays = region.labels[region.targets] == np.repeat(region.labels, np.diff(region.bounds))
@@ -250,7 +298,9 @@ class FairGraph:
         return fair
 
     def _lasso(self, knot: int, tree: Tree, cycle: list[int]) -> Lasso:
-        """Build the lasso: the shortest path to ``knot`` through the state where the premise holds, then the cycle."""
+        """Build the lasso: the shortest path to ``knot`` through the state where the premise holds,
+        then the cycle.
+        """
         after = self.way_back(knot, tree.edge)
         opened = int(self.graph.source[after[0]]) if after else knot
         before = self.way_back(opened, self.from_start.edge)
@@ -258,7 +308,9 @@ class FairGraph:
         return Lasso(prefix, self.steps(cycle), prefix[0][0] if prefix else knot, len(before))
 
     def way_back(self, state: int, last: Ints) -> list[int]:
-        """The edges from a root to ``state``. last: for each state, the edge by which it was reached."""
+        """The edges from a root to ``state``. last: for each state, the edge by which it was
+        reached.
+        """
         way: list[int] = []
         while (edge := int(last[state])) >= 0:
             way.append(edge)
@@ -274,7 +326,8 @@ class FairGraph:
 class _Loop:
     """Builds a short fair cycle in one component.
 
-    It goes to the nearest edge that takes or disables a pending class until none is left, and then back to its start.
+    It goes to the nearest edge that takes or disables a pending class until none is left, and then
+    back to its start.
     """
 
     def __init__(self, ready: FairGraph, inside: Flags, moves: Flags) -> None:
@@ -296,7 +349,11 @@ class _Loop:
                 pending[graph.fair_class[graph.move[edge]]] = False
                 pending[:-1] &= ~self._disabled(here)
             cycle += part
-        return cycle if here == knot else cycle + self._nearest(here, lambda edges: graph.target[edges] == knot)
+        return (
+            cycle
+            if here == knot
+            else cycle + self._nearest(here, lambda edges: graph.target[edges] == knot)
+        )
 
     def _disabled(self, state: int) -> Flags:
         """Which classes a state has disabled, one flag for each."""
@@ -305,7 +362,9 @@ class _Loop:
         return np.asarray((words >> (numbers % WORD_BITS)) & np.uint64(1) == 0)
 
     def _settling(self, pending: Flags) -> Callable[[Ints], Flags]:
-        """A test for the edges that belong to a pending class, or lead to a state in which one is disabled."""
+        """A test for the edges that belong to a pending class, or lead to a state in which one is
+        disabled.
+        """
         graph = self.ready.graph
         wanted = _words(pending)[:, None]
 
@@ -331,7 +390,9 @@ class _Loop:
             edges = edges[~seen[graph.target[edges]]]
             frontier = _claim(last, edges, graph.target[edges])
             seen[frontier] = True
-        raise AssertionError("a fair component has a way from each of its states to each of its edges")
+        raise AssertionError(
+            "a fair component has a way from each of its states to each of its edges"
+        )
 
 
 def _claim(last: Ints, edges: Ints, target: Ints) -> Ints:
@@ -343,7 +404,8 @@ def _claim(last: Ints, edges: Ints, target: Ints) -> Ints:
 def _components(bounds: Ints, targets: Ints) -> Ints:
     """The strongly connected component of each state, for a graph in CSR form.
 
-    Two moves with the same effect must count once: on a matrix with duplicate entries, scipy 1.17 never returns.
+    Two moves with the same effect must count once: on a matrix with duplicate entries, scipy 1.17
+    never returns.
     """
     rows = len(bounds) - 1
     matrix = csr_matrix((np.ones(len(targets)), targets, bounds), shape=(rows, rows), copy=True)

@@ -1,8 +1,8 @@
 """The cells and moves of a cluster: its state, and what may happen next.
 
-There is one cell for each process, one for each ordered channel between two of them, one for which processes are up,
-and one for the remaining faults. Each move applies one event to one process (``acts.py``). *Patient* moves wait until
-nothing else can happen: deadlines, retries, and expiries.
+There is one cell for each process, one for each ordered channel between two of them, one for which
+processes are up, and one for the remaining faults. Each move applies one event to one process
+(``acts.py``). *Patient* moves wait until nothing else can happen: deadlines, retries, and expiries.
 """
 
 from __future__ import annotations
@@ -27,7 +27,18 @@ from kvpoll.sim.explorer.reductions import (
     tidying,
     with_injected_aborts,
 )
-from kvpoll.sim.explorer.system import AT_ONCE, CLEAR, CLOSED, OWED, Cell, Move, Outcome, System, has_news, send
+from kvpoll.sim.explorer.system import (
+    AT_ONCE,
+    CLEAR,
+    CLOSED,
+    OWED,
+    Cell,
+    Move,
+    Outcome,
+    System,
+    has_news,
+    send,
+)
 from kvpoll.sim.inputs.topology import Topology
 from kvpoll.sim.schedulers.prefill import REPLACED_BY_LATER, TAKEN_BY_TURNS
 from kvpoll.sim.schedulers.router import Router
@@ -42,7 +53,9 @@ from kvpoll.statemachine.ranks.engine import MEMORIES
 from kvpoll.statemachine.ranks.host import engine_of
 
 HEAL: Final = "the faults are over"
-"""The name of the move that ends the fault phase. All processes are then up, and the probes are sent."""
+"""The name of the move that ends the fault phase. All processes are then up, and the probes are
+sent.
+"""
 
 STOPPING: Final = ("rank_crash", "quick_restart", "drain")
 """Faults after which an engine is down."""
@@ -58,7 +71,9 @@ def _at_once(outcome: Outcome) -> Outcome:
 
 
 class Cluster:
-    """Builds the ``System`` of one cluster under one profile. faults: the fault budget by kind, and its "total"."""
+    """Builds the ``System`` of one cluster under one profile. faults: the fault budget by kind, and
+    its "total".
+    """
 
     HOST: ClassVar[type[Host]] = Host
     CLOCKS: ClassVar[Lives] = ()
@@ -86,8 +101,8 @@ class Cluster:
         self.servers = [each.server for each in self.host.prefill]
 
     def system(self, name: str, add_faults: Callable[[Cluster], None]) -> System:
-        """The system in its initial state: up, registered and idle or, if bootstrap servers may be late, not yet
-        started.
+        """The system in its initial state: up, registered and idle or, if bootstrap servers may be
+        late, not yet started.
         """
         states, events, lives = self._boot()
         cells = [Cell(node, state, self._affect) for node, state in states.items()]
@@ -110,10 +125,14 @@ class Cluster:
         return System(name, cells, self.moves, events, self._survey)
 
     def links(self) -> Iterator[tuple[str, str]]:
-        """Ranks that send messages to each other: those of two engines, and those of one pipeline."""
+        """Ranks that send messages to each other: those of two engines, and those of
+        one pipeline.
+        """
         for left, own in self.host.process_of.items():
             for right, other in self.host.process_of.items():
-                is_pipeline = left[0] == "P" and own != other and engine_of(left) == engine_of(right)
+                is_pipeline = (
+                    left[0] == "P" and own != other and engine_of(left) == engine_of(right)
+                )
                 if left[0] != right[0] or is_pipeline:
                     yield left, right
 
@@ -124,11 +143,15 @@ class Cluster:
 
     def make_engine(self, engine: str, place: Place) -> Engine:
         """Create the process that runs the engine's ranks at ``place``."""
-        return (PrefillEngine if engine[0] == "P" else DecodeEngine)(self.host, int(engine[1:]), place)
+        return (PrefillEngine if engine[0] == "P" else DecodeEngine)(
+            self.host, int(engine[1:]), place
+        )
 
     def _boot(self) -> tuple[dict[str, State], tuple[Any, ...], Lives]:
         host, states = self.host, dict[str, State]()
-        lives: Lives = tuple((name, False, -1) for name in (*self.servers, *self.engines)) + self.CLOCKS
+        lives: Lives = (
+            tuple((name, False, -1) for name in (*self.servers, *self.engines)) + self.CLOCKS
+        )
         if self.faults.get("stale_resume", 0):
             lives += tuple((SURVIVOR + each.name, False, -1) for each in host.prefill)
         makers: dict[str, Callable[[], Any]] = {"R": partial(Router, host, host.fleet)}
@@ -136,12 +159,16 @@ class Cluster:
         for name, (engine, place) in host.parts.items():
             makers[name] = partial(self.make_engine, engine, place)
         late = self.servers if self.faults.get("bootstrap_late", 0) else []
-        events: list[Any] = [FaultBegan(0.0, server, "bootstrap_late", "bootstrap_late", ()) for server in late]
+        events: list[Any] = [
+            FaultBegan(0.0, server, "bootstrap_late", "bootstrap_late", ()) for server in late
+        ]
         for name, make in makers.items():
             step = host.begin(make, lives, name in late)
             states[name], lives = step.state, step.lives
             events += step.events
-        while not late and (busy := next((name for name, each in states.items() if each.soon or each.calls), None)):
+        while not late and (
+            busy := next((name for name, each in states.items() if each.soon or each.calls), None)
+        ):
             if states[busy].soon:
                 step = host.step(states[busy], lives, acts.go_on, 0)
             else:
@@ -154,12 +181,20 @@ class Cluster:
     # -- adding moves
 
     def add(
-        self, name: str, kind: str, node: str, act: Act, *others: str, waits: str = "", optional: bool = False
+        self,
+        name: str,
+        kind: str,
+        node: str,
+        act: Act,
+        *others: str,
+        waits: str = "",
+        optional: bool = False,
     ) -> None:
-        """Add a move of one process. kind: one of ``system.OWED``, or the fault kind that it spends.
+        """Add a move of one process. kind: one of ``system.OWED``, or the fault kind that it
+        spends.
 
-        A move that is no fault is tried only if its last cell, when that is a channel, holds a message; or else if the
-        ``State`` attribute named by ``waits`` is not empty.
+        A move that is no fault is tried only if its last cell, when that is a channel, holds a
+        message; or else if the ``State`` attribute named by ``waits`` is not empty.
         """
         scope = (node, LIVES, *others)
         if kind in OWED:
@@ -170,7 +205,9 @@ class Cluster:
             self.moves.append(budget.fault(name, kind, scope, act))
 
     def add_own_fault(self, kind: str) -> bool:
-        """Add the moves of a fault that acts differently in this kind of cluster. Returns whether it is one."""
+        """Add the moves of a fault that acts differently in this kind of cluster. Returns whether
+        it is one.
+        """
         return False
 
     def cause(self, name: str) -> str:
@@ -179,7 +216,9 @@ class Cluster:
 
     def fault_step(self, state: State, lives: Lives, *act: Any) -> Step:
         """A step of an engine in which a fault makes a request fail."""
-        return self.host.step(state, lives, *((injected, *act) if "causes" in self.reductions else act))
+        return self.host.step(
+            state, lives, *((injected, *act) if "causes" in self.reductions else act)
+        )
 
     def client_leaves(self, router: State, lives: Lives, rid: str) -> Step:
         """The step of the router in which a client closes its connection."""
@@ -187,16 +226,22 @@ class Cluster:
         return with_injected_aborts(step) if "causes" in self.reductions else step
 
     def outcome(self, step: Step, label: str, *others: Any) -> Outcome:
-        """Convert a process's step to an ``Outcome``. others: the new values of the remaining cells in the scope."""
+        """Convert a process's step to an ``Outcome``. others: the new values of the remaining cells
+        in the scope.
+        """
         step, then = settle(self.host, step, self.reductions)
         label = " + ".join([label, *then]) if then else label
-        return tuple.__new__(Outcome, ((step.state, step.lives, *others), label, step.sent, step.events, step.marks))
+        return tuple.__new__(
+            Outcome, ((step.state, step.lives, *others), label, step.sent, step.events, step.marks)
+        )
 
-    def with_news(self, outcome: Outcome, before: Lives, own: str, is_planned: bool = False) -> Outcome:
+    def with_news(
+        self, outcome: Outcome, before: Lives, own: str, is_planned: bool = False
+    ) -> Outcome:
         """Add to an outcome the effects of processes that started or stopped in it.
 
-        Their watchers are notified, and messages to a dead engine are dropped. own: the engine that the move itself
-        acts on. is_planned: that engine has drained, so no request waits for it.
+        Their watchers are notified, and messages to a dead engine are dropped. own: the engine that
+        the move itself acts on. is_planned: that engine has drained, so no request waits for it.
         """
         if outcome.after[1] == before:
             return outcome
@@ -204,11 +249,19 @@ class Cluster:
         for (name, was_up, _), (_, is_up, _) in zip(before, outcome.after[1], strict=True):
             if was_up != is_up:
                 news += [
-                    (part, (acts.disturb, name.removeprefix(SURVIVOR))) for part in self.parts if engine_of(part) != own
+                    (part, (acts.disturb, name.removeprefix(SURVIVOR)))
+                    for part in self.parts
+                    if engine_of(part) != own
                 ]
             if was_up and not is_up and name in self.engines:
-                news.append(("R", (acts.tell, "engine_drained" if is_planned else "engine_crashed", name)))
-                news += [(each, CLEAR) for each in self.channels() if engine_of(each.split(" ")[2]) == name]
+                news.append(
+                    ("R", (acts.tell, "engine_drained" if is_planned else "engine_crashed", name))
+                )
+                news += [
+                    (each, CLEAR)
+                    for each in self.channels()
+                    if engine_of(each.split(" ")[2]) == name
+                ]
         return outcome._replace(effects=(*outcome.effects, *news)) if news else outcome
 
     # -- the router
@@ -231,12 +284,16 @@ class Cluster:
                 yield self.outcome(self.host.step(router, lives, acts.dispatch, ask), ask.rid, left)
 
     def _heal(self, router: State, lives: Lives, left: budget.Budget) -> Iterator[Outcome]:
-        """End the fault phase, once every process is up and all requests except the probes are dispatched."""
+        """End the fault phase, once every process is up and all requests except the probes are
+        dispatched.
+        """
         is_up = all(up != (SURVIVOR in name) for name, up, _ in lives) and not router.draining
         if left != budget.HEALED and is_up and all(ask.probe for ask in self.next_asks(router)):
             yield Outcome((router, lives, budget.HEALED), "", events=(Healed(time_of(lives), "R"),))
 
-    def _hear_leg(self, own: str, router: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
+    def _hear_leg(
+        self, own: str, router: State, lives: Lives, channel: tuple[Any, ...]
+    ) -> Iterator[Outcome]:
         request, _, cause = channel[0]
         step = self.host.step(router, lives, acts.tell, "leg_answered", *channel[0])
         outcome = self.outcome(step, f"{cause or 'first token'} of {request.rid}", channel[1:])
@@ -245,8 +302,8 @@ class Cluster:
         yield self._answered(outcome, own) if "answered" in self.reductions else outcome
 
     def _answered(self, outcome: Outcome, own: str) -> Outcome:
-        """The reduction ``answered``: a router that has answered all its clients ignores further responses, because
-        their requests are gone. So its channels are closed.
+        """The reduction ``answered``: a router that has answered all its clients ignores further
+        responses, because their requests are gone. So its channels are closed.
         """
         router, lives, _ = outcome.after
         if router.active or router.admitted < len(self.asks):
@@ -259,8 +316,12 @@ class Cluster:
 
     def _of_any(self, name: str) -> None:
         self.add(f"{name} goes on", "step", name, partial(self._go_on, "soon"), waits="soon")
-        self.add(f"{name} goes on later", "retry", name, partial(self._go_on, "later"), waits="later")
-        self.add(f"{name} tries again", "deadline", name, partial(self._go_on, "again"), waits="again")
+        self.add(
+            f"{name} goes on later", "retry", name, partial(self._go_on, "later"), waits="later"
+        )
+        self.add(
+            f"{name} tries again", "deadline", name, partial(self._go_on, "again"), waits="again"
+        )
         self.add(f"{name} forgets", "memory", name, partial(self._go_on, "last"), waits="last")
 
     def _go_on(self, when: str, state: State, lives: Lives) -> Iterator[Outcome]:
@@ -273,17 +334,34 @@ class Cluster:
 
     def of_timers(self, part: str) -> None:
         """Add the moves in which the timers of a process fire."""
-        self.add(f"a deadline of {part} passes", "deadline", part, partial(self.ring, False), waits="timers")
-        self.add(f"a memory of {part} ends", "memory", part, partial(self.ring, True), waits="timers")
+        self.add(
+            f"a deadline of {part} passes",
+            "deadline",
+            part,
+            partial(self.ring, False),
+            waits="timers",
+        )
+        self.add(
+            f"a memory of {part} ends", "memory", part, partial(self.ring, True), waits="timers"
+        )
 
     def _of_a_part(self, part: str) -> None:
         self.of_timers(part)
         if part in self.leaders:
             self.add(f"{part} hears R", "step", part, self._obey, f"R > {part}")
         for server in self.servers:
-            self.add(f"{server} answers {part}", "step", part, partial(self.answer, server), server, waits="calls")
+            self.add(
+                f"{server} answers {part}",
+                "step",
+                part,
+                partial(self.answer, server),
+                server,
+                waits="calls",
+            )
 
-    def ring(self, memories: bool, state: State, lives: Lives, is_early: bool = False) -> Iterator[Outcome]:
+    def ring(
+        self, memories: bool, state: State, lives: Lives, is_early: bool = False
+    ) -> Iterator[Outcome]:
         """Fire one running timer: an expiry if ``memories`` is set, else a deadline."""
         step = self.fault_step if is_early else self.host.step
         for number, timer in state.timers:
@@ -294,8 +372,9 @@ class Cluster:
     def _obey(self, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
         """Deliver the router's commands.
 
-        The reduction ``commands`` delivers any number at once, just before the turn that reads them. Until then they
-        lie in a private queue of the process, so the time of their arrival cannot be observed.
+        The reduction ``commands`` delivers any number at once, just before the turn that reads
+        them. Until then they lie in a private queue of the process, so the time of their arrival
+        cannot be observed.
         """
         most = len(channel) if "commands" in self.reductions else min(1, len(channel))
         for count in range(1, 1 + most):
@@ -309,20 +388,28 @@ class Cluster:
             yield self._unheeded(outcome, state) if rooms <= state.ended else outcome
 
     def _unheeded(self, outcome: Outcome, before: State) -> Outcome:
-        """The reduction ``unheeded``: a message about an ended room that changes nothing is delivered before all else.
+        """The reduction ``unheeded``: a message about an ended room that changes nothing is
+        delivered before all else.
 
-        An ended room stays ended, so the message could never do more. This needs that no later request has the same
-        room.
+        An ended room stays ended, so the message could never do more. This needs that no later
+        request has the same room.
         """
-        if "unheeded" in self.reductions and outcome.after[0] == before and not outcome.effects and not outcome.events:
+        if (
+            "unheeded" in self.reductions
+            and outcome.after[0] == before
+            and not outcome.effects
+            and not outcome.events
+        ):
             return _at_once(outcome)
         return outcome
 
-    def hear(self, to: str, state: State, lives: Lives, channel: tuple[Any, ...]) -> Iterator[Outcome]:
+    def hear(
+        self, to: str, state: State, lives: Lives, channel: tuple[Any, ...]
+    ) -> Iterator[Outcome]:
         """Deliver the first message on a channel.
 
-        The reduction ``steps`` delivers a message that is only queued just before the turn that reads it. The queue is
-        private, so the time of its arrival cannot be observed.
+        The reduction ``steps`` delivers a message that is only queued just before the turn that
+        reads it. The queue is private, so the time of its arrival cannot be observed.
         """
         if channel:
             message = channel[0]
@@ -331,7 +418,10 @@ class Cluster:
             outcome = self.outcome(step, str(message[0]), channel[1:])
             if begins and "relays" in self.reductions and is_relayed(state, outcome):
                 outcome = _at_once(outcome)
-            if message[0] not in (acts.LINK_RESTORED, GAP) and (to, room := message[1].addressed.room) in state.ended:
+            if (
+                message[0] not in (acts.LINK_RESTORED, GAP)
+                and (to, room := message[1].addressed.room) in state.ended
+            ):
                 is_noted = "receipts" in self.reductions and is_receipt(state, outcome, to, room)
                 outcome = _at_once(outcome) if is_noted else self._unheeded(outcome, state)
             yield outcome
@@ -339,20 +429,25 @@ class Cluster:
     def answer(
         self, name: str, state: State, lives: Lives, server: State, error: int | str | None = None
     ) -> Iterator[Outcome]:
-        """Let a bootstrap server answer a pending request. error: the status that replaces the answer of
-        a live server.
+        """Let a bootstrap server answer a pending request. error: the status that replaces the
+        answer of a live server.
         """
         for number, (asked, epoch, *call) in enumerate(state.calls):
             if asked == name and (error is None or (name, True, epoch) in lives):
                 after, step = self._ask(state, lives, number, server, error)
                 label = call_name(*call)
-                earlier = sum(each[0] == name and call_name(*each[2:]) == label for each in state.calls[:number])
+                earlier = sum(
+                    each[0] == name and call_name(*each[2:]) == label
+                    for each in state.calls[:number]
+                )
                 yield self.outcome(step, f"{label} #{earlier + 1}" if earlier else label, after)
 
     def _ask(
         self, state: State, lives: Lives, number: int, server: State, error: int | str | None = None
     ) -> tuple[State, Step]:
-        """Serve a request, unless it fails at once (500), and deliver the response. Returns the server and the step."""
+        """Serve a request, unless it fails at once (500), and deliver the response. Returns the
+        server and the step.
+        """
         (name, epoch, _, route, detail), status, body = state.calls[number], "refused", None
         served = Step(server, lives, (), (), ())
         if (name, True, epoch) in lives and error != 500:
@@ -360,12 +455,16 @@ class Cluster:
             ((_, (status, body)),) = served.sent
         answer = (status, body) if error is None else (error, None)
         step = self.host.step(state, lives, acts.answer, number, *answer)
-        return served.state, step._replace(events=(*served.events, *step.events), marks=(*served.marks, *step.marks))
+        return served.state, step._replace(
+            events=(*served.events, *step.events), marks=(*served.marks, *step.marks)
+        )
 
     # -- starting and stopping
 
     def of_engine(self, engine: str, act: Act) -> tuple[Any, ...]:
-        """The arguments of ``add`` for a move on a whole engine: its first process, the act, its server, the others."""
+        """The arguments of ``add`` for a move on a whole engine: its first process, the act, its
+        server, the others.
+        """
         first, *others = [part for part in self.parts if engine_of(part) == engine]
         servers = ["B" + engine[1:]] if engine[0] == "P" else []
         return first, act, *servers, *others
@@ -388,7 +487,9 @@ class Cluster:
             others.append(step.state)
             lives, events, sent = step.lives, [*events, *step.events], [*sent, *step.sent]
         step = self.host.step(state, lives, *act)
-        outcome = self.outcome(step._replace(events=(*events, *step.events), sent=(*sent, *step.sent)), "", *others)
+        outcome = self.outcome(
+            step._replace(events=(*events, *step.events), sent=(*sent, *step.sent)), "", *others
+        )
         return self.with_news(outcome, before, state.name, is_planned=act[0] is acts.leave)
 
     # -- writes
@@ -401,17 +502,41 @@ class Cluster:
             ends = partial(self._end_writes, which)
             self.add(f"{name} of {engine} ends", kind, engine, ends, REFUSED, waits="writes")
         failed = f"a failed write of {engine}"
-        self.add(f"{failed} lands", "step", engine, self._land_failed, REFUSED, waits="writes", optional=True)
-        self.add(f"{failed} is over", "step", engine, partial(self._settle_writes, ("failed", "over")), waits="writes")
+        self.add(
+            f"{failed} lands",
+            "step",
+            engine,
+            self._land_failed,
+            REFUSED,
+            waits="writes",
+            optional=True,
+        )
+        self.add(
+            f"{failed} is over",
+            "step",
+            engine,
+            partial(self._settle_writes, ("failed", "over")),
+            waits="writes",
+        )
         if self.topology.settles_writes and self.faults.get("write_unsettled", 0):
             settles = partial(self._settle_writes, ("unconfirmed", "cut"))
-            self.add(f"an unconfirmed write of {engine} is over", "late", engine, settles, waits="writes")
+            self.add(
+                f"an unconfirmed write of {engine} is over", "late", engine, settles, waits="writes"
+            )
         if self.topology.fences_writes:
             fenced = f"a fenced write of {engine} is over"
             self.add(fenced, "step", engine, self._settle_fenced, REFUSED, waits="writes")
         if self.topology.drops_writes:
-            self.add(f"a write of {engine} is dropped", "late", engine, self._drop_writes, waits="writes")
-            self.add(f"a dropped write of {engine} is lost", "late", engine, self._lose_dropped, waits="writes")
+            self.add(
+                f"a write of {engine} is dropped", "late", engine, self._drop_writes, waits="writes"
+            )
+            self.add(
+                f"a dropped write of {engine} is lost",
+                "late",
+                engine,
+                self._lose_dropped,
+                waits="writes",
+            )
 
     def is_there(self, write: Write, lives: Lives) -> bool:
         """Whether the process instance that a write targets is still up."""
@@ -420,10 +545,16 @@ class Cluster:
 
     def posted(self, state: State, lives: Lives) -> list[tuple[int, str]]:
         """Numbers and names of the writes that are under way to a living process."""
-        writes = [each for each in state.writes if each[1].state == "posted" and self.is_there(each[1], lives)]
+        writes = [
+            each
+            for each in state.writes
+            if each[1].state == "posted" and self.is_there(each[1], lives)
+        ]
         return [(number, write_name(write)) for number, write in writes]
 
-    def _end_writes(self, which: str, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
+    def _end_writes(
+        self, which: str, state: State, lives: Lives, refused: frozenset[Room]
+    ) -> Iterator[Outcome]:
         """A write lands and completes; where its target has died, or refuses it, it is cut."""
         for number, write in state.writes:
             if write.state != which or write.destination.is_read:
@@ -433,21 +564,38 @@ class Cluster:
                 yield self.landed(self.outcome(step, write_name(write), refused), number, write)
             else:
                 step = self.host.step(
-                    state, lives, acts.mark_write, number, "over" if self.topology.settles_writes else "cut", True
+                    state,
+                    lives,
+                    acts.mark_write,
+                    number,
+                    "over" if self.topology.settles_writes else "cut",
+                    True,
                 )
                 yield self.outcome(step, write_name(write), refused)
 
-    def _land_failed(self, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
+    def _land_failed(
+        self, state: State, lives: Lives, refused: frozenset[Room]
+    ) -> Iterator[Outcome]:
         for number, write in state.writes:
             after = {"failed": "over", "unconfirmed": "cut", "dropped": ""}.get(write.state)
             if write.destination.is_read:  # see ``offers.py``
                 continue
-            if after is not None and self.is_there(write, lives) and not is_refused(write.destination, refused):
-                act = (acts.mark_write, number, after, False) if after else (acts.forget_write, number)
+            if (
+                after is not None
+                and self.is_there(write, lives)
+                and not is_refused(write.destination, refused)
+            ):
+                act = (
+                    (acts.mark_write, number, after, False)
+                    if after
+                    else (acts.forget_write, number)
+                )
                 step = self.host.step(state, lives, *act)
                 yield self.landed(self.outcome(step, write_name(write), refused), number, write)
 
-    def _settle_writes(self, which: tuple[str, ...], state: State, lives: Lives) -> Iterator[Outcome]:
+    def _settle_writes(
+        self, which: tuple[str, ...], state: State, lives: Lives
+    ) -> Iterator[Outcome]:
         for number, write in state.writes:
             if write.state in which:
                 step = self.host.step(state, lives, acts.end_write, number, "settled")
@@ -456,15 +604,23 @@ class Cluster:
     def _drop_writes(self, state: State, lives: Lives) -> Iterator[Outcome]:
         for number, write in state.writes:
             if write.state in ("unconfirmed", "cut"):
-                yield self.outcome(self.host.step(state, lives, acts.drop_write, number), write_name(write))
+                yield self.outcome(
+                    self.host.step(state, lives, acts.drop_write, number), write_name(write)
+                )
 
     def _lose_dropped(self, state: State, lives: Lives) -> Iterator[Outcome]:
         for number, write in state.writes:
             if write.state == "dropped":
-                yield self.outcome(self.host.step(state, lives, acts.forget_write, number), write_name(write))
+                yield self.outcome(
+                    self.host.step(state, lives, acts.forget_write, number), write_name(write)
+                )
 
-    def _settle_fenced(self, state: State, lives: Lives, refused: frozenset[Room]) -> Iterator[Outcome]:
-        """The writer learns from a living decode rank that the generation of an unconfirmed write is closed."""
+    def _settle_fenced(
+        self, state: State, lives: Lives, refused: frozenset[Room]
+    ) -> Iterator[Outcome]:
+        """The writer learns from a living decode rank that the generation of an unconfirmed write
+        is closed.
+        """
         for number, write in state.writes:
             is_closed = self.is_there(write, lives) and is_fenced(write.destination, refused)
             if is_closed and write.state in ("unconfirmed", "cut"):
@@ -477,19 +633,21 @@ class Cluster:
         event = WriteLanded(0.0, target.node, number, target.incarnation, write.pages)
         effect = (self.host.process_of[target.node], (acts.place, write))
         marks = ("late_landing",) * (write.state != "posted")
-        return outcome._replace(effects=(effect, *outcome.effects), events=(event, *outcome.events), marks=marks)
+        return outcome._replace(
+            effects=(effect, *outcome.effects), events=(event, *outcome.events), marks=marks
+        )
 
     # -- effects on other cells, and idle nodes
 
     def _post(self, channel: tuple[Any, ...], messages: tuple[Any, ...]) -> tuple[Any, ...]:
         """Append messages to a channel, under two reductions.
 
-        ``statuses``: a status replaces an earlier one that is still in flight. A receiver that reads both before its
-        turn sees only the later one, and one that reads the first in time could have read it before the second was
-        sent.
+        ``statuses``: a status replaces an earlier one that is still in flight. A receiver that
+        reads both before its turn sees only the later one, and one that reads the first in time
+        could have read it before the second was sent.
 
-        ``repeats``: a message that equals one in flight is not sent. Messages state facts, and a repeated fact has no
-        effect; without this, timers that keep asking would fill the channel.
+        ``repeats``: a message that equals one in flight is not sent. Messages state facts, and a
+        repeated fact has no effect; without this, timers that keep asking would fill the channel.
         """
         for message in messages:
             if "repeats" in self.reductions and message in channel:

@@ -1,6 +1,8 @@
-"""The Python side of ``_search.c``, which computes successors from its own tables and calls back here on a miss.
+"""The Python side of ``_search.c``, which computes successors from its own tables and calls back
+here on a miss.
 
-Without a compiler the breadth-first search uses the numpy tables of ``tables.py``, and there is no depth-first search.
+Without a compiler the breadth-first search uses the numpy tables of ``tables.py``, and there is no
+depth-first search.
 """
 
 from __future__ import annotations
@@ -34,18 +36,24 @@ class Model(ABC):
     levels: the groups of moves, by patience. tables: the C code's cache of the answers.
     """
 
-    def __init__(self, levels: Sequence[Sequence[Group]], effects: Sequence[Effects], orders: Orders) -> None:
+    def __init__(
+        self, levels: Sequence[Sequence[Group]], effects: Sequence[Effects], orders: Orders
+    ) -> None:
         self.groups = [group for level in levels for group in level]
         self.effects, self.orders = effects, orders
         self.cells = [each.values for each in effects]
-        self._flags = {number: _flags_of(move) for group in self.groups for number, move in group.moves}
+        self._flags = {
+            number: _flags_of(move) for group in self.groups for number, move in group.moves
+        }
         self._budget = orders.places[budget.CELL]
         layout = list[int]()
         for patience, level in enumerate(levels):
             for group in level:
                 needed = -1 if group.needed is None else group.needed
                 layout += [patience, needed, group.hears, len(group.scope), *group.scope]
-        self.tables = compiled.tables(np.array(layout, np.int32).tobytes(), len(effects), self._budget)
+        self.tables = compiled.tables(
+            np.array(layout, np.int32).tobytes(), len(effects), self._budget
+        )
 
     def passes(self, number: int, value: int) -> bool:
         """Whether a cell value meets the precondition of group ``number``.
@@ -57,9 +65,13 @@ class Model(ABC):
         return self.groups[number].is_possible(value)
 
     def outcomes(self, number: int, combination: tuple[int, ...]) -> list[int]:
-        """The outcomes of a group's moves for these cell values: their count, then each in ``_search.c``'s layout."""
+        """The outcomes of a group's moves for these cell values: their count, then each in
+        ``_search.c``'s layout.
+        """
         group, cells, numbers = self.groups[number], self.cells, [0]
-        values = [cells[cell].values[part] for cell, part in zip(group.scope, combination, strict=True)]
+        values = [
+            cells[cell].values[part] for cell, part in zip(group.scope, combination, strict=True)
+        ]
         for move_number, move in group.moves:
             for index, outcome in enumerate(move.act(*values)):
                 writes = list[int]()
@@ -80,15 +92,23 @@ class Model(ABC):
 
     @abstractmethod
     def applied(self, cell: int, value: int, operation: int) -> int:
-        """The number of a cell's value after an operation. Returning ``~number`` stops a depth-first search."""
+        """The number of a cell's value after an operation. Returning ``~number`` stops a
+        depth-first search.
+        """
 
 
 def _flags_of(move: Move) -> int:
-    return OWED * move.fair | WAITED_FOR * move.is_waited_for | STEP * (move.fair and move.kind == "step")
+    return (
+        OWED * move.fair
+        | WAITED_FOR * move.is_waited_for
+        | STEP * (move.fair and move.kind == "step")
+    )
 
 
 class Expander(Model):
-    """The successors of many states at a time, for the breadth-first search. learned: the outcomes of all groups."""
+    """The successors of many states at a time, for the breadth-first search. learned: the outcomes
+    of all groups.
+    """
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -105,13 +125,15 @@ class Expander(Model):
         return value if cell in self._closed else self.effects[cell].after(value, operation)
 
     def expand(self, block: Any, closed: set[int]) -> tuple[Any, Any, Any, Any]:
-        """The parent, outcome and row of each successor, in the order of their groups, and the flags of each state.
+        """The parent, outcome and row of each successor, in the order of their groups, and the
+        flags of each state.
 
         closed: the cells of monitors that receive no more events.
         """
         has_closed, self._closed = closed != self._closed, set(closed)
         links, rows, flags = (
-            np.frombuffer(each, np.int32) for each in compiled.expand(self.tables, self, block.tobytes(), has_closed)
+            np.frombuffer(each, np.int32)
+            for each in compiled.expand(self.tables, self, block.tobytes(), has_closed)
         )
         self.learned.move.extend(self._moves[self.learned.move.size :])
         parent, outcome, group = links.reshape(-1, 3).T.astype(np.int64)

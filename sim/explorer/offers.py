@@ -1,7 +1,7 @@
 """The moves of the read path: an offer arrives at decode, and its read lands or fails.
 
-Each is a step of decode's ``Reader``, followed by the step in which prefill receives the answer. An offer that prefill
-has withdrawn ("dropped") can still arrive and be read.
+Each is a step of decode's ``Reader``, followed by the step in which prefill receives the answer. An
+offer that prefill has withdrawn ("dropped") can still arrive and be read.
 """
 
 from __future__ import annotations
@@ -18,8 +18,14 @@ from kvpoll.sim.schedulers.reader import Answer, Read, Reader, offer_name
 from kvpoll.sim.simulator.ordered import write_name
 from kvpoll.spec.trace import WriteLanded
 
-FAILURES: Final = {"write_fail": "fails", "write_partial": "fails", "write_unsettled": "fails unconfirmed"}
-"""The faults that make a running read fail. Before its offer has arrived, they strike the offer (``faults.py``)."""
+FAILURES: Final = {
+    "write_fail": "fails",
+    "write_partial": "fails",
+    "write_unsettled": "fails unconfirmed",
+}
+"""The faults that make a running read fail. Before its offer has arrived, they strike the offer
+(``faults.py``).
+"""
 
 Event = Callable[[Process, int, Write], Answer]
 
@@ -34,26 +40,52 @@ def add_moves(cluster: Cluster) -> None:
             (f"a late write of {prefill} ends", "late", _land, ("late",)),
             (f"a failed write of {prefill} lands", "late", _land, ("dropped",)),
             (f"a write of the former {prefill} ends", "late", _land, ("orphan",)),
-            *((f"a read from {prefill} {how}", kind, _fail, ("posted",)) for kind, how in FAILURES.items()),
+            *(
+                (f"a read from {prefill} {how}", kind, _fail, ("posted",))
+                for kind, how in FAILURES.items()
+            ),
         ]
         for decode in [each for each in cluster.parts if each[0] == "D"]:
             for name, kind, event, states in moves:
-                cluster.add(name, kind, prefill, partial(_move, cluster, event, states), decode, waits="writes")
+                cluster.add(
+                    name,
+                    kind,
+                    prefill,
+                    partial(_move, cluster, event, states),
+                    decode,
+                    waits="writes",
+                )
 
 
 def _move(
-    cluster: Cluster, event: Event, states: tuple[str, ...], prefill: State, lives: Lives, decode: State
+    cluster: Cluster,
+    event: Event,
+    states: tuple[str, ...],
+    prefill: State,
+    lives: Lives,
+    decode: State,
 ) -> Iterator[Outcome]:
     for number, write in prefill.writes:
         target, is_arrival = write.destination, event is _arrive
-        if target.is_read and target.node in decode.nodes and write.state in states and write.has_arrived != is_arrival:
+        if (
+            target.is_read
+            and target.node in decode.nodes
+            and write.state in states
+            and write.has_arrived != is_arrival
+        ):
             there = Step(decode, lives, (("answer", ""),), (), ())
             if cluster.is_there(write, lives):
                 there = cluster.host.step(decode, lives, _on_decode, event, number, write)
             ((_, answer),) = there.sent
             step = cluster.host.step(prefill, lives, _on_prefill, event, number, answer)
-            step = step._replace(events=(*there.events, *step.events), marks=(*there.marks, *step.marks))
-            label = f"{offer_name(write.source, write.chunk, target)} arrives" if is_arrival else write_name(write)
+            step = step._replace(
+                events=(*there.events, *step.events), marks=(*there.marks, *step.marks)
+            )
+            label = (
+                f"{offer_name(write.source, write.chunk, target)} arrives"
+                if is_arrival
+                else write_name(write)
+            )
             yield cluster.outcome(step, label, there.state)
 
 
@@ -76,7 +108,9 @@ def _on_prefill(process: Process, event: Event, number: int, answer: Answer) -> 
 
 
 def _read(write: Write) -> Read:
-    """A write's number is reused as soon as prefill has forgotten it, so it cannot name the read."""
+    """A write's number is reused as soon as prefill has forgotten it, so it cannot name
+    the read.
+    """
     name = write.source, write.own, write.chunk, write.pages
     return Read(write.destination.incarnation, write.destination.generation, name)
 

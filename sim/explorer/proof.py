@@ -1,10 +1,12 @@
 """Proves that no invariant is violated, by a depth-first search in C (``_search.c``).
 
-It visits the same states as the breadth-first search, many times faster, and keeps eight bytes of each. It ends at the
-first violation, and its path there is long; ``explore.py`` then lets the breadth-first search find the shortest.
+It visits the same states as the breadth-first search, many times faster, and keeps eight bytes of
+each. It ends at the first violation, and its path there is long; ``explore.py`` then lets the
+breadth-first search find the shortest.
 
-Liveness needs no complete graph. A behaviour that violates a liveness property stays for ever in a cycle, or in a state
-in which no step is possible. Only these states, the *core*, are kept with their edges and checked by ``properties.py``.
+Liveness needs no complete graph. A behaviour that violates a liveness property stays for ever in a
+cycle, or in a state in which no step is possible. Only these states, the *core*, are kept with
+their edges and checked by ``properties.py``.
 """
 
 from __future__ import annotations
@@ -26,7 +28,8 @@ FOUND: Final = "found"
 
 
 class Pass(NamedTuple):
-    """What one call of the C code returns. path: (row, move, which of its outcomes) of each step to where it stopped.
+    """What one call of the C code returns. path: (row, move, which of its outcomes) of each step to
+    where it stopped.
     witnessed: a flag for each ``Witnessed``. rows, flagged, links: the core, as arrays.
     """
 
@@ -43,14 +46,17 @@ class Pass(NamedTuple):
 
 
 class Proof(native.Model):
-    """One depth-first search of a ``Search``'s system. The ``Search`` only numbers values and operations for it.
+    """One depth-first search of a ``Search``'s system. The ``Search`` only numbers values and
+    operations for it.
 
     * reached: the final progress; its depth is that of the longest path followed.
     * stopped: as in ``Search``, or FOUND.
     * found: the violations, with paths that need not be the shortest.
     """
 
-    def __init__(self, search: Search, progress: Callable[[Progress, Search], None], max_states: float) -> None:
+    def __init__(
+        self, search: Search, progress: Callable[[Progress, Search], None], max_states: float
+    ) -> None:
         super().__init__(search.levels, search.effects, search.orders)
         self.search = search
         self.found: dict[str, Broken] = {}
@@ -62,7 +68,9 @@ class Proof(native.Model):
 
     @collecting_rarely()
     def run(self, only: tuple[str, ...] | None = None) -> None:
-        """Search, then check idle nodes and liveness. only: the invariants to check; None is all."""
+        """Search, then check idle nodes and liveness. only: the invariants to check; None
+        is all.
+        """
         done = self._pass()
         self.stopped = self.stopped or done.ended
         self.reached = Progress(done.states, done.edges, done.depth, 0, 0.0, done.held)
@@ -75,16 +83,22 @@ class Proof(native.Model):
             self._check_core(done, only)
 
     def _pass(self, wanted: int = 1) -> Pass:
-        """Run the C search once. wanted: the hash of a state at which to stop; the default matches none,
-        as it is odd.
+        """Run the C search once. wanted: the hash of a state at which to stop; the default matches
+        none, as it is odd.
         """
         search = self.search
-        return Pass(*native.compiled.search(self.tables, self, search.keep_graph, search.memory_bytes, wanted))
+        return Pass(
+            *native.compiled.search(
+                self.tables, self, search.keep_graph, search.memory_bytes, wanted
+            )
+        )
 
     # -- callbacks of the C code
 
     def witness(self, move: int, outcome: Outcome) -> int:
-        return self._witnesses.setdefault((outcome.marks, tuple(map(type, outcome.events))), len(self._witnesses))
+        return self._witnesses.setdefault(
+            (outcome.marks, tuple(map(type, outcome.events))), len(self._witnesses)
+        )
 
     def applied(self, cell: int, value: int, operation: int) -> int:
         after = self.effects[cell].after(value, operation)
@@ -93,8 +107,12 @@ class Proof(native.Model):
     def goes_on(self, states: int, edges: int, depth: int, held: int) -> bool:
         """Report progress, and check the limits."""
         if not self.reached.states:
-            self._progress(Progress(states, edges, depth, 0, time.monotonic() - self._began, held), self.search)
-            self.stopped = "interrupted" if self.search.stop else "limit" if states >= self._max_states else ""
+            self._progress(
+                Progress(states, edges, depth, 0, time.monotonic() - self._began, held), self.search
+            )
+            self.stopped = (
+                "interrupted" if self.search.stop else "limit" if states >= self._max_states else ""
+            )
             self.stopped = self.stopped or "memory" * (held > self.search.memory_bytes)
         return not self.stopped
 
@@ -108,12 +126,17 @@ class Proof(native.Model):
         def path_to(state: int) -> list[Taken]:
             return self._steps(self._pass(int(hashes[state])))
 
-        self.found = search.broken_when_idle(rows, np.flatnonzero(flags & np.uint64(native.OWED) == 0), path_to)
+        self.found = search.broken_when_idle(
+            rows, np.flatnonzero(flags & np.uint64(native.OWED) == 0), path_to
+        )
         if search.keep_graph and len(rows):
             source, target, move = np.frombuffer(done.links, np.int32).reshape(-1, 3).T
-            target = np.where(target < 0, len(rows), target)  # one extra state for all outside the core
+            # one extra state for all outside the core
+            target = np.where(target < 0, len(rows), target)
             hasty = np.flatnonzero(flags & np.uint64(native.HASTY))
-            graph = with_moves(search, len(rows) + 1, np.arange(len(rows)), (source, target, move), hasty)
+            graph = with_moves(
+                search, len(rows) + 1, np.arange(len(rows)), (source, target, move), hasty
+            )
             self.found = broken_in(search, graph, rows, only, path_to) | self.found
         self.stopped = FOUND if self.found else ""
 
@@ -121,6 +144,11 @@ class Proof(native.Model):
         """The moves and outcomes of a path."""
         steps = []
         for row, number, index in done.path:
-            move, cells = self.search.system.moves[number], self.search.cells_of(np.frombuffer(row, np.int32))
-            steps.append(Taken(move, list(move.act(*[cells[name] for name in move.scope]))[index], -1))
+            move, cells = (
+                self.search.system.moves[number],
+                self.search.cells_of(np.frombuffer(row, np.int32)),
+            )
+            steps.append(
+                Taken(move, list(move.act(*[cells[name] for name in move.scope]))[index], -1)
+            )
         return steps

@@ -1,7 +1,7 @@
 """The moves of a cluster that runs the pull protocol: reads, timers and the passing of time.
 
-Time passes only when nothing else can happen, up to the next timer. So all messages and reads are quick, except under
-a pause, which makes everything that is under way late by one lease.
+Time passes only when nothing else can happen, up to the next timer. So all messages and reads are
+quick, except under a pause, which makes everything that is under way late by one lease.
 """
 
 from __future__ import annotations
@@ -38,9 +38,14 @@ def check_pull(scenario: Scenario, profile: Profile) -> None:
     """Raises BadInput for what cannot be explored under the pull protocol."""
     if others := sorted(scenario.budget.keys() - {TOTAL, *FAULTS}):
         told = f"with transfer=pull the explorer does not support {', '.join(others)}"
-        raise scenario.source.error(("faults",), f"{told}; use {', '.join(FAULTS)}, or explore `pull-lease`")
+        raise scenario.source.error(
+            ("faults",), f"{told}; use {', '.join(FAULTS)}, or explore `pull-lease`"
+        )
     if profile.number("kv_lease_s") < HEARTBEATS_PER_LEASE:
-        raise BadInput(f"the explorer's clock counts whole seconds; set kv_lease_s to {HEARTBEATS_PER_LEASE} or more")
+        raise BadInput(
+            "the explorer's clock counts whole seconds; "
+            f"set kv_lease_s to {HEARTBEATS_PER_LEASE} or more"
+        )
 
 
 class PullCluster(Cluster):
@@ -53,7 +58,9 @@ class PullCluster(Cluster):
         super().__init__(*arguments)
         self.host.fleet.prefill_first = True
         self.stage = CalmStage(self.host, Model())  # type: ignore[arg-type]
-        self.timers = functools.cache(lambda state: [(due_s, name_of(call)) for due_s, call in state.thaw().due])
+        self.timers = functools.cache(
+            lambda state: [(due_s, name_of(call)) for due_s, call in state.thaw().due]
+        )
         first, *others = self.parts
         self.add("time passes", "deadline", first, self._pass_time, *others)
 
@@ -67,14 +74,18 @@ class PullCluster(Cluster):
         for holder in self._holders(engine):
             ends, is_over = partial(self._end_reads, holder), partial(self._settle_reads, holder)
             self.add(f"a read from {holder} ends", "step", engine, ends, holder, waits="writes")
-            self.add(f"a failed read from {holder} is over", "step", engine, is_over, waits="writes")
+            self.add(
+                f"a failed read from {holder} is over", "step", engine, is_over, waits="writes"
+            )
 
     def add_own_fault(self, kind: str) -> bool:
         if kind in PAUSES:
             self.add("time passes early", kind, "R", self._pause)
         for engine in self.parts if kind == "write_fail" else ():
             for holder in self._holders(engine):
-                self.add(f"a read from {holder} fails", kind, engine, partial(self._fail_reads, holder))
+                self.add(
+                    f"a read from {holder} fails", kind, engine, partial(self._fail_reads, holder)
+                )
         return kind in (*PAUSES, "write_fail")
 
     def _holders(self, engine: str) -> list[str]:
@@ -83,14 +94,18 @@ class PullCluster(Cluster):
     # -- time
 
     def _wake(self, state: State, lives: Lives) -> Iterator[Outcome]:
-        """Fire a timer that is due. Timers fire earliest first, and those of the same second in any order."""
+        """Fire a timer that is due. Timers fire earliest first, and those of the same second in any
+        order.
+        """
         timers = self.timers(state)
         for place, (due_s, name) in enumerate(timers):
             if due_s == timers[0][0] <= time_of(lives) and (due_s, name) not in timers[:place]:
                 yield self.outcome(self.host.step(state, lives, pull_host.wake, place), name)
 
     def _pass_time(self, state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
-        waits_s = [due_s - time_of(lives) for each in (state, *others) for due_s, _ in self.timers(each)]
+        waits_s = [
+            due_s - time_of(lives) for each in (state, *others) for due_s, _ in self.timers(each)
+        ]
         if waits_s and min(waits_s) > 0:
             yield _later(min(waits_s), state, lives, *others)
 
@@ -100,13 +115,19 @@ class PullCluster(Cluster):
 
     # -- reads
 
-    def _reads(self, holder: str, which: str, state: State, lives: Lives) -> Iterator[tuple[int, str, bool]]:
-        """The reads from a holder that are in this state: their number and name, and whether the holder is up."""
+    def _reads(
+        self, holder: str, which: str, state: State, lives: Lives
+    ) -> Iterator[tuple[int, str, bool]]:
+        """The reads from a holder that are in this state: their number and name, and whether the
+        holder is up.
+        """
         for number, read in state.writes:
             if read.state == which and self.host.process_of[read.source] == holder:
                 yield number, write_name(read), (engine_of(holder), True, read.own.epoch) in lives
 
-    def _end_reads(self, holder: str, state: State, lives: Lives, source: State) -> Iterator[Outcome]:
+    def _end_reads(
+        self, holder: str, state: State, lives: Lives, source: State
+    ) -> Iterator[Outcome]:
         """A read copies what the holder's pages hold at this moment, whoever owns them."""
         for number, name, is_there in self._reads(holder, "posted", state, lives):
             if is_there:

@@ -1,7 +1,8 @@
-"""The explorer's host for the pull protocol. A lease is safe only because of time, so this host has a clock.
+"""The explorer's host for the pull protocol. A lease is safe only because of time, so this host has
+a clock.
 
-The clock counts whole seconds, as one more entry of ``Lives``. A delay of a second or more is a timer. A shorter one
-takes no time, and ends in any order with everything else.
+The clock counts whole seconds, as one more entry of ``Lives``. A delay of a second or more is a
+timer. A shorter one takes no time, and ends in any order with everything else.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ CLOCK: Final = "clock"
 
 
 class PullProcess(Process):
-    """A process with timers and reads. due: (when, call), earliest first. reads: by number, (reader, source pages)."""
+    """A process with timers and reads. due: (when, call), earliest first. reads: by number,
+    (reader, source pages).
+    """
 
     def forget(self) -> None:
         super().forget()
@@ -48,7 +51,9 @@ class PullHost(Host):
         if delay_s < 1:
             super().after(delay_s, function, *arguments)
         else:
-            self.process.due.append((self.now + math.ceil(round(delay_s, 3)), partial(function, *arguments)))
+            self.process.due.append(
+                (self.now + math.ceil(round(delay_s, 3)), partial(function, *arguments))
+            )
 
     def post(
         self,
@@ -62,12 +67,17 @@ class PullHost(Host):
         aux: Any = None,
     ) -> None:
         """Start a read."""
-        read, pages = Write(rank.node, own, destination, chunk, first, tuple(destination.pages), last), tuple(pages)
+        read, pages = (
+            Write(rank.node, own, destination, chunk, first, tuple(destination.pages), last),
+            tuple(pages),
+        )
         self.process.reads[self.start_transfer(destination.node, read, pages)] = (rank, pages)
 
 
 class CalmStage(Stage):
-    """The decisions of the profile. No fault is ever active, because the explorer's faults are moves."""
+    """The decisions of the profile. No fault is ever active, because the explorer's faults are
+    moves.
+    """
 
     SHARED = True
 
@@ -76,7 +86,9 @@ class CalmStage(Stage):
 
 
 class Unwatched(Engine):
-    """Leaves out the registration and the heartbeats of the idle ranks, on which no read depends."""
+    """Leaves out the registration and the heartbeats of the idle ranks, on which no
+    read depends.
+    """
 
     def ready(self) -> None:
         """No-op."""
@@ -105,7 +117,9 @@ def fail_read(process: PullProcess, number: int) -> None:
 
 
 def end_read(process: PullProcess, number: int, copied: Copied | None) -> None:
-    """Complete a read with the data that it copied or, if ``copied`` is None, settle a failed one."""
+    """Complete a read with the data that it copied or, if ``copied`` is None, settle a
+    failed one.
+    """
     read, host = process.writes[number], process.body.host
     target, reader = read.destination, process.reads[number][0]
     drop_read(process, number)
@@ -119,5 +133,7 @@ def end_read(process: PullProcess, number: int, copied: Copied | None) -> None:
 
 
 def drop_read(process: PullProcess, number: int) -> None:
-    """Remove a read without reporting it. If its holder has died, the reader learns that at its next heartbeat."""
+    """Remove a read without reporting it. If its holder has died, the reader learns that at its
+    next heartbeat.
+    """
     del process.writes[number], process.reads[number]

@@ -1,4 +1,5 @@
-"""Reductions: steps and state that the search leaves out because no invariant can observe the difference.
+"""Reductions: steps and state that the search leaves out because no invariant can observe the
+difference.
 
 Each has a name, by which it can be switched off, and a docstring that argues why it is sound.
 ``tests/quality/test_explore.py`` compares the verdicts with and without them.
@@ -30,7 +31,9 @@ TURN: Final = " begin_turn"
 """The suffix of the name of a pending call that begins a scheduler's turn."""
 
 OF_PROOFS: Final = frozenset({"causes", "receipts", "relays", "contents", "unneeded", "delivered"})
-"""The reductions that only the depth-first search uses, so that counterexamples are found without them."""
+"""The reductions that only the depth-first search uses, so that counterexamples are found without
+them.
+"""
 
 ALL: Final = OF_PROOFS | {
     "silent",
@@ -50,14 +53,21 @@ WITH_CLOCK: Final = ALL - OF_PROOFS - {"unheeded", "counts"} | {"contents"}
 
 INJECTED: Final = "injected"
 INTERCHANGEABLE: Final = frozenset(
-    {"prefill_abort", "decode_abort", "abort_storm", "stage_abort", "client_left", "allocation_failed"}
+    {
+        "prefill_abort",
+        "decode_abort",
+        "abort_storm",
+        "stage_abort",
+        "client_left",
+        "allocation_failed",
+    }
     | {f"{timer}_timeout" for timer in ("bootstrap", "admission", "waiting", "transfer")}
 )
 """The failure causes that the reduction ``causes`` merges.
 
-Ranks, schedulers and invariants pass these causes on, and after a fault they treat all of them alike. So where a
-scenario has one fault, every fault that ends a request with one of them uses INJECTED instead, and what follows is
-explored once. Any other failure keeps its cause.
+Ranks, schedulers and invariants pass these causes on, and after a fault they treat all of them
+alike. So where a scenario has one fault, every fault that ends a request with one of them uses
+INJECTED instead, and what follows is explored once. Any other failure keeps its cause.
 """
 
 KEEP_LINKS: Final = frozenset({
@@ -139,7 +149,9 @@ def settle(host: Host, step: Step, reductions: frozenset[str]) -> tuple[Step, li
 
 
 def retire(process: Process) -> None:
-    """The reduction ``retired``: of an ended and cleared room, a rank keeps only what a later step can read."""
+    """The reduction ``retired``: of an ended and cleared room, a rank keeps only what a later step
+    can read.
+    """
     for worker in getattr(process.body, "workers", {}).values():
         rooms, machine = worker.rank.rooms, worker.rank.machine
         for number, room in rooms.items():
@@ -148,9 +160,10 @@ def retire(process: Process) -> None:
 
 
 def forget_counts(process: Process) -> None:
-    """The reduction ``counts``: a prefill rank that is registered forgets how many attempts that took, since it begins
-    a new series the next time. It also forgets the probes that its server has missed, since it acts only on an answer.
-    They also decide what its health check reports, which no explored invariant compares with the server's state.
+    """The reduction ``counts``: a prefill rank that is registered forgets how many attempts that
+    took, since it begins a new series the next time. It also forgets the probes that its server has
+    missed, since it acts only on an answer. They also decide what its health check reports, which
+    no explored invariant compares with the server's state.
     """
     for worker in getattr(process.body, "workers", {}).values():
         if isinstance(worker.rank, Sender) and worker.rank.registrar.state == "Registered":
@@ -163,10 +176,11 @@ def forget_counts(process: Process) -> None:
 
 
 def forget_contents(process: Process) -> None:
-    """The reduction ``contents``: data of a request that holds no pages on this rank is erased from pages and aux rows.
+    """The reduction ``contents``: data of a request that holds no pages on this rank is erased from
+    pages and aux rows.
 
-    To any other request, stale and empty memory are equally wrong data (S5). This needs a distinct room for each
-    request, so that the stale data cannot be mistaken for another request's.
+    To any other request, stale and empty memory are equally wrong data (S5). This needs a distinct
+    room for each request, so that the stale data cannot be mistaken for another request's.
     """
     for worker in getattr(process.body, "workers", {}).values():
         memory = worker.kv
@@ -184,9 +198,9 @@ def forget_contents(process: Process) -> None:
 
 
 def forget_unneeded(requests: int, process: Process) -> None:
-    """The reduction ``unneeded``: a decode rank that has found prefill for all requests of the scenario forgets its
-    cached routes. Once none of them waits for pages either, the order of its free lists does not matter. No request
-    comes twice.
+    """The reduction ``unneeded``: a decode rank that has found prefill for all requests of the
+    scenario forgets its cached routes. Once none of them waits for pages either, the order of its
+    free lists does not matter. No request comes twice.
     """
     for worker in getattr(process.body, "workers", {}).values():
         rank = worker.rank
@@ -194,21 +208,28 @@ def forget_unneeded(requests: int, process: Process) -> None:
             for engine in rank.host.prefill:  # type: ignore[attr-defined]
                 rank.finder.drop(engine.name)
             has_order = len(rank.aux.free) > 1 or len(worker.kv.free) > 1
-            if has_order and all(own.pair in rank.held or local.poll in OVER for own, local in rank.rooms.values()):
+            if has_order and all(
+                own.pair in rank.held or local.poll in OVER for own, local in rank.rooms.values()
+            ):
                 rank.aux.free.sort()
                 worker.kv.free.sort()
 
 
 def forget_notices(process: Process) -> None:
-    """The reduction ``delivered``: ranks forget who has answered an abort, and how a deleted room had ended.
+    """The reduction ``delivered``: ranks forget who has answered an abort, and how a deleted room
+    had ended.
 
-    Without a clock, a tombstone expires only when nothing is in flight. If no message is lost and no room is reused,
-    every abort has been answered by then, and no message about the room follows.
+    Without a clock, a tombstone expires only when nothing is in flight. If no message is lost and
+    no room is reused, every abort has been answered by then, and no message about the room follows.
     """
     for worker in getattr(process.body, "workers", {}).values():
         rank = worker.rank
         if isinstance(rank, Receiver):
-            for own in [own for own, ending in rank.endings.states.items() if ending.state in ("Sent", "Told")]:
+            for own in [
+                own
+                for own, ending in rank.endings.states.items()
+                if ending.state in ("Sent", "Told")
+            ]:
                 rank.endings.forget(own)
         else:
             rank.attempts.deleted.clear()
@@ -228,21 +249,30 @@ def tidying(reductions: frozenset[str], requests: int) -> list[Callable[[Process
 
 
 def is_receipt(before: State, outcome: Outcome, node: str, room: int) -> bool:
-    """The reduction ``receipts``: a message about an ended room is delivered first if the rank only records it.
+    """The reduction ``receipts``: a message about an ended room is delivered first if the rank only
+    records it.
 
-    Prefill may also answer it: it would do the same later, the answer can still wait on its channel, and it overtakes
-    nothing (``State.closed``). Decode records acknowledgements, of which only the last one has an effect. Likewise, the
-    router at once receives a response to a request that it has already answered.
+    Prefill may also answer it: it would do the same later, the answer can still wait on its
+    channel, and it overtakes nothing (``State.closed``). Decode records acknowledgements, of which
+    only the last one has an effect. Likewise, the router at once receives a response to a request
+    that it has already answered.
     """
-    is_quiet = not outcome.events and not outcome.marks and _awaited(before) == _awaited(outcome.after[0])
-    return is_quiet and (node, room) in before.closed and all(" > D" in cell for cell, _ in outcome.effects)
+    is_quiet = (
+        not outcome.events and not outcome.marks and _awaited(before) == _awaited(outcome.after[0])
+    )
+    return (
+        is_quiet
+        and (node, room) in before.closed
+        and all(" > D" in cell for cell, _ in outcome.effects)
+    )
 
 
 def is_relayed(before: State, outcome: Outcome) -> bool:
-    """The reduction ``relays``: a pipeline stage at once forwards a message that does not change its own state.
+    """The reduction ``relays``: a pipeline stage at once forwards a message that does not change
+    its own state.
 
-    That is the abort of a request that it has dropped. The later stages have dropped it too by then (S7), so its
-    position among the other steps makes no difference.
+    That is the abort of a request that it has dropped. The later stages have dropped it too by then
+    (S7), so its position among the other steps makes no difference.
     """
     is_quiet = outcome.after[0] is before and not outcome.events and not outcome.marks
     return is_quiet and all(message[0] in TAKEN_BY_TURNS for _, message in outcome.effects)
@@ -252,8 +282,9 @@ _awaited: Final = attrgetter("soon", "later", "again", "last", "timers", "calls"
 
 
 def _silent(host: Host, state: State, lives: Lives) -> tuple[State, str] | None:
-    """The reduction ``silent``: a process at once runs a pending call that sends and requests nothing, such as a turn
-    without work. Every change that a turn would see requests another turn, so one that is taken early misses nothing.
+    """The reduction ``silent``: a process at once runs a pending call that sends and requests
+    nothing, such as a turn without work. Every change that a turn would see requests another turn,
+    so one that is taken early misses nothing.
     """
     for place in range(len(state.soon)):
         found = host.step(state, lives, acts.go_on, place, "soon")
@@ -265,8 +296,8 @@ def _silent(host: Host, state: State, lives: Lives) -> tuple[State, str] | None:
 def _round(host: Host, state: State, lives: Lives) -> State:
     """The reduction ``rounds``, which is ``silent`` for the ranks of a group.
 
-    If all of them have a turn pending, and those turns only enter collectives, the whole round runs at once. No rank
-    may be left waiting in a collective.
+    If all of them have a turn pending, and those turns only enter collectives, the whole round runs
+    at once. No rank may be left waiting in a collective.
     """
     turns = [place for place, name in enumerate(state.soon) if name.endswith(TURN)]
     if len(turns) < 2:
@@ -276,7 +307,11 @@ def _round(host: Host, state: State, lives: Lives) -> State:
         if not any(name.endswith(TURN) for name in found.soon):
             break
         step = host.step(found, lives, acts.take_turns)
-        if step.sent or step.marks or not all(type(event) is CollectiveEntered for event in step.events):
+        if (
+            step.sent
+            or step.marks
+            or not all(type(event) is CollectiveEntered for event in step.events)
+        ):
             return state
         found = step.state
     return found if found.waits < state.waits and not found.is_met else state

@@ -1,9 +1,10 @@
 """Breadth-first search of every interleaving, many states at a time.
 
-A state is a row of value numbers, one for each cell. Expanding a block of rows means: for every group of moves, look
-up what they do to the values in their scope (``tables.py``), apply the effects on other cells, and add up the new
-hash from the cells that changed. Only rows whose hash is new are ever written out. Breadth first, so the path to
-anything that is found is as short as any. Where ``_search.c`` is installed, it computes the successors (``native.py``).
+A state is a row of value numbers, one for each cell. Expanding a block of rows means: for every
+group of moves, look up what they do to the values in their scope (``tables.py``), apply the effects
+on other cells, and add up the new hash from the cells that changed. Only rows whose hash is new are
+ever written out. Breadth first, so the path to anything that is found is as short as any. Where
+``_search.c`` is installed, it computes the successors (``native.py``).
 """
 
 from __future__ import annotations
@@ -22,7 +23,16 @@ import numpy.typing as npt
 from kvpoll.sim.explorer import budget, native
 from kvpoll.sim.explorer.judges import Judge, cell_of
 from kvpoll.sim.explorer.system import Cell, Move, Outcome, System
-from kvpoll.sim.explorer.tables import Effects, Group, Growing, Hashes, Ints, Learned, Orders, Values
+from kvpoll.sim.explorer.tables import (
+    Effects,
+    Group,
+    Growing,
+    Hashes,
+    Ints,
+    Learned,
+    Orders,
+    Values,
+)
 from kvpoll.sim.explorer.visited import Visited
 from kvpoll.sim.simulator.collector import collecting_rarely
 from kvpoll.spec.trace import Surveyed
@@ -31,13 +41,19 @@ BLOCK: Final = 1 << 15
 """States expanded at a time: large enough for numpy, small enough for the processor's cache."""
 
 PATIENCE: Final = {"retry": 1, "deadline": 2, "memory": 3}
-"""Move kind -> its level. A move waits while a fair one of a lower level is enabled: retries, deadlines, expiries."""
+"""Move kind -> its level. A move waits while a fair one of a lower level is enabled: retries,
+deadlines, expiries.
+"""
 
 GROUP_BITS: Final = 16
-"""A step is stored as one integer: its outcome's number, and in this many low bits its group's number."""
+"""A step is stored as one integer: its outcome's number, and in this many low bits its group's
+number.
+"""
 
 SURVEY: Final = Move("survey", "step", (), lambda: ())
-"""A move that changes nothing. It ends the path to a violation that was found by inspecting an idle node."""
+"""A move that changes nothing. It ends the path to a violation that was found by inspecting an idle
+node.
+"""
 
 _ANY_SURVEY: Final = Surveyed(0.0, "", (), (), 0)
 
@@ -45,7 +61,9 @@ Rows = npt.NDArray[np.int32]
 
 
 class Progress(NamedTuple):
-    """The progress of a search: distinct states, edges, depth, states still to expand, seconds and bytes so far."""
+    """The progress of a search: distinct states, edges, depth, states still to expand, seconds and
+    bytes so far.
+    """
 
     states: int
     edges: int
@@ -65,7 +83,9 @@ class Taken(NamedTuple):
 
 @dataclass(frozen=True)
 class Broken:
-    """A violation: the shortest path to a state from which it is unavoidable, and the cycle that follows, if any."""
+    """A violation: the shortest path to a state from which it is unavoidable, and the cycle that
+    follows, if any.
+    """
 
     invariant: str
     text: str
@@ -92,7 +112,9 @@ class Witnessed:
 
 
 class _Batch(NamedTuple):
-    """Successors of one block by one group: parents (rows of the block), outcomes, their own rows, hashes."""
+    """Successors of one block by one group: parents (rows of the block), outcomes, their own rows,
+    hashes.
+    """
 
     group: int
     parent: Ints
@@ -113,7 +135,11 @@ class Search:
     """
 
     def __init__(
-        self, system: System, judges: Sequence[Judge] = (), keep_graph: bool = False, memory_bytes: int = 8 << 30
+        self,
+        system: System,
+        judges: Sequence[Judge] = (),
+        keep_graph: bool = False,
+        memory_bytes: int = 8 << 30,
     ) -> None:
         self.system = system
         self.judges = list(judges)
@@ -125,7 +151,9 @@ class Search:
         self.groups = self._grouped()
         self.levels = [[self.groups[place] for place in level] for level in self.by_patience]
         self._expander = native.compiled and native.Expander(self.levels, self.effects, self.orders)
-        self.learned: Sequence[Learned] = [self._expander.learned] if self._expander else self.groups
+        self.learned: Sequence[Learned] = (
+            [self._expander.learned] if self._expander else self.groups
+        )
         self.is_owed = np.array([move.fair for move in system.moves], np.bool_)
         self.is_waited_for = np.array([move.is_waited_for for move in system.moves], np.bool_)
         self.keep_graph = keep_graph
@@ -137,7 +165,9 @@ class Search:
         self.parents: list[npt.NDArray[np.int32]] = []
         self.taken: list[npt.NDArray[np.int64]] = []
         self.rows: list[npt.NDArray[Any]] = []
-        self.edges: list[tuple[npt.NDArray[np.int32], npt.NDArray[np.int32], npt.NDArray[np.int16]]] = []
+        self.edges: list[
+            tuple[npt.NDArray[np.int32], npt.NDArray[np.int32], npt.NDArray[np.int16]]
+        ] = []
         self.hasty: list[Ints] = []
         self._frontier, self._hashes = self._first(cells)
         self._first_number = 0
@@ -155,7 +185,10 @@ class Search:
             scope = tuple(self.places[name] for name in move.scope)
             key = (PATIENCE.get(move.kind, 0), scope, move.needs and move.needs[0])
             together.setdefault(key, []).append((number, move))
-        groups = [Group(scope, moves, self.values, self.orders) for (_, scope, _), moves in together.items()]
+        groups = [
+            Group(scope, moves, self.values, self.orders)
+            for (_, scope, _), moves in together.items()
+        ]
         self.by_patience = [
             [place for place, (patience, *_) in enumerate(together) if patience == level]
             for level in range(1 + len(PATIENCE))
@@ -164,8 +197,12 @@ class Search:
         return groups
 
     def _first(self, cells: Sequence[Cell]) -> tuple[Rows, Hashes]:
-        row = np.array([[values.number(cell.initial) for values, cell in zip(self.values, cells, strict=True)]])
-        hashes = np.array([sum(int(values.hashes[0]) for values in self.values) & (1 << 64) - 1], np.uint64)
+        row = np.array(
+            [[values.number(cell.initial) for values, cell in zip(self.values, cells, strict=True)]]
+        )
+        hashes = np.array(
+            [sum(int(values.hashes[0]) for values in self.values) & (1 << 64) - 1], np.uint64
+        )
         self.visited.add(hashes)
         self._remember(np.array([-1], np.int32), np.array([-1], np.int64), row)
         return row.astype(np.int32), hashes
@@ -186,7 +223,9 @@ class Search:
         max_depth: float = math.inf,
         until_first: bool = False,
     ) -> None:
-        """Explore level by level until nothing is left, a limit is reached, memory is full, or ``stop`` is set."""
+        """Explore level by level until nothing is left, a limit is reached, memory is full, or
+        ``stop`` is set.
+        """
         self.stopped, began = "", time.monotonic() - self.seconds
         while len(self._frontier) and not self.stopped:
             if self.visited.count >= max_states:
@@ -210,22 +249,30 @@ class Search:
 
     def _progress(self, began: float, left: int) -> Progress:
         seconds = time.monotonic() - began
-        return Progress(self.visited.count, self.edge_count, self.depth, left, seconds, self.bytes())
+        return Progress(
+            self.visited.count, self.edge_count, self.depth, left, seconds, self.bytes()
+        )
 
     def bytes(self) -> int:
         """The memory that the search holds, in bytes."""
-        kept = sum(array.nbytes for column in (self.parents, self.taken, self.rows) for array in column)
+        kept = sum(
+            array.nbytes for column in (self.parents, self.taken, self.rows) for array in column
+        )
         edges = sum(array.nbytes for edge in self.edges for array in edge)
         frontier = self._frontier.nbytes + self._hashes.nbytes
         return self.visited.bytes() + kept + edges + 2 * frontier
 
     def _level(self, tell: Callable[[int], None]) -> None:
-        """Expand what is left of the frontier, block by block, unless it is stopped before the end."""
+        """Expand what is left of the frontier, block by block, unless it is stopped before
+        the end.
+        """
         frontier = self._frontier
         for first in range(self._position, len(frontier), BLOCK):
             block, batches, quiet = self._expand(first)
             offset = self._first_number + first
-            self.found |= self.broken_when_idle(block, quiet, partial(self._path_from_block, offset))
+            self.found |= self.broken_when_idle(
+                block, quiet, partial(self._path_from_block, offset)
+            )
             rows, hashes = self._merge(block, batches, offset)
             self._next_rows.append(rows)
             self._next_hashes.append(hashes)
@@ -247,13 +294,17 @@ class Search:
         self._close()
 
     def _expand(self, first: int) -> tuple[Rows, list[_Batch], Ints]:
-        """Expand one block. Returns the block, its successors, and the rows in which no fair move is enabled."""
+        """Expand one block. Returns the block, its successors, and the rows in which no fair move
+        is enabled.
+        """
         block, hashes = self._frontier[first : first + BLOCK], self._hashes[first : first + BLOCK]
         if self._expander:
             return self._expand_natively(block, first)
         batches, left = self._at_once(block, hashes)
         if self.keep_graph:
-            self.hasty.append(np.setdiff1d(np.arange(len(block)), left) + self._first_number + first)
+            self.hasty.append(
+                np.setdiff1d(np.arange(len(block)), left) + self._first_number + first
+            )
         idle, (waits, owes) = left, np.zeros((2, len(block)), np.bool_)
         for groups in self.by_patience:
             for place in groups if len(idle) else ():
@@ -278,17 +329,22 @@ class Search:
         return block, batches, np.flatnonzero(flags & native.OWED == 0)
 
     def _at_once(self, block: Rows, hashes: Hashes) -> tuple[list[_Batch], Ints]:
-        """Take one ``system.AT_ONCE`` step in each state that has one. Returns the batches and the remaining rows.
+        """Take one ``system.AT_ONCE`` step in each state that has one. Returns the batches and the
+        remaining rows.
 
         This applies only once the fault budget is spent, since a fault could disable the step.
         """
         place, left = self.places[budget.CELL], np.ones(len(block), np.bool_)
-        spent = np.array([budget.is_spent(each) for each in self.values[place].values], np.bool_)[block[:, place]]
+        spent = np.array([budget.is_spent(each) for each in self.values[place].values], np.bool_)[
+            block[:, place]
+        ]
         batches = []
         for number in self.heard:
             rows, group = np.flatnonzero(left & spent), self.groups[number]
             batch = self._of_idle(number, block, hashes, rows, group.at_once) if len(rows) else None
-            batch = batch and batch.only(np.concatenate([[True], batch.parent[1:] != batch.parent[:-1]]))
+            batch = batch and batch.only(
+                np.concatenate([[True], batch.parent[1:] != batch.parent[:-1]])
+            )
             if batch:
                 batches.append(batch)
                 left[batch.parent] = False
@@ -310,7 +366,9 @@ class Search:
         chosen = first[order][fresh]
         rows: Rows = np.concatenate([batch.rows for batch in batches])[chosen]
         parents = np.concatenate([batch.parent for batch in batches])[chosen] + offset
-        taken = np.concatenate([batch.outcome << GROUP_BITS | batch.group for batch in batches])[chosen]
+        taken = np.concatenate([batch.outcome << GROUP_BITS | batch.group for batch in batches])[
+            chosen
+        ]
         self._look(rows)
         self._remember(parents.astype(np.int32), taken, rows)
         return rows, canonical[chosen]
@@ -318,12 +376,16 @@ class Search:
     def _of_idle(
         self, place: int, block: Rows, hashes: Hashes, idle: Ints, only: Growing | None = None
     ) -> _Batch | None:
-        """The successors by one group of the rows ``idle``, in which no move of a lower level has to come first."""
+        """The successors by one group of the rows ``idle``, in which no move of a lower level has
+        to come first.
+        """
         idle = self.groups[place].where_possible(block, idle)
         batch = self._successors(place, block[idle], hashes[idle], only) if len(idle) else None
         return batch and batch._replace(parent=idle[batch.parent])
 
-    def _successors(self, place: int, block: Rows, hashes: Hashes, only: Growing | None) -> _Batch | None:
+    def _successors(
+        self, place: int, block: Rows, hashes: Hashes, only: Growing | None
+    ) -> _Batch | None:
         """What the moves of a group lead to. only: for each outcome, whether it counts."""
         group = self.groups[place]
         found = group.find([block[:, cell] for cell in group.scope])
@@ -359,7 +421,9 @@ class Search:
             if place in self.closed or place in self._violations:
                 continue
             values, known = self.values[place], self._violated[place]
-            known.extend([values.is_violated(number) for number in range(known.size, len(values.values))])
+            known.extend(
+                [values.is_violated(number) for number in range(known.size, len(values.values))]
+            )
             bad = np.flatnonzero(known.data[rows[:, place]])
             if len(bad):
                 self._violations[place] = (first + int(bad[0]), int(rows[bad[0], place]))
@@ -380,7 +444,11 @@ class Search:
         """The violations that these monitors, by default all, report for one path."""
         events = [*self.system.start, *(event for step in path for event in step.outcome.events)]
         said = {judge.invariant: judge.hear(events).violated for judge in judges or self.judges}
-        return {name: Broken(name, violated.text, path) for name, violated in said.items() if violated is not None}
+        return {
+            name: Broken(name, violated.text, path)
+            for name, violated in said.items()
+            if violated is not None
+        }
 
     def _retire(self, place: int) -> None:
         self.closed.add(place)
@@ -392,35 +460,55 @@ class Search:
         """What the nodes of a cell report of themselves when it has this value."""
         if (place, value) not in self._surveys:
             values = self.values[place]
-            self._surveys[place, value] = tuple(self.system.survey(values.cell.name, values.values[value]))
+            self._surveys[place, value] = tuple(
+                self.system.survey(values.cell.name, values.values[value])
+            )
         return self._surveys[place, value]
 
-    def broken_when_idle(self, rows: Any, quiet: Ints, path_to: Callable[[int], list[Taken]]) -> dict[str, Broken]:
-        """Survey every node in the rows ``quiet``, where no fair move is enabled (R1, O1). Returns new violations."""
+    def broken_when_idle(
+        self, rows: Any, quiet: Ints, path_to: Callable[[int], list[Taken]]
+    ) -> dict[str, Broken]:
+        """Survey every node in the rows ``quiet``, where no fair move is enabled (R1, O1). Returns
+        new violations.
+        """
         found: dict[str, Broken] = {}
-        judges = [each for each in enumerate(self.judges, len(self.system.cells)) if each[1].hears(_ANY_SURVEY)]
+        judges = [
+            each
+            for each in enumerate(self.judges, len(self.system.cells))
+            if each[1].hears(_ANY_SURVEY)
+        ]
         checked: set[tuple[int, ...]] = set()
         for state in quiet.tolist():
             row = rows[state].tolist()
             for cell, (place, judge) in itertools.product(range(len(self.system.cells)), judges):
                 key, name = (cell, row[cell], place, row[place]), judge.invariant
-                events = () if key in checked or name in self.found else self.survey(cell, row[cell])
+                events = (
+                    () if key in checked or name in self.found else self.survey(cell, row[cell])
+                )
                 checked.add(key)
                 for event in events:
                     violated = judge.hear((event,), self.values[place].values[row[place]]).violated
                     if violated is not None and name not in found:
                         end = Outcome((), f"{event.node} is idle and is looked at", events=(event,))
-                        found[name] = Broken(name, violated.text, [*path_to(state), Taken(SURVEY, end, state)])
+                        found[name] = Broken(
+                            name, violated.text, [*path_to(state), Taken(SURVEY, end, state)]
+                        )
         return found
 
     # -- paths and graph
 
-    def _keep_edges(self, batches: list[_Batch], offset: int, order: Ints, numbers: Any, inverse: Ints) -> None:
+    def _keep_edges(
+        self, batches: list[_Batch], offset: int, order: Ints, numbers: Any, inverse: Ints
+    ) -> None:
         ranked = np.empty(len(order), np.int32)
         ranked[order] = numbers
         target = ranked[inverse]
-        source = np.concatenate([batch.parent for batch in batches]).astype(np.int32) + np.int32(offset)
-        move = np.concatenate([self.learned[batch.group].move.data[batch.outcome] for batch in batches])
+        source = np.concatenate([batch.parent for batch in batches]).astype(np.int32) + np.int32(
+            offset
+        )
+        move = np.concatenate(
+            [self.learned[batch.group].move.data[batch.outcome] for batch in batches]
+        )
         self.edges.append((source, target, move))
 
     def path_to(self, state: int) -> list[Taken]:
@@ -447,7 +535,9 @@ class Search:
                 return Taken(move, outcome, state)
         raise AssertionError(f"{move.name} does not lead from state to state {state}")
 
-    def _leads_to(self, outcome: Outcome, move: Move, before: dict[str, Any], after: dict[str, Any]) -> bool:
+    def _leads_to(
+        self, outcome: Outcome, move: Move, before: dict[str, Any], after: dict[str, Any]
+    ) -> bool:
         cells = {**before, **dict(zip(move.scope, outcome.after, strict=True))}
         for name, operation in outcome.effects:
             cells[name] = self.values[self.places[name]].cell.apply(cells[name], (operation,))
@@ -461,9 +551,14 @@ class Search:
 
     def cells_of(self, row: Any) -> dict[str, Any]:
         """The values of one state's row, by cell."""
-        return {values.cell.name: values.values[number] for values, number in zip(self.values, row, strict=True)}
+        return {
+            values.cell.name: values.values[number]
+            for values, number in zip(self.values, row, strict=True)
+        }
 
 
 def _compact(rows: Any) -> npt.NDArray[Any]:
-    compact: npt.NDArray[Any] = rows.astype(np.uint16 if rows.max(initial=0) < 1 << 16 else np.int32)
+    compact: npt.NDArray[Any] = rows.astype(
+        np.uint16 if rows.max(initial=0) < 1 << 16 else np.int32
+    )
     return compact

@@ -1,16 +1,17 @@
 """A cluster as cells and moves: what the explorer explores.
 
-A *cell* holds one hashable value: the state of one process, the messages on one channel, the writes on one wire. A
-*move* is one thing that may happen next. It reads and writes the few cells of its *scope*, and may have *effects* on
-others (a message appended to a channel), which need not be read to be carried out. That locality makes the search fast:
-what a move does is computed once for each combination of values in its scope, by the step functions of
-``statemachine/``, and remembered as integers (``tables.py``); a global step is then array arithmetic (``search.py``).
-Whatever a move does must therefore be a pure function of the values it is given.
+A *cell* holds one hashable value: the state of one process, the messages on one channel, the writes
+on one wire. A *move* is one thing that may happen next. It reads and writes the few cells of its
+*scope*, and may have *effects* on others (a message appended to a channel), which need not be read
+to be carried out. That locality makes the search fast: what a move does is computed once for each
+combination of values in its scope, by the step functions of ``statemachine/``, and remembered as
+integers (``tables.py``); a global step is then array arithmetic (``search.py``). Whatever a move
+does must therefore be a pure function of the values it is given.
 
-Moves come in six kinds. A *step*, a *retry*, a *deadline* and a *memory* (the expiry of a record, such as a tombstone)
-belong to the protocol; behaviours are weakly fair to each of them (one that stays possible happens in the end). A
-*late* move is fair too: it happens at any time, but no deadline waits for it. A *fault* belongs to the environment and
-need never happen.
+Moves come in six kinds. A *step*, a *retry*, a *deadline* and a *memory* (the expiry of a record,
+such as a tombstone) belong to the protocol; behaviours are weakly fair to each of them (one that
+stays possible happens in the end). A *late* move is fair too: it happens at any time, but no
+deadline waits for it. A *fault* belongs to the environment and need never happen.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ class Outcome(NamedTuple):
     * after: the new values of the scope's cells, in the scope's order.
     * label: a human-readable description.
     * effects: (cell, operation) for cells outside the scope, in order.
-    * events: the trace events of the step. Their ``t`` is the explorer's time or 0, not a simulated time.
+    * events: the trace events of the step. Their ``t`` is the explorer's time or 0, not a simulated
+      time.
     * marks: names of notable things that happened, which the search collects.
     """
 
@@ -50,11 +52,13 @@ class Outcome(NamedTuple):
 
 @dataclass(frozen=True)
 class Move:
-    """One thing that may happen. ``act(*values of scope)`` yields its outcomes, or none if it is disabled.
+    """One thing that may happen. ``act(*values of scope)`` yields its outcomes, or none if it is
+    disabled.
 
     * optional: exempt the move from weak fairness, as faults always are.
     * hears: the move delivers a message.
-    * needs: a cell of the scope and a test of its value. The move is not tried where the test fails.
+    * needs: a cell of the scope and a test of its value. The move is not tried where the test
+      fails.
     """
 
     name: str
@@ -83,7 +87,9 @@ def refuse(value: Any, operations: Any) -> Any:
 
 @dataclass(frozen=True)
 class Cell:
-    """One component of the global state. ``apply(value, operations)`` carries out effects, in their order."""
+    """One component of the global state. ``apply(value, operations)`` carries out effects, in their
+    order.
+    """
 
     name: str
     initial: Any
@@ -94,8 +100,9 @@ class Cell:
 class System:
     """A cluster, ready to be explored.
 
-    start: events that happened before the first move (processes that started). survey: the events in which an idle node
-    reports its state, from its cell's name and value (R1, O1). has_clock: the monitors' deadlines lapse on time.
+    start: events that happened before the first move (processes that started). survey: the events
+    in which an idle node reports its state, from its cell's name and value (R1, O1). has_clock: the
+    monitors' deadlines lapse on time.
     """
 
     name: str
@@ -110,7 +117,9 @@ CLEAR: Final = ("lost",)
 """The operation that empties a channel whose receiver has died."""
 
 CLOSED: Final = ("closed",)
-"""The value of a channel whose receiver ignores all further messages, and the operation that closes it."""
+"""The value of a channel whose receiver ignores all further messages, and the operation that closes
+it.
+"""
 
 
 def has_news(channel: tuple[Any, ...]) -> bool:

@@ -1,11 +1,12 @@
 """Local steps as integers: what each move does to each combination of local values, learned once.
 
-Every cell numbers the values that it has ever had, from 0. A *group* holds all moves of one scope: for each
-combination of value numbers in that scope, which outcomes there are, and for each outcome the new numbers and the
-operations on other cells. An *effect table* holds, for (value, operation) of a cell, the value that results.
+Every cell numbers the values that it has ever had, from 0. A *group* holds all moves of one scope:
+for each combination of value numbers in that scope, which outcomes there are, and for each outcome
+the new numbers and the operations on other cells. An *effect table* holds, for (value, operation)
+of a cell, the value that results.
 
-The functions behind the tables are the step functions of ``statemachine/`` and the monitors of ``spec/``; they are
-called for a combination that has not been seen before, and never again.
+The functions behind the tables are the step functions of ``statemachine/`` and the monitors of
+``spec/``; they are called for a combination that has not been seen before, and never again.
 """
 
 from __future__ import annotations
@@ -29,14 +30,18 @@ DENSE_LIMIT: Final = 1 << 24
 """Largest table that is indexed directly; above it, keys are sorted and searched."""
 
 SPARSE_LIMIT: Final = 1 << 63
-"""The most combinations that one index can have: keys are signed 64-bit integers, and more would collide."""
+"""The most combinations that one index can have: keys are signed 64-bit integers, and more would
+collide.
+"""
 
 _keys: Final = np.ravel_multi_index
 """Packs each combination of numbers into one mixed-radix integer."""
 
 
 class Growing:
-    """A numpy column that grows by doubling. ``data`` is valid up to ``size``, and ``fill`` beyond."""
+    """A numpy column that grows by doubling. ``data`` is valid up to ``size``, and
+    ``fill`` beyond.
+    """
 
     __slots__ = ("data", "fill", "size")
 
@@ -50,7 +55,9 @@ class Growing:
         first = self.size if first is None else first
         self.size = first + len(values)
         while self.size > len(self.data):
-            self.data = np.concatenate([self.data, np.full(len(self.data), self.fill, self.data.dtype)])
+            self.data = np.concatenate(
+                [self.data, np.full(len(self.data), self.fill, self.data.dtype)]
+            )
         self.data[first : self.size] = values
 
 
@@ -82,8 +89,13 @@ class Values:
     def hashes(self) -> Hashes:
         """The 64 bits of each value, by its number."""
         if self._hashes.size < len(self.values):
-            names = [f"{self.cell.name}={number}".encode() for number in range(self._hashes.size, len(self.values))]
-            self._hashes.extend([int.from_bytes(hashlib.blake2b(name, digest_size=8).digest()) for name in names])
+            names = [
+                f"{self.cell.name}={number}".encode()
+                for number in range(self._hashes.size, len(self.values))
+            ]
+            self._hashes.extend(
+                [int.from_bytes(hashlib.blake2b(name, digest_size=8).digest()) for name in names]
+            )
         return self._hashes.data
 
 
@@ -127,7 +139,9 @@ class KeyIndex:
     * learn: called with the combinations that are new. They get the next rows, in order.
     """
 
-    def __init__(self, numbered: Sequence[Sized], learn: Callable[[list[tuple[int, ...]]], None]) -> None:
+    def __init__(
+        self, numbered: Sequence[Sized], learn: Callable[[list[tuple[int, ...]]], None]
+    ) -> None:
         self.numbered = numbered
         self.known: list[tuple[int, ...]] = []
         self._learn = learn
@@ -144,7 +158,9 @@ class KeyIndex:
             self._grow()
             new = np.arange(len(self.known), len(self.known) + len(missing), dtype=np.int32)
             self.known += missing
-            self._index = self._index.with_rows(_keys(self._columns(missing), self._index.capacities), new)
+            self._index = self._index.with_rows(
+                _keys(self._columns(missing), self._index.capacities), new
+            )
             rows = self._index.find(_keys(tuple(parts), self._index.capacities))
         return rows
 
@@ -156,16 +172,23 @@ class KeyIndex:
             self._index = self._made(tuple(map(max, sizes, capacities)))
 
     def _made(self, capacities: tuple[int, ...]) -> _Dense | _Sparse:
-        """Build an index of all known combinations: dense, or sorted if a dense one would be too large."""
+        """Build an index of all known combinations: dense, or sorted if a dense one would be too
+        large.
+        """
         size = math.prod(capacities)
         if size > SPARSE_LIMIT:
-            raise OverflowError(f"{size} combinations of local values in one move: more than have a key of their own")
+            raise OverflowError(
+                f"{size} combinations of local values in one move: "
+                "more than have a key of their own"
+            )
         index: _Dense | _Sparse
         if size <= DENSE_LIMIT:
             index = _Dense(capacities, np.full(size, -1, np.int32))
         else:
             index = _Sparse(capacities, np.empty(0, np.int64), np.empty(0, np.int32))
-        return index.with_rows(_keys(self._columns(self.known), capacities), np.arange(len(self.known), dtype=np.int32))
+        return index.with_rows(
+            _keys(self._columns(self.known), capacities), np.arange(len(self.known), dtype=np.int32)
+        )
 
     def _columns(self, combinations: Sequence[tuple[int, ...]]) -> tuple[Ints, ...]:
         return tuple(np.array(combinations, np.int64).reshape(-1, len(self.numbered)).T)
@@ -204,7 +227,9 @@ class Effects:
 
 
 def _numbered(numbers: dict[Any, int], known: list[Any], things: tuple[Any, ...]) -> int:
-    """The place of a tuple in a list, to which it is added if it is new. Events of two types are never equal."""
+    """The place of a tuple in a list, to which it is added if it is new. Events of two types are
+    never equal.
+    """
     key: Any = (things, *map(type, things))
     try:
         number = numbers.setdefault(key, len(known))
@@ -216,7 +241,8 @@ def _numbered(numbers: dict[Any, int], known: list[Any], things: tuple[Any, ...]
 
 
 class Orders:
-    """Numbers an outcome's operations on cells outside its scope: its effects, and its events for the monitors.
+    """Numbers an outcome's operations on cells outside its scope: its effects, and its events for
+    the monitors.
 
     judges: (cell index, ``Judge``) of every monitor.
     """
@@ -234,7 +260,9 @@ class Orders:
         ordered: dict[int, list[Any]] = {}
         for name, operation in outcome.effects:
             place = self.places[name]
-            assert place not in scope, f"{outcome.label}: {name} is in the move's scope; write it there"
+            assert place not in scope, (
+                f"{outcome.label}: {name} is in the move's scope; write it there"
+            )
             ordered.setdefault(place, []).append(operation)
         pairs = list[int]()
         for place, operations in ordered.items():
@@ -252,7 +280,9 @@ class Orders:
 
 
 class Learned:
-    """Outcomes by number. move: the number of the move of each. used: whether some behaviour has taken it."""
+    """Outcomes by number. move: the number of the move of each. used: whether some behaviour has
+    taken it.
+    """
 
     def __init__(self) -> None:
         self.outcomes: list[Outcome] = []
@@ -267,10 +297,16 @@ class Learned:
 
 
 class Group(Learned):
-    """The moves of one scope, and their outcomes so far. needed: the cell that all their ``needs`` test, or None."""
+    """The moves of one scope, and their outcomes so far. needed: the cell that all their ``needs``
+    test, or None.
+    """
 
     def __init__(
-        self, scope: tuple[int, ...], moves: Sequence[tuple[int, Move]], cells: Sequence[Values], orders: Orders
+        self,
+        scope: tuple[int, ...],
+        moves: Sequence[tuple[int, Move]],
+        cells: Sequence[Values],
+        orders: Orders,
     ) -> None:
         super().__init__()
         self.scope = scope
@@ -295,7 +331,9 @@ class Group(Learned):
 
     def is_possible(self, value: int) -> bool:
         """Whether this value of the ``needed`` cell meets the precondition of at least one move."""
-        return self.needed is None or any(test(self._cells[self.needed].values[value]) for test in self._tests)
+        return self.needed is None or any(
+            test(self._cells[self.needed].values[value]) for test in self._tests
+        )
 
     def where_possible(self, block: npt.NDArray[np.int32], rows: Ints) -> Ints:
         """The ``rows`` of a block that meet the precondition of at least one move."""
@@ -303,7 +341,9 @@ class Group(Learned):
             return rows
         count = len(self._cells[self.needed].values)
         if self.possible.size < count:
-            self.possible.extend([self.is_possible(value) for value in range(self.possible.size, count)])
+            self.possible.extend(
+                [self.is_possible(value) for value in range(self.possible.size, count)]
+            )
         possible: Ints = rows[self.possible.data[block[rows, self.needed]]]
         return possible
 
@@ -314,7 +354,10 @@ class Group(Learned):
     def _learn(self, combinations: list[tuple[int, ...]]) -> None:
         first, moves, starts = len(self.outcomes), list[int](), [len(self.outcomes)]
         for combination in combinations:
-            values = [self._cells[cell].values[part] for cell, part in zip(self.scope, combination, strict=True)]
+            values = [
+                self._cells[cell].values[part]
+                for cell, part in zip(self.scope, combination, strict=True)
+            ]
             for number, move in self.moves:
                 found = list(move.act(*values))
                 self.outcomes += found

@@ -1,8 +1,8 @@
 """The set of states that were seen, by 64-bit hash, with a number for each.
 
-Two states with the same hash would be taken for one. With n states the chance of that is about n^2 / 2^65: one in
-three hundred thousand for ten million states, and one in four thousand for the hundred million of the largest
-proofs. ``make tlc`` compares verdicts with those of TLC.
+Two states with the same hash would be taken for one. With n states the chance of that is about n^2
+/ 2^65: one in three hundred thousand for ten million states, and one in four thousand for the
+hundred million of the largest proofs. ``make tlc`` compares verdicts with those of TLC.
 """
 
 from __future__ import annotations
@@ -28,7 +28,9 @@ class Visited:
         return int(self._keys.nbytes + self._numbers.nbytes)
 
     def add(self, hashes: Hashes) -> tuple[npt.NDArray[np.int32], npt.NDArray[np.bool_]]:
-        """Numbers of these distinct hashes, and which of them are new. New ones are numbered in their order."""
+        """Numbers of these distinct hashes, and which of them are new. New ones are numbered in
+        their order.
+        """
         self._make_room(len(hashes))
         hashes = np.where(hashes == 0, np.uint64(1), hashes)
         slots, fresh = self._claim(hashes)
@@ -38,7 +40,9 @@ class Visited:
         return self._numbers[slots], fresh
 
     def _claim(self, hashes: Hashes) -> tuple[npt.NDArray[Any], npt.NDArray[np.bool_]]:
-        """Find or take a slot for each hash by linear probing. Returns the slots, and which hashes are new."""
+        """Find or take a slot for each hash by linear probing. Returns the slots, and which hashes
+        are new.
+        """
         mask = np.uint64(len(self._keys) - 1)
         slots = (hashes & mask).astype(np.int64)
         fresh = np.zeros(len(hashes), np.bool_)

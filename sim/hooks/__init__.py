@@ -1,14 +1,16 @@
-"""Hooks: a bug of a scheduler, router or transport, written as a few lines of Python. docs/hooks.md is the manual.
+"""Hooks: a bug of a scheduler, router or transport, written as a few lines of Python. docs/hooks.md
+is the manual.
 
-Subclass one of the four classes and override a step. ``super()`` carries out the step as usual, so a hook can skip,
-repeat, delay or replace it:
+Subclass one of the four classes and override a step. ``super()`` carries out the step as usual, so
+a hook can skip, repeat, delay or replace it:
 
     class FreesLate(DecodeHooks):
         def free(self, pair, pages):
             self.after(60.0, super().free, pair, pages)
 
-steps: the four classes. values: what their steps are given. loading: reads and checks a user's classes. chain: puts
-them in front of the simulator's own steps. decisions: the engine decisions of ``spec/engine.toml``, written as hooks.
+steps: the four classes. values: what their steps are given. loading: reads and checks a user's
+classes. chain: puts them in front of the simulator's own steps. decisions: the engine decisions of
+``spec/engine.toml``, written as hooks.
 polls: the result of ``poll``. doubts: warnings about hooks that may have had no effect.
 """
 

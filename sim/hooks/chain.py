@@ -1,4 +1,6 @@
-"""Puts hooks in front of the simulator's own steps, and turns their mistakes into errors with a file and a line."""
+"""Puts hooks in front of the simulator's own steps, and turns their mistakes into errors with a
+file and a line.
+"""
 
 from __future__ import annotations
 
@@ -25,8 +27,13 @@ POLLS: Final = tuple(KVPoll)
 
 RESULTS: Final[dict[str, tuple[str, Callable[[Any], bool]]]] = {
     "poll": (f"one of {', '.join(POLLS)}", lambda result: result in POLLS),
-    "allocate": ("a tuple of pages or None", lambda result: result is None or isinstance(result, tuple)),
-    **dict.fromkeys(("load_prefix", "check_row"), ("True or False", lambda result: isinstance(result, bool))),
+    "allocate": (
+        "a tuple of pages or None",
+        lambda result: result is None or isinstance(result, tuple),
+    ),
+    **dict.fromkeys(
+        ("load_prefix", "check_row"), ("True or False", lambda result: isinstance(result, bool))
+    ),
 }
 """The steps that return something: what it must be, and the check."""
 
@@ -35,9 +42,11 @@ CALLS_AT_ONCE_MAX: Final = 100_000
 
 
 class Chains:
-    """The hooks of one run. own: the user's. Each leaves the mark ``hook:NAME`` when one of its steps is called.
+    """The hooks of one run. own: the user's. Each leaves the mark ``hook:NAME`` when one of its
+    steps is called.
 
-    retry: the router's, which the cluster sets. uncalled: the user's steps that have not run, "Class.step" each.
+    retry: the router's, which the cluster sets. uncalled: the user's steps that have not run,
+    "Class.step" each.
     """
 
     retry: Callable[[Request, bool], None]
@@ -47,12 +56,24 @@ class Chains:
         profile, known = world.profile, world.protocol.hooks
         for defect in profile.defects:
             for name in (name for name in defect.hooks if name not in known):
-                problem = f"defect {defect.name!r} needs the Python class {name}{nearest(name, known) if known else ''}"
-                fix = "if you trust that code, pass --hooks FILE.py (hooks=[...] in Python, kvpoll_hooks in pytest)"
+                problem = (
+                    f"defect {defect.name!r} needs the Python class "
+                    f"{name}{nearest(name, known) if known else ''}"
+                )
+                fix = (
+                    "if you trust that code, pass --hooks FILE.py (hooks=[...] in Python, "
+                    "kvpoll_hooks in pytest)"
+                )
                 raise HookError(f"{defect.places['hooks']}: {problem}; {fix}")
         self.own: list[type[Hooks]] = [known[name] for name in profile.hooks]
-        self.uncalled = {f"{each.__name__}.{name}" for each in self.own for name in overridden(each)}
-        decided = [each for name in profile.engine_changes for each in HOOKS_OF.get(f"{name}={profile[name]}", ())]
+        self.uncalled = {
+            f"{each.__name__}.{name}" for each in self.own for name in overridden(each)
+        }
+        decided = [
+            each
+            for name in profile.engine_changes
+            for each in HOOKS_OF.get(f"{name}={profile[name]}", ())
+        ]
         self.classes = [*decided, *self.own]
         self._world = world
         self._common = {"topology": world.topology, "model": model, "shared": {}}
@@ -64,7 +85,9 @@ class Chains:
         return any(issubclass(each, part) for each in self.classes)
 
     def build(self, part: type[Hooks], node: str, epoch: int, usual: Mapping[str, Any]) -> Any:
-        """The steps of one process, as attributes: the ``usual`` ones, behind the hooks that override them."""
+        """The steps of one process, as attributes: the ``usual`` ones, behind the hooks that
+        override them.
+        """
         world, steps = self._world, dict(usual)
         classes = [each for each in self.classes if issubclass(each, part)]
         if classes:
@@ -81,11 +104,17 @@ class Chains:
             hooks._next = SimpleNamespace(**steps)
             each.__init__(hooks)
             for name in overridden(each):
-                call = functools.partial(self._call, getattr(each, name), name, node) if each in self.own else None
+                call = (
+                    functools.partial(self._call, getattr(each, name), name, node)
+                    if each in self.own
+                    else None
+                )
                 steps[name] = functools.partial(call or getattr(each, name), hooks)
         return SimpleNamespace(**steps)
 
-    def _call(self, method: Callable[..., Any], name: str, node: str, hooks: Hooks, *arguments: Any) -> Any:
+    def _call(
+        self, method: Callable[..., Any], name: str, node: str, hooks: Hooks, *arguments: Any
+    ) -> Any:
         """Call a step of a user's hooks, and check what it returns."""
         self._latest, owner = method, type(hooks).__name__
         self.uncalled.discard(f"{owner}.{name}")
@@ -93,10 +122,19 @@ class Chains:
             self._world.mark(node, f"hook:{owner}")
         result = method(hooks, *arguments)
         if name in RESULTS and not RESULTS[name][1](result):
-            raise HookError(f"{place_of(method)}: {owner}.{name} must return {RESULTS[name][0]}, got {result!r}")
+            raise HookError(
+                f"{place_of(method)}: {owner}.{name} must return {RESULTS[name][0]}, got {result!r}"
+            )
         return as_poll(result) if name == "poll" else result
 
-    def _after(self, node: str, epoch: int, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
+    def _after(
+        self,
+        node: str,
+        epoch: int,
+        delay_s: float,
+        function: Callable[..., object],
+        *arguments: Any,
+    ) -> None:
         if not delay_s >= 0:
             raise ValueError(f"delay_s must not be negative, got {delay_s!r}")
         if not callable(function):
@@ -104,12 +142,19 @@ class Chains:
         now, (then, count) = self._world.now, self._calls_at
         self._calls_at = now, count + 1 if now == then else 1
         if self._calls_at[1] > CALLS_AT_ONCE_MAX:
-            raise RecursionError("after() is called endlessly while no time passes; give it a delay")
+            raise RecursionError(
+                "after() is called endlessly while no time passes; give it a delay"
+            )
         caller = traceback.extract_stack(limit=3)[0]
         self._world.after(delay_s, self._run_delayed, node, epoch, caller, function, arguments)
 
     def _run_delayed(
-        self, node: str, epoch: int, caller: traceback.FrameSummary, function: Callable[..., object], arguments: Any
+        self,
+        node: str,
+        epoch: int,
+        caller: traceback.FrameSummary,
+        function: Callable[..., object],
+        arguments: Any,
     ) -> None:
         world, engine = self._world, engine_of(node)
         if node == "R" or (world.alive[engine] and world.epochs[engine] == epoch):
@@ -118,7 +163,8 @@ class Chains:
 
     @contextlib.contextmanager
     def blaming(self, caller: traceback.FrameSummary | None = None) -> Iterator[None]:
-        """Raises an exception from inside as a HookError at the user's line, if a hook of theirs can have caused it.
+        """Raises an exception from inside as a HookError at the user's line, if a hook of theirs
+        can have caused it.
 
         caller: the line that asked for the delayed call which runs inside.
         """
@@ -130,16 +176,24 @@ class Chains:
             frames = [*filter(None, [caller]), *traceback.extract_tb(error.__traceback__)]
             if (place := self._place_among(frames)) is None:
                 raise
-            what, when = " ".join(str(error).split()), f"at {self._world.now:.3f} s of seed {self._world.seed}"
+            what, when = (
+                " ".join(str(error).split()),
+                f"at {self._world.now:.3f} s of seed {self._world.seed}",
+            )
             raise HookError(f"{place}: {type(error).__name__}: {what} ({when})") from error
 
     def _place_among(self, frames: list[traceback.FrameSummary]) -> str | None:
         methods = [member for each in self.own for member in own_members(each).values()]
-        files = {place_of(member).rpartition(":")[0] for member in methods if inspect.isfunction(member)}
+        files = {
+            place_of(member).rpartition(":")[0] for member in methods if inspect.isfunction(member)
+        }
         if frame := next((each for each in reversed(frames) if each.filename in files), None):
             return f"{frame.filename}:{frame.lineno}: in {frame.name}"
         if self._latest is not None:
-            return f"{place_of(self._latest)}: the simulator failed after the hook {self._latest.__qualname__}"
+            return (
+                f"{place_of(self._latest)}: "
+                f"the simulator failed after the hook {self._latest.__qualname__}"
+            )
         return None
 
     def require_none(self, part: type[Hooks], why: str) -> None:

@@ -1,22 +1,34 @@
-"""The engine decisions of ``spec/engine.toml``, as hooks. They use only what a user's hooks can use.
+"""The engine decisions of ``spec/engine.toml``, as hooks. They use only what a user's hooks can
+use.
 
-The decisions of the pull protocol are not here: they are rules of that protocol, which the explorer checks too.
+The decisions of the pull protocol are not here: they are rules of that protocol, which the explorer
+checks too.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from kvpoll.sim.hooks.steps import DecodeHooks, Hooks, Outcome, PrefillHooks, RouterHooks, Side, TransportHooks
+from kvpoll.sim.hooks.steps import (
+    DecodeHooks,
+    Hooks,
+    Outcome,
+    PrefillHooks,
+    RouterHooks,
+    Side,
+    TransportHooks,
+)
 from kvpoll.sim.hooks.values import Chunk, Message, Pages, Write
 from kvpoll.sim.schedulers.worker import Job
 from kvpoll.spec.trace import Pair
 from kvpoll.statemachine.ranks.host import Request
 
 SEND_S: Final = 1e-4
-"""How long sending the frames of one message takes. Two sends on one socket within this time overlap."""
+"""How long sending the frames of one message takes. Two sends on one socket within this time
+overlap.
+"""
 
-# ------------------------------------------------------------------------------------------------------ transport
+# ---------------------------------------------------------------------------------------- transport
 
 
 class UnguardedListener(TransportHooks):
@@ -27,7 +39,9 @@ class UnguardedListener(TransportHooks):
 
 
 class SharedSocket(TransportHooks):
-    """Prefill's threads share one socket per peer, so concurrent messages about different rooms corrupt each other."""
+    """Prefill's threads share one socket per peer, so concurrent messages about different rooms
+    corrupt each other.
+    """
 
     def __init__(self) -> None:
         self.latest: dict[str, tuple[float, Message]] = {}
@@ -71,7 +85,7 @@ class OnlyFirstGroupFails(TransportHooks):
             super().ended(write, outcome)
 
 
-# -------------------------------------------------------------------------------------------------------- prefill
+# ------------------------------------------------------------------------------------------ prefill
 
 
 class ShortensRejectedPrompt(PrefillHooks):
@@ -89,7 +103,9 @@ class SendsAtLaunch(PrefillHooks):
 
 
 class EvictsUnsentPages(PrefillHooks):
-    """Source pages are freed once the prompt is computed, while the transfer may still read them."""
+    """Source pages are freed once the prompt is computed, while the transfer may still
+    read them.
+    """
 
     def computed(self, chunk: Chunk) -> None:
         super().computed(chunk)
@@ -118,7 +134,9 @@ class NeverGivesWay(PrefillHooks):
 
 
 class SendsOnlyAfterForward(PrefillHooks):
-    """Pages are sent only at the end of a forward pass, so those computed ahead of decode are never sent."""
+    """Pages are sent only at the end of a forward pass, so those computed ahead of decode are never
+    sent.
+    """
 
     ends_forward = False
 
@@ -133,7 +151,9 @@ class SendsOnlyAfterForward(PrefillHooks):
 
 
 class TrimsTheBack(PrefillHooks):
-    """With a cached prefix, the pages at the end of the prompt are left out instead of those at its start."""
+    """With a cached prefix, the pages at the end of the prompt are left out instead of those at its
+    start.
+    """
 
     def send(self, job: Job, pages: Pages, last: bool) -> None:
         cached = self.cached(job)
@@ -158,7 +178,7 @@ class HandsOverLostPages(PrefillHooks):
             super().free(pair, pages)
 
 
-# --------------------------------------------------------------------------------------------------------- decode
+# ------------------------------------------------------------------------------------------- decode
 
 
 class PromisesFromIndex(DecodeHooks):
@@ -214,14 +234,18 @@ class FreesBeforeLastStep(DecodeHooks):
 
 
 class PublishesDuringStep(DecodeHooks):
-    """Pages are published while an asynchronous step still writes to them for their previous owner."""
+    """Pages are published while an asynchronous step still writes to them for their
+    previous owner.
+    """
 
     def publish(self, job: Job, pages: Pages) -> None:
         self.publish_now(job, pages)
 
 
 class KeepsRowOwner(DecodeHooks):
-    """Aux rows are not erased, although the engine's corruption check expects an empty row until the write lands."""
+    """Aux rows are not erased, although the engine's corruption check expects an empty row until
+    the write lands.
+    """
 
     def clear_row(self, row: int) -> None:
         """Skipped."""
@@ -273,7 +297,7 @@ class AwaitsSecondTransfer(DecodeHooks):
         self.open(job.request)
 
 
-# --------------------------------------------------------------------------------------------------------- router
+# ------------------------------------------------------------------------------------------- router
 
 
 class RetriesSameRoom(RouterHooks):

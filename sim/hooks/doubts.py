@@ -1,4 +1,6 @@
-"""Warnings about a user's hooks that may have had no effect: steps that never ran, and comparisons that never hold."""
+"""Warnings about a user's hooks that may have had no effect: steps that never ran, and comparisons
+that never hold.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ class HookWarning(UserWarning):
 
 
 def doubts(protocol: Protocol, names: Iterable[str], uncalled: Collection[str]) -> list[str]:
-    """The warnings about the named classes. uncalled: the steps that no run has called, "Class.step" each."""
+    """The warnings about the named classes. uncalled: the steps that no run has called,
+    "Class.step" each.
+    """
     found = []
     for name in names:
         hooks: type[Hooks] = protocol.hooks[name]
@@ -29,7 +33,10 @@ def doubts(protocol: Protocol, names: Iterable[str], uncalled: Collection[str]) 
         if idle == overridden(hooks):
             found.append(f"no step of {name} was called, so this run says nothing about it")
         else:
-            found += [f"{name}.{step} was never called, so this run says nothing about it" for step in idle]
+            found += [
+                f"{name}.{step} was never called, so this run says nothing about it"
+                for step in idle
+            ]
         for method in filter(inspect.isfunction, own_members(hooks).values()):
             found += _false_comparisons(method)
     return found
@@ -41,31 +48,48 @@ def _false_comparisons(method: FunctionType) -> Iterator[str]:
         tree = ast.parse(textwrap.dedent("".join(lines)))
     except (OSError, SyntaxError):  # typed at a prompt, or part of an expression
         return
-    assigned = {ast.unparse(each.targets[0]): each.value for each in ast.walk(tree) if isinstance(each, ast.Assign)}
+    assigned = {
+        ast.unparse(each.targets[0]): each.value
+        for each in ast.walk(tree)
+        if isinstance(each, ast.Assign)
+    }
     for each in (node for node in ast.walk(tree) if isinstance(node, ast.Compare)):
         sides, operator = (each.left, each.comparators[0]), each.ops[0]
-        for subject, other in (sides,) if isinstance(operator, ast.In | ast.NotIn) else (sides, sides[::-1]):
+        for subject, other in (
+            (sides,) if isinstance(operator, ast.In | ast.NotIn) else (sides, sides[::-1])
+        ):
             known = _values_of(assigned.get(ast.unparse(subject), subject))
-            if known and (problem := _problem(known, operator, _constant(other, method.__globals__))):
-                yield f"{method.__code__.co_filename}:{first + each.lineno - 1}: `{ast.unparse(each)}`: {problem}"
+            if known and (
+                problem := _problem(known, operator, _constant(other, method.__globals__))
+            ):
+                yield (
+                    f"{method.__code__.co_filename}:{first + each.lineno - 1}: "
+                    f"`{ast.unparse(each)}`: {problem}"
+                )
 
 
 def _values_of(subject: ast.expr) -> Collection[str]:
-    """The names that an expression can have as its value, if it is one of those that hooks are given."""
+    """The names that an expression can have as its value, if it is one of those that hooks are
+    given.
+    """
     match subject:
         case ast.Call(func=ast.Attribute(attr="poll")):
             return POLL_NUMBERS
         case ast.Attribute(attr="name", value=ast.Name(id="message")):
             return MESSAGES
         case ast.Attribute(attr="queue", value=ast.Name(id=owner)) if owner != "self":
-            return [state for side in get_args(Side) for state in load().roles[f"{side}_request"].states]
+            return [
+                state for side in get_args(Side) for state in load().roles[f"{side}_request"].states
+            ]
         case ast.Name(id="side" | "outcome" as name):
             return get_args(Side if name == "side" else WriteOutcome)
     return ()
 
 
 def _constant(node: ast.expr, names: dict[str, Any]) -> Any:
-    """The value of a literal, of a global or its attribute, or of a collection of those. None for anything else."""
+    """The value of a literal, of a global or its attribute, or of a collection of those. None for
+    anything else.
+    """
     match node:
         case ast.Constant(value=value):
             return value
@@ -74,7 +98,9 @@ def _constant(node: ast.expr, names: dict[str, Any]) -> Any:
         case ast.Attribute(value=owner, attr=name):
             return getattr(_constant(owner, names), name, None)
         case ast.Tuple(elts=parts) | ast.List(elts=parts) | ast.Set(elts=parts):
-            values = [value for each in parts if isinstance(value := _constant(each, names), str | int)]
+            values = [
+                value for each in parts if isinstance(value := _constant(each, names), str | int)
+            ]
             return set(values) if isinstance(node, ast.Set) else values
     return None
 

@@ -1,4 +1,6 @@
-"""A user's hooks: loading them by ``--hooks FILE.py:NAME``, checking them, and adding them to a profile."""
+"""A user's hooks: loading them by ``--hooks FILE.py:NAME``, checking them, and adding them to a
+profile.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,11 @@ def part_of(hooks: type[Hooks]) -> type[Hooks]:
 
 def own_members(hooks: type[Hooks]) -> dict[str, Any]:
     """What a class and its user-written base classes define."""
-    own = [each for each in reversed(hooks.__mro__) if each is not object and each.__module__ != Hooks.__module__]
+    own = [
+        each
+        for each in reversed(hooks.__mro__)
+        if each is not object and each.__module__ != Hooks.__module__
+    ]
     return {name: member for each in own for name, member in vars(each).items()}
 
 
@@ -44,7 +50,8 @@ def overridden(hooks: type[Hooks]) -> list[str]:
 
 def place_of_class(hooks: type[Hooks]) -> str:
     """The file and line of a class's first method, or just its name if it has none."""
-    members = (*vars(hooks).values(), *own_members(hooks).values())  # its own before those that it inherits
+    # its own before those that it inherits
+    members = (*vars(hooks).values(), *own_members(hooks).values())
     return next((place_of(each) for each in members if inspect.isfunction(each)), hooks.__name__)
 
 
@@ -59,7 +66,9 @@ def reference_to(hooks: type[Hooks]) -> str:
 
 
 def load_hooks(reference: str) -> list[type[Hooks]]:
-    """Run ``FILE.py`` and return its class ``:NAME``, or all that have public names. Raises BadInput."""
+    """Run ``FILE.py`` and return its class ``:NAME``, or all that have public names. Raises
+    BadInput.
+    """
     names, name = run_file("--hooks", reference)
     found = {
         key: each
@@ -71,16 +80,24 @@ def load_hooks(reference: str) -> list[type[Hooks]]:
         and (key == name or (each.__module__ == names["__name__"] and key[0] != "_"))
     }
     if not found or (name and name not in found):
-        hint = nearest(name, found) if found else "; define one at the top level, as a subclass from kvpoll.sim.hooks"
+        hint = (
+            nearest(name, found)
+            if found
+            else "; define one at the top level, as a subclass from kvpoll.sim.hooks"
+        )
         raise BadInput(f"--hooks {reference}: no such class of hooks{hint}")
     return [checked(each) for each in ([found[name]] if name else found.values())]
 
 
 def checked(hooks: type[Hooks]) -> type[Hooks]:
-    """The class, if the simulator can use it. Raises HookError with the file and line of the first mistake."""
+    """The class, if the simulator can use it. Raises HookError with the file and line of the first
+    mistake.
+    """
     if sum(issubclass(hooks, part) for part in PARTS) != 1:
         parts = ", ".join(part.__name__ for part in PARTS)
-        raise HookError(f"{place_of_class(hooks)}: {hooks.__name__} must extend exactly one of {parts}")
+        raise HookError(
+            f"{place_of_class(hooks)}: {hooks.__name__} must extend exactly one of {parts}"
+        )
     part = part_of(hooks)
     for name, member in own_members(hooks).items():
         if problem := _problem(part, name, member):
@@ -88,7 +105,9 @@ def checked(hooks: type[Hooks]) -> type[Hooks]:
             raise HookError(f"{place}: {hooks.__name__}.{name} {problem}")
     if not overridden(hooks):
         steps = ", ".join(steps_of(part))
-        raise HookError(f"{place_of_class(hooks)}: {hooks.__name__} overrides no step; the steps are {steps}")
+        raise HookError(
+            f"{place_of_class(hooks)}: {hooks.__name__} overrides no step; the steps are {steps}"
+        )
     return hooks
 
 
@@ -98,7 +117,11 @@ def _problem(part: type[Hooks], name: str, member: Any) -> str | None:
     if isinstance(member, list | dict | set):
         return "would keep its content from one run to the next; create it in __init__"
     if name in steps_of(part) or name == "__init__":
-        wanted = ["self"] if name == "__init__" else list(inspect.signature(getattr(part, name)).parameters)
+        wanted = (
+            ["self"]
+            if name == "__init__"
+            else list(inspect.signature(getattr(part, name)).parameters)
+        )
         if inspect.isgeneratorfunction(member) or inspect.iscoroutinefunction(member):
             return "must be a plain method; delay a step with self.after"
         with contextlib.suppress(TypeError):
@@ -108,7 +131,10 @@ def _problem(part: type[Hooks], name: str, member: Any) -> str | None:
     if hasattr(part, name) or name == "_next":
         return f"replaces a member of {part.__name__} that is not a step; choose another name"
     if inspect.isfunction(member) and not name.startswith("_"):
-        return f"is not a step{nearest(name, steps_of(part))}; start the name of a helper with an underscore"
+        return (
+            f"is not a step{nearest(name, steps_of(part))}; "
+            "start the name of a helper with an underscore"
+        )
     return None
 
 
@@ -117,14 +143,21 @@ def with_hooks(protocol: Protocol, classes: Iterable[type[Hooks]]) -> Protocol:
     known = dict(protocol.hooks)
     for each in classes:
         if place_of_class(known.setdefault(each.__name__, each)) != place_of_class(each):
-            raise BadInput(f"{place_of_class(each)}: two classes of hooks are named {each.__name__!r}; rename one")
+            raise BadInput(
+                f"{place_of_class(each)}: two classes of hooks are named {each.__name__!r}; "
+                "rename one"
+            )
     return dataclasses.replace(protocol, hooks=known)
 
 
-def defects_with(hooks: Iterable[type[Hooks]], known: Sequence[Defect], chosen: Sequence[str]) -> list[Defect]:
-    """The defects that bring these classes into a profile, whose label has the ``chosen`` defects already.
+def defects_with(
+    hooks: Iterable[type[Hooks]], known: Sequence[Defect], chosen: Sequence[str]
+) -> list[Defect]:
+    """The defects that bring these classes into a profile, whose label has the ``chosen`` defects
+    already.
 
-    A class comes with the known defect that lists it. If there is none, it is a defect of its own name.
+    A class comes with the known defect that lists it. If there is none, it is a defect of its own
+    name.
     """
     found = []
     for each in hooks:
@@ -138,4 +171,6 @@ def _defect_of(hooks: type[Hooks]) -> Defect:
     name, place = hooks.__name__, place_of_class(hooks)
     title = (hooks.__doc__ or name).strip().partition("\n")[0]
     entry = {"title": title, "hooks": [name]}
-    return Defect(name, title, "", (), {}, {}, {}, {"title": place, "hooks": place}, entry, file_of(hooks))
+    return Defect(
+        name, title, "", (), {}, {}, {}, {"title": place, "hooks": place}, entry, file_of(hooks)
+    )

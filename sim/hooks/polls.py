@@ -1,4 +1,6 @@
-"""The state of a transfer as hooks see it: equal to its name, and to the runtime's and SGLang's number for it."""
+"""The state of a transfer as hooks see it: equal to its name, and to the runtime's and SGLang's
+number for it.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,9 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 
 class KVPoll(StrEnum):
-    """The result of the step ``poll``. States are ordered by their numbers, from Failed to Success."""
+    """The result of the step ``poll``. States are ordered by their numbers, from Failed
+    to Success.
+    """
 
     Failed = "Failed"
     Bootstrapping = "Bootstrapping"

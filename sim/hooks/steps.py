@@ -1,6 +1,8 @@
-"""The classes that a defect subclasses: the steps that it may override, and the actions that it may call.
+"""The classes that a defect subclasses: the steps that it may override, and the actions that it may
+call.
 
-Every method passes the call on to ``_next``: the hooks that were installed before, and last the simulator itself.
+Every method passes the call on to ``_next``: the hooks that were installed before, and last the
+simulator itself.
 The first paragraph of each docstring goes into docs/hooks.md.
 """
 
@@ -26,7 +28,9 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 
 Side = Literal["prefill", "decode"]
 """The side of a transfer that a rank or a request's leg belongs to."""
-Poll = KVPoll | Literal["Failed", "Bootstrapping", "WaitingForInput", "Transferring", "Success"] | int
+Poll = (
+    KVPoll | Literal["Failed", "Bootstrapping", "WaitingForInput", "Transferring", "Success"] | int
+)
 """What the step ``poll`` may return: a state, its name or its number."""
 Outcome = WriteOutcome
 
@@ -38,7 +42,9 @@ def step(method: Method) -> Method:
 
 
 class Hooks:
-    """The base class of all hooks. Each process gets its own instance, and a new one when it restarts."""
+    """The base class of all hooks. Each process gets its own instance, and a new one when it
+    restarts.
+    """
 
     _next: Any
 
@@ -64,7 +70,9 @@ class Hooks:
 
     @property
     def random(self) -> Random:
-        """A random generator that depends only on the seed and the process. Any other source breaks repeats."""
+        """A random generator that depends only on the seed and the process. Any other source breaks
+        repeats.
+        """
         return self._next.random
 
     @property
@@ -72,7 +80,9 @@ class Hooks:
         """A dictionary that all hooks of one run share."""
         return self._next.shared
 
-    def after(self, delay_s: float, function: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
+    def after(
+        self, delay_s: float, function: Callable[[*Arguments], object], *arguments: *Arguments
+    ) -> None:
         """Call a function later, unless this process has ended by then."""
         self._next.after(delay_s, function, *arguments)
 
@@ -81,7 +91,9 @@ class Hooks:
         self._next.mark(name)
 
     def retry(self, request: Request, same_room: bool = False) -> None:
-        """Have the router dispatch a request again, as ``RID-retry``, with a new room or with the same."""
+        """Have the router dispatch a request again, as ``RID-retry``, with a new room or with the
+        same.
+        """
         self._next.retry(request, same_room)
 
 
@@ -95,7 +107,9 @@ class SchedulerHooks(Hooks):
 
     @step
     def begin_turn(self) -> None:
-        """A turn of the loop begins. Does nothing by default. The loop turns only when something has changed."""
+        """A turn of the loop begins. Does nothing by default. The loop turns only when something
+        has changed.
+        """
         self._next.begin_turn()
 
     @step
@@ -115,7 +129,9 @@ class SchedulerHooks(Hooks):
 
     @step
     def free(self, pair: Pair, pages: Pages) -> None:
-        """Return pages to the pool. The scheduler frees all that a request has left; freeing none is a double free."""
+        """Return pages to the pool. The scheduler frees all that a request has left; freeing none
+        is a double free.
+        """
         self._next.free(pair, pages)
 
     @step
@@ -125,17 +141,23 @@ class SchedulerHooks(Hooks):
 
     @step
     def drop(self, job: Job, cause: str) -> None:
-        """Take a failed request out of its queue, release its transfer and answer the router with the cause."""
+        """Take a failed request out of its queue, release its transfer and answer the router with
+        the cause.
+        """
         self._next.drop(job, cause)
 
     @step
     def finish(self, job: Job) -> None:
-        """A request has succeeded or stopped running: ``release`` it as soon as no step uses its pages."""
+        """A request has succeeded or stopped running: ``release`` it as soon as no step uses its
+        pages.
+        """
         self._next.finish(job)
 
     @step
     def preempt(self, job: Job) -> None:
-        """The fault ``preemption`` occurs. Prefill frees the pages and computes again; decode recovers by itself."""
+        """The fault ``preemption`` occurs. Prefill frees the pages and computes again; decode
+        recovers by itself.
+        """
         self._next.preempt(job)
 
     @property
@@ -157,7 +179,9 @@ class SchedulerHooks(Hooks):
         return self._next.in_transfer(job)
 
     def cached(self, job: Job) -> int:
-        """How many pages at the start of the prompt decode has not asked for, because it has them."""
+        """How many pages at the start of the prompt decode has not asked for, because it
+        has them.
+        """
         return self._next.cached(job)
 
     def cause(self, job: Job) -> str | None:
@@ -177,7 +201,9 @@ class SchedulerHooks(Hooks):
         self._next.forget(job)
 
     def wait(self, job: Job, resource: str, holders: Iterable[Pair]) -> None:
-        """Record for L3 that in this turn a request waits for something that other requests must provide."""
+        """Record for L3 that in this turn a request waits for something that other requests must
+        provide.
+        """
         self._next.wait(job, resource, holders)
 
     def wake(self) -> None:
@@ -204,7 +230,9 @@ class PrefillHooks(SchedulerHooks):
 
     @step
     def computed(self, chunk: Chunk) -> None:
-        """The forward pass of a chunk has ended: count it as done, and send what can be sent. Acts once per chunk."""
+        """The forward pass of a chunk has ended: count it as done, and send what can be sent. Acts
+        once per chunk.
+        """
         self._next.computed(chunk)
 
     @step
@@ -214,7 +242,9 @@ class PrefillHooks(SchedulerHooks):
 
     @step
     def give_way(self, job: Job) -> None:
-        """With ``optimistic_prefill``: free the pages of a request that was computed ahead, as memory is short."""
+        """With ``optimistic_prefill``: free the pages of a request that was computed ahead, as
+        memory is short.
+        """
         self._next.give_way(job)
 
 
@@ -223,12 +253,16 @@ class DecodeHooks(SchedulerHooks):
 
     @step
     def admit(self, job: Job) -> None:
-        """Allocate and publish the pages of a request that fits. If skipped, it is offered again in the next turn."""
+        """Allocate and publish the pages of a request that fits. If skipped, it is offered again in
+        the next turn.
+        """
         self._next.admit(job)
 
     @step
     def load_prefix(self, job: Job, pages: Pages) -> bool:
-        """With ``cached_tokens``: fill these pages from the cache. Returns False if they have to be transferred."""
+        """With ``cached_tokens``: fill these pages from the cache. Returns False if they have to be
+        transferred.
+        """
         return self._next.load_prefix(job, pages)
 
     @step
@@ -243,7 +277,9 @@ class DecodeHooks(SchedulerHooks):
 
     @step
     def check_row(self, job: Job, row: AuxRow) -> bool:
-        """Check that the aux row of a finished transfer has a room and a first token. False fails the request."""
+        """Check that the aux row of a finished transfer has a room and a first token. False fails
+        the request.
+        """
         return self._next.check_row(job, row)
 
     @step
@@ -280,8 +316,8 @@ class RouterHooks(Hooks):
 
     @step
     def answered(self, request: Request, side: Side, cause: str | None) -> None:
-        """A leg has succeeded, or failed with a cause. Answer the client or cancel the other leg, as the tables
-        specify.
+        """A leg has succeeded, or failed with a cause. Answer the client or cancel the other leg,
+        as the tables specify.
         """
         self._next.answered(request, side, cause)
 
@@ -300,7 +336,9 @@ class TransportHooks(Hooks):
 
     @step
     def send(self, message: Message) -> None:
-        """Send a message. Unlike a lost message, one that is skipped here is not noticed or repaired."""
+        """Send a message. Unlike a lost message, one that is skipped here is not noticed or
+        repaired.
+        """
         self._next.send(message)
 
     @step
@@ -310,7 +348,9 @@ class TransportHooks(Hooks):
 
     @step
     def malformed(self, message: Message) -> None:
-        """A message from the other side cannot be parsed, and counts as lost. Does nothing more by default."""
+        """A message from the other side cannot be parsed, and counts as lost. Does nothing more by
+        default.
+        """
         self._next.malformed(message)
 
     @step
@@ -325,7 +365,9 @@ class TransportHooks(Hooks):
 
     @step
     def ended(self, write: Write, outcome: Outcome) -> None:
-        """Report a submission as completed; or as failed, and later as settled or dropped when it reads no more."""
+        """Report a submission as completed; or as failed, and later as settled or dropped when it
+        reads no more.
+        """
         self._next.ended(write, outcome)
 
     @step
@@ -338,5 +380,7 @@ class TransportHooks(Hooks):
         self._next.fail(write)
 
     def stop(self, thread: Literal["listener", "transfer"], cause: str) -> None:
-        """End a thread: the rank receives nothing more from the other side, or starts no further write."""
+        """End a thread: the rank receives nothing more from the other side, or starts no further
+        write.
+        """
         self._next.stop(thread, cause)

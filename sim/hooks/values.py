@@ -1,4 +1,6 @@
-"""What the steps of hooks are given, beside the scheduler's ``Job`` and the router's ``Request``."""
+"""What the steps of hooks are given, beside the scheduler's ``Job`` and the
+router's ``Request``.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ Pages = tuple[int, ...]
 
 
 class Chunk(NamedTuple):
-    """One request's share of a forward pass: ``tokens`` of its prompt from ``first`` on. ``last`` ends it."""
+    """One request's share of a forward pass: ``tokens`` of its prompt from ``first`` on. ``last``
+    ends it.
+    """
 
     job: Job
     first: int
@@ -27,7 +31,9 @@ class Chunk(NamedTuple):
 
 
 class AuxRow(NamedTuple):
-    """What prefill wrote into an aux row. ``first_token`` is the name of the rank that sampled it, or empty."""
+    """What prefill wrote into an aux row. ``first_token`` is the name of the rank that sampled it,
+    or empty.
+    """
 
     room: int
     attempt: int
@@ -36,10 +42,11 @@ class AuxRow(NamedTuple):
 
 @dataclass(eq=False)
 class Message:
-    """A control message: its ``name``, its ``sender`` and ``receiver``, and the ``room`` that it is about (or 0).
+    """A control message: its ``name``, its ``sender`` and ``receiver``, and the ``room`` that it is
+    about (or 0).
 
-    ``message["pages"]`` reads a field, and ``message.replace(pages=())`` returns a changed copy. A message whose
-    ``is_malformed`` is set before it arrives cannot be parsed.
+    ``message["pages"]`` reads a field, and ``message.replace(pages=())`` returns a changed copy. A
+    message whose ``is_malformed`` is set before it arrives cannot be parsed.
     """
 
     name: str
@@ -71,16 +78,19 @@ class Message:
     def _path(self, name: str) -> message_fields.Path:
         known = message_fields.FIELDS[self.name]
         if name not in known:
-            raise LookupError(f"{self.name} has no field {name!r}{nearest(name, known) if known else ''}")
+            raise LookupError(
+                f"{self.name} has no field {name!r}{nearest(name, known) if known else ''}"
+            )
         return known[name]
 
 
 @dataclass(frozen=True)
 class Write:
-    """A write of source ``pages`` for the request ``pair`` to the process ``target_epoch`` of the rank ``target``.
+    """A write of source ``pages`` for the request ``pair`` to the process ``target_epoch`` of the
+    rank ``target``.
 
-    ``last`` carries the aux row. ``group`` is the number of its component with ``cache_groups``, else 0. ``tries``
-    counts how often it has been submitted.
+    ``last`` carries the aux row. ``group`` is the number of its component with ``cache_groups``,
+    else 0. ``tries`` counts how often it has been submitted.
     """
 
     pair: Pair

@@ -1,1 +1,3 @@
-"""What a run is made from: scenario files, topologies, faults and workloads, with their readers and writers."""
+"""What a run is made from: scenario files, topologies, faults and workloads, with their readers and
+writers.
+"""

@@ -1,8 +1,9 @@
-"""Faults as data: the kinds in ``spec/faults.toml``, the entries of a schedule, and how a seed draws them.
+"""Faults as data: the kinds in ``spec/faults.toml``, the entries of a schedule, and how a seed
+draws them.
 
 A `Fault` begins at a time, or when a trace event matches its trigger, and lasts ``for_s`` seconds.
-``sim.simulator.injector`` applies it, and emits the mark ``fault:<kind>`` when it has an effect. A fault without any
-effect is a mistake in the scenario, which ``kvpoll run`` reports.
+``sim.simulator.injector`` applies it, and emits the mark ``fault:<kind>`` when it has an effect. A
+fault without any effect is a mistake in the scenario, which ``kvpoll run`` reports.
 """
 
 from __future__ import annotations
@@ -39,9 +40,17 @@ EFFECT_NAMES: Final = (
 """The effects that a kind of fault may name. ``sim.simulator.injector.EFFECTS`` implements them."""
 
 CONSULTED: Final = "consulted"
-"""The effect of a fault that does nothing by itself: one of the optional mechanisms checks whether it is active."""
+"""The effect of a fault that does nothing by itself: one of the optional mechanisms checks whether
+it is active.
+"""
 
-TOOLS: Final = {"run": "run", "explore": "explore", "real": "run --real", "engine": "run --engine", "fuzz": "fuzz"}
+TOOLS: Final = {
+    "run": "run",
+    "explore": "explore",
+    "real": "run --real",
+    "engine": "run --engine",
+    "fuzz": "fuzz",
+}
 """The commands that inject faults, by their name in the table."""
 
 FAULTS_PATH = Path(__file__).parents[2] / "spec" / "faults.toml"
@@ -80,7 +89,9 @@ class Kind:
 
 @dataclass(frozen=True)
 class Fault:
-    """One fault of a schedule. ``trigger`` is a pattern of trace-event fields; ``at_s`` then counts from the match."""
+    """One fault of a schedule. ``trigger`` is a pattern of trace-event fields; ``at_s`` then counts
+    from the match.
+    """
 
     id: str
     kind: Kind
@@ -98,7 +109,10 @@ class Fault:
     @property
     def pauses_scheduler(self) -> bool:
         """Is it ``scheduler_pause``, or the same thing written as an ``activity_pause``?"""
-        return self.kind.effect == "pause_activity" and self.parameters.get("activity", "scheduler") == "scheduler"
+        return (
+            self.kind.effect == "pause_activity"
+            and self.parameters.get("activity", "scheduler") == "scheduler"
+        )
 
 
 @functools.lru_cache(maxsize=1)
@@ -106,7 +120,9 @@ def table() -> dict[str, Kind]:
     """The fault kinds of all tools, by name."""
     source, found = Source(FAULTS_PATH), {}
     for name, entry in source.data["fault"].items():
-        source.require_known(("fault", name), entry, [each.name for each in fields(Kind)][1:], "key")
+        source.require_known(
+            ("fault", name), entry, [each.name for each in fields(Kind)][1:], "key"
+        )
         source.require_known(("fault", name, "tools"), entry["tools"], TOOLS, "tool")
         found[name] = Kind(name, **{"effect": CONSULTED, "parameters": {}, **entry})
         if found[name].effect not in (*EFFECT_NAMES, CONSULTED):
@@ -122,11 +138,13 @@ def kinds() -> dict[str, Kind]:
 
 @functools.lru_cache(maxsize=1)
 def engine_kinds() -> dict[str, Kind]:
-    """The faults that only the optional mechanisms of the simulator can inject. None is ever drawn."""
+    """The faults that only the optional mechanisms of the simulator can inject. None is
+    ever drawn.
+    """
     return {name: kind for name, kind in table().items() if "run" in kind.tools and not kind.draw}
 
 
-# ---------------------------------------------------------------------------------------------- drawn by a seed
+# ---------------------------------------------------------------------------------- drawn by a seed
 
 
 def draw_faults(rng: random.Random, topology: Topology, until_s: float) -> list[Fault]:
@@ -147,9 +165,15 @@ WHOLE: Final = (0.0, 1.0)
 
 
 def draw_fault(
-    rng: random.Random, kind: Kind, topology: Topology, until_s: float, part: tuple[float, float] = WHOLE
+    rng: random.Random,
+    kind: Kind,
+    topology: Topology,
+    until_s: float,
+    part: tuple[float, float] = WHOLE,
 ) -> Fault:
-    """One fault of a kind, somewhere in [0, until_s), with values from this part of the ranges that it declares."""
+    """One fault of a kind, somewhere in [0, until_s), with values from this part of the ranges that
+    it declares.
+    """
     values = {
         name: _value(rng, value, topology, WHOLE if name in MOMENTS else part)
         for name, value in kind.draw.items()
@@ -164,13 +188,17 @@ def draw_fault(
 
 
 def prolonged(rng: random.Random, fault: Fault, until_s: float) -> Fault:
-    """The same fault, lasting up to ``until_s``. Each order of magnitude is as likely, so it can outlast any timer."""
+    """The same fault, lasting up to ``until_s``. Each order of magnitude is as likely, so it can
+    outlast any timer.
+    """
     factor = max(1.0, (until_s - fault.at_s) / fault.for_s) ** rng.random()
     return replace(fault, for_s=round(fault.for_s * factor, 4))
 
 
 def _value(rng: random.Random, value: Any, topology: Topology, part: tuple[float, float]) -> Any:
-    """Draw a parameter. In a range that spans zero, the sign is drawn and ``part`` selects the magnitude."""
+    """Draw a parameter. In a range that spans zero, the sign is drawn and ``part`` selects the
+    magnitude.
+    """
     if value == "stage":
         return rng.randrange(topology.prefill.sizes.pp)
     if not isinstance(value, list):
@@ -178,7 +206,11 @@ def _value(rng: random.Random, value: Any, topology: Topology, part: tuple[float
     low, high = (0.0, rng.choice(value)) if part != WHOLE and value[0] < 0 < value[1] else value
     start, end = (low + (high - low) * edge for edge in part)
     is_whole = isinstance(low, int)
-    return rng.randint(math.floor(start), math.ceil(end)) if is_whole else round(rng.uniform(start, end), 4)
+    return (
+        rng.randint(math.floor(start), math.ceil(end))
+        if is_whole
+        else round(rng.uniform(start, end), 4)
+    )
 
 
 def _link(rng: random.Random, topology: Topology) -> tuple[str, str]:

@@ -1,7 +1,7 @@
 """The fields of the simulated messages, by which a fault or a hook reads and changes one.
 
-A field is a path into the arguments of the call that delivers a message. For a typed message, those are (receiver,
-message), and the fields follow from its type.
+A field is a path into the arguments of the call that delivers a message. For a typed message, those
+are (receiver, message), and the fields follow from its type.
 """
 
 from __future__ import annotations
@@ -16,7 +16,9 @@ from kvpoll.statemachine.ranks.messages import Message
 Path = tuple[int, ...]
 
 AUX_ROW: Final = "AuxRow"
-"""The name under which the fault ``message_field`` finds the aux row. Its paths lead into a ``RowOwner``."""
+"""The name under which the fault ``message_field`` finds the aux row. Its paths lead into a
+``RowOwner``.
+"""
 
 
 TYPES: Final[dict[str, Any]] = {each.__name__: each for each in get_args(Message | EngineMessage)}
@@ -58,10 +60,16 @@ FIELDS: Final[dict[str, dict[str, Path]]] = {name: {} for name in MESSAGES} | {
     "Cancel": {"rid": (2, 1), "cause": (2, 2)},
     "FirstToken": {"rid": (0, 0)},
     "Error": {"rid": (0, 0), "cause": (2,)},
-    **{name: _fields(kind, (1,)) for name in MESSAGES if (kind := TYPES.get(name.partition(" ")[0]))},
+    **{
+        name: _fields(kind, (1,))
+        for name in MESSAGES
+        if (kind := TYPES.get(name.partition(" ")[0]))
+    },
     AUX_ROW: {"room": (0, 0), "attempt": (0, 1), "first_token": (1,)},
 }
-"""Message -> field -> path. ``room``, ``attempt`` and ``epoch`` are the receiver's, as the sender knows them."""
+"""Message -> field -> path. ``room``, ``attempt`` and ``epoch`` are the receiver's, as the sender
+knows them.
+"""
 
 EMPTY: Final[dict[str, Any]] = {
     **dict.fromkeys(("node", "outcome", "rid", "cause", "first_token"), ""),
@@ -89,7 +97,9 @@ def problem_with(field: str, value: object) -> str | None:
 
 def value_for(field: str, given: Any) -> Any:
     """What a field holds after a scenario has given it this value."""
-    return EMPTY.get(field, 0) if given == "" else tuple(given) if isinstance(given, list) else given
+    return (
+        EMPTY.get(field, 0) if given == "" else tuple(given) if isinstance(given, list) else given
+    )
 
 
 def read(parts: Any, path: Path) -> Any:
@@ -104,4 +114,6 @@ def changed(parts: Any, path: Path, value: Any) -> Any:
     if not path:
         return value
     place = path[0]
-    return tuple.__new__(type(parts), (*parts[:place], changed(parts[place], path[1:], value), *parts[place + 1 :]))
+    return tuple.__new__(
+        type(parts), (*parts[:place], changed(parts[place], path[1:], value), *parts[place + 1 :])
+    )

@@ -1,4 +1,6 @@
-"""The ``[model]`` table of a scenario: optional behaviour of its engines, all of it off by default."""
+"""The ``[model]`` table of a scenario: optional behaviour of its engines, all of it off
+by default.
+"""
 
 from __future__ import annotations
 
@@ -22,12 +24,13 @@ PULL_SETTINGS: Final = (
 class Model:
     """Optional behaviour of the simulated engines. A number of 0 is off.
 
-    optimistic_prefill: prefill computes a prompt before decode has memory for it. max_prompt_tokens: prefill's own
-    limit of a prompt. cached_tokens: decode has this prefix of every prompt in its cache. cache_groups: a transfer has
-    this many components, each with its own write and completion. staging_slots: decode receives through a ring of this
-    many slots. min_batch: decode waits for this many requests. async_steps: decode launches a step before it has seen
-    the result of the one before. ephemeral_ports: a restarted prefill listens on other ports. chunked_reservation:
-    prefill reserves the pages of one chunk at a time.
+    optimistic_prefill: prefill computes a prompt before decode has memory for it.
+    max_prompt_tokens: prefill's own limit of a prompt. cached_tokens: decode has this prefix of
+    every prompt in its cache. cache_groups: a transfer has this many components, each with its own
+    write and completion. staging_slots: decode receives through a ring of this many slots.
+    min_batch: decode waits for this many requests. async_steps: decode launches a step before it
+    has seen the result of the one before. ephemeral_ports: a restarted prefill listens on other
+    ports. chunked_reservation: prefill reserves the pages of one chunk at a time.
     """
 
     optimistic_prefill: bool = False
@@ -51,7 +54,9 @@ class Model:
             return 'needs scheduler = "batch"'
         if topology.groups:
             return "it has only the attention cache; leave [topology.groups] out"
-        is_alone = {side: getattr(topology, side).sizes[1:] == (1, 1, 1) for side in ("prefill", "decode")}
+        is_alone = {
+            side: getattr(topology, side).sizes[1:] == (1, 1, 1) for side in ("prefill", "decode")
+        }
         for side, names in (("prefill", ON_PREFILL), ("decode", ON_DECODE)):
             for name in self.in_use:
                 if name in names and not is_alone[side]:

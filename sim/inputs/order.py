@@ -5,11 +5,18 @@ from __future__ import annotations
 import re
 from enum import StrEnum
 
-_NODE, _SERVER, _RANKS, _WRITE = r"([BDPR]\d*\S*)", r"(B\d+)", r"([DP]\d+\S*)", r"(chunk \d+ of room \S+ to \S+)"
+_NODE, _SERVER, _RANKS, _WRITE = (
+    r"([BDPR]\d*\S*)",
+    r"(B\d+)",
+    r"([DP]\d+\S*)",
+    r"(chunk \d+ of room \S+ to \S+)",
+)
 
 
 class Form(StrEnum):
-    """The valid forms of a line, as regular expressions whose groups are the arguments of the step."""
+    """The valid forms of a line, as regular expressions whose groups are the arguments of
+    the step.
+    """
 
     DISPATCH = r"R dispatches: (\S+)"
     DISPATCH_ASTRAY = r"R dispatches astray: (\S+) by (\d+)"
@@ -25,7 +32,9 @@ class Form(StrEnum):
     END_WRITE = rf"a (?:write of|late write of|read from) {_RANKS} ends: {_WRITE}"
     FAIL_WRITE = rf"a (?:write of|read from) {_RANKS} fails( unconfirmed)?: {_WRITE}"
     LAND_WRITE = rf"a failed write of {_RANKS} lands: {_WRITE}"
-    SETTLE_WRITE = rf"an? (?:failed|unconfirmed|fenced) (?:write of|read from) {_RANKS} is over: {_WRITE}"
+    SETTLE_WRITE = (
+        rf"an? (?:failed|unconfirmed|fenced) (?:write of|read from) {_RANKS} is over: {_WRITE}"
+    )
     DROP_WRITE = rf"a write of {_RANKS} is dropped: {_WRITE}"
     LOSE_WRITE = rf"a dropped write of {_RANKS} is lost: {_WRITE}"
     STALL_WRITE = rf"a write of {_RANKS} stands still: {_WRITE}"

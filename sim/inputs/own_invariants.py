@@ -1,4 +1,6 @@
-"""A user's own invariants: defining them, and naming them on the command line as ``FILE.py:NAME``."""
+"""A user's own invariants: defining them, and naming them on the command line
+as ``FILE.py:NAME``.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +16,12 @@ from kvpoll.spec.trace import EVENTS, Event
 
 
 def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Monitor]], Invariant]:
-    """Decorator that makes an invariant, named after what it decorates. ``sentence`` states what must hold.
+    """Decorator that makes an invariant, named after what it decorates. ``sentence`` states what
+    must hold.
 
-    A function takes one event; its annotation selects the event types of ``kvpoll.spec.trace``. It reports a violation
-    with ``assert`` or by returning False, and must keep no state. A check that needs state is a subclass of
-    ``kvpoll.spec.invariants.Monitor``.
+    A function takes one event; its annotation selects the event types of ``kvpoll.spec.trace``. It
+    reports a violation with ``assert`` or by returning False, and must keep no state. A check that
+    needs state is a subclass of ``kvpoll.spec.invariants.Monitor``.
     """
     if not isinstance(sentence, str):
         raise TypeError('@invariant needs a sentence: write @invariant("What must hold.")')
@@ -26,7 +29,10 @@ def invariant(sentence: str) -> Callable[[Callable[[Any], bool | None] | type[Mo
     def define(check: Callable[[Any], bool | None] | type[Monitor]) -> Invariant:
         monitor = check if isinstance(check, type) else _monitor_of(check)
         if not issubclass(monitor, Monitor) or not monitor.handles:
-            raise TypeError(f"{check.__name__} must be a Monitor with a handler, such as on_resulted(self, event)")
+            raise TypeError(
+                f"{check.__name__} must be a Monitor with a handler, such as on_resulted(self, "
+                "event)"
+            )
         monitor.invariant = check.__name__
         origin = inspect.stack(0)[1].filename
         return Invariant(check.__name__, check.__name__, "safety", monitor, sentence, origin=origin)
@@ -40,7 +46,9 @@ def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:
     kinds = tuple(EVENTS.values()) if hint is Event else typing.get_args(hint) or (hint,)
     if not all(kind in EVENTS.values() for kind in kinds):
         example = f"def {check.__name__}(event: Resulted)"
-        raise TypeError(f"annotate the one parameter with event types of kvpoll.spec.trace, as in `{example}`")
+        raise TypeError(
+            f"annotate the one parameter with event types of kvpoll.spec.trace, as in `{example}`"
+        )
 
     class FunctionMonitor(Monitor):
         def check_event(self, event: Any) -> None:
@@ -49,10 +57,14 @@ def _monitor_of(check: Callable[[Any], bool | None]) -> type[Monitor]:
             except AssertionError as error:
                 text = str(error).partition("\n")[0]
             if text is not None:
-                pair = getattr(event, "pair", None) or getattr(getattr(event, "incarnation", None), "pair", None)
+                pair = getattr(event, "pair", None) or getattr(
+                    getattr(event, "incarnation", None), "pair", None
+                )
                 self.violate(event.t, event.node, pair, text or repr(event))
 
-    FunctionMonitor.handles = {kind: "check_event" for kind in kinds if kind is not EVENTS["Violated"]}
+    FunctionMonitor.handles = {
+        kind: "check_event" for kind in kinds if kind is not EVENTS["Violated"]
+    }
     return FunctionMonitor
 
 
@@ -62,10 +74,17 @@ def reference_to(own: Invariant) -> str:
 
 
 def load_invariants(reference: str) -> list[Invariant]:
-    """Run ``FILE.py`` and return the invariant ``:NAME``, or all that it defines. Raises BadInput."""
+    """Run ``FILE.py`` and return the invariant ``:NAME``, or all that it defines.
+    Raises BadInput.
+    """
     names, name = run_file("--check", reference)
-    found = {each.id: each for each in names.values() if isinstance(each, Invariant) and each.origin}
+    found = {
+        each.id: each for each in names.values() if isinstance(each, Invariant) and each.origin
+    }
     if not found or (name and name not in found):
         hint = nearest(name, found) if found else ""
-        raise BadInput(f"--check {reference}: no such invariant{hint}; define it with @invariant at the top level")
+        raise BadInput(
+            f"--check {reference}: no such invariant{hint}; "
+            "define it with @invariant at the top level"
+        )
     return [found[name]] if name else list(found.values())

@@ -1,7 +1,8 @@
 """Scenario titles that earlier releases wrote into traces.
 
-A trace header holds the scenario's title and a digest of the whole scenario file. Rewording a title changes both
-without changing any run, so ``kvpoll replay`` must not report it as a changed scenario.
+A trace header holds the scenario's title and a digest of the whole scenario file. Rewording a title
+changes both without changing any run, so ``kvpoll replay`` must not report it as a changed
+scenario.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.spec.source import Source
 
 TITLES: Final = {
-    "bootstrap-late": "ranks that register before the bootstrap server listens, small enough to try every order",
+    "bootstrap-late": (
+        "ranks that register before the bootstrap server listens, small enough to try every order"
+    ),
     "bootstrap-restart": "the bootstrap server starts late, dies, forgets, or is not heard",
     "client-gives-up": "a client gives up on a prefill that stands still",
     "decode-aborts": "decode alone gives a request up",
@@ -25,7 +28,9 @@ TITLES: Final = {
     "next-attempt": "a room number that comes back while the last request in it is being cleared",
     "notices": "who tells the other side of a failure",
     "pipeline": "three pipeline stages, two requests, and one that is given up",
-    "pipeline-one-request": "three pipeline stages, one request, and any one fault that gives it up",
+    "pipeline-one-request": (
+        "three pipeline stages, one request, and any one fault that gives it up"
+    ),
     "pipeline-small": "two pipeline stages, one request, given up twice",
     "prefill-aborts": "prefill alone gives a request up",
     "prefill-away": "a request comes while prefill is away",
@@ -35,7 +40,9 @@ TITLES: Final = {
     "sglang-31966": "every request on a rank hangs, while its health check passes",
     "storm": "two thousand requests, and every few seconds something happens to one of the two",
     "tp-late-mapping": "two decode ranks that learn the way to two requests at different moments",
-    "unheard-request": "the router does not reach prefill, and decode asks again and again where a request runs",
+    "unheard-request": (
+        "the router does not reach prefill, and decode asks again and again where a request runs"
+    ),
 }
 """Scenario name -> its released title, for the bundled scenarios whose title has been reworded."""
 
@@ -44,9 +51,11 @@ LATER_ANALOGUES: Final = ("sglang-31966", "trtllm-12640", "trtllm-15363")
 
 
 def as_recorded(scenario: Scenario, digest: object) -> Scenario:
-    """Return ``scenario`` with its released title if that reproduces the recorded ``digest``, else unchanged.
+    """Return ``scenario`` with its released title if that reproduces the recorded ``digest``, else
+    unchanged.
 
-    Only the title, a missing ``format`` and a missing ``analogue`` are restored, so any other edit still shows.
+    Only the title, a missing ``format`` and a missing ``analogue`` are restored, so any other edit
+    still shows.
     """
     if digest == scenario.digest:
         return scenario

@@ -1,6 +1,7 @@
 """Reads scenario files, which describe a cluster, a workload, faults and the expected results.
 
-A scenario is validated completely before it runs. An error gives file, line, cause and the nearest valid name.
+A scenario is validated completely before it runs. An error gives file, line, cause and the nearest
+valid name.
 """
 
 from __future__ import annotations
@@ -18,7 +19,15 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
 
-from kvpoll.sim.inputs.faults import ACTIVITIES, FOR_EVER_S, Fault, Kind, draw_fault, engine_kinds, kinds
+from kvpoll.sim.inputs.faults import (
+    ACTIVITIES,
+    FOR_EVER_S,
+    Fault,
+    Kind,
+    draw_fault,
+    engine_kinds,
+    kinds,
+)
 from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
 from kvpoll.sim.inputs.migration import upgraded
 from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
@@ -50,16 +59,19 @@ ANY = "*"
 SIDES = ("client", "prefill", "decode", "both")
 
 WIDENED: Final = ("L8", "L9", "L10", "L11")
-"""The invariants that see more than those of a release did, so that its files could not list them."""
+"""The invariants that see more than those of a release did, so that its files could not
+list them.
+"""
 
 
 @dataclass(frozen=True)
 class Expectation:
-    """An ``[[expect]]`` entry: under ``profile``, exactly the invariants in ``violates`` are violated.
+    """An ``[[expect]]`` entry: under ``profile``, exactly the invariants in ``violates`` are
+    violated.
 
     shows: the invariants that the race is about.
-    violates: those, and the file's ``follows``, which break as a consequence. Empty means that all invariants hold; "*"
-        allows any others.
+    violates: those, and the file's ``follows``, which break as a consequence. Empty means that all
+        invariants hold; "*" allows any others.
     marks, causes: the marks and failure causes that must occur.
     label: a name by which --profile selects this entry.
     """
@@ -73,7 +85,11 @@ class Expectation:
 
     def allows(self, invariant: str) -> bool:
         """Whether this invariant may be violated. Those in ``WIDENED`` may follow any violation."""
-        return invariant in self.violates or ANY in self.violates or (invariant in WIDENED and bool(self.violates))
+        return (
+            invariant in self.violates
+            or ANY in self.violates
+            or (invariant in WIDENED and bool(self.violates))
+        )
 
 
 @dataclass(frozen=True)
@@ -84,7 +100,8 @@ class Timing:
     grace_s: the time from the end of the faults to the probes.
     probes: the number of requests that then check for recovery.
     quiet_s: the idle time between the last probe and the check for leaks.
-    real_speed: the largest speed-up over wall time at which the race still occurs on real processes.
+    real_speed: the largest speed-up over wall time at which the race still occurs on real
+        processes.
     tick_s: gives the explorer a clock with this resolution; 0 is none.
     """
 
@@ -106,13 +123,15 @@ class Scenario:
     defects: the defects that the file defines.
     seed: added to the seed of every run, so that a file can pin the random draws that it needs.
     requests: the requests, if the file lists them.
-    budget: fault kind, or TOTAL -> the most faults that may occur. The explorer tries every interleaving of them; a
-        simulated run draws one schedule.
+    budget: fault kind, or TOTAL -> the most faults that may occur. The explorer tries every
+        interleaving of them; a simulated run draws one schedule.
     order: the steps of the run, if they are fixed (``sim/inputs/order.py``).
     analogue: how the scenario differs from its upstream report, if it shares only the symptom.
-    has_moves: the file is a counterexample of the first release, which only that release's models could execute.
+    has_moves: the file is a counterexample of the first release, which only that release's models
+        could execute.
     model: optional behaviour of the engines.
-    logs, fixed_in: the messages that its race leaves in an engine's log (``sim/logs``), and the release with the fix.
+    logs, fixed_in: the messages that its race leaves in an engine's log (``sim/logs``), and the
+        release with the fix.
     """
 
     title: str
@@ -145,20 +164,28 @@ class Scenario:
         return hashlib.sha256(text.encode()).hexdigest()[:12]
 
     def as_adapter(self, name: str) -> Scenario:
-        """This scenario with the settings of an engine adapter: "vllm" or "sglang". Raises BadInput.
+        """This scenario with the settings of an engine adapter: "vllm" or "sglang". Raises
+        BadInput.
 
-        The file's expectations apply only to its own settings. Only one is kept: if all invariants hold under the
-        reference protocol, they still must, and the same faults must fire.
+        The file's expectations apply only to its own settings. Only one is kept: if all invariants
+        hold under the reference protocol, they still must, and the same faults must fire.
         """
         topology = self.topology.as_adapter(name)
         if topology == self.topology:
             return self
         if self.order:
-            problem = f"an `order` names steps of its own settings, so it cannot run with adapter {name!r}"
+            problem = (
+                "an `order` names steps of its own settings, "
+                f"so it cannot run with adapter {name!r}"
+            )
             raise self.source.error(("order",), f"{problem}; leave the adapter out")
         kept = [
             Expectation(
-                expected.profile, (), (), tuple(mark for mark in expected.marks if mark.startswith("fault:")), ()
+                expected.profile,
+                (),
+                (),
+                tuple(mark for mark in expected.marks if mark.startswith("fault:")),
+                (),
             )
             for expected in self.expectations
             if expected.profile.name == REFERENCE and not expected.violates
@@ -170,49 +197,84 @@ class Scenario:
         return profile.with_adapter(self.topology.adapter)
 
     def schedule(self, seed: int) -> tuple[Fault, ...]:
-        """The faults of a run: the file's list or, if it has a budget instead, the most that it allows,
-        drawn by seed.
+        """The faults of a run: the file's list or, if it has a budget instead, the most that it
+        allows, drawn by seed.
         """
         if self.faults or self.order or not self.budget:
             return self.faults
         rng, known = random.Random(f"{seed}/budget"), kinds()
-        left = [kind for kind, count in sorted(self.budget.items()) if kind != TOTAL for _ in range(count)]
+        left = [
+            kind
+            for kind, count in sorted(self.budget.items())
+            if kind != TOTAL
+            for _ in range(count)
+        ]
         drawn = rng.sample(left, min(self.budget[TOTAL], len(left)))
-        return tuple(draw_fault(rng, known[kind], self.topology, self.timing.hostile_s) for kind in drawn)
+        return tuple(
+            draw_fault(rng, known[kind], self.topology, self.timing.hostile_s) for kind in drawn
+        )
 
     def profile_named(self, name: str) -> str:
-        """The profile that --profile means: that of the expectation with this label, or else ``name`` itself."""
+        """The profile that --profile means: that of the expectation with this label, or else
+        ``name`` itself.
+        """
         is_plain = any(expected.profile.name == name for expected in self.expectations)
         return next(
-            (expected.profile.name for expected in self.expectations if expected.label == name and not is_plain), name
+            (
+                expected.profile.name
+                for expected in self.expectations
+                if expected.label == name and not is_plain
+            ),
+            name,
         )
 
     def mechanisms(self, profile: Profile, faults: Iterable[Fault]) -> list[str]:
-        """The settings, faults and hooks of a run that need the optional mechanisms. Empty if it needs none."""
+        """The settings, faults and hooks of a run that need the optional mechanisms. Empty if it
+        needs none.
+        """
         decided = [f"{name}={profile[name]}" for name in profile.engine_changes]
         engine_faults = [each.kind.name for each in faults if each.kind.name in engine_kinds()]
-        return [*(f"hooks ({name})" for name in profile.hooks), *self.model.in_use, *decided, *engine_faults]
+        return [
+            *(f"hooks ({name})" for name in profile.hooks),
+            *self.model.in_use,
+            *decided,
+            *engine_faults,
+        ]
 
     def require_plain(self, profile: Profile, what: str, has_pull: bool = False) -> None:
-        """Raise BadInput if the run needs optional mechanisms, which ``what`` lacks. has_pull: it does support pull."""
+        """Raise BadInput if the run needs optional mechanisms, which ``what`` lacks. has_pull: it
+        does support pull.
+        """
         supported = PULL_SETTINGS if has_pull and profile["transfer"] == "pull" else ()
-        if used := [each for each in self.mechanisms(profile, self.faults) if each.partition("=")[0] not in supported]:
+        if used := [
+            each
+            for each in self.mechanisms(profile, self.faults)
+            if each.partition("=")[0] not in supported
+        ]:
             problem = f"{what} does not support {', '.join(dict.fromkeys(used))}"
-            raise self.source.error((), f"{problem}; only timed simulation does, so use plain `kvpoll run`")
+            raise self.source.error(
+                (), f"{problem}; only timed simulation does, so use plain `kvpoll run`"
+            )
 
     def check_topology(self, profile: Profile, faults: Iterable[Fault]) -> None:
         """Raises BadInput if the mechanisms in use cannot run on this topology."""
         used = self.mechanisms(profile, faults)
         if used and (problem := self.model.check(self.topology, profile)):
-            raise self.source.error(("topology",), f"cannot simulate {used[0]} on this topology: {problem}")
+            raise self.source.error(
+                ("topology",), f"cannot simulate {used[0]} on this topology: {problem}"
+            )
 
     def expectation(self, profile: str) -> Expectation | None:
         """The file's expectation for the profile with that label, or None."""
-        return next((expected for expected in self.expectations if expected.profile.name == profile), None)
+        return next(
+            (expected for expected in self.expectations if expected.profile.name == profile), None
+        )
 
 
 def find(name: str) -> Path:
-    """The path of a scenario, given a path or the name of a bundled one. Raises BadInput for an unknown name."""
+    """The path of a scenario, given a path or the name of a bundled one. Raises BadInput for an
+    unknown name.
+    """
     path = Path(name)
     if path.suffix == ".toml" or path.is_file():
         return path
@@ -239,9 +301,11 @@ def names_available(kind: str = "") -> list[str]:
 
 
 def load_scenario(path: Path, protocol: Protocol) -> Scenario:
-    """Read and validate a scenario file of any release. Raises BadInput with the file and line of a mistake.
+    """Read and validate a scenario file of any release. Raises BadInput with the file and line of a
+    mistake.
 
-    protocol: supplies the valid profiles, defects and invariants; see ``kvpoll.spec.protocol.load``.
+    protocol: supplies the valid profiles, defects and invariants; see
+    ``kvpoll.spec.protocol.load``.
     """
     return parse_scenario(Source(path), protocol, path.stem)
 
@@ -254,7 +318,9 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
     topology, timing = _topology(source), data.get("timing", {})
     source.require_forms(("timing",), timing, _scalars(Timing))
     shipped = protocol.defects
-    protocol = protocol.with_defects([protocol.read_defect(source, ("defect", own)) for own in data.get("defect", {})])
+    protocol = protocol.with_defects(
+        [protocol.read_defect(source, ("defect", own)) for own in data.get("defect", {})]
+    )
     expected = data.get("expect", ())
     for index, table in enumerate(expected):
         source.require_forms(("expect", index), table, EXPECTATION, ("profile",), "an expectation")
@@ -263,8 +329,14 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
     protocol = knowing(protocol, labels, Path(source.name).parent)
     with source.blames(("profile",)):
         profile = protocol.sound(protocol.profile(labels[0], topology.adapter)).name
-    faults = tuple(_fault(source, n, entry, protocol, topology) for n, entry in enumerate(data.get("fault", ())))
-    workload, is_listed = _workload(source, data["workload"]), data["workload"]["kind"] == "requests"
+    faults = tuple(
+        _fault(source, n, entry, protocol, topology)
+        for n, entry in enumerate(data.get("fault", ()))
+    )
+    workload, is_listed = (
+        _workload(source, data["workload"]),
+        data["workload"]["kind"] == "requests",
+    )
     return Scenario(
         name=name,
         source=source,
@@ -281,13 +353,16 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         workload=workload,
         faults=faults,
         expectations=tuple(
-            _expectation(source, ("expect", n), table, protocol, topology.adapter) for n, table in enumerate(expected)
+            _expectation(source, ("expect", n), table, protocol, topology.adapter)
+            for n, table in enumerate(expected)
         ),
         profile=profile,
         defects=tuple(defect for name, defect in protocol.defects.items() if name not in shipped),
         seed=data.get("seed", 0),
         requests=tuple(workload(random.Random(0), math.inf)) if is_listed else None,
-        budget=_budget(source, faults, topology, len(data["workload"]["requests"]) if is_listed else 2),
+        budget=_budget(
+            source, faults, topology, len(data["workload"]["requests"]) if is_listed else 2
+        ),
         order=_order(source, topology),
         has_moves=has_moves,
     )
@@ -308,7 +383,11 @@ EXPECTATION: Final = {
 def _scalars(kind: type[Any]) -> dict[str, type]:
     """The scalar fields of a dataclass, each with the type of its default."""
     fields = dataclasses.fields(kind)
-    return {field.name: type(field.default) for field in fields if isinstance(field.default, bool | int | float | str)}
+    return {
+        field.name: type(field.default)
+        for field in fields
+        if isinstance(field.default, bool | int | float | str)
+    }
 
 
 def _order(source: Source, topology: Topology) -> tuple[str, ...]:
@@ -317,35 +396,50 @@ def _order(source: Source, topology: Topology) -> tuple[str, ...]:
         if not is_known(line):
             problem = f"unknown step {line!r}; sim/inputs/order.py lists the valid forms"
             raise source.error(("order", index), problem)
-        source.require_known(("order", index), re.findall(r"\b[BDP]\d+(?:/\w+)*", line), nodes, "node")
+        source.require_known(
+            ("order", index), re.findall(r"\b[BDP]\d+(?:/\w+)*", line), nodes, "node"
+        )
     return lines
 
 
-def _budget(source: Source, faults: tuple[Fault, ...], topology: Topology, requests: int) -> dict[str, int]:
-    """The table [faults], or without one each listed fault once. Raises BadInput for a fault that cannot occur."""
+def _budget(
+    source: Source, faults: tuple[Fault, ...], topology: Topology, requests: int
+) -> dict[str, int]:
+    """The table [faults], or without one each listed fault once. Raises BadInput for a fault that
+    cannot occur.
+    """
     entry = source.data.get("faults")
     if entry is None:
         found = dict(Counter(fault.kind.name for fault in faults))
         return found | ({TOTAL: len(faults)} if faults else {})
     if faults:
-        raise source.error(("faults",), "use either [faults] (a fault budget) or [[fault]] (a schedule), not both")
+        raise source.error(
+            ("faults",), "use either [faults] (a fault budget) or [[fault]] (a schedule), not both"
+        )
     source.require_known(("faults",), entry, (TOTAL, *kinds()), "fault")
     source.require_forms(("faults",), entry, dict.fromkeys(entry, int))
-    sizes, most = topology.prefill.sizes, sum(count for kind, count in entry.items() if kind != TOTAL)
+    sizes, most = (
+        topology.prefill.sizes,
+        sum(count for kind, count in entry.items() if kind != TOTAL),
+    )
     for kind, is_possible, needs in (
         ("dp_override", sizes.dp > 1, "a prefill engine with dp = 2 or more"),
         ("pp_abort", sizes.pp > 1, "a prefill engine with pp = 2 or more"),
         ("engine_call", topology.scheduler == "direct", 'scheduler = "direct" in [topology]'),
         ("scheduler_pause", topology.scheduler == "batch", 'scheduler = "batch" in [topology]'),
         ("room_reuse", requests > 1, "two requests or more"),
-        (TOTAL, entry.get(TOTAL, 0) <= most, f"at least that many faults, but the kinds add up to {most}"),
+        (
+            TOTAL,
+            entry.get(TOTAL, 0) <= most,
+            f"at least that many faults, but the kinds add up to {most}",
+        ),
     ):
         if entry.get(kind) and not is_possible:
             raise source.error(("faults", kind), f"{kind} = {entry[kind]} needs {needs}")
     return {TOTAL: most, **entry}
 
 
-# ------------------------------------------------------------------------------------------------ the cluster
+# -------------------------------------------------------------------------------------- the cluster
 
 MAY_BE_ZERO: Final = ("latency_s", "http_latency_s", "jitter", "skew", "stall_s")
 
@@ -356,7 +450,11 @@ def _topology(source: Source) -> Topology:
     source.require_forms(place, entry, {**_scalars(Topology), **tables, "transport": str})
     entry["groups"] = _groups(source, entry.get("groups", {}))
     prefill, decode = (_shape(source, side, entry.pop(side, {})) for side in ("prefill", "decode"))
-    for name, choices in (*CHOICES.items(), ("transport", tuple(TRANSPORTS)), ("adapter", ("", *ADAPTERS))):
+    for name, choices in (
+        *CHOICES.items(),
+        ("transport", tuple(TRANSPORTS)),
+        ("adapter", ("", *ADAPTERS)),
+    ):
         source.require_known((*place, name), [entry.get(name, choices[0])], choices, name)
     proofs = WITHOUT_AGENTS | TRANSPORTS[entry.pop("transport")] if "transport" in entry else {}
     entry = (settings_of(entry["adapter"]) if entry.get("adapter") else {}) | proofs | entry
@@ -372,10 +470,14 @@ def _groups(source: Source, entries: Mapping[str, Any]) -> tuple[CacheGroup, ...
     del forms["name"]
     source.require_forms(place, entries, dict.fromkeys(entries, dict))
     if len(entries) > cache_groups.GROUPS_MAX or "" in entries:
-        raise source.error(place, f"give at most {cache_groups.GROUPS_MAX} cache groups, each with a name")
+        raise source.error(
+            place, f"give at most {cache_groups.GROUPS_MAX} cache groups, each with a name"
+        )
     for name, entry in entries.items():
         source.require_forms((*place, name), entry, forms)
-        source.require_known((*place, name, "on"), [entry.get("on", "both")], cache_groups.SIDES, "side")
+        source.require_known(
+            (*place, name, "on"), [entry.get("on", "both")], cache_groups.SIDES, "side"
+        )
     return tuple(CacheGroup(name, **entry) for name, entry in entries.items())
 
 
@@ -385,7 +487,9 @@ def _model(source: Source) -> Model:
     return Model(**entry)
 
 
-def _require_above_0(source: Source, place: Place, entry: Mapping[str, Any], but: Collection[str]) -> None:
+def _require_above_0(
+    source: Source, place: Place, entry: Mapping[str, Any], but: Collection[str]
+) -> None:
     for name, value in entry.items():
         if value == 0 and value is not False and name not in but:
             raise source.error((*place, name), f"{name} must be above 0")
@@ -393,23 +497,31 @@ def _require_above_0(source: Source, place: Place, entry: Mapping[str, Any], but
 
 def _shape(source: Source, side: str, entry: Mapping[str, Any]) -> EngineShape:
     place = ("topology", side)
-    source.require_forms(place, entry, {**_scalars(EngineShape), **dict.fromkeys(Sizes._fields, int)})
+    source.require_forms(
+        place, entry, {**_scalars(EngineShape), **dict.fromkeys(Sizes._fields, int)}
+    )
     _require_above_0(source, place, entry, MAY_BE_ZERO)
     sizes = {name: value for name, value in entry.items() if name in Sizes._fields}
-    shape = EngineShape(sizes=Sizes(**sizes), **{name: entry[name] for name in entry.keys() - sizes})
+    shape = EngineShape(
+        sizes=Sizes(**sizes), **{name: entry[name] for name in entry.keys() - sizes}
+    )
     for name, number, most in (
         ("ranks", shape.count * math.prod(shape.sizes), RANKS_MAX),
         *((name, getattr(shape, name), PAGES_MAX) for name in ("kv_pages", "rows", "slots")),
     ):
         if number > most:
-            raise source.error((*place, name), f"{side} has {number} {name}; at most {most} are simulated")
+            raise source.error(
+                (*place, name), f"{side} has {number} {name}; at most {most} are simulated"
+            )
     return shape
 
 
-# ------------------------------------------------------------------------------------ faults and expectations
+# -------------------------------------------------------------------------- faults and expectations
 
 
-def _fault(source: Source, index: int, entry: Mapping[str, Any], protocol: Protocol, topology: Topology) -> Fault:
+def _fault(
+    source: Source, index: int, entry: Mapping[str, Any], protocol: Protocol, topology: Topology
+) -> Fault:
     place: Place = ("fault", index)
     known = kinds() | engine_kinds()
     kind = known[_kind(source, place, entry, known, "fault")]
@@ -418,9 +530,13 @@ def _fault(source: Source, index: int, entry: Mapping[str, Any], protocol: Proto
     parameters = {name: entry.get(name, default) for name, default in kind.parameters.items()}
     for name, limit in (("share", 1), ("places", 1), ("stage", topology.prefill.sizes.pp - 1)):
         if parameters.get(name, 0) > limit:
-            raise source.error((*place, name), f"{name} must be at most {limit}, got {parameters[name]!r}")
+            raise source.error(
+                (*place, name), f"{name} must be at most {limit}, got {parameters[name]!r}"
+            )
     source.require_known((*place, "side"), [parameters.get("side", SIDES[0])], SIDES, "side")
-    source.require_known((*place, "activity"), [parameters.get("activity", ACTIVITIES[0])], ACTIVITIES, "activity")
+    source.require_known(
+        (*place, "activity"), [parameters.get("activity", ACTIVITIES[0])], ACTIVITIES, "activity"
+    )
     _check_message(source, place, parameters)
     target, trigger = entry.get("target", "R"), entry.get("trigger")
     for name, node in (("peer", parameters.get("peer", "*")), ("target", target)):
@@ -439,15 +555,27 @@ def _check_message(source: Source, place: Place, parameters: Mapping[str, Any]) 
     if not meant:
         source.require_known((*place, "message"), [parameters["message"]], known, "message")
     if "field" in parameters:
-        name, value, fields = parameters["field"], parameters["value"], {f for each in meant for f in FIELDS[each]}
+        name, value, fields = (
+            parameters["field"],
+            parameters["value"],
+            {f for each in meant for f in FIELDS[each]},
+        )
         if not fields:
-            raise source.error((*place, "field"), f"{meant[0]} has no fields; use the fault message_loss")
-        source.require_known((*place, "field"), [name], sorted(fields), f"field of {parameters['message']}")
+            raise source.error(
+                (*place, "field"), f"{meant[0]} has no fields; use the fault message_loss"
+            )
+        source.require_known(
+            (*place, "field"), [name], sorted(fields), f"field of {parameters['message']}"
+        )
         if wanted := problem_with(name, value):
-            raise source.error((*place, "value"), f"the value of `{name}` must be {wanted}, got {value!r}")
+            raise source.error(
+                (*place, "value"), f"the value of `{name}` must be {wanted}, got {value!r}"
+            )
 
 
-def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterable[str], what: str) -> str:
+def _kind(
+    source: Source, place: Place, entry: Mapping[str, Any], valid: Iterable[str], what: str
+) -> str:
     """The ``kind`` of an entry. Raises BadInput unless it is one of ``valid``."""
     if "kind" not in entry:
         raise source.error(place, f"a {what} is missing `kind`")
@@ -455,13 +583,19 @@ def _kind(source: Source, place: Place, entry: Mapping[str, Any], valid: Iterabl
     return str(entry["kind"])
 
 
-def _require_victim(source: Source, place: Place, kind: Kind, target: str, parameters: Mapping[str, Any]) -> None:
+def _require_victim(
+    source: Source, place: Place, kind: Kind, target: str, parameters: Mapping[str, Any]
+) -> None:
     """Raise BadInput unless the target is a node of the kind that the fault acts on."""
     wanted, what = VICTIMS.get(kind.draw.get("target", ""), (target[0], ""))
     if kind.name in engine_kinds() or kind.effect == "lose_messages":
-        wanted, what = SIDES_STRUCK.get(parameters.get("activity", kind.name), ("PD*", "an engine or rank (P0, D0)"))
+        wanted, what = SIDES_STRUCK.get(
+            parameters.get("activity", kind.name), ("PD*", "an engine or rank (P0, D0)")
+        )
     if target[0] not in wanted:
-        raise source.error((*place, "target"), f"fault {kind.name!r} needs {what} as its target, got {target!r}")
+        raise source.error(
+            (*place, "target"), f"fault {kind.name!r} needs {what} as its target, got {target!r}"
+        )
 
 
 SIDES_STRUCK: Final = {
@@ -470,7 +604,9 @@ SIDES_STRUCK: Final = {
     "message_field": ("PDR*", "an engine, a rank or the router (P0, D0, R)"),
     **dict.fromkeys(("rejection", "cache_eviction"), ("D*", "a decode node (D0)")),
 }
-"""Engine fault or paused activity -> the first letters of its valid targets, and their name in errors."""
+"""Engine fault or paused activity -> the first letters of its valid targets, and their name in
+errors.
+"""
 
 VICTIMS: Final = {
     "server": ("B", "a bootstrap server (B0)"),
@@ -482,13 +618,17 @@ VICTIMS: Final = {
 
 
 def _nodes(topology: Topology) -> set[str]:
-    """Every name that a fault can target: "*", processes, and prefixes of rank names such as P0/dp1."""
+    """Every name that a fault can target: "*", processes, and prefixes of rank names such as
+    P0/dp1.
+    """
     above = {rank[:end] for rank in topology.ranks for end in range(len(rank)) if rank[end] == "/"}
     return {"*", *topology.processes, *above}
 
 
 def knowing(protocol: Protocol, labels: Iterable[str], folder: Path) -> Protocol:
-    """The protocol with the unknown defects of these labels loaded from NAME.toml in ``folder``, where that exists."""
+    """The protocol with the unknown defects of these labels loaded from NAME.toml in ``folder``,
+    where that exists.
+    """
     names = {change for label in labels for change in changes_of(label)} - protocol.defects.keys()
     files = [folder / f"{name}.toml" for name in sorted(names)]
     return protocol.with_files([str(file) for file in files if file.is_file()])
@@ -507,14 +647,19 @@ def _expectation(
         others = (ANY,) if key == "follows" else ()
         for name in entry.get(key, ()):
             if name not in protocol.invariants and re.fullmatch(r"[A-Za-z_]\w{3,}", name):
-                raise source.error((*place, key), f"unknown invariant {name!r}; add yours with --check FILE.py:{name}")
-        source.require_known((*place, key), entry.get(key, ()), (*protocol.invariants, *others), "invariant")
+                raise source.error(
+                    (*place, key),
+                    f"unknown invariant {name!r}; add yours with --check FILE.py:{name}",
+                )
+        source.require_known(
+            (*place, key), entry.get(key, ()), (*protocol.invariants, *others), "invariant"
+        )
     shows, follows = tuple(entry.get("shows", ())), tuple(entry.get("follows", ()))
     marks, causes = tuple(entry.get("marks", ())), tuple(entry.get("causes", ()))
     return Expectation(profile, shows, shows + follows, marks, causes, entry.get("label", ""))
 
 
-# ---------------------------------------------------------------------------------------------------- workloads
+# ---------------------------------------------------------------------------------------- workloads
 
 WORKLOADS: Final[dict[str, dict[str, type]]] = {
     "requests": {"requests": tuple},
@@ -527,14 +672,24 @@ WORKLOADS: Final[dict[str, dict[str, type]]] = {
     "file": {"path": str, "time_unit": str, "fields": str},
     "mooncake": {"path": str, "time_unit": str},  # the released name of "file"
 }  # fmt: skip
-REQUEST: Final = {"at_s": float, "input_tokens": int, "output_tokens": int, "leaves_at_s": float, "room": int}
+REQUEST: Final = {
+    "at_s": float,
+    "input_tokens": int,
+    "output_tokens": int,
+    "leaves_at_s": float,
+    "room": int,
+}
 
 
-def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Random, float], list[Arrival]]:
+def _workload(
+    source: Source, entry: Mapping[str, Any]
+) -> Callable[[random.Random, float], list[Arrival]]:
     place = ("workload",)
     kind = _kind(source, place, entry, WORKLOADS, "workload")
     forms = {"kind": str, **WORKLOADS[kind]}
-    source.require_forms(place, entry, forms, forms.keys() - {"until_s", "time_unit", "fields"}, f"workload {kind!r}")
+    source.require_forms(
+        place, entry, forms, forms.keys() - {"until_s", "time_unit", "fields"}, f"workload {kind!r}"
+    )
     _require_above_0(source, place, entry, ("rate_per_s",) if kind == "bursts" else ())
     _require_token_limit(source, place, entry)
     if kind == "requests":
@@ -543,19 +698,33 @@ def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Rand
         return synthetic
     if "path" in entry:
         if not Path(entry["path"]).is_file():
-            raise source.error((*place, "path"), f"path {entry['path']!r} is not a file; give a workload file")
-        source.require_known((*place, "time_unit"), [entry.get("time_unit", "s")], TIME_UNITS, "time unit")
+            raise source.error(
+                (*place, "path"), f"path {entry['path']!r} is not a file; give a workload file"
+            )
+        source.require_known(
+            (*place, "time_unit"), [entry.get("time_unit", "s")], TIME_UNITS, "time unit"
+        )
         return WorkloadFile(entry["path"], entry.get("time_unit"), entry.get("fields"))
     lengths, rate = fixed(entry["input_tokens"], entry["output_tokens"]), entry["rate_per_s"]
     if kind == "bursts" and entry["period_s"] <= entry["burst_s"]:
-        raise source.error((*place, "period_s"), f"period_s must be above burst_s ({entry['burst_s']!r})")
+        raise source.error(
+            (*place, "period_s"), f"period_s must be above burst_s ({entry['burst_s']!r})"
+        )
 
     def draw(rng: random.Random, until_s: float) -> list[Arrival]:
         until_s = min(until_s, entry.get("until_s", math.inf))
         with source.blames((*place, "rate_per_s")):
             if kind == "poisson":
                 return poisson(rng, rate, until_s, lengths)
-            return bursts(rng, rate, entry["burst_rate_per_s"], entry["burst_s"], entry["period_s"], until_s, lengths)
+            return bursts(
+                rng,
+                rate,
+                entry["burst_rate_per_s"],
+                entry["burst_s"],
+                entry["period_s"],
+                until_s,
+                lengths,
+            )
 
     return draw
 
@@ -563,15 +732,21 @@ def _workload(source: Source, entry: Mapping[str, Any]) -> Callable[[random.Rand
 def _require_token_limit(source: Source, place: Place, entry: Mapping[str, Any]) -> None:
     for name in ("input_tokens", "output_tokens"):
         if entry.get(name, 0) > TOKENS_MAX:
-            raise source.error((*place, name), f"{name} is {entry[name]:,}; at most {TOKENS_MAX:,} are simulated")
+            raise source.error(
+                (*place, name), f"{name} is {entry[name]:,}; at most {TOKENS_MAX:,} are simulated"
+            )
 
 
-def _listed(source: Source, entries: list[Mapping[str, Any]]) -> Callable[[random.Random, float], list[Arrival]]:
+def _listed(
+    source: Source, entries: list[Mapping[str, Any]]
+) -> Callable[[random.Random, float], list[Arrival]]:
     """The workload of a file that lists its requests."""
     arrivals = []
     for index, entry in enumerate(entries):
         place = ("workload", "requests", index)
-        source.require_forms(place, entry, REQUEST, ("at_s", "input_tokens", "output_tokens"), "a request")
+        source.require_forms(
+            place, entry, REQUEST, ("at_s", "input_tokens", "output_tokens"), "a request"
+        )
         _require_above_0(source, place, entry, ("at_s", "leaves_at_s"))
         _require_token_limit(source, place, entry)
         if entry.get("room", 0) > ROOM_MAX:
@@ -579,5 +754,7 @@ def _listed(source: Source, entries: list[Mapping[str, Any]]) -> Callable[[rando
         if entry.get("leaves_at_s", math.inf) < entry["at_s"]:
             raise source.error((*place, "leaves_at_s"), "leaves_at_s must not be before at_s")
         lengths = entry["input_tokens"], entry["output_tokens"]
-        arrivals.append(Arrival(float(entry["at_s"]), *lengths, entry.get("room"), entry.get("leaves_at_s")))
+        arrivals.append(
+            Arrival(float(entry["at_s"]), *lengths, entry.get("room"), entry.get("leaves_at_s"))
+        )
     return lambda rng, until_s: sorted(arrivals, key=operator.attrgetter("t"))

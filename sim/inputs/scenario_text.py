@@ -1,6 +1,7 @@
 """Converts between the text of a scenario file and its data as a dictionary.
 
-The shrinker and the stateful tests edit or generate this data. Writing it and reading it back gives the same run.
+The shrinker and the stateful tests edit or generate this data. Writing it and reading it back gives
+the same run.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ Document = dict[str, Any]
 
 
 def fault_entry(fault: Fault) -> dict[str, Any]:
-    """A fault as a ``[[fault]]`` table. It names every parameter, so that a new default does not change it."""
+    """A fault as a ``[[fault]]`` table. It names every parameter, so that a new default does not
+    change it.
+    """
     entry: dict[str, Any] = {"kind": fault.kind.name, "target": fault.target}
     if fault.trigger is not None:
         entry["trigger"] = dict(fault.trigger)
@@ -36,20 +39,36 @@ def fault_entry(fault: Fault) -> dict[str, Any]:
 
 
 def read(document: Document, protocol: Protocol, name: str = "case") -> Scenario:
-    """Validate a document as a scenario. Its own defects replace known ones of the same name. Raises BadInput."""
-    known = {key: defect for key, defect in protocol.defects.items() if key not in document.get("defect", ())}
+    """Validate a document as a scenario. Its own defects replace known ones of the same name.
+    Raises BadInput.
+    """
+    known = {
+        key: defect
+        for key, defect in protocol.defects.items()
+        if key not in document.get("defect", ())
+    }
     protocol = dataclasses.replace(protocol, defects=known)
     return parse_scenario(Source(f"{name}.toml", write(document)), protocol, name)
 
 
 def write(document: Document, remarks: Iterable[str] = ()) -> str:
     """The text of a scenario file. ``remarks`` become comment lines at its head."""
-    comments = "".join(f"# {line}".rstrip() + "\n" for remark in remarks for line in _wrapped(remark))
-    story = {"story": "\n".join([*_wrapped(" ".join(document["story"].split())), ""])} if "story" in document else {}
+    comments = "".join(
+        f"# {line}".rstrip() + "\n" for remark in remarks for line in _wrapped(remark)
+    )
+    story = (
+        {"story": "\n".join([*_wrapped(" ".join(document["story"].split())), ""])}
+        if "story" in document
+        else {}
+    )
     return f"{comments}\n".lstrip("\n") + tomli_w.dumps(document | story, multiline_strings=True)
 
 
 def _wrapped(remark: str) -> list[str]:
     """Wrap a comment. An indented one is a command, and stays on one line."""
     whole = remark.startswith(" ")
-    return [remark] if whole else textwrap.wrap(remark, WIDTH, break_long_words=False, break_on_hyphens=False)
+    return (
+        [remark]
+        if whole
+        else textwrap.wrap(remark, WIDTH, break_long_words=False, break_on_hyphens=False)
+    )

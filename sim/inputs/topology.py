@@ -1,4 +1,6 @@
-"""The cluster of a scenario: its engines and ranks, their speeds, and the guarantees of its transport."""
+"""The cluster of a scenario: its engines and ranks, their speeds, and the guarantees of its
+transport.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +18,19 @@ from kvpoll.statemachine.mapping import Mapping, map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Plan, replica_names
 
-WITHOUT_AGENTS: Final[dict[str, Any]] = {"fences_writes": False, "drops_writes": False, "mapped": ""}
+WITHOUT_AGENTS: Final[dict[str, Any]] = {
+    "fences_writes": False,
+    "drops_writes": False,
+    "mapped": "",
+}
 """The values of these fields for a transport preset that does not set them."""
 
-_AGENTS: Final = {"refuses_writes": False, "proves_exit": False, "settles_writes": False, "drops_writes": True}
+_AGENTS: Final = {
+    "refuses_writes": False,
+    "proves_exit": False,
+    "settles_writes": False,
+    "drops_writes": True,
+}
 TRANSPORTS: Final[dict[str, dict[str, Any]]] = {
     "shm": {"refuses_writes": False, "proves_exit": True, "settles_writes": True},
     "tcp": {"refuses_writes": True, "proves_exit": False, "settles_writes": True},
@@ -29,11 +40,12 @@ TRANSPORTS: Final[dict[str, dict[str, Any]]] = {
     "unfenced": _AGENTS,
     "nvlink": {**_AGENTS, "fences_writes": True, "mapped": "*"},
 }
-"""What each shipped transport can prove by itself, without a shared host. The defaults of a topology are shm's.
-"unfenced" is NIXL or Mooncake with the fence turned off, and "nvlink" either of them where decode reads.
+"""What each shipped transport can prove by itself, without a shared host. The defaults of a
+topology are shm's. "unfenced" is NIXL or Mooncake with the fence turned off, and "nvlink" either of
+them where decode reads.
 
-No preset has the proof by file lock on a shared host, which assumes that bytes land within 5 s of the writer's exit
-(``runtime.hosting.host.PLACED_S``).
+No preset has the proof by file lock on a shared host, which assumes that bytes land within 5 s of
+the writer's exit (``runtime.hosting.host.PLACED_S``).
 """
 
 SERIALS: Final[dict[str, Any]] = {"numbers_messages": True, "stall_s": 0.0}
@@ -58,20 +70,26 @@ class Topology:
     kv_bytes_per_token: over all layers and ranks (70,272 is DeepSeek-V3's MLA).
     chunk_tokens: the size of a prefill chunk.
     link_bytes_per_s: the bandwidth of one rank's network card.
-    latency_s, jitter: the one-way latency of a message, to which a random share of up to ``jitter`` times as much is
-        added. Without jitter, messages arrive in the order in which they were sent.
+    latency_s, jitter: the one-way latency of a message, to which a random share of up to ``jitter``
+        times as much is added. Without jitter, messages arrive in the order in which they were
+        sent.
     dp_attention: data-parallel attention (True) or plain replicas.
-    load_balance: how prefill picks a DP rank: "follow_bootstrap_room", "total_requests" or "total_tokens".
-    dispatch: "concurrent" sends both legs at once (SGLang); "prefill_first" waits for prefill's response (vLLM).
+    load_balance: how prefill picks a DP rank: "follow_bootstrap_room", "total_requests" or
+        "total_tokens".
+    dispatch: "concurrent" sends both legs at once (SGLang); "prefill_first" waits for prefill's
+        response (vLLM).
     scheduler: "batch" or "direct"; see ``sim/schedulers``.
     counts_attempts: the engines pass attempt numbers to their ranks.
     adapter: the engine adapter whose timeouts and limits apply (``as_adapter``), or "".
     groups: the model's cache groups beside its attention cache.
-    numbers_messages: serials reveal every lost control message; without them only a broken connection does.
-    avoids_draining: the router sends no request to an engine that drains. If false, the engine has to reject it.
-    fails_over: the router gives a decode leg that was declined, or rejected during a drain, to the next decode engine.
-    has_digest: engines without attempt numbers compare a digest of the prompt. If false, no engine does, and S5 checks
-        which request has computed the KV that decode commits.
+    numbers_messages: serials reveal every lost control message; without them only a broken
+        connection does.
+    avoids_draining: the router sends no request to an engine that drains. If false, the engine has
+        to reject it.
+    fails_over: the router gives a decode leg that was declined, or rejected during a drain, to the
+        next decode engine.
+    has_digest: engines without attempt numbers compare a digest of the prompt. If false, no engine
+        does, and S5 checks which request has computed the KV that decode commits.
     stall_s: raises the bound of L9 and R1, for a loss that only a timeout ends.
 
     The guarantees of the transport, which ``TRANSPORTS`` has presets for:
@@ -80,9 +98,12 @@ class Topology:
     proves_exit: a rank can observe that a peer's process is gone.
     settles_writes: a write that was cut off is eventually confirmed to have ended.
     fences_writes: decode can close a generation of its transport.
-    drops_writes: prefill can stop a write that was cut off from reading its pages, by destroying its own agent.
-    mapped: with ``fences_writes``, the prefill engine or ranks ("*" for all) that decode reads from.
-    ends_reads: the reads of a failed request are confirmed to have ended. If not, only a fence ends them.
+    drops_writes: prefill can stop a write that was cut off from reading its pages, by destroying
+        its own agent.
+    mapped: with ``fences_writes``, the prefill engine or ranks ("*" for all) that decode reads
+        from.
+    ends_reads: the reads of a failed request are confirmed to have ended. If not, only a fence ends
+        them.
     """
 
     prefill: EngineShape = field(default_factory=EngineShape)
@@ -116,7 +137,9 @@ class Topology:
     has_digest: bool = True
 
     def as_adapter(self, name: str) -> Topology:
-        """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises BadInput."""
+        """The same engines, with the settings of an adapter of ``spec/adapters.toml``. Raises
+        BadInput.
+        """
         return replace(self, **settings_of(name))
 
     @property
@@ -136,14 +159,26 @@ class Topology:
 
     @functools.cached_property
     def tokens_per_s(self) -> float:
-        """Prompt tokens that a replica computes and sends in a second: one prompt passes stage after stage."""
+        """Prompt tokens that a replica computes and sends in a second: one prompt passes stage
+        after stage.
+        """
         stages, cards = self.prefill.sizes.pp, max(self.prefill.sizes.tp, self.decode.sizes.tp)
-        return min(self.prefill.tokens_per_s / stages, stages * cards * self.link_bytes_per_s / self.kv_bytes_per_token)
+        return min(
+            self.prefill.tokens_per_s / stages,
+            stages * cards * self.link_bytes_per_s / self.kv_bytes_per_token,
+        )
 
     def bounds(self, bounds: Bounds) -> Bounds:
-        """The bounds of the invariants here. A scheduler acts between two steps, so a stall lasts several."""
-        step_s = max(self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s, self.decode.iteration_s)
-        return bounds._replace(stall_s=max(bounds.stall_s, self.stall_s, math.ceil(STEPS_PER_STALL * step_s)))
+        """The bounds of the invariants here. A scheduler acts between two steps, so a stall lasts
+        several.
+        """
+        step_s = max(
+            self.prefill.sizes.pp * self.chunk_tokens / self.prefill.tokens_per_s,
+            self.decode.iteration_s,
+        )
+        return bounds._replace(
+            stall_s=max(bounds.stall_s, self.stall_s, math.ceil(STEPS_PER_STALL * step_s))
+        )
 
     @property
     def ranks(self) -> list[str]:
@@ -168,23 +203,43 @@ class Topology:
         except ValueError as error:
             return str(error)
         if self.chunk_tokens % self.page_tokens:
-            return f"chunk_tokens {self.chunk_tokens} is not a multiple of page_tokens {self.page_tokens}"
+            return (
+                f"chunk_tokens {self.chunk_tokens} is not a multiple of page_tokens "
+                f"{self.page_tokens}"
+            )
         for group in self.groups:
             if group.on == "decode" and not group.optional and self.prefill.sizes.pp > 1:
-                return f"group {group.name!r} is only on decode; with a prefill pipeline it must be optional"
-        if self.mapped and not any(covers(self.mapped, rank) for rank in rank_names("P", self.prefill)):
-            return f'mapped = {self.mapped!r} names no prefill rank; give "*", an engine such as "P0", or a rank'
+                return (
+                    f"group {group.name!r} is only on decode; "
+                    "with a prefill pipeline it must be optional"
+                )
+        if self.mapped and not any(
+            covers(self.mapped, rank) for rank in rank_names("P", self.prefill)
+        ):
+            return (
+                f'mapped = {self.mapped!r} names no prefill rank; give "*", '
+                'an engine such as "P0", or a rank'
+            )
         if self.fails_over and self.decode.count < 2:
             return "fails_over needs a second decode engine; set count = 2 in [topology.decode]"
-        if self.scheduler == "direct" and any(shape.sizes[1:] != (1, 1, 1) for shape in (self.prefill, self.decode)):
-            return 'scheduler = "direct" has no collectives; set pp, tp and cp to 1, or use scheduler = "batch"'
+        if self.scheduler == "direct" and any(
+            shape.sizes[1:] != (1, 1, 1) for shape in (self.prefill, self.decode)
+        ):
+            return (
+                'scheduler = "direct" has no collectives; set pp, tp and cp to 1, '
+                'or use scheduler = "batch"'
+            )
         return None
 
 
 def settings_of(adapter: str) -> dict[str, Any]:
     """The fields of a topology that an adapter sets. Raises BadInput for an unknown one."""
     found = adapter_named(adapter)
-    settings = {"adapter": adapter, "counts_attempts": found.counts_attempts, "dispatch": found.dispatch}
+    settings = {
+        "adapter": adapter,
+        "counts_attempts": found.counts_attempts,
+        "dispatch": found.dispatch,
+    }
     return {**settings, **SERIALS, **WITHOUT_AGENTS, **TRANSPORTS[found.transport]}
 
 

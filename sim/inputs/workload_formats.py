@@ -1,4 +1,6 @@
-"""The public workload formats: which columns they have, in which unit they count time, and how values are spelled."""
+"""The public workload formats: which columns they have, in which unit they count time, and how
+values are spelled.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvpoll.sim.inputs.workload_meaning import GIVE_TIMES, History, Meaning, ThousandsPoints, with_round_time
+from kvpoll.sim.inputs.workload_meaning import (
+    GIVE_TIMES,
+    History,
+    Meaning,
+    ThousandsPoints,
+    with_round_time,
+)
 from kvpoll.sim.inputs.workload_nesting import Fields, flattened, lists_in, name_sets
 from kvpoll.sim.inputs.workload_rows import NAME_THEM, normalized, read_rows
 from kvpoll.spec.source import BadInput
@@ -38,11 +46,14 @@ ROWS_MIN: Final = 20
 """Fewer rows say too little about a rate."""
 
 SESSION_LISTS: Final = ("requests", "subrequests", "turns")
-"""A session's list may have any name. Under one of these it may also be empty, or stand beside the session's totals."""
+"""A session's list may have any name. Under one of these it may also be empty, or stand beside the
+session's totals.
+"""
 
 
 class Format(NamedTuple):
-    """A public format. columns: time, prompt length, output length, and any others that identify it.
+    """A public format. columns: time, prompt length, output length, and any others that identify
+    it.
 
     added: the columns whose tokens the prompt has besides.
     """
@@ -55,15 +66,22 @@ class Format(NamedTuple):
 
 TRACELAB: Final = Format("TraceLab", ("timingevents", "inputtokenstotal", "outputtokens"), None)
 ROUNDS: Final = Format(
-    "TraceLab CSV", ("arrivaltime", "inputlen", "outputlen", "prefixlen", "toolwaitafterms"), "ms", ("prefixlen",)
+    "TraceLab CSV",
+    ("arrivaltime", "inputlen", "outputlen", "prefixlen", "toolwaitafterms"),
+    "ms",
+    ("prefixlen",),
 )
-UNTIMED_ROUNDS: Final = Format("TraceLab CSV", ("roundidx", "inputlen", "outputlen", "toolwaitafterms"), None)
+UNTIMED_ROUNDS: Final = Format(
+    "TraceLab CSV", ("roundidx", "inputlen", "outputlen", "toolwaitafterms"), None
+)
 """It is recognized only to be refused with the reason."""
 
 FORMATS: Final = (
     TRACELAB,
     ROUNDS,
-    Format("Qwen-Bailian", ("timestamp", "inputlength", "outputlength", "chatid", "parentchatid"), "s"),
+    Format(
+        "Qwen-Bailian", ("timestamp", "inputlength", "outputlength", "chatid", "parentchatid"), "s"
+    ),
     Format("Mooncake", ("timestamp", "inputlength", "outputlength"), "ms"),
     Format("Azure LLM inference", ("timestamp", "contexttokens", "generatedtokens"), None),
     Format("BurstGPT", ("timestamp", "requesttokens", "responsetokens"), "s"),
@@ -75,14 +93,36 @@ FORMATS: Final = (
 RAGPULSE: Final = Format("RAGPulse", ("timestamp", "inputlength", "outputlength"), "s")
 """It has Mooncake's columns, so only its values tell it apart."""
 
-_TIMES: Final = ("timestamp", "time", "arrival", "arrivaltime", "arrivaltimestamp", "arrivedat", "at", "t", "ts")
-_UNIT_OF_COLUMN: Final = {name + unit: unit or None for unit in (*TIME_UNITS, "") for name in _TIMES}
-_INPUTS: Final = ("inputtokens", "prompttokens", "inputlen", "promptlen", "promptlength", "promptsize", "isl")
+_TIMES: Final = (
+    "timestamp",
+    "time",
+    "arrival",
+    "arrivaltime",
+    "arrivaltimestamp",
+    "arrivedat",
+    "at",
+    "t",
+    "ts",
+)
+_UNIT_OF_COLUMN: Final = {
+    name + unit: unit or None for unit in (*TIME_UNITS, "") for name in _TIMES
+}
+_INPUTS: Final = (
+    "inputtokens",
+    "prompttokens",
+    "inputlen",
+    "promptlen",
+    "promptlength",
+    "promptsize",
+    "isl",
+)
 _OUTPUTS: Final = ("outputtokens", "completiontokens", "outputlen", "tokensize", "osl")
 
 
 def format_of(names: Collection[str]) -> Format | None:
-    """The format with these normalized column names, or a generic one if each of the three has a common name."""
+    """The format with these normalized column names, or a generic one if each of the three has a
+    common name.
+    """
     for known in FORMATS:
         if all(name in names for name in known.columns):
             return known
@@ -98,11 +138,14 @@ def format_of(names: Collection[str]) -> Format | None:
 
 
 def named_format(fields: str) -> Format:
-    """The format with the fields "TIME,INPUT,OUTPUT". A suffix such as "_ms" gives the unit. Raises BadInput."""
+    """The format with the fields "TIME,INPUT,OUTPUT". A suffix such as "_ms" gives the unit. Raises
+    BadInput.
+    """
     columns = tuple(map(normalized, fields.split(",")))
     if len(columns) != 3 or not all(columns):
         raise BadInput(
-            f"--trace-fields {fields!r}: give three names: the time, the prompt length and the output length"
+            f"--trace-fields {fields!r}: give three names: the time, "
+            "the prompt length and the output length"
         )
     suffix = re.findall(r"[A-Z]?[a-z]+|[A-Z]+", fields.split(",")[0])[-1:]
     unit = next((each.lower() for each in suffix if each.lower() in TIME_UNITS), None)
@@ -112,11 +155,13 @@ def named_format(fields: str) -> Format:
 
 @dataclass
 class Requests:
-    """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they were dates.
+    """All rows of a workload file, in the file's order. times: in ``unit``, or in seconds if they
+    were dates.
 
-    unit_note: the rate that the unit gives, if it was taken from the column names. is_unit_doubtful: that rate is
-    implausible. follows: a row's index -> that of the row whose answer it waits for; their times differ by the pause
-    after that answer. with_history: how many prompts were extended by earlier turns.
+    unit_note: the rate that the unit gives, if it was taken from the column names.
+    is_unit_doubtful: that rate is implausible. follows: a row's index -> that of the row whose
+    answer it waits for; their times differ by the pause after that answer. with_history: how many
+    prompts were extended by earlier turns.
     """
 
     format: str = ""
@@ -133,38 +178,61 @@ class Requests:
 
 
 def read_requests(path: Path, time_unit: str | None = None, fields: str | None = None) -> Requests:
-    """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load. Raises BadInput."""
+    """Read a workload file whole. A damaged row is refused, or it would pass for a lighter load.
+    Raises BadInput.
+    """
     found, known, history, is_ragpulse = Requests(), None, History(), True
     clock = _Clock(found)
     meaning: Meaning | None = None
     named = None if fields is None else named_format(fields)
 
     def recognized(names: Collection[str]) -> Format | None:
-        return format_of(names) if named is None else named if all(each in names for each in named.columns) else None
+        return (
+            format_of(names)
+            if named is None
+            else named
+            if all(each in names for each in named.columns)
+            else None
+        )
 
-    for found.container, (number, row) in read_rows(path, lambda names: recognized(names) is not None):
+    for found.container, (number, row) in read_rows(
+        path, lambda names: recognized(names) is not None
+    ):
         try:
             is_ragpulse = is_ragpulse and _is_ragpulse(row)
             if known is None or not all(map(row.__contains__, known.columns)):
                 row = flattened(row)
-            known = known or recognized(row) or next(filter(None, map(recognized, name_sets(row))), None)
+            known = (
+                known
+                or recognized(row)
+                or next(filter(None, map(recognized, name_sets(row))), None)
+            )
             if known is None and [] in row.values() and any(name in row for name in SESSION_LISTS):
                 continue
             if known is None:
                 wanted = fields or "time, prompt length and output length"
-                raise ValueError(f"no {wanted} among the keys {', '.join(next(name_sets(row)))[:200]}; {NAME_THEM}")
+                raise ValueError(
+                    f"no {wanted} among the keys {', '.join(next(name_sets(row)))[:200]}; "
+                    f"{NAME_THEM}"
+                )
             if known is UNTIMED_ROUNDS:
                 raise ValueError(f"the rows have no times; {GIVE_TIMES}")
             row = with_round_time(row) if known is TRACELAB else row
             for time, request in clock.requests_in(row, known.columns, time_unit or known.unit):
                 found.times.append(time)
-                meaning = meaning or Meaning(request, known.columns, known.name in ("generic", "Mooncake"))
+                meaning = meaning or Meaning(
+                    request, known.columns, known.name in ("generic", "Mooncake")
+                )
                 meaning.add(number, time, request)
                 prompt = _tokens(request.get(known.columns[1]), "prompt length")
                 for name in known.added:
-                    prompt = _tokens(prompt + _tokens(request.get(name), "prefix length"), "prompt length")
+                    prompt = _tokens(
+                        prompt + _tokens(request.get(name), "prefix length"), "prompt length"
+                    )
                 found.outputs.append(_tokens(request.get(known.columns[2]), "output length"))
-                if known.name == "Mooncake" and (earlier := history.before(request, prompt + found.outputs[-1])):
+                if known.name == "Mooncake" and (
+                    earlier := history.before(request, prompt + found.outputs[-1])
+                ):
                     prompt = _tokens(earlier + prompt, "prompt length with its earlier turns")
                     found.with_history += 1
                 found.inputs.append(prompt)
@@ -186,11 +254,15 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
     if is_ragpulse and known.name == "Mooncake" and time_unit is None and _fit_seconds(found.times):
         known = RAGPULSE
     found.format = known.name
-    found.unit, found.is_absolute = (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
+    found.unit, found.is_absolute = (
+        (DATES, True) if clock.has_dates else _unit(path, known, found.times, time_unit)
+    )
     if time_unit is None and not found.is_absolute:
         _question_unit(path, found)
     if pointed:
-        note = f"The time {pointed!r} was read as a fraction; if its point groups thousands, remove it"
+        note = (
+            f"The time {pointed!r} was read as a fraction; if its point groups thousands, remove it"
+        )
         found.unit_note = f"{found.unit_note}. {note}" if found.is_unit_doubtful else note
         found.is_unit_doubtful = True
     return found
@@ -199,20 +271,33 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
 def _is_ragpulse(row: Fields) -> bool:
     """Whether a row has RAGPulse's groups of hashes, and its time as text."""
     hashes = row.get("hashids")
-    return isinstance(hashes, dict) and "passages_ids" in hashes and isinstance(row.get("timestamp"), str)
+    return (
+        isinstance(hashes, dict)
+        and "passages_ids" in hashes
+        and isinstance(row.get("timestamp"), str)
+    )
 
 
 def _fit_seconds(times: array[float]) -> bool:
-    """Whether relative times are plausible as seconds. Those of a copy that was converted to milliseconds are not."""
+    """Whether relative times are plausible as seconds. Those of a copy that was converted to
+    milliseconds are not.
+    """
     is_converted = all(time % 1000 == 0 for time in times) or max(times) >= UNIX_TIMES_S[0]
     return not is_converted and (max(times) - min(times)) / len(times) <= PLAUSIBLE_GAP_S
 
 
 def _unit(path: Path, known: Format, times: array[float], given: str | None) -> tuple[str, bool]:
-    """The unit of numeric times, and whether they are Unix times. Raises BadInput where the file does not tell."""
+    """The unit of numeric times, and whether they are Unix times. Raises BadInput where the file
+    does not tell.
+    """
     first = min(times)
     unix = next(
-        (unit for unit, per_s in TIME_UNITS.items() if UNIX_TIMES_S[0] <= first / per_s < UNIX_TIMES_S[1]), None
+        (
+            unit
+            for unit, per_s in TIME_UNITS.items()
+            if UNIX_TIMES_S[0] <= first / per_s < UNIX_TIMES_S[1]
+        ),
+        None,
     )
     if given is not None:
         return given, unix == given
@@ -228,7 +313,9 @@ def _unit(path: Path, known: Format, times: array[float], given: str | None) -> 
 
 
 def _question_unit(path: Path, found: Requests) -> None:
-    """Note the rate that an assumed unit gives. Raises BadInput for dense, fractional milliseconds."""
+    """Note the rate that an assumed unit gives. Raises BadInput for dense,
+    fractional milliseconds.
+    """
     count, span_s = len(found.times), (max(found.times) - min(found.times)) / TIME_UNITS[found.unit]
     if not span_s:
         return
@@ -236,10 +323,15 @@ def _question_unit(path: Path, found: Requests) -> None:
     is_dense = count / span_s > PLAUSIBLE_PER_S
     if is_dense and found.unit == "ms" and not all(time.is_integer() for time in found.times):
         raise BadInput(f"{path}: as milliseconds, its fractional times give {rate}; {SETTLE_IT}")
-    is_short = found.unit == "ms" and span_s < 60 and not found.follows  # the span leaves out the answers
-    found.is_unit_doubtful = count >= ROWS_MIN and (is_dense or is_short or span_s / count > PLAUSIBLE_GAP_S)
+    # the span leaves out the answers
+    is_short = found.unit == "ms" and span_s < 60 and not found.follows
+    found.is_unit_doubtful = count >= ROWS_MIN and (
+        is_dense or is_short or span_s / count > PLAUSIBLE_GAP_S
+    )
     if found.is_unit_doubtful:
-        found.unit_note = f"Are the times really in {found.unit}? That gives {rate}; to settle it, {SETTLE_IT}"
+        found.unit_note = (
+            f"Are the times really in {found.unit}? That gives {rate}; to settle it, {SETTLE_IT}"
+        )
     else:
         found.unit_note = f"The file has {rate}; --time-unit changes the unit"
 
@@ -260,7 +352,11 @@ def _number(value: Any) -> float:
         text = value.strip()
     if grouped := _GROUPED.fullmatch(text):
         return float(text.replace(grouped[1], ""))
-    return float(text.replace(".", "").replace(",", ".")) if _DECIMAL_COMMA.fullmatch(text) else math.nan
+    return (
+        float(text.replace(".", "").replace(",", "."))
+        if _DECIMAL_COMMA.fullmatch(text)
+        else math.nan
+    )
 
 
 def _tokens(value: Any, what: str) -> int:
@@ -269,17 +365,23 @@ def _tokens(value: Any, what: str) -> int:
     if value is None or value == "":
         raise ValueError(f"the row has no {what}; fill it in, or delete the row")
     if isinstance(value, str) and re.fullmatch(r"\s*[1-9]\d{0,2}\.000\s*", value):
-        raise ValueError(f"the {what} {value!r} may have a decimal point or a thousands separator; use digits only")
+        raise ValueError(
+            f"the {what} {value!r} may have a decimal point or a thousands separator; "
+            "use digits only"
+        )
     number = _number(value)
     if not (0 <= number <= TOKENS_MAX and number.is_integer()):
-        raise ValueError(f"the {what} must be a whole number from 0 to {TOKENS_MAX:,}, got {str(value)[:40]!r}")
+        raise ValueError(
+            f"the {what} must be a whole number from 0 to {TOKENS_MAX:,}, got {str(value)[:40]!r}"
+        )
     return int(number)
 
 
 class _Clock:
     """Reads the time of each row, and remembers what the file has shown about its notation.
 
-    found: the requests so far. The caller appends each one before it takes the next, and this class fills ``follows``.
+    found: the requests so far. The caller appends each one before it takes the next, and this class
+    fills ``follows``.
     """
 
     def __init__(self, found: Requests) -> None:
@@ -289,16 +391,23 @@ class _Clock:
         self.points = ThousandsPoints()
         self._times, self._follows = found.times, found.follows
         self._sessions: dict[str, int] = {}  # the index of each one's latest row
-        self._rounds: dict[str, tuple[int, float, Fields]] = {}  # the same, with that row's own time and its fields
+        # the same, with that row's own time and its fields
+        self._rounds: dict[str, tuple[int, float, Fields]] = {}
 
     def requests_in(
         self, row: Fields, columns: tuple[str, ...], unit: str | None, time: float | None = None
     ) -> Iterator[tuple[float, Fields]]:
-        """The requests of a row or a session, with their times. time: the row's, if its session has determined it."""
+        """The requests of a row or a session, with their times. time: the row's, if its session has
+        determined it.
+        """
         column, lists = columns[0], []
         is_listed = any(type(row.get(name)) is list for name in SESSION_LISTS)
         if is_listed or columns[1] not in row:
-            lists = [each for each in lists_in(row) if any(columns[1] in n for one in each for n in name_sets(one))]
+            lists = [
+                each
+                for each in lists_in(row)
+                if any(columns[1] in n for one in each for n in name_sets(one))
+            ]
         if not lists:
             if columns is ROUNDS.columns and time is None:
                 time = self._time_of_round(row, column, unit)
@@ -308,7 +417,9 @@ class _Clock:
         start = self._read(row[column]) if time is None and row.get(column) is not None else time
         for turns in lists:
             own = [None if each.get(column) is None else self._read(each[column]) for each in turns]
-            origin = start if start and any(each is not None and each < start for each in own) else 0.0
+            origin = (
+                start if start and any(each is not None and each < start for each in own) else 0.0
+            )
             time, first = start, len(self._times)
             for turn, given in zip(turns, own, strict=True):
                 place = len(self._times)
@@ -322,13 +433,17 @@ class _Clock:
                 time = None if time is None else time + self._pause(turn, "toolduration", unit)
 
     def _time_of_round(self, row: Fields, column: str, unit: str | None) -> float:
-        """A round of TraceLab's CSV that repeats its session's time waits for the previous answer and its tool."""
+        """A round of TraceLab's CSV that repeats its session's time waits for the previous answer
+        and its tool.
+        """
         time = given = self._read(row.get(column))
         session, place = row.get("sessionid", row.get("id")), len(self._times)
         previous, start, before = self._rounds.get(str(session), (0, math.nan, row))
         if session not in (None, "") and given == start:
             if _number(row.get("roundidx")) <= _number(before.get("roundidx")):
-                raise ValueError("the rounds of this session are out of order; sort the rows by round_idx")
+                raise ValueError(
+                    "the rounds of this session are out of order; sort the rows by round_idx"
+                )
             try:
                 time = self._times[previous] + self._pause(before, "toolwaitafter", unit)
             except ValueError as error:
@@ -338,16 +453,24 @@ class _Clock:
         return time
 
     def _pause(self, turn: Mapping[str, Any], name: str, unit: str | None) -> float:
-        """A pause of a turn in the unit of the file's times. Its name may end with a unit of its own."""
-        suffix = next((each for each in ("", *TIME_UNITS) if turn.get(name + each) is not None), None)
+        """A pause of a turn in the unit of the file's times. Its name may end with a unit of its
+        own.
+        """
+        suffix = next(
+            (each for each in ("", *TIME_UNITS) if turn.get(name + each) is not None), None
+        )
         if suffix is None:
             return 0.0
         if not 0 <= (pause := _number(turn[name + suffix])) < math.inf:
-            raise ValueError(f"{name + suffix} must be a number from 0 on, got {str(turn[name + suffix])[:40]!r}")
+            raise ValueError(
+                f"{name + suffix} must be a number from 0 on, got {str(turn[name + suffix])[:40]!r}"
+            )
         self.points.add(turn[name + suffix])
         unit = "s" if self.has_dates else unit
         if suffix and unit is None:
-            raise ValueError(f"{name + suffix} cannot be added to a time of unknown unit; pass --time-unit")
+            raise ValueError(
+                f"{name + suffix} cannot be added to a time of unknown unit; pass --time-unit"
+            )
         return pause * TIME_UNITS[str(unit)] / TIME_UNITS[suffix] if suffix else pause
 
     def time_of(self, row: Mapping[str, Any], column: str) -> float:
@@ -377,14 +500,19 @@ class _Clock:
             wanted = "a number from 0 on, or a date like 2024-05-10 09:00:01.5"
             raise ValueError(f"the time must be {wanted}, got {str(value)[:40]!r}")
         if self.has_dates not in (None, is_date):
-            raise ValueError(f"the time {str(value)[:40]!r} mixes dates and numbers; use one notation in all rows")
+            raise ValueError(
+                f"the time {str(value)[:40]!r} mixes dates and numbers; "
+                "use one notation in all rows"
+            )
         self.has_dates = is_date
         self.points.add(value)
         return time
 
 
 def _date(text: str) -> float:
-    """The Unix time of a date that starts with its year, in UTC unless it names a zone; NaN for anything else."""
+    """The Unix time of a date that starts with its year, in UTC unless it names a zone; NaN for
+    anything else.
+    """
     with contextlib.suppress(ValueError):
         moment = datetime.fromisoformat(text.replace("/", "-").removesuffix(" UTC"))
         return (moment if moment.tzinfo else moment.replace(tzinfo=UTC)).timestamp()

@@ -1,4 +1,6 @@
-"""Finds workload rows that are not what they seem: parts of prompts, untimed rounds, totals, grouped digits."""
+"""Finds workload rows that are not what they seem: parts of prompts, untimed rounds, totals,
+grouped digits.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +10,17 @@ from typing import Final
 
 from kvpoll.sim.inputs.workload_nesting import Fields
 
-PREFIX: Final = re.compile(r"(num)?(shared|cached|reused)?(prefix|history)(len|length|size|tokens|toks)")
+PREFIX: Final = re.compile(
+    r"(num)?(shared|cached|reused)?(prefix|history)(len|length|size|tokens|toks)"
+)
 ROUND: Final = re.compile(r"(round|turn|step)(idx|index|id|number|no)?")
 SESSIONS: Final = ("sessionid", "session", "conversationid", "convid", "chatid", "userid", "id")
 TOTAL: Final = re.compile(r"(?i)\s*((grand |sub)?totals?|sum|mean|average|avg|合计|总计):?\s*")
 
 GIVE_TIMES: Final = (
-    "give each round its own time. For rounds that start when the previous one is answered, use TraceLab's columns: "
-    "session_id, arrival_time (the session's, in ms), round_idx, prefix_len, input_len, output_len, tool_wait_after_ms"
+    "give each round its own time. For rounds that start when the previous one is answered, use "
+    "TraceLab's columns: session_id, arrival_time (the session's, in ms), round_idx, prefix_len, "
+    "input_len, output_len, tool_wait_after_ms"
 )
 
 
@@ -47,24 +52,32 @@ class Meaning:
             self._labelled.append(line)
 
     def problem(self, inputs: Sequence[int], outputs: Sequence[int], has_waits: bool) -> str | None:
-        """Why the whole file cannot be played as it is, or None. has_waits: it has turns that wait for an answer."""
+        """Why the whole file cannot be played as it is, or None. has_waits: it has turns that wait
+        for an answer.
+        """
         if self._has_own_times == {False} and not has_waits:
             return f"all rounds of a session have one time; {GIVE_TIMES}"
         if self._prefix:
             return (
-                f"{self._prompt} may or may not include {self._prefix}; if it does, pass --trace-fields "
-                f"TIME,{self._prompt},OUTPUT, and otherwise TIME,{self._prefix}+{self._prompt},OUTPUT"
+                f"{self._prompt} may or may not include {self._prefix}; if it does, pass "
+                f"--trace-fields TIME,{self._prompt},OUTPUT, "
+                f"and otherwise TIME,{self._prefix}+{self._prompt},OUTPUT"
             )
         if 0 < len(self._labelled) <= 2:  # a label that many rows have names a kind of request
             return f"line {self._labelled[0]} sums up other rows, and is no request; delete it"
         for name, place in (("first", 0), ("last", -1)) if len(inputs) > 3 else ():
             if all(0 < 2 * each[place] == sum(each) for each in (inputs, outputs)):
-                return f"the {name} row has the total lengths of all others, and is no request; delete it"
+                return (
+                    f"the {name} row has the total lengths of all others, and is no request; "
+                    "delete it"
+                )
         return None
 
 
 class History:
-    """The tokens so far of each AIPerf session. By default, AIPerf sends them again before each turn's own."""
+    """The tokens so far of each AIPerf session. By default, AIPerf sends them again before each
+    turn's own.
+    """
 
     def __init__(self) -> None:
         self._tokens: dict[str, int] = {}
@@ -72,12 +85,15 @@ class History:
     def before(self, request: Fields, tokens: int) -> int:
         """How many tokens precede a request's prompt. tokens: its own prompt and output.
 
-        Recorded traces have sessions too, with whole prompts. So a row with a time needs an explicit ``context_mode``.
+        Recorded traces have sessions too, with whole prompts. So a row with a time needs an
+        explicit ``context_mode``.
         """
         if (session := request.get("sessionid")) in (None, ""):
             return 0
         mode = request.get("contextmode")
-        is_partial = str(mode).startswith("deltas") if mode else request.get("timestamp") in (None, "")
+        is_partial = (
+            str(mode).startswith("deltas") if mode else request.get("timestamp") in (None, "")
+        )
         earlier = self._tokens.get(str(session), 0) if is_partial else 0
         self._tokens[str(session)] = earlier + tokens
         return earlier
@@ -109,18 +125,23 @@ class ThousandsPoints:
     def doubtful(self, unit: str | None, has_decimal_comma: bool) -> str:
         """A time whose point may group thousands, or "".
 
-        Seconds often have three decimals. They are in doubt only if others lack them, as in 0, 1.500 or in 900, 1.234.
+        Seconds often have three decimals. They are in doubt only if others lack them, as in 0,
+        1.500 or in 900, 1.234.
         """
         is_uneven = self._largest_whole >= (0 if self._has_padding else 10 * self._smallest_pointed)
         return (
-            self._example if self._is_possible and (unit not in ("s", None) or is_uneven or has_decimal_comma) else ""
+            self._example
+            if self._is_possible and (unit not in ("s", None) or is_uneven or has_decimal_comma)
+            else ""
         )
 
 
 def with_round_time(row: Fields) -> Fields:
     """A round of TraceLab with its time: that of the last input before the model's first output."""
     events, time = row.get("timingevents"), None
-    for event in (each for each in events if isinstance(each, dict)) if isinstance(events, list) else ():
+    for event in (
+        (each for each in events if isinstance(each, dict)) if isinstance(events, list) else ()
+    ):
         if event.get("event_type") not in ("user_message", "tool_result"):
             return row | {"timingevents": time or event.get("timestamp")}
         time = event.get("timestamp") or time

@@ -1,4 +1,6 @@
-"""Finds the requests in a row of a JSON workload that has nested objects, or is a session with a list of requests."""
+"""Finds the requests in a row of a JSON workload that has nested objects, or is a session with a
+list of requests.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,8 @@ Fields = dict[str, Any]
 
 
 def flattened(row: Mapping[str, Any], path: str = "", depth: int = 0) -> Fields:
-    """The fields by normalized name. One of a nested object is there under its path, and under its own name if free.
+    """The fields by normalized name. One of a nested object is there under its path, and under its
+    own name if free.
 
     path: the normalized path of the row itself.
     """
@@ -28,10 +31,14 @@ def flattened(row: Mapping[str, Any], path: str = "", depth: int = 0) -> Fields:
 
 def lists_in(row: Fields) -> Iterator[list[Fields]]:
     """Each list of objects in a flattened row, flattened too. Raises ValueError."""
-    for name, value in {id(value): (name, value) for name, value in row.items() if type(value) is list}.values():
+    for name, value in {
+        id(value): (name, value) for name, value in row.items() if type(value) is list
+    }.values():
         if value and isinstance(value[0], dict):
             if not all(isinstance(each, dict) for each in value):
-                raise ValueError(f"the list {name!r} mixes objects and other values; keep one object per request")
+                raise ValueError(
+                    f"the list {name!r} mixes objects and other values; keep one object per request"
+                )
             yield [flattened(each, name) for each in value]
 
 

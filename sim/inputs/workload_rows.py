@@ -1,4 +1,6 @@
-"""Reads the rows of a workload file: CSV, JSON Lines or a JSON array, plain or gzipped. The content decides which."""
+"""Reads the rows of a workload file: CSV, JSON Lines or a JSON array, plain or gzipped. The content
+decides which.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +31,12 @@ LINE_CHARACTERS_MAX: Final = 1 << 28
 """The limit of one line, and of a JSON array, because each is held in memory whole."""
 
 SEPARATORS: Final = ",;\t| "
-NAME_THEM: Final = "name the fields with --trace-fields TIME,INPUT,OUTPUT (in a scenario file: fields)"
-NOT_JSON: Final = "not a whole JSON object; is the line truncated? Fetch the file again, or delete the line"
+NAME_THEM: Final = (
+    "name the fields with --trace-fields TIME,INPUT,OUTPUT (in a scenario file: fields)"
+)
+NOT_JSON: Final = (
+    "not a whole JSON object; is the line truncated? Fetch the file again, or delete the line"
+)
 
 
 @functools.lru_cache(maxsize=1024)
@@ -39,8 +45,12 @@ def normalized(name: str) -> str:
     return re.sub(r"[\W_]", "", unicodedata.normalize("NFKC", name).casefold())
 
 
-def read_rows(path: Path, is_header: Callable[[Collection[str]], bool]) -> Iterator[tuple[str, Row]]:
-    """Yields each row with the name of the container. ``is_header`` recognizes a CSV header. Raises BadInput."""
+def read_rows(
+    path: Path, is_header: Callable[[Collection[str]], bool]
+) -> Iterator[tuple[str, Row]]:
+    """Yields each row with the name of the container. ``is_header`` recognizes a CSV header. Raises
+    BadInput.
+    """
     try:
         with _opened(path) as (file, packing):
             lines = _lines(file, path)
@@ -48,29 +58,44 @@ def read_rows(path: Path, is_header: Callable[[Collection[str]], bool]) -> Itera
             container, rows = _detect(path, head, lines, is_header)
             yield from zip(itertools.repeat(packing + container), rows)
     except (gzip.BadGzipFile, EOFError, zlib.error):
-        raise BadInput(f"{path}: the gzip data is damaged or truncated; fetch the file again") from None
+        raise BadInput(
+            f"{path}: the gzip data is damaged or truncated; fetch the file again"
+        ) from None
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}; check the path") from None
 
 
 @contextlib.contextmanager
 def _opened(path: Path) -> Iterator[tuple[IO[str], str]]:
-    """The text of a file, and "gzipped " or "". Only numbers and ASCII names are used, so bad bytes do no harm."""
+    """The text of a file, and "gzipped " or "". Only numbers and ASCII names are used, so bad bytes
+    do no harm.
+    """
     with path.open("rb") as raw:
         is_gzip = raw.peek(2).startswith(b"\x1f\x8b")
         data: Any = gzip.GzipFile(fileobj=raw) if is_gzip else raw
         start = data.peek(4)
         if start.startswith((b"PK\x03\x04", b"PAR1", b"\xd0\xcf\x11\xe0")):
-            raise BadInput(f"{path}: this is a spreadsheet, zip or Parquet file; save its table as CSV")
-        encoding = "utf-16" if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8-sig"
+            raise BadInput(
+                f"{path}: this is a spreadsheet, zip or Parquet file; save its table as CSV"
+            )
+        encoding = (
+            "utf-16"
+            if start.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+            else "utf-8-sig"
+        )
         yield io.TextIOWrapper(data, encoding, errors="replace"), "gzipped " * is_gzip
 
 
 def _lines(file: IO[str], path: Path) -> Iterator[tuple[int, str]]:
-    """The lines with their numbers, except blank ones, comments and Markdown fences. "#N/A" is a cell."""
+    """The lines with their numbers, except blank ones, comments and Markdown fences. "#N/A" is a
+    cell.
+    """
     for number, line in enumerate(iter(lambda: file.readline(LINE_CHARACTERS_MAX), ""), 1):
         if len(line) == LINE_CHARACTERS_MAX:
-            raise BadInput(f"{path}:{number}: the line is over {LINE_CHARACTERS_MAX >> 20} MiB; use one row a line")
+            raise BadInput(
+                f"{path}:{number}: the line is over {LINE_CHARACTERS_MAX >> 20} MiB; "
+                "use one row a line"
+            )
         if line.strip(" \t\n\x1a\xa0\ufeff") and not line.startswith(("# ", "#\n", "```")):
             yield number, line.lstrip("\ufeff")
 
@@ -91,12 +116,20 @@ def _detect(
             return "JSON array", _json_array(path, lines)
         for separator in SEPARATORS:
             with contextlib.suppress(csv.Error):
-                names = [*map(normalized, next(csv.reader([line], delimiter=separator, skipinitialspace=True)))]
+                names = [
+                    *map(
+                        normalized,
+                        next(csv.reader([line], delimiter=separator, skipinitialspace=True)),
+                    )
+                ]
                 if is_header(names):
                     return "CSV", _csv(path, lines, separator)
     if not head:
         raise BadInput(f"{path}:1: the file is empty; give a workload with one request a row")
-    raise BadInput(f"{path}:{head[0][0]}: no JSON and no known CSV header in {head[0][1].strip()[:80]!r}; {NAME_THEM}")
+    raise BadInput(
+        f"{path}:{head[0][0]}: no JSON and no known CSV header in {head[0][1].strip()[:80]!r}; "
+        f"{NAME_THEM}"
+    )
 
 
 def _object(path: Path, number: int, value: Any) -> Row:
@@ -115,7 +148,8 @@ def _json_lines(path: Path, lines: Iterator[tuple[int, str]]) -> Iterator[Row]:
 
 
 def _json_array(path: Path, lines: Iterator[tuple[int, str]], brackets: str = "") -> Iterator[Row]:
-    """Decodes one element at a time, so that each has its line number and its hashes are dropped at once.
+    """Decodes one element at a time, so that each has its line number and its hashes are dropped at
+    once.
 
     brackets: those that the text lacks.
     """
@@ -124,7 +158,10 @@ def _json_array(path: Path, lines: Iterator[tuple[int, str]], brackets: str = ""
         buffer.write("\n" * (number - last - 1) + line)
         last = number
         if buffer.tell() > LINE_CHARACTERS_MAX:
-            raise BadInput(f"{path}: the JSON array is over {LINE_CHARACTERS_MAX >> 20} MiB; use JSON Lines or CSV")
+            raise BadInput(
+                f"{path}: the JSON array is over {LINE_CHARACTERS_MAX >> 20} MiB; "
+                "use JSON Lines or CSV"
+            )
     text = brackets[:1] + buffer.getvalue() + brackets[1:]
     decoder, gap = json.JSONDecoder(), re.compile(r"[\s,]*")
     end, counted, number = text.index("[") + 1, 0, 1
@@ -136,7 +173,9 @@ def _json_array(path: Path, lines: Iterator[tuple[int, str]], brackets: str = ""
             value = None
         yield _object(path, number, value)
     if text[start + 1 :].strip():
-        raise BadInput(f"{path}:{number}: more text follows the JSON array; keep one array in the file")
+        raise BadInput(
+            f"{path}:{number}: more text follows the JSON array; keep one array in the file"
+        )
 
 
 def _csv(path: Path, lines: Iterator[tuple[int, str]], separator: str) -> Iterator[Row]:
@@ -155,7 +194,10 @@ def _csv(path: Path, lines: Iterator[tuple[int, str]], separator: str) -> Iterat
             if cells == header or not any(map(str.strip, cells)):
                 continue  # concatenated files repeat their header
             if any(map(str.strip, cells[len(names) :])):
-                problem = f"{len(cells)} cells for {len(names)} columns; quote the values that contain {separator!r}"
+                problem = (
+                    f"{len(cells)} cells for {len(names)} columns; "
+                    f"quote the values that contain {separator!r}"
+                )
                 raise BadInput(f"{path}:{number}: {problem}")
             yield number, dict(zip(names, cells, strict=False))
     except csv.Error as error:

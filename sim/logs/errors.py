@@ -1,4 +1,6 @@
-"""Recognizes crashes, exceptions and error lines by their form, whether or not kvpoll knows their text."""
+"""Recognizes crashes, exceptions and error lines by their form, whether or not kvpoll knows their
+text.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +8,16 @@ import re
 from dataclasses import dataclass
 from typing import Final, Literal, NamedTuple
 
-Form = Literal["crash", "fatal", "thread", "error", "logged", "symptom", "notice", "warning", "survived"]
-"""fatal, thread: an exception that has ended a process, or a thread. error: any other, or an error of a native library.
-logged: any other line at the level ERROR. symptom: what a process reports when another has failed, or when it is shut
-down. notice: it only announces a traceback. survived: the server went on, as after a request that it has rejected.
-warning: a failure that is logged as a warning or without a level, as all of SGLang's are."""
+Form = Literal[
+    "crash", "fatal", "thread", "error", "logged", "symptom", "notice", "warning", "survived"
+]
+"""fatal, thread: an exception that has ended a process, or a thread. error: any other, or an error
+of a native library.
+logged: any other line at the level ERROR. symptom: what a process reports when another has failed,
+or when it is shut down. notice: it only announces a traceback. survived: the server went on, as
+after a request that it has rejected.
+warning: a failure that is logged as a warning or without a level, as all of SGLang's are.
+"""
 
 ANCHORS: Final = (
     "error", "exception", "fatal", "critical", "fail", "signal", "segmentation", "segfault", "core dumped", "killed",
@@ -31,10 +38,14 @@ PROCESSES_MAX: Final = 1000
 _GLOG: Final = r"\d{4,8} [\d:.]{8,} +\w+ \S+:\d+\]"
 _FORMS: Final[dict[Form, re.Pattern[str]]] = {
     "crash": re.compile(
-        rf"Fatal Python error|Caught signal (?:4|6|7|8|11)\b|Segmentation fault|[Ss]egfault (?:enc|at)|Bus error"
-        rf"|Illegal instruction|Aborted +\(core|\bSIG(?:SEGV|ABRT|BUS)\b(?! handler)|what\(\): |panicked at|\bF{_GLOG}"
-        r"|terminate called without|Assertion [`'].* failed|[Ee]xit code:? -(?:4|6|7|9|11)\b|(?:^|\d )Killed(?:$|  )"
-        r"|(?<= )Fatal: |double free or corruption|\b(?:free|malloc)\(\): (?:invalid|corrupt|double|unaligned)"
+        r"Fatal Python error|Caught signal (?:4|6|7|8|11)\b|Segmentation fault|[Ss]egfault "
+        r"(?:enc|at)|Bus error"
+        r"|Illegal instruction|Aborted +\(core|\bSIG(?:SEGV|ABRT|BUS)\b(?! handler)|what\(\): "
+        rf"|panicked at|\bF{_GLOG}"
+        r"|terminate called without|Assertion [`'].* failed|[Ee]xit code:? -(?:4|6|7|9|11)\b|(?:^|"
+        r"\d )Killed(?:$|  )"
+        r"|(?<= )Fatal: |double free or corruption|\b(?:free|malloc)\(\): "
+        r"(?:invalid|corrupt|double|unaligned)"
         r"|LLVM ERROR: |corrupted size vs|(?<!Error: )\bAssertion failed"
     ),
     "error": re.compile(
@@ -42,24 +53,30 @@ _FORMS: Final[dict[Form, re.Pattern[str]]] = {
         r"|\b(?:CUDA|Cuda|HIP|NCCL) error\b|(?<!\S)\S{1,40}: error: "
         r"|\[error\] |(?<=\d )error \d+ pid\["  # spdlog, as in mori; Ascend's transfer engine
         r"|\[E\d{3,4} [\d:.]{8,} \S+:\d+\]|(?<!\S)\S{1,200}: non-zero status: "  # torch; NVSHMEM
-        r"|(?<![^\s:\]`*])(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|exceptions)\.\w+|StopIteration"
-        r"|(?:socket|struct)\.(?:\w*error|timeout)|httpx\.\w+Timeout|_?queue\.(?:Empty|Full))(?:: |:?$)"
+        r"|(?<![^\s:\]`*])(?:[\w.]{1,80}(?:Error|Exception)|Exception|\w+\.(?:errors?|"
+        r"exceptions)\.\w+|StopIteration"
+        r"|(?:socket|struct)\.(?:\w*error|timeout)|httpx\.\w+Timeout|_?queue\.(?:Empty|Full))(?:: "
+        r"|:?$)"
         r"|(?:(?<=[\]:] )|(?<![^`\"]))\w{1,80}Error\((?:\)$|['\"])"  # its repr
     ),
     "logged": re.compile(
-        r"\b(?:ERROR|CRITICAL|FATAL)\b(?!['\"=,]|$|[^]]*\](?:   |$))|\bevent=failed|(?:^|(?<=\] ))Error\b"
+        r"\b(?:ERROR|CRITICAL|FATAL)\b(?!['\"=,]|$|[^]]*\](?: "
+        r"  |$))|\bevent=failed|(?:^|(?<=\] ))Error\b"
     ),
 }
 _LEVEL: Final = re.compile(
-    rf"\b(?:(INFO|DEBUG|TRACE|WARN|WARNING|[IW]{_GLOG}|(?<=\[)W\d{{3,4}}|\w*Warning(?=:)|Ignor(?:e|ing)"
+    rf"\b(?:(INFO|DEBUG|TRACE|WARN|WARNING|[IW]{_GLOG}|(?<=\[)W\d{{3,4}}|\w*Warning(?=:)|"
+    r"Ignor(?:e|ing)"
     r"|disabled(?=:))|ERROR)(?!\w)"
 )
 _FAILURE: Final = re.compile(
-    r"(?i)\b(?:failed|error[:.]|cannot (?!be)|could not |unable to |timed out|mismatch|conflicting|refused)"
+    r"(?i)\b(?:failed|error[:.]|cannot (?!be)|could not |unable to |timed out|mismatch|"
+    r"conflicting|refused)"
     r"(?![=:] ?0\b)"  # a counter
 )
 _NO_FAILURE: Final = re.compile(
-    rf"\b(?:INFO|DEBUG|TRACE|I{_GLOG})|^\s\s|\wWarning:|(?i:fall(?:ing|s)? ?back|ignor|skip|default|disabl|to import)"
+    rf"\b(?:INFO|DEBUG|TRACE|I{_GLOG})|^\s\s|\wWarning:|(?i:fall(?:ing|s)? ?back|ignor|skip|"
+    r"default|disabl|to import)"
 )
 """A lower level, quoted code, or a line that says how the program goes on."""
 
@@ -67,54 +84,79 @@ _LIBRARY_WARNING: Final = re.compile(
     r"\bW\d{3,8} [\d:.]{8,} +(?:\w+ )?\S+\.(?:cpp|cc|cu|h|hpp):\d+\]"  # Mooncake, NIXL and torch
     r"|\b(?:UCX|NCCL) +WARN\b|\[warning\] |libibverbs: Warning|libfabric:\S{1,200}<warn>"
 )
-_USUAL_WARNING: Final = re.compile(r"Using default malloc|hostname of the client socket|NUMA binding|unused env")
+_USUAL_WARNING: Final = re.compile(
+    r"Using default malloc|hostname of the client socket|NUMA binding|unused env"
+)
 
 _SOURCE: Final = re.compile(r"(?:^|\s\s)(?:raise|except|class|return) |Traceback \(most")
 _FRAME: Final = re.compile(r'File "([^"]+)", line (\d+), in (\S+)')
 _ASSERTION: Final = re.compile(r"(?:^|(?<=\s\s))assert .*")
 _SYMPTOM: Final = re.compile(
-    r"CancelledError|EngineDeadError|EOFError|BrokenPipeError|TimeoutError|ClientPayloadError|ServerDisconnectedError"
-    r"|TransferEncodingError|Connection (?:closed|reset) by peer|[Ss]ee root cause above|died unexpectedly"
-    r"|(?i:work request flushed)|ReadTimeout|RemoteProtocolError|RuntimeError: cancelled|server returned error status"
-    r"|See stack trace for root cause|: worker died|ZMQError\W+Operation not supported|Engine process .* died"
+    r"CancelledError|EngineDeadError|EOFError|BrokenPipeError|TimeoutError|ClientPayloadError|"
+    r"ServerDisconnectedError"
+    r"|TransferEncodingError|Connection (?:closed|reset) by peer|[Ss]ee root cause above|died "
+    r"unexpectedly"
+    r"|(?i:work request flushed)|ReadTimeout|RemoteProtocolError|RuntimeError: "
+    r"cancelled|server returned error status"
+    r"|See stack trace for root cause|: "
+    r"worker died|ZMQError\W+Operation not supported|Engine process .* died"
 )
 _REJECTION: Final = re.compile(
-    r"maximum (?:context|allowed|model) length|model's context length|VLLMValidationError|The model `.*` does not exist"
-    r"|400 Bad Request|Request is disconnected|ClientDisconnect|cause=(?:bad_request|aborted|client_left|declined)"
+    r"maximum (?:context|allowed|model) length|model's context length|VLLMValidationError|The "
+    r"model `.*` does not exist"
+    r"|400 Bad Request|Request is disconnected|ClientDisconnect|cause=(?:bad_request|aborted|"
+    r"client_left|declined)"
     r"|\[http_server\] Error: (?!.*KVTransferError)|room_in_use: another request had"
 )
 _ROUTINE: Final = re.compile(
-    r"Local segment descriptor not found|Found ulimit of|Ignore import error|Unable to register cu\w+ factory"
-    r"|\bserver_args=|non-default args: |obj=\w+ReqInput\(|Received request \S+ prompt|\] Dumping (?:input|scheduler)"
+    r"Local segment descriptor not found|Found ulimit of|Ignore import error|Unable to register "
+    r"cu\w+ factory"
+    r"|\bserver_args=|non-default args: "
+    r"|obj=\w+ReqInput\(|Received request \S+ prompt|\] Dumping (?:input|scheduler)"
     r"|ras/client_support|Could not collect"
 )
-"""What is logged at a normal start, and lines that quote settings or prompts, which may contain any text."""
+"""What is logged at a normal start, and lines that quote settings or prompts, which may contain any
+text.
+"""
 
 _READY: Final = re.compile(r"The server is fired up|Application startup complete")
 _SERVED: Final = re.compile(
-    r"POST /\S*(?:completions|generate|responses|messages)\S* \S+ 200 OK|request completed.*status\W+success"
+    r"POST /\S*(?:completions|generate|responses|messages)\S* \S+ 200 OK|request "
+    r"completed.*status\W+success"
 )
 _LAUNCHED: Final = re.compile(r"\bserver_args=|non-default args: ")
 _STOPPING: Final = re.compile(
-    r"SIGTERM received|[Rr]eceived (?:signal[= ])?(?:SIGTERM|SIGINT|shutdown signal)|(?:^|[\])]:? )KeyboardInterrupt"
-    r"|\[shutdown\] (?:EngineCore: exiting busy loop|API server: shutdown triggered)|Shutting down FastAPI HTTP server"
+    r"SIGTERM received|[Rr]eceived (?:signal[= ])?(?:SIGTERM|SIGINT|shutdown signal)|(?:^|[\])]:? "
+    r")KeyboardInterrupt"
+    r"|\[shutdown\] (?:EngineCore: exiting busy loop|API server: "
+    r"shutdown triggered)|Shutting down FastAPI HTTP server"
 )
 _ANNOUNCEMENTS: Final[dict[Form, re.Pattern[str]]] = {
-    "fatal": re.compile(r"hit an exception|(?:EngineCore|WorkerProc) failed|encountered a fatal error"),
+    "fatal": re.compile(
+        r"hit an exception|(?:EngineCore|WorkerProc) failed|encountered a fatal error"
+    ),
     "thread": re.compile(r"Exception in thread"),
-    "survived": re.compile(r"Exception ignored|Error in preprocessing prompt|freeze_gc failed|--- Logging error"),
-    "error": re.compile(r"output_handler failed|Exception in ASGI application|Error in .*stream generator"),
+    "survived": re.compile(
+        r"Exception ignored|Error in preprocessing prompt|freeze_gc failed|--- Logging error"
+    ),
+    "error": re.compile(
+        r"output_handler failed|Exception in ASGI application|Error in .*stream generator"
+    ),
 }
 """The form of an exception, by the line that introduces its traceback."""
 
-_CHAINED: Final = re.compile(r"The above exception was the direct cause|During handling of the above exception")
+_CHAINED: Final = re.compile(
+    r"The above exception was the direct cause|During handling of the above exception"
+)
 _PROCESS: Final = re.compile(r"\bpid=\d+(?=[,)])|\[rank\d+\]|^ *\d+: ")
 _TIME: Final = re.compile(r"(0[1-9]|1[0-2])[-/]?([0-3]\d)[ T](\d\d):(\d\d):(\d\d)")
 _DAYS_BEFORE: Final = (0, 31, 59, 90, 120, 151, 181, 212, 243, 273, 304, 334)
 
 
 class Error(NamedTuple):
-    """An error, without the prefixes of its line. frame: the innermost one of an exception's traceback."""
+    """An error, without the prefixes of its line. frame: the innermost one of an exception's
+    traceback.
+    """
 
     form: Form
     text: str
@@ -133,7 +175,9 @@ class Error(NamedTuple):
 
 @dataclass
 class _Traceback:
-    """What one process has printed of a traceback. form: of the exception to come. last_form: of the one before."""
+    """What one process has printed of a traceback. form: of the exception to come. last_form: of
+    the one before.
+    """
 
     form: Form = "error"
     last_form: Form = "error"
@@ -149,7 +193,8 @@ class _Traceback:
 
 
 class Scanner:
-    """Follows the lines of one log. time_s: the latest time that it has shown, within the year; 0 before the first.
+    """Follows the lines of one log. time_s: the latest time that it has shown, within the year; 0
+    before the first.
 
     has_time: whether the last line has a time.
     """
@@ -165,14 +210,19 @@ class Scanner:
         if is_tolerated(line):
             return _warning(line)
         traceback = self._traceback_of(line)
-        announced = next((form for form, regex in _ANNOUNCEMENTS.items() if regex.search(line)), None)
+        announced = next(
+            (form for form, regex in _ANNOUNCEMENTS.items() if regex.search(line)), None
+        )
         traceback.form = announced or traceback.form
         if _CHAINED.search(line):
             traceback.form = traceback.last_form
         elif "KeyboardInterrupt" in line:
             traceback.end("")
         elif frame := _FRAME.search(line):
-            traceback.frame, traceback.assertion = f"{'/'.join(frame[1].split('/')[-2:])}:{frame[2]} in {frame[3]}", ""
+            traceback.frame, traceback.assertion = (
+                f"{'/'.join(frame[1].split('/')[-2:])}:{frame[2]} in {frame[3]}",
+                "",
+            )
         elif assertion := _ASSERTION.search(line):
             traceback.assertion = assertion[0]
         elif not is_source(line):
@@ -190,7 +240,9 @@ class Scanner:
         self.has_time = time is not None
         if time is not None:
             month, day, hour, minute, second = map(int, time.groups())
-            self.time_s = (((_DAYS_BEFORE[month - 1] + day) * 24 + hour) * 60 + minute) * 60 + second
+            self.time_s = (
+                ((_DAYS_BEFORE[month - 1] + day) * 24 + hour) * 60 + minute
+            ) * 60 + second
 
     def _traceback_of(self, line: str) -> _Traceback:
         """Ranks print their tracebacks at the same time, so each prefix has its own."""
@@ -205,7 +257,9 @@ def _error(form: Form, line: str, start: int, traceback: _Traceback) -> Error:
     form, text, frame = traceback.end(text) if is_exception else (form, text, "")
     if form in ("error", "logged") and _REJECTION.search(line):
         form = "survived"
-    return Error("symptom" if form != "survived" and _SYMPTOM.search(text) else form, printable(text), frame)
+    return Error(
+        "symptom" if form != "survived" and _SYMPTOM.search(text) else form, printable(text), frame
+    )
 
 
 def _warning(line: str) -> Error | None:
@@ -239,11 +293,17 @@ def stage_in(line: str) -> Literal["launched", "ready", "served", "stopping", ""
 
 
 def is_chatter(line: str) -> bool:
-    """Whether a line reports no failure, whatever its numbers are, and no other line can be wrapped in it."""
+    """Whether a line reports no failure, whatever its numbers are, and no other line can be wrapped
+    in it.
+    """
     if library_warning(line):
         return False
     is_low = is_tolerated(line) and _warning(line.replace("0", "1")) is None
-    return is_low and not re.search(r'\{\s*"|\r.|most recent call|::subprocess:', line) and not stage_in(line)
+    return (
+        is_low
+        and not re.search(r'\{\s*"|\r.|most recent call|::subprocess:', line)
+        and not stage_in(line)
+    )
 
 
 def is_routine(line: str) -> bool:

@@ -1,7 +1,8 @@
-"""Turns what a log service exports into one JSON record per line, oldest first. Other logs pass unchanged.
+"""Turns what a log service exports into one JSON record per line, oldest first. Other logs pass
+unchanged.
 
-An export may be an array, an object that holds arrays, or a series of indented objects. It may be larger than memory,
-and cut off.
+An export may be an array, an object that holds arrays, or a series of indented objects. It may be
+larger than memory, and cut off.
 """
 
 from __future__ import annotations
@@ -31,11 +32,15 @@ _BETWEEN: Final = re.compile(r'(?:[\s,\]}]+|"[^"\n]{0,200}"\s*:\s*[\w.+-]*)*')
 """Punctuation, keys, and their numbers and constants."""
 
 _TEXT: Final = re.compile(r'.+?(?=, ?\{"|$)', re.MULTILINE)
-_TIME: Final = re.compile(rb'(?im)^\{.*?"(?:@?timestamp|_?time|ts|TimeGenerated)": ?"?(\d[\d:.T -]*)')
+_TIME: Final = re.compile(
+    rb'(?im)^\{.*?"(?:@?timestamp|_?time|ts|TimeGenerated)": ?"?(\d[\d:.T -]*)'
+)
 
 
 def one_record_per_line(data: Iterator[bytes]) -> Iterator[bytes]:
-    """Split a JSON document into its records. data: pieces of a file in UTF-8; the first decides whether it is one."""
+    """Split a JSON document into its records. data: pieces of a file in UTF-8; the first decides
+    whether it is one.
+    """
     head = next(data, b"").removeprefix(codecs.BOM_UTF8)
     title = _TITLE.match(head)
     if title is None or not _is_document(head[title.end() :].decode(errors="replace")):
@@ -59,7 +64,9 @@ def _is_document(head: str) -> bool:
         return False
     has_messages = any(map(has_message, records)) and "{" in head[:end]
     is_rest_short = head.count("\n", end) <= 5  # such as the shell's next prompt
-    return (has_messages and is_rest_short) or re.match(rf"\s*(?:$|{_START})", head[end:]) is not None
+    return (has_messages and is_rest_short) or re.match(
+        rf"\s*(?:$|{_START})", head[end:]
+    ) is not None
 
 
 def _lines(pieces: Iterator[str]) -> Iterator[str]:
@@ -101,7 +108,9 @@ def _records(value: Any) -> Iterator[dict[str, Any]]:
             for each in value:
                 yield from _records(each)
         case dict():
-            has_text = has_message(value) or any(isinstance(each, str) and " " in each for each in value.values())
+            has_text = has_message(value) or any(
+                isinstance(each, str) and " " in each for each in value.values()
+            )
             inner = [] if has_text else list(_records(list(_arrays(value))))
             yield from inner if any(map(has_message, inner)) else [value]
 
@@ -117,7 +126,9 @@ def _arrays(value: dict[str, Any]) -> Iterator[list[Any]]:
 
 
 def oldest_first(blocks: Iterator[bytes]) -> Iterator[bytes]:
-    """Reverse blocks of JSON lines, through a temporary file, if the times in the first one fall. Raises BadInput."""
+    """Reverse blocks of JSON lines, through a temporary file, if the times in the first one fall.
+    Raises BadInput.
+    """
     head = next(blocks, b"")
     blocks = filter(None, itertools.chain([head], blocks))
     dated = _TIME.findall(head)

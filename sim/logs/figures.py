@@ -19,7 +19,10 @@ _FIGURES: Final = {
         re.compile(r"Try to allocate (\d+)() tokens"),
         re.compile(r"Available (?:(?:\w+ )?tokens|\S*(?i:swa)): (\d+)()"),
     ),
-    "out-of-memory": (re.compile(rf"Tried to allocate {_SIZE}"), re.compile(rf"{_SIZE} (?:is )?free")),
+    "out-of-memory": (
+        re.compile(rf"Tried to allocate {_SIZE}"),
+        re.compile(rf"{_SIZE} (?:is )?free"),
+    ),
 }
 """By cause, the requested amount and the available one. Each captures a number and its unit."""
 

@@ -17,7 +17,9 @@ ERRORS_MAX: Final = 4
 
 TRACEBACK_LINES: Final = 200
 QUIET_S: Final = 900
-"""An error that has not recurred for this long explains no later failure. The engines' timeouts are shorter."""
+"""An error that has not recurred for this long explains no later failure. The engines' timeouts are
+shorter.
+"""
 
 SHUTDOWN_S: Final = 120
 """A server that still logs so long after it was asked to stop has not stopped."""
@@ -28,10 +30,13 @@ REAL: Final[tuple[Form, ...]] = (*DEADLY, "thread", "error")
 
 @dataclass(eq=False)
 class Sighting:
-    """The first occurrence of an error. names: the known messages in its line. time_s: see ``Scanner``.
+    """The first occurrence of an error. names: the known messages in its line. time_s: see
+    ``Scanner``.
 
-    last_line: of its last occurrence. until_s: the first time that the log shows from there on, or 0.
-    has_consequence: a transfer or a process has failed soon after it. is_outlived: see ``Log.review``.
+    last_line: of its last occurrence. until_s: the first time that the log shows from there on, or
+        0.
+    has_consequence: a transfer or a process has failed soon after it. is_outlived: see
+        ``Log.review``.
     precedes_restart: its process never worked again, so a later success is another's.
     warnings: the warnings of native libraries that came shortly before it.
     """
@@ -73,9 +78,10 @@ class Sighting:
 class Log:
     """One server's lines while they are read. container: its prefix, in a file that several share.
 
-    seen: its first errors by form, and by their text without numbers. ready_line: where its startup has ended.
-    served_line: its last successful request. failed_line: its last failed transfer before any crash. stopping_s: when
-    it was asked to shut down.
+    seen: its first errors by form, and by their text without numbers. ready_line: where its startup
+    has ended.
+    served_line: its last successful request. failed_line: its last failed transfer before any
+    crash. stopping_s: when it was asked to shut down.
     """
 
     name: str
@@ -96,7 +102,8 @@ class Log:
         own = self.seen.setdefault(error.form, {})
         if key not in own and len(own) >= ERRORS_MAX and error.form not in (*DEADLY, "survived"):
             last_key, last = next(reversed(own.items()))
-            if not last.names and last.last_line < self.served_line:  # the new one may be the end of the server
+            # the new one may be the end of the server
+            if not last.names and last.last_line < self.served_line:
                 del own[last_key]
         if key in own or names or len(own) < ERRORS_MAX:
             if key not in own:
@@ -115,7 +122,9 @@ class Log:
             del self._warnings[next(iter(self._warnings))]
 
     def warnings_before(self, line: int) -> tuple[Sighting, ...]:
-        """Return the libraries' warnings that are close to the current line, in lines or in time."""
+        """Return the libraries' warnings that are close to the current line, in lines or
+        in time.
+        """
 
         def is_recent(warning: Sighting) -> bool:
             if line - warning.line <= TRACEBACK_LINES:
@@ -125,7 +134,9 @@ class Log:
         return tuple(filter(is_recent, self._warnings.values()))
 
     def note_time(self) -> None:
-        """Date the errors since the previous line with a time. Tracebacks and UCX's lines have none of their own."""
+        """Date the errors since the previous line with a time. Tracebacks and UCX's lines have none
+        of their own.
+        """
         while self.scanner.has_time and self._undated:
             self._undated.pop().until_s = self.scanner.time_s
 
@@ -142,13 +153,19 @@ class Log:
         return self.started(line) if stage == "ready" and self.ready_line is None else []
 
     def _restarted(self) -> None:
-        """Mark the exceptions that may have ended the previous process. Every start repeats those of the first one."""
+        """Mark the exceptions that may have ended the previous process. Every start repeats those
+        of the first one.
+        """
         usual = self.seen.get("survived", {})
         for key, each in self.seen.get("error", {}).items():
-            each.precedes_restart |= bool(each.error.frame) and each.line > self.worked_line and key not in usual
+            each.precedes_restart |= (
+                bool(each.error.frame) and each.line > self.worked_line and key not in usual
+            )
 
     def is_of_shutdown(self, error: Error) -> bool:
-        """Whether an error is a usual part of a shutdown. A failed startup stops its processes before it reports."""
+        """Whether an error is a usual part of a shutdown. A failed startup stops its processes
+        before it reports.
+        """
         if self.stopping_s is None or 0 < self.stopping_s < self.scanner.time_s - SHUTDOWN_S:
             return False
         if error.form in DEADLY:
@@ -163,7 +180,8 @@ class Log:
     def review(self, has_transfer_failed: bool) -> list[Sighting]:
         """Set aside the errors after which the server has worked, and return them.
 
-        A server with a broken transport also starts and answers, so none is set aside if a transfer has failed.
+        A server with a broken transport also starts and answers, so none is set aside if a transfer
+        has failed.
         """
         crash = next((each.line for each in self.errors(*DEADLY)), None)
         until = self.served_line
@@ -177,23 +195,30 @@ class Log:
             for each in own.values()
         ]
         for each in lesser:
-            each.is_outlived = not (has_transfer_failed or each.precedes_restart) and each.last_line < until
+            each.is_outlived = (
+                not (has_transfer_failed or each.precedes_restart) and each.last_line < until
+            )
         return [each for each in lesser if each.is_outlived]
 
     def started(self, line: int) -> list[Sighting]:
-        """Set aside the unknown errors and failed imports in spite of which the server is ready. Returns them."""
+        """Set aside the unknown errors and failed imports in spite of which the server is ready.
+        Returns them.
+        """
         self.ready_line = line
         self.seen.pop("warning", None)
         if self.errors(*DEADLY, "thread"):
             return []
         for each in self.seen.pop("logged", {}).values():
             self.add(each.error._replace(form="survived"), each.line, each.names)
-        return self._set_aside(lambda each: not each.names or any(cause.kind == "build" for cause in each.causes))
+        return self._set_aside(
+            lambda each: not each.names or any(cause.kind == "build" for cause in each.causes)
+        )
 
     def failed(self, line: int, is_deadly: bool, is_transfer: bool) -> list[Sighting]:
         """Set aside the errors that ended long before a failure at this line. Returns them.
 
-        is_deadly, is_transfer: what has failed is the process, or a transfer. Any recent error then stays for good.
+        is_deadly, is_transfer: what has failed is the process, or a transfer. Any recent error then
+        stays for good.
         """
 
         def is_old(each: Sighting) -> bool:
@@ -202,7 +227,10 @@ class Log:
             if each.is_per_request:
                 return is_deadly and each.last_line < line - TRACEBACK_LINES
             # Lines count too, because the libraries in one log may use different time zones.
-            is_far = 0 < each.until_s < self.scanner.time_s - QUIET_S and each.last_line < line - TRACEBACK_LINES
+            is_far = (
+                0 < each.until_s < self.scanner.time_s - QUIET_S
+                and each.last_line < line - TRACEBACK_LINES
+            )
             return is_far and (not each.names or (is_deadly and not each.is_conclusive))
 
         survived = self._set_aside(is_old)
@@ -223,9 +251,16 @@ class Log:
 
     def errors(self, *forms: Form) -> list[Sighting]:
         """The errors of these forms, in order."""
-        found = [each for form in forms for each in self.seen.get(form, {}).values() if not each.is_outlived]
+        found = [
+            each
+            for form in forms
+            for each in self.seen.get(form, {}).values()
+            if not each.is_outlived
+        ]
         if "survived" in forms:
-            found += [each for own in self.seen.values() for each in own.values() if each.is_outlived]
+            found += [
+                each for own in self.seen.values() for each in own.values() if each.is_outlived
+            ]
         return sorted(found, key=lambda each: each.line)
 
 

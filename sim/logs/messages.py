@@ -1,4 +1,6 @@
-"""The transfer errors that stock SGLang and vLLM log, read from ``messages.toml`` and ``spec/causes.toml``."""
+"""The transfer errors that stock SGLang and vLLM log, read from ``messages.toml`` and
+``spec/causes.toml``.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from kvpoll.spec.causes import Cause, known_causes, regex_of
 
 
 class LogMessage(NamedTuple):
-    """One kind of error. ``messages.toml`` describes the fields. cause: the set-up fault that it stands for."""
+    """One kind of error. ``messages.toml`` describes the fields. cause: the set-up fault that it
+    stands for.
+    """
 
     name: str
     engine: str
@@ -31,7 +35,9 @@ class LogMessage(NamedTuple):
     @property
     def is_error(self) -> bool:
         """Whether it says what has gone wrong, so that it can be the first error of a log."""
-        return bool(self.cause) or not (self.is_general or self.is_normal or self.is_symptom or self.has_traceback)
+        return bool(self.cause) or not (
+            self.is_general or self.is_normal or self.is_symptom or self.has_traceback
+        )
 
 
 class Pattern(NamedTuple):
@@ -51,7 +57,11 @@ class Pattern(NamedTuple):
 def known_messages() -> dict[str, LogMessage]:
     """All messages by name."""
     engines = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
-    found = {name: LogMessage(name, engine, **entry) for engine, own in engines.items() for name, entry in own.items()}
+    found = {
+        name: LogMessage(name, engine, **entry)
+        for engine, own in engines.items()
+        for name, entry in own.items()
+    }
     for name, cause in known_causes().items():
         texts = [text for own in (*cause.texts.values(), *cause.hints.values()) for text in own]
         found[name] = LogMessage(
@@ -69,7 +79,9 @@ def known_messages() -> dict[str, LogMessage]:
 @functools.cache
 def patterns() -> list[Pattern]:
     """The texts of all messages."""
-    hints = {text for cause in known_causes().values() for own in cause.hints.values() for text in own}
+    hints = {
+        text for cause in known_causes().values() for own in cause.hints.values() for text in own
+    }
     return [
         Pattern(parts[0], regex_of(text), message, text in hints, tuple(parts))
         for message in known_messages().values()
@@ -87,4 +99,6 @@ def families() -> dict[str, re.Pattern[str]]:
 
 def family_of(text: str) -> LogMessage | None:
     """The general message that the wording of an unknown error suggests."""
-    return next((known_messages()[name] for name, regex in families().items() if regex.search(text)), None)
+    return next(
+        (known_messages()[name] for name, regex in families().items() if regex.search(text)), None
+    )

@@ -1,4 +1,6 @@
-"""Streams a log in blocks, and yields the lines that contain certain texts, without colour codes."""
+"""Streams a log in blocks, and yields the lines that contain certain texts, without
+colour codes.
+"""
 
 from __future__ import annotations
 
@@ -33,7 +35,9 @@ POD: Final = re.compile(r'"(?:pod_name|PodName|logStreamName|CONTAINER_NAME)": ?
 
 
 class LogFile:
-    """A log that is read once; "-" is standard input. is_truncated: its gzip data ended early or was damaged."""
+    """A log that is read once; "-" is standard input. is_truncated: its gzip data ended early or
+    was damaged.
+    """
 
     def __init__(self, name: str) -> None:
         self.name, self.lines, self.is_truncated = name, 0, False
@@ -43,9 +47,10 @@ class LogFile:
     ) -> Iterator[tuple[int, str, list[Anchor]]]:
         """The lines that a search finds, with their numbers and anchors.
 
-        The lines next to them come too, without anchors, because they may have the time that an error's line lacks.
-        frequent: of consecutive hits with only one of these anchors, the last is enough. advance: is told how many
-        bytes of the file have been read. Raises BadInput.
+        The lines next to them come too, without anchors, because they may have the time that an
+        error's line lacks.
+        frequent: of consecutive hits with only one of these anchors, the last is enough. advance:
+        is told how many bytes of the file have been read. Raises BadInput.
         """
         is_line_open = False
         for block in oldest_first(self._blocks(advance)):
@@ -77,38 +82,58 @@ class LogFile:
         done, pending = 0, b""
         try:
             with contextlib.ExitStack() as stack:
-                raw: Any = sys.stdin.buffer if self.name == "-" else stack.enter_context(Path(self.name).open("rb"))
+                raw: Any = (
+                    sys.stdin.buffer
+                    if self.name == "-"
+                    else stack.enter_context(Path(self.name).open("rb"))
+                )
                 raw = raw if hasattr(raw, "peek") else io.BufferedReader(raw)
                 file = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw
                 if file.peek(8).startswith(OTHER_ARCHIVES):
-                    raise BadInput(f"{self.name}: only gzip is unpacked; unpack this archive, or pipe its text to `-`")
+                    raise BadInput(
+                        f"{self.name}: only gzip is unpacked; unpack this archive, "
+                        "or pipe its text to `-`"
+                    )
                 is_wide = file.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
                 decoder = codecs.getincrementaldecoder("utf-16")(errors="replace")
-                while data := file.read1(BLOCK_BYTES):  # `read` would lose the text before a damaged place
-                    done, pending = done + len(data), pending + (decoder.decode(data).encode() if is_wide else data)
+                # `read` would lose the text before a damaged place
+                while data := file.read1(BLOCK_BYTES):
+                    done, pending = (
+                        done + len(data),
+                        pending + (decoder.decode(data).encode() if is_wide else data),
+                    )
                     if len(pending) >= BLOCK_BYTES // 2:
                         advance(raw.tell() if raw.seekable() else done)
                         yield pending
                         pending = b""
         except (gzip.BadGzipFile, EOFError, zlib.error):
             if not done:
-                raise BadInput(f"{self.name}: the gzip data is damaged; fetch the file again") from None
+                raise BadInput(
+                    f"{self.name}: the gzip data is damaged; fetch the file again"
+                ) from None
             self.is_truncated = True
         except OSError as error:
-            raise BadInput(f"{self.name}: cannot be read: {error.strerror}; check the path") from None
+            raise BadInput(
+                f"{self.name}: cannot be read: {error.strerror}; check the path"
+            ) from None
         yield pending
 
 
 def is_binary(path: Path) -> bool:
     """Whether a file is neither text nor gzip, like a core dump or a checkpoint."""
     with contextlib.suppress(OSError), path.open("rb") as file:
-        start = file.read(4096).lstrip(b"\0")  # a log that was truncated while open starts with zeros
-        return start.count(0) > 3 and not start.startswith((b"\x1f\x8b", codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        # a log that was truncated while open starts with zeros
+        start = file.read(4096).lstrip(b"\0")
+        return start.count(0) > 3 and not start.startswith(
+            (b"\x1f\x8b", codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+        )
     return False
 
 
 def container_of(line: str) -> tuple[str, str]:
-    """The pod or container that a line names as its source, or "", and the line without that prefix."""
+    """The pod or container that a line names as its source, or "", and the line without that
+    prefix.
+    """
     if prefix := CONTAINER.match(line):
         return prefix[1] or prefix[2], line[prefix.end() :]
     pod = POD.search(line) if line.startswith("{") else None

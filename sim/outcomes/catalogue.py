@@ -13,9 +13,11 @@ from kvpoll.spec.protocol import REFERENCE, Profile, Protocol
 
 
 class Race(NamedTuple):
-    """One known race. upstream: "owner/repository#number". analogue: how it differs from its report, or "".
+    """One known race. upstream: "owner/repository#number". analogue: how it differs from its
+    report, or "".
 
-    logs: the messages of ``sim/logs`` that it can produce, the most typical first. fixed_in: a release, or "".
+    logs: the messages of ``sim/logs`` that it can produce, the most typical first. fixed_in: a
+    release, or "".
     """
 
     name: str
@@ -37,8 +39,16 @@ class Race(NamedTuple):
         return {**self._asdict(), "link": link(self.upstream), "command": self.command}
 
     def matches(self, words: Sequence[str]) -> bool:
-        """Does every word occur in its texts, or in what its invariants mean? Case does not matter."""
-        texts = [self.name, self.upstream, self.symptom, self.cause, *map(in_words, self.invariants)]
+        """Does every word occur in its texts, or in what its invariants mean? Case does
+        not matter.
+        """
+        texts = [
+            self.name,
+            self.upstream,
+            self.symptom,
+            self.cause,
+            *map(in_words, self.invariants),
+        ]
         text = " ".join(texts).casefold()
         return all(word.upper() in self.invariants or word.casefold() in text for word in words)
 
@@ -59,21 +69,28 @@ def races_of(profile: Profile, protocol: Protocol) -> list[Race]:
     return sorted(
         _race(scenario)
         for scenario in scenarios
-        if any(_has(profile, scenario, expected, protocol) for expected in scenario.expectations if expected.shows)
+        if any(
+            _has(profile, scenario, expected, protocol)
+            for expected in scenario.expectations
+            if expected.shows
+        )
     )
 
 
 def _has(profile: Profile, scenario: Scenario, expected: Expectation, protocol: Protocol) -> bool:
     """Whether the profile has the defects with which an expectation shows its race.
 
-    A release can fix one of them in part, and an expectation for a whole release does not say which of its defects
-    matter. So if the profile lacks some that its base has, the scenario is run with what the profile has instead.
+    A release can fix one of them in part, and an expectation for a whole release does not say which
+    of its defects matter. So if the profile lacks some that its base has, the scenario is run with
+    what the profile has instead.
     """
     had, shown = _defects(profile), _defects(expected.profile)
     base = _defects(protocol.profiles[profile.base or REFERENCE])
     if shown <= had or not shown <= had | base:
         return shown <= had
-    defects = [defect.name for defect in profile.defects if defect.name in shown or defect.name not in base]
+    defects = [
+        defect.name for defect in profile.defects if defect.name in shown or defect.name not in base
+    ]
     changes = [f"{name}={value}" for name, value in expected.profile.chosen.items()]
     outcome = prepare(Plan(scenario.name, REFERENCE, changes, defects, faults="scenario")).run(0)()
     return set(expected.shows) <= outcome.violations.keys()

@@ -66,10 +66,21 @@ def _stale_event(found: re.Match[str]) -> str:
 
 
 REWORDINGS: Final[Mapping[str, tuple[Rewording, ...]]] = {
-    "S1": (("was not settled", "could still be in flight"), (", now of ", ", which now belongs to ")),
-    "S2": ((r"(\w+) meant for \((.*?)\) moved \((.*?)\) from (\w+)/(\w*) to (\w+)/(\w*)", _stale_event),),
+    "S1": (
+        ("was not settled", "could still be in flight"),
+        (", now of ", ", which now belongs to "),
+    ),
+    "S2": (
+        (
+            r"(\w+) meant for \((.*?)\) moved \((.*?)\) from (\w+)/(\w*) to (\w+)/(\w*)",
+            _stale_event,
+        ),
+    ),
     "S5": (
-        (r"^page (\d+), component (\S+): expected (.*), found", r"page \1 should hold the KV of \3 from \2, but holds"),
+        (
+            r"^page (\d+), component (\S+): expected (.*), found",
+            r"page \1 should hold the KV of \3 from \2, but holds",
+        ),
         (r"^aux row: expected (.*), found", r"the metadata (aux row) of \1 was written for"),
     ),
     "S6": (
@@ -79,7 +90,10 @@ REWORDINGS: Final[Mapping[str, tuple[Rewording, ...]]] = {
         ),
     ),
     "S7": (
-        (r"^decision (\d+) of \S+: (\w+) (.*) here, (\w+) (.*) on the rank that came first", _decision),
+        (
+            r"^decision (\d+) of \S+: (\w+) (.*) here, (\w+) (.*) on the rank that came first",
+            _decision,
+        ),
         (
             r"^collective (\d+) of \S+: (\S+) (.*) here, (\S+) (.*) on (\S+)$",
             r"at collective \1, this rank was in \2 (shape \3) but \6 was in \4 (shape \5)",
@@ -136,7 +150,9 @@ UNDER_PULL: Final[Mapping[str, tuple[Rewording, ...]]] = {
 """Further replacements for the pull protocol, whose reads are recorded as writes."""
 
 
-def plain(invariant: str, text: str, names: Mapping[Pair, str] | None = None, *, pulls: bool = False) -> str:
+def plain(
+    invariant: str, text: str, names: Mapping[Pair, str] | None = None, *, pulls: bool = False
+) -> str:
     """Return a violation's ``text`` in the user's terms.
 
     ``names`` has the ids of requests. ``pulls`` says that the run used the pull protocol.

@@ -38,8 +38,8 @@ SIZE_NAMES: Final = {each.name: each.name for each in dataclasses.fields(Size)} 
 class Violation:
     """The first violation of one invariant.
 
-    invariant: its id, such as "S3". sentence: what it requires. text: the evidence. t, node: where it broke, in
-    simulated seconds; None in an exploration. times: how often it broke in the run.
+    invariant: its id, such as "S3". sentence: what it requires. text: the evidence. t, node: where
+    it broke, in simulated seconds; None in an exploration. times: how often it broke in the run.
     """
 
     invariant: str
@@ -69,7 +69,9 @@ class Violation:
 
 @dataclass(frozen=True, repr=False)
 class RunResult:
-    """The result of one simulated run. ``outcome`` has its counts, failure causes, latencies and faults."""
+    """The result of one simulated run. ``outcome`` has its counts, failure causes, latencies and
+    faults.
+    """
 
     prepared: Prepared
     outcome: Outcome
@@ -100,18 +102,24 @@ class RunResult:
 
     @property
     def unchecked(self) -> Mapping[str, str]:
-        """Invariant id -> why it checked nothing in this run. ``holds`` says nothing about these."""
+        """Invariant id -> why it checked nothing in this run. ``holds`` says nothing
+        about these.
+        """
         return unchecked(self.coverage)
 
     @property
     def deviations(self) -> list[str]:
-        """How the run differs from the scenario's ``[[expect]]`` entry for its profile, if there is one."""
+        """How the run differs from the scenario's ``[[expect]]`` entry for its profile, if there is
+        one.
+        """
         expected = self.prepared.expectation
         return [] if expected is None else deviations(self.outcome, expected)
 
     @property
     def repeat(self) -> str:
-        """The command that repeats the run. A scenario that was given as a dictionary is saved for it."""
+        """The command that repeats the run. A scenario that was given as a dictionary is saved for
+        it.
+        """
         _save_scenario(self.prepared)
         return self.outcome.line
 
@@ -130,7 +138,9 @@ class RunResult:
 
 @dataclass(frozen=True)
 class Counterexample:
-    """The shortest interleaving that violates an invariant. steps: its moves, as lines of a scenario's ``order``."""
+    """The shortest interleaving that violates an invariant. steps: its moves, as lines of a
+    scenario's ``order``.
+    """
 
     violation: Violation
     steps: tuple[str, ...]
@@ -138,7 +148,9 @@ class Counterexample:
 
 @dataclass(frozen=True, repr=False)
 class ExploreResult:
-    """The result of an exploration. ``counterexamples`` has one for each violated invariant, the shortest first."""
+    """The result of an exploration. ``counterexamples`` has one for each violated invariant, the
+    shortest first.
+    """
 
     prepared: Prepared
     explored: Explored
@@ -177,12 +189,16 @@ class ExploreResult:
 
     @property
     def repeat(self) -> str:
-        """The command that repeats the search. A scenario that was given as a dictionary is saved for it."""
+        """The command that repeats the search. A scenario that was given as a dictionary is saved
+        for it.
+        """
         _save_scenario(self.prepared)
         return self._line
 
     def save(self, invariant: str, folder: str | os.PathLike[str] = SAVED) -> Path | None:
-        """Write one counterexample as a scenario file. Returns None if the simulator does not confirm it."""
+        """Write one counterexample as a scenario file. Returns None if the simulator does not
+        confirm it.
+        """
         explored, profile = self.explored, self.explored.profile.name.partition(" ")[0]
         path = Path(folder) / f"{explored.scenario.name}-{profile}-{invariant}.toml"
         broken, remark = explored.broken[invariant], f"  {self.command(path)}"
@@ -194,7 +210,10 @@ class ExploreResult:
         return Plan(shown(path), checks=self.prepared.plan.checks).line(0).removesuffix(" --seed 0")
 
     def __repr__(self) -> str:
-        return f"<ExploreResult of `{self._line}`: {_verdict(self.violations, self.coverage)}, {self.states:,} states>"
+        return (
+            f"<ExploreResult of `{self._line}`: {_verdict(self.violations, self.coverage)}, "
+            f"{self.states:,} states>"
+        )
 
     def __bool__(self) -> bool:
         return self.holds
@@ -202,7 +221,9 @@ class ExploreResult:
 
 @dataclass(frozen=True)
 class ShrinkResult:
-    """A minimized failure. original: the command of the run that was shrunk. before, after: the sizes of both."""
+    """A minimized failure. original: the command of the run that was shrunk. before, after: the
+    sizes of both.
+    """
 
     prepared: Prepared = field(repr=False)
     original: str
@@ -218,14 +239,18 @@ class ShrinkResult:
 
     @property
     def complete(self) -> bool:
-        """Whether the search ended because no smaller run fails, and not at its time budget or by Ctrl-C."""
+        """Whether the search ended because no smaller run fails, and not at its time budget or by
+        Ctrl-C.
+        """
         return self.shrunk.ended == DONE
 
     @property
     def violation(self) -> Violation:
         """The violation in the minimized run."""
         seen = self.judge.seen
-        return Violation.of(self.prepared.protocol.invariants, seen.invariant, seen.text, seen.t, seen.node)
+        return Violation.of(
+            self.prepared.protocol.invariants, seen.invariant, seen.text, seen.t, seen.node
+        )
 
     @property
     def steps(self) -> tuple[str, ...]:
@@ -245,7 +270,10 @@ class ShrinkResult:
     @property
     def changes(self) -> str:
         """Both sizes as text: "faults 14 -> 1, ..."."""
-        sizes = [(words, getattr(self.before, name), getattr(self.after, name)) for name, words in SIZE_NAMES.items()]
+        sizes = [
+            (words, getattr(self.before, name), getattr(self.after, name))
+            for name, words in SIZE_NAMES.items()
+        ]
         return ", ".join(f"{words} {old:,} -> {new:,}" for words, old, new in sizes)
 
     def command(self, path: str | os.PathLike[str]) -> str:
@@ -255,12 +283,22 @@ class ShrinkResult:
     def plan(self, path: str | os.PathLike[str]) -> Plan:
         """The plan of that command."""
         original = self.prepared.plan
-        return Plan(shown(Path(path)), self.judge.profile.name, checks=original.checks, hooks=original.hooks)
+        return Plan(
+            shown(Path(path)), self.judge.profile.name, checks=original.checks, hooks=original.hooks
+        )
 
     def save(self, path: str | os.PathLike[str]) -> bool:
-        """Write the minimized scenario as a file. Returns whether every invariant holds in it under ``reference``."""
-        remarks = ["Written by `kvpoll shrink`, from", f"  {self.original}", f"{self.changes}, all up to the violation"]
-        text, holds = shrunk_text(self.judge, self.scenario, [*remarks, "To see it break:", f"  {self.command(path)}"])
+        """Write the minimized scenario as a file. Returns whether every invariant holds in it under
+        ``reference``.
+        """
+        remarks = [
+            "Written by `kvpoll shrink`, from",
+            f"  {self.original}",
+            f"{self.changes}, all up to the violation",
+        ]
+        text, holds = shrunk_text(
+            self.judge, self.scenario, [*remarks, "To see it break:", f"  {self.command(path)}"]
+        )
         _write(Path(path), text)
         return holds
 
@@ -281,7 +319,10 @@ def _save_scenario(prepared: Prepared) -> None:
 def _write(path: Path, text: str) -> Path:
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text, encoding="utf-8", errors="replace")  # a file name in the text may be undecodable
+        # a file name in the text may be undecodable
+        path.write_text(text, encoding="utf-8", errors="replace")
     except OSError as error:
-        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None
+        raise BadInput(
+            f"{path}: cannot be written: {error.strerror}; choose another path"
+        ) from None
     return path

@@ -113,7 +113,8 @@ class _Index:
         if not expression:
             return []
         rows = self._database.execute(
-            "SELECT rowid FROM races WHERE races MATCH ? ORDER BY bm25(races, 3, 1, 1), rowid", (expression,)
+            "SELECT rowid FROM races WHERE races MATCH ? ORDER BY bm25(races, 3, 1, 1), rowid",
+            (expression,),
         )
         return [self._races[number] for (number,) in rows]
 

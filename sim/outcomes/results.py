@@ -1,4 +1,6 @@
-"""The results of a run as data: its JSON record, percentiles, and how it differs from the scenario's expectation."""
+"""The results of a run as data: its JSON record, percentiles, and how it differs from the
+scenario's expectation.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ from kvpoll.spec.trace import Violated
 
 
 def deviations(outcome: Outcome, said: Expectation) -> list[str]:
-    """How an outcome differs from the expectation ``said``, one sentence each. Empty if it is as expected."""
+    """How an outcome differs from the expectation ``said``, one sentence each. Empty if it is as
+    expected.
+    """
     seen, wanted = set(outcome.violations), set(said.violates)
     unseen = [mark for mark in said.marks if not outcome.marks.get(mark)]
     causes = [cause for cause in said.causes if not outcome.causes.get(cause)]
@@ -29,14 +33,19 @@ def deviations(outcome: Outcome, said: Expectation) -> list[str]:
 
 
 def percentile(values: Sequence[float], share: float) -> float | None:
-    """The smallest value with at least that share of all values at or below it; None without values."""
+    """The smallest value with at least that share of all values at or below it; None without
+    values.
+    """
     ordered = sorted(values)
     return ordered[max(ceil(share * len(ordered) - 1e-9) - 1, 0)] if ordered else None
 
 
 def percentiles(values: Sequence[float]) -> dict[str, float | None]:
     """p50, p90 and p99, to the microsecond."""
-    found = {name: percentile(values, share) for name, share in (("p50", 0.5), ("p90", 0.9), ("p99", 0.99))}
+    found = {
+        name: percentile(values, share)
+        for name, share in (("p50", 0.5), ("p90", 0.9), ("p99", 0.99))
+    }
     return {name: None if value is None else round(value, 6) for name, value in found.items()}
 
 
@@ -46,16 +55,22 @@ def by_count(counts: dict[str, int]) -> dict[str, int]:
 
 
 def in_order(outcome: Outcome, said: Expectation | None) -> tuple[list[str], list[str]]:
-    """The broken invariants: those that the race is about, then those that follow, each in order of time."""
+    """The broken invariants: those that the race is about, then those that follow, each in order of
+    time.
+    """
     names = sorted(outcome.violations, key=lambda name: (outcome.violations[name].t, name))
     shown = said.shows if said is not None else ()
     return [name for name in names if name in shown], [name for name in names if name not in shown]
 
 
 def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
-    """An outcome as one JSON object. Wall-clock times apart, the same seed gives the same object."""
+    """An outcome as one JSON object. Wall-clock times apart, the same seed gives the
+    same object.
+    """
     compared = (
-        {} if said is None else {"as_expected": not deviations(outcome, said), "deviations": deviations(outcome, said)}
+        {}
+        if said is None
+        else {"as_expected": not deviations(outcome, said), "deviations": deviations(outcome, said)}
     )
     return {
         "scenario": outcome.scenario,
@@ -83,10 +98,18 @@ def as_object(outcome: Outcome, said: Expectation | None) -> dict[str, Any]:
     }
 
 
-def violation_objects(first: Mapping[str, Violated], counts: Mapping[str, int]) -> list[dict[str, Any]]:
+def violation_objects(
+    first: Mapping[str, Violated], counts: Mapping[str, int]
+) -> list[dict[str, Any]]:
     """The first violation of each invariant that broke, in order of time."""
     return [
-        {"invariant": name, "t": found.t, "node": found.node, "text": found.text, "times": counts.get(name, 1)}
+        {
+            "invariant": name,
+            "t": found.t,
+            "node": found.node,
+            "text": found.text,
+            "times": counts.get(name, 1),
+        }
         for name, found in by_first_violation(first)
     ]
 

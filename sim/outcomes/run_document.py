@@ -1,4 +1,6 @@
-"""Turns a run into the data of a scenario file that repeats it, with nothing left for the seed to draw."""
+"""Turns a run into the data of a scenario file that repeats it, with nothing left for the seed to
+draw.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +39,19 @@ def document_of(run: Run) -> Document:
         "timing": _changed(scenario.timing),
         "faults": dict(scenario.budget) if scenario.order else {},
         "fault": list(map(fault_entry, scenario.faults if run.faults is None else run.faults)),
-        "defect": {defect.name: dict(defect.entry) for defect in run.profile.defects if not defect.is_shipped},
+        "defect": {
+            defect.name: dict(defect.entry)
+            for defect in run.profile.defects
+            if not defect.is_shipped
+        },
     }
     return {key: value for key, value in document.items() if value}
 
 
 def _as_sent(run: Run, arrivals: list[Arrival]) -> list[Arrival]:
-    """The requests with the times at which the run sends them, which for later turns only a simulation tells."""
+    """The requests with the times at which the run sends them, which for later turns only a
+    simulation tells.
+    """
     sent: list[Admitted] = []
 
     def listen(stream: Stream) -> None:
@@ -59,11 +67,15 @@ def _topology(topology: Topology) -> dict[str, Any]:
     """The table [topology], without the settings that its adapter implies."""
     if not topology.adapter:
         return _changed(topology)
-    return {"adapter": topology.adapter} | _changed(topology, Topology().as_adapter(topology.adapter))
+    return {"adapter": topology.adapter} | _changed(
+        topology, Topology().as_adapter(topology.adapter)
+    )
 
 
 def _changed(value: Any, plain: Any = None) -> dict[str, Any]:
-    """The fields of a dataclass that differ from ``plain`` or the defaults. Parallel sizes are flattened."""
+    """The fields of a dataclass that differ from ``plain`` or the defaults. Parallel sizes are
+    flattened.
+    """
     plain, found = plain or type(value)(), dict[str, Any]()
     for name in (each.name for each in dataclasses.fields(value)):
         now = getattr(value, name)
@@ -78,13 +90,20 @@ def _changed(value: Any, plain: Any = None) -> dict[str, Any]:
 
 def _request(arrival: Arrival) -> dict[str, Any]:
     t, input_tokens, output_tokens, room, leaves_at_s = arrival
-    entry = {"at_s": t, "input_tokens": input_tokens, "output_tokens": output_tokens, "leaves_at_s": leaves_at_s}
+    entry = {
+        "at_s": t,
+        "input_tokens": input_tokens,
+        "output_tokens": output_tokens,
+        "leaves_at_s": leaves_at_s,
+    }
     entry["room"] = room
     return {key: value for key, value in entry.items() if value is not None}
 
 
 def expected_of(outcome: Outcome, about: str = "") -> dict[str, Any]:
-    """The ``[[expect]]`` table that matches an outcome. about: the invariant that the scenario is meant to show."""
+    """The ``[[expect]]`` table that matches an outcome. about: the invariant that the scenario is
+    meant to show.
+    """
     shows, follows = ({about} & outcome.violations.keys(), outcome.violations.keys() - {about})
     marks = {mark for mark in outcome.marks if mark.startswith("fault:")}
     names = {"shows": sorted(shows), "follows": sorted(follows), "marks": sorted(marks)}

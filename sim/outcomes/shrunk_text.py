@@ -12,9 +12,11 @@ from kvpoll.spec.protocol import REFERENCE
 
 
 def shrunk_text(judge: Judge, document: Document, remarks: Iterable[str]) -> tuple[str, bool]:
-    """The file's text, with ``remarks`` as its opening comment, and whether the reference holds in it.
+    """The file's text, with ``remarks`` as its opening comment, and whether the reference holds in
+    it.
 
-    The file gets an expectation for the reference only if every invariant holds and every fault fires under it.
+    The file gets an expectation for the reference only if every invariant holds and every fault
+    fires under it.
     """
     violated, profile, protocol = judge.seen, judge.profile, judge.protocol
     scenario, invariant = read(document, protocol), protocol.invariants[violated.invariant]
@@ -25,6 +27,9 @@ def shrunk_text(judge: Judge, document: Document, remarks: Iterable[str]) -> tup
         expected.append(expected_of(reference))
     about = {
         "title": f"{invariant.id} {invariant.name} breaks under {profile.name}",
-        "story": f"{invariant.sentence} At {violated.t:,.3f} s it broke on {violated.node}: {violated.text}.",
+        "story": (
+            f"{invariant.sentence} At {violated.t:,.3f} s it broke on {violated.node}: "
+            f"{violated.text}."
+        ),
     }
     return write(about | document | about | {"expect": expected}, remarks), holds

@@ -9,7 +9,9 @@ from kvpoll.spec import trace
 
 
 def steps_of(events: Iterable[Any]) -> tuple[str, ...]:
-    """One line for each request, fault, change of a request's state and result. Other events are left out."""
+    """One line for each request, fault, change of a request's state and result. Other events are
+    left out.
+    """
     names: dict[int, str] = {}
     lines = []
     for event in events:
@@ -37,7 +39,9 @@ def _describe(event: Any, names: Mapping[int, str]) -> str | None:
         case trace.Admitted():
             return f"request {event.rid} arrives"
         case trace.FaultBegan() | trace.FaultEnded():
-            return f"fault {event.kind} {'begins' if isinstance(event, trace.FaultBegan) else 'ends'}"
+            return (
+                f"fault {event.kind} {'begins' if isinstance(event, trace.FaultBegan) else 'ends'}"
+            )
         case trace.Stepped() if event.poll_before != event.poll_after:
             cause = f" ({event.cause})" if event.poll_after == "Failed" else ""
             change = f"from {event.poll_before} to {event.poll_after}{cause}"

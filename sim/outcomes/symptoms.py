@@ -1,4 +1,6 @@
-"""What went wrong, in words, when an invariant breaks. ``kvpoll list invariants`` has the exact statements."""
+"""What went wrong, in words, when an invariant breaks. ``kvpoll list invariants`` has the exact
+statements.
+"""
 
 from __future__ import annotations
 
@@ -42,8 +44,14 @@ SYMPTOMS: Final = {
 
 
 def in_words(invariant: str, known: Mapping[str, Invariant] = INVARIANTS) -> str:
-    """What went wrong when this invariant broke. ``known`` supplies the sentences of a user's own invariants."""
-    own = f"it is not true that: {known[invariant].sentence.rstrip('.')}" if invariant in known else "it was violated"
+    """What went wrong when this invariant broke. ``known`` supplies the sentences of a user's own
+    invariants.
+    """
+    own = (
+        f"it is not true that: {known[invariant].sentence.rstrip('.')}"
+        if invariant in known
+        else "it was violated"
+    )
     return SYMPTOMS.get(invariant, own)
 
 
@@ -55,4 +63,6 @@ def symptom(invariant: str, known: Mapping[str, Invariant] = INVARIANTS) -> str:
 def with_names(text: str) -> str:
     """``text`` with the name after each invariant id: "S1" becomes "S1 (page-lifetime)"."""
     ids = "|".join(INVARIANTS)
-    return re.sub(rf"(?<![\w'])({ids})\b", lambda found: f"{found[1]} ({INVARIANTS[found[1]].name})", text)
+    return re.sub(
+        rf"(?<![\w'])({ids})\b", lambda found: f"{found[1]} ({INVARIANTS[found[1]].name})", text
+    )

@@ -1,4 +1,6 @@
-"""The block pool of a simulated prefill-first decode engine, in which failed loads are pinned as in vLLM."""
+"""The block pool of a simulated prefill-first decode engine, in which failed loads are pinned as in
+vLLM.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +15,15 @@ PinReport = tuple[list[Incarnation], list[Incarnation]]
 
 
 class BlockPool:
-    """Counts references to the pages of failed loads. All pages of a request are one block, named like its load.
+    """Counts references to the pages of failed loads. All pages of a request are one block, named
+    like its load.
 
     references: the request's own, and the pins. ended: loads that have failed since the last step.
     """
 
-    def __init__(self, free: Callable[[Incarnation], None], pages_free: Callable[[Incarnation], bool]) -> None:
+    def __init__(
+        self, free: Callable[[Incarnation], None], pages_free: Callable[[Incarnation], bool]
+    ) -> None:
         self._free, self._pages_free = free, pages_free
         self.loads: FailedLoads[Incarnation, Incarnation] = FailedLoads()
         self.pins: Pins[Incarnation, Incarnation] = Pins()

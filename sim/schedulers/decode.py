@@ -1,4 +1,6 @@
-"""The decode scheduler of a simulated engine: preallocation, transfer and running queues, modelled on SGLang's."""
+"""The decode scheduler of a simulated engine: preallocation, transfer and running queues, modelled
+on SGLang's.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +40,9 @@ READY: Final = REPORTS["WaitingForInput"]
 
 
 class DecodeScheduler(Scheduler):
-    """The scheduler of one decode rank. waiting: the requests whose next step the ranks must agree on."""
+    """The scheduler of one decode rank. waiting: the requests whose next step the ranks must agree
+    on.
+    """
 
     rank: Receiver
     QUEUES: ClassVar = ("Preallocation", "Transfer")
@@ -50,8 +54,14 @@ class DecodeScheduler(Scheduler):
 
     def __init__(self, engine: Home, group: Group, node: str, index: int) -> None:
         profile = engine.host.profile
-        has_pins = engine.prefill_first and agrees_by_request_id(profile) and waits_for_every_rank(profile)
-        has_verdicts = engine.shape.sizes.pp > 1 and stage0_decides_by_id(profile) and agrees_by_request_id(profile)
+        has_pins = (
+            engine.prefill_first and agrees_by_request_id(profile) and waits_for_every_rank(profile)
+        )
+        has_verdicts = (
+            engine.shape.sizes.pp > 1
+            and stage0_decides_by_id(profile)
+            and agrees_by_request_id(profile)
+        )
         super().__init__(engine, node, group, group.turns, index, has_verdicts and not has_pins)
         if has_pins:
             self.blocks, self._frees_in_group = BlockPool(self._free, self._has_free_pages), True
@@ -139,7 +149,9 @@ class DecodeScheduler(Scheduler):
             self.host.after(self.host.jitter(self.node, pause_s, 0.5, 1.5), self.begin_turn)
 
     def begin_turn(self) -> None:
-        """Contribute this rank's polls and free memory to the turn, unless the scheduler is blocked or paused."""
+        """Contribute this rank's polls and free memory to the turn, unless the scheduler is blocked
+        or paused.
+        """
         if self.rank.stopped or self.rank.finder.blocks(self.begin_turn):
             return
         if self.pauses:
@@ -158,7 +170,10 @@ class DecodeScheduler(Scheduler):
                 slots += job.state[0] == "Preallocation"
                 mine[rid] = self.report(job)
         else:
-            slots, mine = slots + self.deep.lengths["Preallocation"], self.notable_reports(self.deep)
+            slots, mine = (
+                slots + self.deep.lengths["Preallocation"],
+                self.notable_reports(self.deep),
+            )
         memory = tuple.__new__(Memory, (len(self.kv.free), len(self.rank.aux.free), slots))
         if self.verdicts is None:
             self.agree(mine, memory)
@@ -193,7 +208,8 @@ class DecodeScheduler(Scheduler):
     def _abort(self, job: Job, cause: str) -> None:
         if job.state.state == "Running":
             self._end_running(job, "DropAgreed")
-            self.report_failure(job.request, cause)  # ignored if the client already has its first token
+            # ignored if the client already has its first token
+            self.report_failure(job.request, cause)
         else:
             job.aborted = job.aborted or cause
             self.rank.abort(job.own.pair, cause)
@@ -238,9 +254,15 @@ class DecodeScheduler(Scheduler):
         if self.deep is not None:
             read = {rid: read[rid] for rid in self.deep.in_order(reports) if rid in read}
         for rid, job in read.items():
-            if (decision := decide_decode(rid, job.state[0], job.aborted, reports.get(rid))) is not None:
+            if (
+                decision := decide_decode(rid, job.state[0], job.aborted, reports.get(rid))
+            ) is not None:
                 decisions.append(decision)
-            elif self.deep is not None and job.queue == "Preallocation" and decide_bootstrap(rid, reports[rid]):
+            elif (
+                self.deep is not None
+                and job.queue == "Preallocation"
+                and decide_bootstrap(rid, reports[rid])
+            ):
                 self.deep.add_waiting(job)
         for decision in decisions:
             self._trace_decision(decision.rid, decision.outcome)
@@ -255,8 +277,8 @@ class DecodeScheduler(Scheduler):
             self.host.emit(Decided(self.host.now, self.node, self.group.name, rid, outcome))
 
     def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
-        """Grant memory in arrival order, within the smallest rank's. The first request that does not fit blocks the
-        rest.
+        """Grant memory in arrival order, within the smallest rank's. The first request that does
+        not fit blocks the rest.
         """
         for job in [*self.waiting.values()] if self.deep is None else self.deep.each_waiting():
             if job.state[0] != "Preallocation":
@@ -310,7 +332,9 @@ class DecodeScheduler(Scheduler):
             self.host.after(step_s, self._first_token, job.request, step_s)
 
     def _first_token(self, request: Request, step_s: float) -> None:
-        """The first forward pass is over on the leader; it is a collective, so every rank has begun by then."""
+        """The first forward pass is over on the leader; it is a collective, so every rank has begun
+        by then.
+        """
         if self.rank.stopped:
             return
         if self.pauses:
@@ -347,7 +371,9 @@ class DecodeScheduler(Scheduler):
             self._end_running(job, "GenerationFinished")
 
     def _end_running(self, job: Job, fact: str) -> None:
-        """The pages belong to the request since its commit; they go back with its last token or its abort."""
+        """The pages belong to the request since its commit; they go back with its last token or its
+        abort.
+        """
         self._move(job, fact)
         self.finish(job)
         self.turns.wake()

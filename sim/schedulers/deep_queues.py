@@ -1,7 +1,8 @@
 """Lets a scheduler with deep queues look only at the requests that have changed.
 
-A rank then leaves out each report that cannot lead to a decision, and the group merges what is left. The decisions and
-their order are those of a turn that reads every request, as ``tests/quality/test_fleet.py`` checks.
+A rank then leaves out each report that cannot lead to a decision, and the group merges what is
+left. The decisions and their order are those of a turn that reads every request, as
+``tests/quality/test_fleet.py`` checks.
 """
 
 from __future__ import annotations
@@ -21,8 +22,10 @@ DEEP: Final = 24
 class DeepQueues:
     """The index of one scheduler.
 
-    arrival: numbers the requests in order. notable: those that the next turn has to read, with their numbers.
-    waiting: those that are ready on every rank and wait for the engine's resources, in order. lengths: of each queue.
+    arrival: numbers the requests in order. notable: those that the next turn has to read, with
+        their numbers.
+    waiting: those that are ready on every rank and wait for the engine's resources, in order.
+        lengths: of each queue.
     last_begun: the highest number of a request that prefill has begun to compute.
     """
 
@@ -30,7 +33,9 @@ class DeepQueues:
         self._numbers = count()
         self.notable = dict(zip(dict.fromkeys((*rids, *jobs)), self._numbers, strict=False))
         self.arrival = {rid: self.notable[rid] for rid in jobs}
-        self.waiting = [(self.arrival[rid], job) for rid, job in jobs.items() if job.queue == "Waiting"]
+        self.waiting = [
+            (self.arrival[rid], job) for rid, job in jobs.items() if job.queue == "Waiting"
+        ]
         self.lengths = Counter(job.queue for job in jobs.values())
         self.last_begun = len(self.notable)
 
@@ -44,7 +49,9 @@ class DeepQueues:
         rid = job.request.rid
         if before == "Unqueued":
             self.arrival[rid] = next(self._numbers)
-        number = self.notable[rid] = self.arrival.pop(rid) if job.queue == "Done" else self.arrival[rid]
+        number = self.notable[rid] = (
+            self.arrival.pop(rid) if job.queue == "Done" else self.arrival[rid]
+        )
         self.lengths[before] -= 1
         self.lengths[job.queue] += 1
         place = bisect_left(self.waiting, (number,))
@@ -74,8 +81,12 @@ class DeepQueues:
         return sorted(filter(self.arrival.__contains__, rids), key=self.arrival.__getitem__)
 
     def with_dropped(self, rids: Iterable[str]) -> list[str]:
-        """As ``in_order``, but also dropped requests whose verdict is open. Those stay notable on every rank."""
-        return sorted(rids, key=lambda rid: self.arrival[rid] if rid in self.arrival else self.notable[rid])
+        """As ``in_order``, but also dropped requests whose verdict is open. Those stay notable on
+        every rank.
+        """
+        return sorted(
+            rids, key=lambda rid: self.arrival[rid] if rid in self.arrival else self.notable[rid]
+        )
 
     def keep(self, rids: Iterable[str]) -> None:
         """Of the notable requests, only these have to be read again before they change."""

@@ -1,8 +1,9 @@
 """An engine without batching, which makes each call of a request at a moment of its own.
 
-A call that is due (admit, publish, send, commit, release) is a deferred call of the host. The explorer therefore tries
-it before and after every other event, including after the request has failed. A call that is legal but not due (an
-early abort or release, a decline) is made by the fault ``engine_call``. There is one rank per replica.
+A call that is due (admit, publish, send, commit, release) is a deferred call of the host. The
+explorer therefore tries it before and after every other event, including after the request has
+failed. A call that is legal but not due (an early abort or release, a decline) is made by the fault
+``engine_call``. There is one rank per replica.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ class Call(Job):
     def due(self, call: Callable[[], None]) -> None:
         """Make a call later."""
         worker = self.worker
-        worker.host.after(worker.host.jitter(worker.node, worker.engine.shape.idle_s, 0.5, 1.5), call)
+        worker.host.after(
+            worker.host.jitter(worker.node, worker.engine.shape.idle_s, 0.5, 1.5), call
+        )
 
     @property
     def is_open(self) -> bool:
@@ -103,7 +106,9 @@ class Call(Job):
 
 
 class PrefillCall(Call):
-    """A request on prefill. The prompt is computed at any moment before or after its chunks are sent."""
+    """A request on prefill. The prompt is computed at any moment before or after its chunks are
+    sent.
+    """
 
     worker: DirectPrefill
 
@@ -148,7 +153,9 @@ class PrefillCall(Call):
         pages = self.worker.kv.spread(self.pages, self.sent, end)
         if self.is_open and pages:
             self.sent, self.given = end, self.given + len(pages)
-            self.worker.rank.send(self.own.pair, pages, self.sent == len(self.pages), None, self.is_computed)
+            self.worker.rank.send(
+                self.own.pair, pages, self.sent == len(self.pages), None, self.is_computed
+            )
             if self.sent < len(self.pages):
                 self.due(self.send)
 
@@ -171,7 +178,9 @@ class DecodeCall(Call):
     def decline(self) -> None:
         """Decline the request instead of admitting it."""
         self.is_released = True
-        self.worker.rank.decline(self.begin(), f"P{self.request.prefill}", self.worker.named_dp(self.request))
+        self.worker.rank.decline(
+            self.begin(), f"P{self.request.prefill}", self.worker.named_dp(self.request)
+        )
         self.ended(DECLINED)
         self.worker.retire(self)
 
@@ -240,7 +249,11 @@ class DirectWorker(Worker):
 
     def retire(self, call: Call) -> None:
         """Forget a released request and reuse its pages, once the rank has returned them."""
-        if call.is_released and not call.given and self.jobs.pop(call.request.rid, None) is not None:
+        if (
+            call.is_released
+            and not call.given
+            and self.jobs.pop(call.request.rid, None) is not None
+        ):
             del self.by_pair[call.own.pair]
             if call.pages:
                 self.free(call.own)
@@ -309,13 +322,21 @@ class DirectDecode(DirectWorker):
     def step_pins(self) -> None:
         """Pin and unpin blocks, and try again later if that fails."""
         blocks = self.blocks
-        if blocks is not None and not self.rank.stopped and not blocks.step([blocks.report()], self.kv):
+        if (
+            blocks is not None
+            and not self.rank.stopped
+            and not blocks.step([blocks.report()], self.kv)
+        ):
             self.host.after(self.engine.shape.iteration_s, self.step_pins)
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         call = self.by_pair.get(pair)
         if isinstance(call, DecodeCall) and call.is_open:
-            following = {"WaitingForInput": call.start, "Success": call.commit, "Failed": call.release}.get(poll)
+            following = {
+                "WaitingForInput": call.start,
+                "Success": call.commit,
+                "Failed": call.release,
+            }.get(poll)
             if following is not None:
                 call.due(following)
 

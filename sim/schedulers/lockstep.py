@@ -1,8 +1,9 @@
-"""Ranks that run in lockstep: collectives that really block, and schedulers that cost nothing when idle.
+"""Ranks that run in lockstep: collectives that really block, and schedulers that cost nothing when
+idle.
 
-A scheduler loop that turns without anything new to see changes nothing, so those turns are skipped: a rank rests until
-something wakes its group, then acts at its own next loop boundary. Boundaries differ by rank (``skew``), which makes
-the ranks drift apart; there is no periodic tick.
+A scheduler loop that turns without anything new to see changes nothing, so those turns are skipped:
+a rank rests until something wakes its group, then acts at its own next loop boundary. Boundaries
+differ by rank (``skew``), which makes the ranks drift apart; there is no periodic tick.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ Then = Callable[[list[Any]], None]
 
 
 class Collectives:
-    """The sequence of collectives of one group. Rank i's k-th entry meets every other rank's k-th entry."""
+    """The sequence of collectives of one group. Rank i's k-th entry meets every other rank's k-th
+    entry.
+    """
 
     def __init__(self, engine: Home, name: str, size: int) -> None:
         self.engine = engine
@@ -32,16 +35,22 @@ class Collectives:
         self._open: dict[int, tuple[Collective, list[Any], list[Then]]] = {}
 
     def enter(self, index: int, node: str, kind: str, shape: Any, payload: Any, then: Then) -> None:
-        """Enter the next collective. Once all ranks have entered, ``then`` gets their payloads, in order of rank. It is
-        never called when the ranks disagree about kind or shape.
+        """Enter the next collective. Once all ranks have entered, ``then`` gets their payloads, in
+        order of rank. It is never called when the ranks disagree about kind or shape.
         """
         host, sequence = self.host, self._next[index]
         self._next[index] += 1
         host.emit(CollectiveEntered(host.now, node, self.name, sequence, kind, shape, self.size))
-        state, payloads, waiting = self._open.get(sequence) or (Collective(), [None] * self.size, [])
+        state, payloads, waiting = self._open.get(sequence) or (
+            Collective(),
+            [None] * self.size,
+            [],
+        )
         payloads[index] = payload
         waiting.append(then)
-        state, orders = host.machines.collective.step(state, "RankEntered", (index, self.size, (kind, shape)))
+        state, orders = host.machines.collective.step(
+            state, "RankEntered", (index, self.size, (kind, shape))
+        )
         self._open[sequence] = (state, payloads, waiting)
         for order, _ in orders:
             if order == "DeliverDecision":
@@ -58,7 +67,9 @@ class Collectives:
         return bool(self._open)
 
     def settle(self) -> None:
-        """Reset the sequence numbers if all ranks are level, so that the explorer can merge equal states."""
+        """Reset the sequence numbers if all ranks are level, so that the explorer can merge equal
+        states.
+        """
         if not self._open and min(self._next) == max(self._next):
             self._next = [0] * self.size
 
@@ -68,10 +79,11 @@ class Collectives:
 
 
 class Turns:
-    """The scheduler iterations ("turns") that the ranks of one group take together. They sleep while nothing changes.
+    """The scheduler iterations ("turns") that the ranks of one group take together. They sleep
+    while nothing changes.
 
-    Every rank takes every turn, so that their collectives pair up; an early rank waits in the collective. The state is
-    the number of turns that each rank still owes.
+    Every rank takes every turn, so that their collectives pair up; an early rank waits in the
+    collective. The state is the number of turns that each rank still owes.
     """
 
     def __init__(self, host: Host, size: int = 1) -> None:
@@ -109,7 +121,9 @@ class Turns:
 
 
 def separate_stages(engine: str, sizes: Sizes) -> int:
-    """How many groups a replica has. Prefill's stages take their own turns; decode's all follow one shared verdict."""
+    """How many groups a replica has. Prefill's stages take their own turns; decode's all follow one
+    shared verdict.
+    """
     return sizes.pp if engine[0] == "P" else 1
 
 
@@ -126,7 +140,9 @@ class Group:
         self.name = f"{engine.name}/dp{dp}"
         self.names = replica_names(engine.name, sizes, dp)
         self.turns = Turns(engine.host, width)
-        self.collectives = Collectives(engine, f"{self.name}/pp{pp}" if engine.name[0] == "P" else self.name, width)
+        self.collectives = Collectives(
+            engine, f"{self.name}/pp{pp}" if engine.name[0] == "P" else self.name, width
+        )
 
     @property
     def own(self) -> tuple[str, ...]:

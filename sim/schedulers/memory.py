@@ -27,10 +27,11 @@ class Placed(NamedTuple):
 class KVMemory(Pool):
     """The KV page allocator of one rank, which also tracks what each page holds.
 
-    contents: what each prefill rank last wrote to each page, regardless of its owner. This makes a stale or foreign
-        write visible as wrong data.
+    contents: what each prefill rank last wrote to each page, regardless of its owner. This makes a
+        stale or foreign write visible as wrong data.
     fail_next: each entry makes one allocation fail, and is called when it does.
-    cache: the further cache groups, if any. ``size``, ``free`` and ``held`` count only the attention pages.
+    cache: the further cache groups, if any. ``size``, ``free`` and ``held`` count only the
+        attention pages.
     """
 
     cache: RankCache | None = None
@@ -49,7 +50,9 @@ class KVMemory(Pool):
             return None
         pages = super().reserve(incarnation, count)
         if pages and self.cache is not None:
-            self.host.emit(Reserved(self.host.now, self.node, "kv", incarnation, self.spread(pages)[count:]))
+            self.host.emit(
+                Reserved(self.host.now, self.node, "kv", incarnation, self.spread(pages)[count:])
+            )
         return pages
 
     def release(self, incarnation: Incarnation) -> None:
@@ -58,24 +61,44 @@ class KVMemory(Pool):
             return
         pages = self.held.pop(incarnation.pair, ())
         self.free.extend(pages)
-        free = self.size * len(self.cache.groups) - sum(len(self.spread(each)) for each in self.held.values())
-        self.host.emit(Released(self.host.now, self.node, "kv", incarnation, self.spread(pages), free))
+        free = self.size * len(self.cache.groups) - sum(
+            len(self.spread(each)) for each in self.held.values()
+        )
+        self.host.emit(
+            Released(self.host.now, self.node, "kv", incarnation, self.spread(pages), free)
+        )
 
-    def spread(self, prompt: tuple[int, ...], first: int = 0, end: int | None = None) -> tuple[int, ...]:
-        """The attention pages ``prompt[first:end]``, and the pages of the other groups that belong to them."""
+    def spread(
+        self, prompt: tuple[int, ...], first: int = 0, end: int | None = None
+    ) -> tuple[int, ...]:
+        """The attention pages ``prompt[first:end]``, and the pages of the other groups that belong
+        to them.
+        """
         return prompt[first:end] if self.cache is None else self.cache.spread(prompt, first, end)
 
     def part_of(self, incarnation: Incarnation, pages: tuple[int, ...], default: int) -> int:
-        """Which of a request's pages, counted through all groups, the first of these source pages really holds."""
+        """Which of a request's pages, counted through all groups, the first of these source pages
+        really holds.
+        """
         own = self.spread(self.held.get(incarnation.pair, ()))
         return own.index(pages[0]) if pages and pages[0] in own else default
 
-    def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:
-        """The forward pass has filled these source pages. No-op: only real memory has bytes to write."""
+    def computed(
+        self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]
+    ) -> None:
+        """The forward pass has filled these source pages. No-op: only real memory has bytes to
+        write.
+        """
 
-    def place(self, source: str, pair: Pair, chunk: int, first: int, pages: tuple[int, ...]) -> None:
-        """Record a write of a prompt's pages from ``first`` on, regardless of who owns the target pages now."""
-        placed = tuple.__new__(Placed, (tuple.__new__(PageTag, (pair, source, first, chunk, len(pages))), pages))
+    def place(
+        self, source: str, pair: Pair, chunk: int, first: int, pages: tuple[int, ...]
+    ) -> None:
+        """Record a write of a prompt's pages from ``first`` on, regardless of who owns the target
+        pages now.
+        """
+        placed = tuple.__new__(
+            Placed, (tuple.__new__(PageTag, (pair, source, first, chunk, len(pages))), pages)
+        )
         self.contents.setdefault(source, {}).update(zip(pages, repeat(placed)))
 
     def place_row(self, row: int | None, pair: Pair, source: str) -> None:
@@ -88,7 +111,9 @@ class KVMemory(Pool):
         self.rows.pop(row, None)
 
     def read(self, pages: tuple[int, ...], sources: tuple[str, ...]) -> Contents:
-        """What these pages hold from each prefill rank that should have written its share of them."""
+        """What these pages hold from each prefill rank that should have written its share
+        of them.
+        """
         return {name: tuple(_tags(self.contents.get(name, {}), pages)) for name in sources}
 
     def read_row(self, row: int, routes: tuple[PeerRank, ...]) -> RowOwner:
@@ -107,7 +132,9 @@ def _tags(contents: dict[int, Placed], pages: tuple[int, ...]) -> Iterator[PageT
             continue
         tag, theirs = placed
         length, mine = len(theirs), pages[place : place + len(theirs)]
-        if (mine is not theirs and mine != theirs) or [*map(contents.get, theirs)].count(placed) < length:
+        if (mine is not theirs and mine != theirs) or [*map(contents.get, theirs)].count(
+            placed
+        ) < length:
             tag, length = tag._replace(part=tag.part + theirs.index(pages[place]), length=1), 1
         yield tag
         place += length

@@ -1,4 +1,6 @@
-"""The messages that only simulated engines send: between pipeline stages, and in the model of vLLM's pull."""
+"""The messages that only simulated engines send: between pipeline stages, and in the model of
+vLLM's pull.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ class StageStatus(NamedTuple):
 
 
 class Step(NamedTuple):
-    """A pipeline stage to the next: the commands, batch and verdicts of a turn, or under some defects its ring."""
+    """A pipeline stage to the next: the commands, batch and verdicts of a turn, or under some
+    defects its ring.
+    """
 
     commands: Commands
     ring: Ring
@@ -41,7 +45,9 @@ class Step(NamedTuple):
 
 
 class Agreed(NamedTuple):
-    """The last pipeline stage to stage 0, under some defects: the requests that are ready everywhere."""
+    """The last pipeline stage to stage 0, under some defects: the requests that are ready
+    everywhere.
+    """
 
     rids: tuple[str, ...]
     addressed: Incarnation = NOBODY

@@ -1,4 +1,6 @@
-"""The prefill scheduler of a simulated engine: queues, batches, chunks and pipeline stages, modelled on SGLang's."""
+"""The prefill scheduler of a simulated engine: queues, batches, chunks and pipeline stages,
+modelled on SGLang's.
+"""
 
 from __future__ import annotations
 
@@ -41,11 +43,15 @@ TAKEN_BY_TURNS = ("Step",)
 """Messages that a rank only queues. Each turn consumes one of them."""
 
 REPLACED_BY_LATER = ("StageStatus",)
-"""Status messages: a later one about the same request supersedes an earlier one that is still unread."""
+"""Status messages: a later one about the same request supersedes an earlier one that is still
+unread.
+"""
 
 
 class PrefillScheduler(Scheduler):
-    """The scheduler of one prefill rank. column: the ranks with its index in each pipeline stage."""
+    """The scheduler of one prefill rank. column: the ranks with its index in each
+    pipeline stage.
+    """
 
     rank: Sender
     GAUGES: ClassVar = {
@@ -74,7 +80,11 @@ class PrefillScheduler(Scheduler):
 
     def kept(self) -> dict[str, int]:
         reports = sum(map(len, self.stage_reports))
-        return super().kept() | {"stage_reports": reports, "steps": len(self.steps), "agreed": len(self.agreed)}
+        return super().kept() | {
+            "stage_reports": reports,
+            "steps": len(self.steps),
+            "agreed": len(self.agreed),
+        }
 
     def receive(self, message: AnyMessage) -> None:
         if isinstance(message, StageStatus):
@@ -89,7 +99,9 @@ class PrefillScheduler(Scheduler):
     def report(self, job: Job) -> Report:
         """With prefill first, a request is computed without waiting for decode."""
         report = self.rank.report(job.entry)
-        is_ready = self.engine.prefill_first and report.poll == BOOTSTRAPPING and not job.entry.is_parked
+        is_ready = (
+            self.engine.prefill_first and report.poll == BOOTSTRAPPING and not job.entry.is_parked
+        )
         return Report(WAITING) if is_ready else report
 
     # -- events of the rank
@@ -127,7 +139,9 @@ class PrefillScheduler(Scheduler):
         staged = self.verdicts.open.get(rid) if self.verdicts else None
         if staged is not None:
             own = staged.own_verdict()
-            if own != staged.reports.get(self.pp, UNDECIDED) and (own.is_quiet or not staged.has_failed):
+            if own != staged.reports.get(self.pp, UNDECIDED) and (
+                own.is_quiet or not staged.has_failed
+            ):
                 staged.reports[self.pp] = own
                 self._send_status(staged.own, rid, own)
 
@@ -141,14 +155,22 @@ class PrefillScheduler(Scheduler):
         if self.verdicts is None or self.pp == 0:
             super().pages_freed(own, pages, were_taken)
         else:
-            for rid in [rid for rid, each in self.verdicts.open.items() if each.own == own and each.job is None]:
+            for rid in [
+                rid
+                for rid, each in self.verdicts.open.items()
+                if each.own == own and each.job is None
+            ]:
                 self._report(rid)
 
     def receive_stage_status(self, message: StageStatus) -> None:
         """A later stage's report: its own verdict, or without verdicts its poll."""
         _, stage, rid, report = message
         staged = self.verdicts.open.get(rid) if self.verdicts else None
-        if staged is not None and isinstance(report, Verdict) and (report.is_quiet or not staged.has_failed):
+        if (
+            staged is not None
+            and isinstance(report, Verdict)
+            and (report.is_quiet or not staged.has_failed)
+        ):
             staged.reports[stage] = report
             self.touch(staged.own.pair)
             self.turns.wake()
@@ -179,12 +201,18 @@ class PrefillScheduler(Scheduler):
         """
         if self.rank.stopped:
             return
-        if self.deep is None and len(self.jobs) > deep_queues.DEEP and (self.stages == 1 or self.verdicts is not None):
+        if (
+            self.deep is None
+            and len(self.jobs) > deep_queues.DEEP
+            and (self.stages == 1 or self.verdicts is not None)
+        ):
             self.index_queues()
         if self.pauses:
             self.deferred += (self.begin_turn,)
         elif self.pp == 0 and self.verdicts is not None:
-            self.agree_on_verdicts(range(1, self.stages), tuple.__new__(Memory, (len(self.kv.free), 0, 0)))
+            self.agree_on_verdicts(
+                range(1, self.stages), tuple.__new__(Memory, (len(self.kv.free), 0, 0))
+            )
         elif self.pp == 0 and self.deep is not None:
             self.agree(self.notable_reports(self.deep), Memory(self._free_pages(), 0, 0))
         elif self.pp == 0:
@@ -205,10 +233,14 @@ class PrefillScheduler(Scheduler):
         return bool(self.queue("Waiting") if self.deep is None else self.deep.waiting)
 
     def _free_pages(self) -> int:
-        """Pages for requests that have not begun. Without verdicts, the stages get theirs back at different times."""
+        """Pages for requests that have not begun. Without verdicts, the stages get theirs back at
+        different times.
+        """
         if self.stages == 1:
             return len(self.kv.free)
-        return min(len(self.kv.free), self.kv.size - sum(len(job.pages) for job in self.jobs.values()))
+        return min(
+            len(self.kv.free), self.kv.size - sum(len(job.pages) for job in self.jobs.values())
+        )
 
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
         """One turn of stage 0: what the ranks agree on is decided, handed on and computed."""
@@ -234,35 +266,55 @@ class PrefillScheduler(Scheduler):
     def _decisions(
         self, reports: dict[str, Report], agreed: tuple[str, ...] = ()
     ) -> tuple[list[str], list[Decision], list[Decision]]:
-        """The bootstrap queue, the decisions that these polls imply for it, and those for the requests past it."""
+        """The bootstrap queue, the decisions that these polls imply for it, and those for the
+        requests past it.
+        """
         queue, transfer = [], []
         for rid in self.jobs if self.deep is None else reports:
             state = self.jobs[rid].state[0]
             if state == "Bootstrap":
                 queue.append(rid)
-            elif state in self._watched_states and (found := decide_transfer(rid, reports.get(rid, UNKNOWN))):
+            elif state in self._watched_states and (
+                found := decide_transfer(rid, reports.get(rid, UNKNOWN))
+            ):
                 transfer.append(found)
-        return queue, stage0_decisions(reports, queue, agreed if self._uses_ring else None) if queue else [], transfer
+        return (
+            queue,
+            stage0_decisions(reports, queue, agreed if self._uses_ring else None) if queue else [],
+            transfer,
+        )
 
     def _ring_message(
-        self, queue: list[str], bootstrap: list[Decision], transfer: list[Decision], agreed: tuple[str, ...]
+        self,
+        queue: list[str],
+        bootstrap: list[Decision],
+        transfer: list[Decision],
+        agreed: tuple[str, ...],
     ) -> Ring:
-        """The ring message that stage 0 sends for this turn. It is empty if the pipeline uses verdicts."""
+        """The ring message that stage 0 sends for this turn. It is empty if the pipeline uses
+        verdicts.
+        """
         if self.verdicts is not None:
             return NOTHING.ring
         decisions = (*bootstrap, *transfer)
         ready = tuple(rid for rid in queue if self.report(self.jobs[rid]).poll == WAITING)
-        dropped = tuple(each.rid for each in bootstrap if each.outcome == "drop" and self._uses_ring)
-        return Ring(tuple(transfer) if self._uses_ring else decisions, tuple(queue), ready, agreed, dropped)
+        dropped = tuple(
+            each.rid for each in bootstrap if each.outcome == "drop" and self._uses_ring
+        )
+        return Ring(
+            tuple(transfer) if self._uses_ring else decisions, tuple(queue), ready, agreed, dropped
+        )
 
     def queue(self, name: str) -> list[str]:
-        """The queue "Transfer" has the requests past the bootstrap queue whose polls this profile still looks at."""
+        """The queue "Transfer" has the requests past the bootstrap queue whose polls this profile
+        still looks at.
+        """
         states = self._watched_states if name == "Transfer" else (name,)
         return [rid for rid, job in self.jobs.items() if job.state[0] in states]
 
     def _hand_on(self, step: Step) -> None:
-        """Send a step to the next stage. With verdicts the stages need not meet every turn, so an empty step is
-        skipped.
+        """Send a step to the next stage. With verdicts the stages need not meet every turn, so an
+        empty step is skipped.
         """
         if step == NOTHING and self.verdicts is not None:
             return
@@ -278,13 +330,19 @@ class PrefillScheduler(Scheduler):
 
     def receive_agreed(self, candidates: tuple[str, ...]) -> None:
         """The ring is closed: these requests are ready on every stage."""
-        fresh = tuple(rid for rid in candidates if rid in self.jobs and self.jobs[rid].state.state == "Bootstrap")
+        fresh = tuple(
+            rid
+            for rid in candidates
+            if rid in self.jobs and self.jobs[rid].state.state == "Bootstrap"
+        )
         if fresh:
             self.agreed += tuple(rid for rid in fresh if rid not in self.agreed)
             self.turns.wake()
 
     def _follow_verdicts(self, step: Step) -> None:
-        """One turn of a later stage: decide from the same verdicts as stage 0, and compute the same batch."""
+        """One turn of a later stage: decide from the same verdicts as stage 0, and compute the same
+        batch.
+        """
         _, bootstrap, transfer = self._decisions(self.take_verdicts(step.verdicts))
         self._apply_commands(step.commands)
         self._apply([*bootstrap, *transfer])
@@ -294,18 +352,24 @@ class PrefillScheduler(Scheduler):
         self._compute_step(step, step.batch)
 
     def _follow(self, step: Step) -> None:
-        """One turn of a later stage without verdicts: apply what the ring carries, and pick a batch."""
+        """One turn of a later stage without verdicts: apply what the ring carries, and pick a
+        batch.
+        """
         profile = self.host.profile
         queue = self.queue("Bootstrap")
         polls = {rid: self.report(self.jobs[rid]) for rid in queue}
         failed = {rid: report.cause for rid, report in polls.items() if report.poll == 0}
         decisions = stage_decisions(profile, step.ring, queue, failed)
-        dropped = tuple(each.rid for each in decisions if each.outcome == "drop" and self._uses_ring)
+        dropped = tuple(
+            each.rid for each in decisions if each.outcome == "drop" and self._uses_ring
+        )
         if self._uses_ring:
             decisions += [decision for decision in step.ring.decisions if decision.rid not in queue]
         self._apply_commands(step.commands)
         self._apply(decisions)
-        ready = tuple(rid for rid in step.ring.candidates if rid in polls and polls[rid].poll == WAITING)
+        ready = tuple(
+            rid for rid in step.ring.candidates if rid in polls and polls[rid].poll == WAITING
+        )
         batch = self._pick(len(self.kv.free))
         self._hand_on(step._replace(ring=step.ring._replace(candidates=ready, dropped=dropped)))
         self._compute_step(step, batch)
@@ -317,14 +381,20 @@ class PrefillScheduler(Scheduler):
             self._rest()
 
     def _enter_pipe(self, sent: tuple[Work, ...], batch: tuple[Work, ...]) -> None:
-        """This stage begins the forward pass that stage 0 has ``sent``, with the batch that it has itself."""
+        """This stage begins the forward pass that stage 0 has ``sent``, with the batch that it has
+        itself.
+        """
         name = next((f"{work.rid}@{work.first}" for work in sent), "none")
         shape = tuple([work.rid for work in batch])
         group = f"{self.group.name}/pipe{self.index}"
-        self.host.emit(CollectiveEntered(self.host.now, self.node, group, name, "forward", shape, self.stages))
+        self.host.emit(
+            CollectiveEntered(self.host.now, self.node, group, name, "forward", shape, self.stages)
+        )
 
     def _pipeline_agrees(self, step: Step, batch: tuple[Work, ...]) -> bool:
-        """Stage-to-stage receives match by order alone: a stage with another batch waits for ever."""
+        """Stage-to-stage receives match by order alone: a stage with another batch waits
+        for ever.
+        """
         host = self.host
         if batch or step.batch:
             self._enter_pipe(step.batch, batch)
@@ -353,8 +423,11 @@ class PrefillScheduler(Scheduler):
     def _open(self, request: Request) -> None:
         job = self.jobs[request.rid] = self.new_job(self.offer_room(request))
         self._move(job, "RequestArrived")
-        job.entry = self.rank.admit(job.own.pair, self.engine.prefill_first, self.named_dp(job.request))
-        if self.report(job).poll != BOOTSTRAPPING:  # already ready or ended, so no poll change will follow
+        job.entry = self.rank.admit(
+            job.own.pair, self.engine.prefill_first, self.named_dp(job.request)
+        )
+        # already ready or ended, so no poll change will follow
+        if self.report(job).poll != BOOTSTRAPPING:
             if self.pp == 0:
                 self.turns.wake()
             else:
@@ -398,8 +471,8 @@ class PrefillScheduler(Scheduler):
     def _pick(self, free_pages: int) -> tuple[Work, ...]:
         """The next batch: first come, first served, up to chunk_tokens, as far as pages reach.
 
-        The first request that finds no pages holds back those that have not begun; one that has begun goes on, because
-        its pages are what the others wait for.
+        The first request that finds no pages holds back those that have not begun; one that has
+        begun goes on, because its pages are what the others wait for.
         """
         topology = self.host.topology
         budget, page_tokens, batch, has_room = topology.chunk_tokens, topology.page_tokens, [], True
@@ -407,7 +480,9 @@ class PrefillScheduler(Scheduler):
         for number, job in enumerate(self.jobs.values()) if deep is None else deep.waiting:
             if job.state[0] != "Waiting":
                 continue
-            if budget < page_tokens or (not has_room and deep is not None and number > deep.last_begun):
+            if budget < page_tokens or (
+                not has_room and deep is not None and number > deep.last_begun
+            ):
                 break
             if job.computed == 0:
                 needed = self.pages_of(job.request)
@@ -417,7 +492,9 @@ class PrefillScheduler(Scheduler):
                 free_pages -= needed
             remaining = job.request.input_tokens - job.computed
             tokens = remaining if remaining <= budget else budget - budget % page_tokens
-            batch.append(tuple.__new__(Work, (job.request.rid, job.computed, tokens, tokens == remaining)))
+            batch.append(
+                tuple.__new__(Work, (job.request.rid, job.computed, tokens, tokens == remaining))
+            )
             budget -= tokens
             if deep is not None:
                 deep.last_begun = max(deep.last_begun, number)
@@ -429,7 +506,11 @@ class PrefillScheduler(Scheduler):
             tokens += work.tokens
             if work.first == 0:
                 self._reserve(self.jobs[work.rid])
-        self.host.after(tokens / self.engine.shape.tokens_per_s * self.engine.pace(self.node), self._send_batch, batch)
+        self.host.after(
+            tokens / self.engine.shape.tokens_per_s * self.engine.pace(self.node),
+            self._send_batch,
+            batch,
+        )
 
     def _send_batch(self, batch: tuple[Work, ...]) -> None:
         """The forward pass is over."""
@@ -444,12 +525,16 @@ class PrefillScheduler(Scheduler):
         self._rest()
 
     def _reserve(self, job: Job) -> None:
-        """Allocate source pages for the whole prompt. A rank that cannot fails the request, and the group follows.
+        """Allocate source pages for the whole prompt. A rank that cannot fails the request, and the
+        group follows.
 
-        With verdicts every rank allocates, because its scheduler does not see that the transfer has failed here.
+        With verdicts every rank allocates, because its scheduler does not see that the transfer has
+        failed here.
         """
         poll = self.rank.poll(job.entry)
-        if self.verdicts is None and (poll not in LIVE or (poll == "Bootstrapping" and not self.engine.prefill_first)):
+        if self.verdicts is None and (
+            poll not in LIVE or (poll == "Bootstrapping" and not self.engine.prefill_first)
+        ):
             return
         pages = self.kv.reserve(job.own, self.pages_of(job.request))
         if pages is None:
@@ -472,11 +557,19 @@ class PrefillScheduler(Scheduler):
             self.rank.computed(job.own.pair)
             self._send_prompt(job)
             if self._is_leader:
-                self.host.leg_answered(self.node, job.request, "prefill", self.rank.report(job.entry).cause)
+                self.host.leg_answered(
+                    self.node, job.request, "prefill", self.rank.report(job.entry).cause
+                )
 
     def _send_prompt(self, job: Job) -> None:
-        """With prefill first: send all pages once they are computed and decode has published, whichever is later."""
-        if job.state.state == "Inflight" and job.pages and self.rank.poll(job.entry) == "WaitingForInput":
+        """With prefill first: send all pages once they are computed and decode has published,
+        whichever is later.
+        """
+        if (
+            job.state.state == "Inflight"
+            and job.pages
+            and self.rank.poll(job.entry) == "WaitingForInput"
+        ):
             self.send(job, 0, job.pages, True)
 
     def send(self, job: Job, first: int, pages: tuple[int, ...], last: bool) -> None:

@@ -1,7 +1,8 @@
 """The transfer library of a simulated decode rank, for the simulator and the explorer.
 
-It runs the reads that ``statemachine.decode.reads`` takes, and decides nothing. Which reads can still place bytes is
-kept here, apart from that table, so that a mistake in the table lets bytes land in another request's pages.
+It runs the reads that ``statemachine.decode.reads`` takes, and decides nothing. Which reads can
+still place bytes is kept here, apart from that table, so that a mistake in the table lets bytes
+land in another request's pages.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from kvpoll.statemachine.decode.reads import FENCED, Reads
 from kvpoll.statemachine.ranks.host import Destination, Host
 
 READ_S: Final = 0.025
-"""How long a cancelled read takes to drain, and how long the rank takes to learn that a room has drained."""
+"""How long a cancelled read takes to drain, and how long the rank takes to learn that a room has
+drained.
+"""
 
 Answer = Literal["completed", "failed", ""]
 """What prefill receives for an offer; "" for nothing."""
@@ -31,13 +34,16 @@ class Read(NamedTuple):
 def offer_name(source: str, chunk: int, destination: Destination) -> str:
     """The name of an offer in an order."""
     room, attempt, _ = destination.incarnation
-    return f"the offer of chunk {chunk} of room {room}/{attempt} from {source} to {destination.node}"
+    return (
+        f"the offer of chunk {chunk} of room {room}/{attempt} from {source} to {destination.node}"
+    )
 
 
 class Reader:
     """running: the reads that can place bytes, and why each has failed, if it has.
 
-    ends_reads: a cancelled read drains. If not, a read that has failed runs until its generation is closed.
+    ends_reads: a cancelled read drains. If not, a read that has failed runs until its generation is
+    closed.
     """
 
     def __init__(self, host: Host, node: str, ends_reads: bool) -> None:
@@ -55,7 +61,9 @@ class Reader:
         return self._take_answer()
 
     def landed(self, read: Read) -> Answer:
-        """All bytes of a read are placed. The library does not notice that if the read has failed."""
+        """All bytes of a read are placed. The library does not notice that if the read
+        has failed.
+        """
         return self._drain(read) if self.running.get(read) is None else ""
 
     def failed(self, read: Read, reason: str = "the read has failed") -> Answer:

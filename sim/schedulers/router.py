@@ -1,4 +1,6 @@
-"""The simulated router and its clients: draws rooms, dispatches both legs of a request, and joins their responses."""
+"""The simulated router and its clients: draws rooms, dispatches both legs of a request, and joins
+their responses.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from kvpoll.statemachine.ranks.host import Host, Request, contacts, replica_name
 from kvpoll.statemachine.roles import Routed
 
 ROOM_BITS = 63
-"""The bits of a room that this router draws, as SGLang's does. A scenario may name any room up to ``ROOM_MAX``."""
+"""The bits of a room that this router draws, as SGLang's does. A scenario may name any room up to
+``ROOM_MAX``.
+"""
 
 SIDES = ("prefill", "decode")
 
@@ -21,10 +25,11 @@ SIDES = ("prefill", "decode")
 class Fleet(Protocol):
     """The engines that a router dispatches to.
 
-    prefill, decode: what every engine of that side looks like. load_balance: how prefill's controller picks a DP rank,
-    by room, least requests, or least tokens. follows_room: does it dispatch by room mod dp? mla: does every tensor rank
-    of prefill hold the same KV? latency_s: how long it takes to learn that nobody listens. prefill_first: decode gets a
-    request when prefill has answered (vLLM), not at the same moment (SGLang).
+    prefill, decode: what every engine of that side looks like. load_balance: how prefill's
+    controller picks a DP rank, by room, least requests, or least tokens. follows_room: does it
+    dispatch by room mod dp? mla: does every tensor rank of prefill hold the same KV? latency_s: how
+    long it takes to learn that nobody listens. prefill_first: decode gets a request when prefill
+    has answered (vLLM), not at the same moment (SGLang).
     avoids_draining, fails_over: as in ``Topology``.
     """
 
@@ -39,10 +44,16 @@ class Fleet(Protocol):
     fails_over: bool
 
     def share(self, tokens: int) -> float:
-        """How much of what the ranks of a request can serve at once a prompt takes (``share_of``)."""
+        """How much of what the ranks of a request can serve at once a prompt
+        takes (``share_of``).
+        """
 
-    def command(self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]) -> bool:
-        """Hand a command to an engine's controller, which hands it to ``leader``. False: the connection is refused."""
+    def command(
+        self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]
+    ) -> bool:
+        """Hand a command to an engine's controller, which hands it to ``leader``. False: the
+        connection is refused.
+        """
 
     def draw(self, bits: int) -> int:
         """A random room number of this many bits."""
@@ -51,9 +62,10 @@ class Fleet(Protocol):
 class Router:
     """Dispatches every request to one prefill and one decode replica.
 
-    computing: requests that have not been sent to decode yet. draining: engines that get no new requests. held_drains:
-    those of them whose drain has not started, because a computing request will still come to them. failed_over:
-    requests whose decode leg has gone to a second engine. FORGETTABLE: caches and counters, which decide nothing.
+    computing: requests that have not been sent to decode yet. draining: engines that get no new
+    requests. held_drains: those of them whose drain has not started, because a computing request
+    will still come to them. failed_over: requests whose decode leg has gone to a second engine.
+    FORGETTABLE: caches and counters, which decide nothing.
     """
 
     FORGETTABLE: ClassVar = {"causes", "succeeded", "ttft_s"}
@@ -80,8 +92,12 @@ class Router:
         self._names: dict[tuple[str, tuple[int, int]], tuple[str, ...]] = {}
         self._writers_of: dict[tuple[str, int], tuple[tuple[str, ...], ...]] = {}
 
-    def submit(self, rid: str, input_tokens: int, output_tokens: int, room: int | None = None) -> Request:
-        """A client's request arrives: draw a room (or take the one that it names), pick replicas, send both legs."""
+    def submit(
+        self, rid: str, input_tokens: int, output_tokens: int, room: int | None = None
+    ) -> Request:
+        """A client's request arrives: draw a room (or take the one that it names), pick replicas,
+        send both legs.
+        """
         host, fleet = self.host, self.fleet
         number = self.admitted
         self.admitted += 1
@@ -135,12 +151,16 @@ class Router:
         self.host.emit(admitted)
 
     def withhold_from_prefill(self, request: Request, cause: str) -> None:
-        """For ``before_dispatch``: prefill's scheduler never gets this request. The caller answers that leg."""
+        """For ``before_dispatch``: prefill's scheduler never gets this request. The caller answers
+        that leg.
+        """
         self.host.emit(GivenUp(self.host.now, "R", request.pair, cause))
         self._is_withheld = True
 
     def drain(self, engine: str) -> None:
-        """Send an engine no new requests, and order its replicas to drain once they have all those admitted before."""
+        """Send an engine no new requests, and order its replicas to drain once they have all those
+        admitted before.
+        """
         self.draining.add(engine)
         self.held_drains.add(engine)
         self._order_drains()
@@ -151,10 +171,17 @@ class Router:
             self.held_drains.remove(engine)
             side, number = "prefill" if engine[0] == "P" else "decode", int(engine[1:])
             for dp in range(getattr(self.fleet, side).sizes.dp):
-                self._send(side, Request("all", (0, 0), 0.0, 0, 0, number, dp, number, dp), "Drain", ("drain",))
+                self._send(
+                    side,
+                    Request("all", (0, 0), 0.0, 0, 0, number, dp, number, dp),
+                    "Drain",
+                    ("drain",),
+                )
 
     def engine_drained(self, engine: str) -> None:
-        """A drained engine has exited. Only a request that was sent during the drain can still wait for it."""
+        """A drained engine has exited. Only a request that was sent during the drain can still wait
+        for it.
+        """
         self.draining.discard(engine)
         for request, _ in [self.active[rid] for rid in sorted(self.sent_to_draining)]:
             self._break_connection(request, engine)
@@ -181,22 +208,37 @@ class Router:
 
     def _ranks(self, side: str, request: Request) -> tuple[str, ...]:
         is_prefill = side == "prefill"
-        place = (request.prefill, request.prefill_dp) if is_prefill else (request.decode, request.decode_dp)
+        place = (
+            (request.prefill, request.prefill_dp)
+            if is_prefill
+            else (request.decode, request.decode_dp)
+        )
         known = self._names.get((side, place))
         if known is None:
             sizes = self.fleet.prefill.sizes if is_prefill else self.fleet.decode.sizes
-            known = self._names[side, place] = replica_names(self._engine(side, request), sizes, place[1])
+            known = self._names[side, place] = replica_names(
+                self._engine(side, request), sizes, place[1]
+            )
         return known
 
     def _writers(self, request: Request) -> tuple[tuple[str, ...], ...]:
-        """For each decode rank, the prefill ranks that have to write to it; the first one fills its aux row."""
+        """For each decode rank, the prefill ranks that have to write to it; the first one fills its
+        aux row.
+        """
         engine, dp = f"P{request.prefill}", request.prefill_dp
         known = self._writers_of.get((engine, dp))
         if known is None:
             prefill, decode, mla = self.fleet.prefill.sizes, self.fleet.decode.sizes, self.fleet.mla
-            mappings = [map_ranks(prefill, decode, tp, mla, pp) for pp in range(decode.pp) for tp in range(decode.tp)]
+            mappings = [
+                map_ranks(prefill, decode, tp, mla, pp)
+                for pp in range(decode.pp)
+                for tp in range(decode.tp)
+            ]
             known = self._writers_of[engine, dp] = tuple(
-                [tuple(contacts(engine, prefill, dp, mapping, with_dummies=False)) for mapping in mappings]
+                [
+                    tuple(contacts(engine, prefill, dp, mapping, with_dummies=False))
+                    for mapping in mappings
+                ]
             )
         return known
 
@@ -205,7 +247,9 @@ class Router:
         engine, leader = self._engine(side, request), self._ranks(side, request)[0]
         is_heard = self.fleet.command(engine, leader, request, message, command)
         if not is_heard and message == "Request":
-            self.host.after(self.fleet.latency_s, self.leg_answered, request, side, "connection_refused")
+            self.host.after(
+                self.fleet.latency_s, self.leg_answered, request, side, "connection_refused"
+            )
 
     def _engine(self, side: str, request: Request) -> str:
         return f"P{request.prefill}" if side == "prefill" else f"D{request.decode}"
@@ -213,7 +257,9 @@ class Router:
     # -- what comes back
 
     def leg_answered(self, request: Request, side: str, cause: str | None) -> None:
-        """An engine answered a leg with its first token; or with an error, or the connection broke, for this cause."""
+        """An engine answered a leg with its first token; or with an error, or the connection broke,
+        for this cause.
+        """
         is_turned_away = side == "decode" and cause in (DRAINING, DECLINED)
         if request.rid in self.failed_over:
             current, _ = self.active[request.rid]
@@ -230,7 +276,9 @@ class Router:
         self._step(request, well if cause is None else "LegFailed", (side, cause))
 
     def _fail_over(self, request: Request, cause: str | None) -> None:
-        """Give the decode leg to the next engine, with the same room and attempt. Prefill's leg goes on."""
+        """Give the decode leg to the next engine, with the same room and attempt. Prefill's leg
+        goes on.
+        """
         request = request._replace(decode=(request.decode + 1) % self.fleet.decode.count)
         _, state = self.active[request.rid]
         self.active[request.rid] = (request, state)
@@ -265,7 +313,9 @@ class Router:
     def _break_connection(self, request: Request, engine: str) -> None:
         for side in self._open_legs(request):
             if self._engine(side, request) == engine:
-                self.host.after(self.fleet.latency_s, self.leg_answered, request, side, "engine_crashed")
+                self.host.after(
+                    self.fleet.latency_s, self.leg_answered, request, side, "engine_crashed"
+                )
 
     def _step(self, request: Request, fact: str, detail: Any) -> None:
         if request.rid not in self.active:
@@ -303,12 +353,19 @@ class Router:
         if side is None or side in self._open_legs(request):
             self.host.emit(GivenUp(self.host.now, "R", request.pair, cause))
             self._cancel(request, side, cause)
-            if request.rid in self.computing:  # prefill's answer may be on its way, and must not reach decode
+            # prefill's answer may be on its way, and must not reach decode
+            if request.rid in self.computing:
                 self._step(request, "LegFailed", ("prefill", cause))
 
     def _open_legs(self, request: Request) -> tuple[str, ...]:
         """With prefill first only one leg is open at a time."""
-        return SIDES if not self.fleet.prefill_first else SIDES[:1] if request.rid in self.computing else SIDES[1:]
+        return (
+            SIDES
+            if not self.fleet.prefill_first
+            else SIDES[:1]
+            if request.rid in self.computing
+            else SIDES[1:]
+        )
 
     def _cancel(self, request: Request, side: str | None, cause: str) -> None:
         for leg in self._open_legs(request):

@@ -1,4 +1,6 @@
-"""What the prefill and decode schedulers share: turns in lockstep, agreement on polls, and the release of pages."""
+"""What the prefill and decode schedulers share: turns in lockstep, agreement on polls, and the
+release of pages.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +34,15 @@ from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.verdicts import UNDECIDED, Verdict, Verdicts
 
-NOTHING_TO_DO: Final = frozenset({"Absent", "Announced", "Bootstrapping", "Transferring", "Retired"})
+NOTHING_TO_DO: Final = frozenset(
+    {"Absent", "Announced", "Bootstrapping", "Transferring", "Retired"}
+)
 """Polls on which no scheduler acts. A turn that would see only these is skipped."""
 
 
 class Scheduler(Worker):
-    """A worker whose loop runs in lockstep with its group. Rank 0 receives the router's commands and shares them.
+    """A worker whose loop runs in lockstep with its group. Rank 0 receives the router's commands
+    and shares them.
 
     dropped: failed requests whose pages are held until the group agrees that they are free.
     verdicts: in a pipeline, the scheduler's only view of its transfers.
@@ -56,15 +61,24 @@ class Scheduler(Worker):
     pauses = 0
     deferred: tuple[Callable[[], None], ...] = ()
 
-    def __init__(self, engine: Home, node: str, group: Group, turns: Turns, index: int, has_verdicts: bool) -> None:
+    def __init__(
+        self, engine: Home, node: str, group: Group, turns: Turns, index: int, has_verdicts: bool
+    ) -> None:
         super().__init__(engine, node)
-        self.group, self.collectives, self.turns, self.index = group, group.collectives, turns, index
+        self.group, self.collectives, self.turns, self.index = (
+            group,
+            group.collectives,
+            turns,
+            index,
+        )
         self.commands: deque[tuple[Any, ...]] = deque()
         self.dropped: dict[str, Incarnation] = {}
         self._by_request_id = agrees_by_request_id(self.host.profile)
         self.verdicts: Verdicts[str, StagedJob] | None = Verdicts() if has_verdicts else None
         self.changes: Changes = ()
-        self._frees_in_group = has_verdicts or (self._by_request_id and group.collectives.size > 1 and group.pp == 0)
+        self._frees_in_group = has_verdicts or (
+            self._by_request_id and group.collectives.size > 1 and group.pp == 0
+        )
 
     def accept(self, command: tuple[Any, ...]) -> None:
         self.commands.append(command)
@@ -81,7 +95,11 @@ class Scheduler(Worker):
 
     def kept(self) -> dict[str, int]:
         verdicts = len(self.verdicts.open) if self.verdicts else 0
-        return super().kept() | {"commands": len(self.commands), "dropped": len(self.dropped), "verdicts": verdicts}
+        return super().kept() | {
+            "commands": len(self.commands),
+            "dropped": len(self.dropped),
+            "verdicts": verdicts,
+        }
 
     # -- a loop that is paused while its rank lives on
 
@@ -101,15 +119,23 @@ class Scheduler(Worker):
             self.deferred = ()
 
     def _report_progress(self) -> None:
-        """A real loop reports every step, also an idle one. Those are skipped here, so it reports by the clock."""
-        if not self.pauses and not self.rank.stopped and (stall_s := self.host.profile.number("engine_stall_s")):
+        """A real loop reports every step, also an idle one. Those are skipped here, so it reports
+        by the clock.
+        """
+        if (
+            not self.pauses
+            and not self.rank.stopped
+            and (stall_s := self.host.profile.number("engine_stall_s"))
+        ):
             self.rank.progressed()
             self.host.after(stall_s / 2, self._report_progress)
 
     # -- deep queues
 
     def index_queues(self) -> None:
-        """Start to index the queues. Under a defect the ranks of a group may differ, so every request is read."""
+        """Start to index the queues. Under a defect the ranks of a group may differ, so every
+        request is read.
+        """
         if self.may_index and not self.host.profile.defects and self._by_request_id:
             self.deep = DeepQueues(self.verdicts.open if self.verdicts else (), self.jobs)
 
@@ -119,7 +145,9 @@ class Scheduler(Worker):
             self.deep.touch(self.by_pair[pair].request.rid)
 
     def notable_reports(self, deep: DeepQueues) -> dict[str, Report]:
-        """The reports that could lead to a decision. To the merge, a request that is left out is Bootstrapping."""
+        """The reports that could lead to a decision. To the merge, a request that is left out is
+        Bootstrapping.
+        """
         reports = {}
         for rid in deep.in_order(deep.notable):
             job = self.jobs[rid]
@@ -133,10 +161,17 @@ class Scheduler(Worker):
     # -- agreement
 
     def agree(self, mine: dict[str, Report], memory: Memory) -> None:
-        """Agree with the other ranks on commands, polls, free pages and the tightest memory; then take the turn."""
+        """Agree with the other ranks on commands, polls, free pages and the tightest memory; then
+        take the turn.
+        """
         commands = self._take_commands() if self.commands else ()
         if not self._by_request_id:
-            self._enter("requests", "fixed", commands, partial(self._vote, Ballot(mine, self.QUEUES), memory))
+            self._enter(
+                "requests",
+                "fixed",
+                commands,
+                partial(self._vote, Ballot(mine, self.QUEUES), memory),
+            )
         elif self.collectives.size == 1:
             self.turn(commands, mine, memory)
         else:
@@ -145,7 +180,11 @@ class Scheduler(Worker):
     def report_pages(self) -> Any:
         """This rank's report to its group: the dropped requests whose pages are free here."""
         held = self.rank.held
-        return tuple([rid for rid, own in self.dropped.items() if own.pair not in held]) if self.dropped else ()
+        return (
+            tuple([rid for rid, own in self.dropped.items() if own.pair not in held])
+            if self.dropped
+            else ()
+        )
 
     def take_pages(self, reports: Sequence[Any]) -> None:
         """Free the pages that the ``report_pages`` of all ranks allow."""
@@ -159,13 +198,21 @@ class Scheduler(Worker):
         return commands
 
     def agree_on_verdicts(self, stages: range, memory: Memory) -> None:
-        """As ``agree``, in a pipeline. Each rank brings its own report, and those that these stages have sent it."""
+        """As ``agree``, in a pipeline. Each rank brings its own report, and those that these stages
+        have sent it.
+        """
         assert self.verdicts is not None
         known, deep = self.verdicts.open, self.deep
         read = known if deep is None else {rid: known[rid] for rid in deep.notable if rid in known}
-        column = {rid: (each.own_verdict(), *map(each.reports.get, stages)) for rid, each in read.items()}
+        column = {
+            rid: (each.own_verdict(), *map(each.reports.get, stages)) for rid, each in read.items()
+        }
         if deep is not None:
-            column = {rid: reports for rid, reports in column.items() if not known[rid].is_unchanged_by(reports)}
+            column = {
+                rid: reports
+                for rid, reports in column.items()
+                if not known[rid].is_unchanged_by(reports)
+            }
             deep.keep(column)
         payload = (self._take_commands() if self.commands else (), column, memory)
         if self.collectives.size == 1:
@@ -187,7 +234,9 @@ class Scheduler(Worker):
         self.changes = ()
 
     def take_verdicts(self, changes: Changes) -> dict[str, Report]:
-        """Apply changed verdicts, and free the pages that waited for them. Returns what the scheduler now sees."""
+        """Apply changed verdicts, and free the pages that waited for them. Returns what the
+        scheduler now sees.
+        """
         assert self.verdicts is not None
         jobs, seen = self.jobs, self.verdicts.open
         if self.deep is not None:
@@ -204,14 +253,19 @@ class Scheduler(Worker):
             if rid in seen
         }
 
-    def _enter(self, kind: str, shape: Any, payload: Any, then: Callable[[list[Any]], None]) -> None:
+    def _enter(
+        self, kind: str, shape: Any, payload: Any, then: Callable[[list[Any]], None]
+    ) -> None:
         self.collectives.enter(self.index, self.node, kind, shape, payload, then)
 
     def _merge(self, payloads: list[Any]) -> None:
         commands, reports, memories, free = zip(*payloads, strict=True)
         self.take_pages(free)
         if self.deep is not None:
-            reports = (dict.fromkeys(self.deep.in_order(set().union(*reports)), UNKNOWN) | reports[0], *reports[1:])
+            reports = (
+                dict.fromkeys(self.deep.in_order(set().union(*reports)), UNKNOWN) | reports[0],
+                *reports[1:],
+            )
         self.turn(commands[0], merge_by_request(reports), tightest(memories))
 
     def _vote(self, ballot: Ballot, memory: Memory, commands: list[Any]) -> None:
@@ -221,11 +275,18 @@ class Scheduler(Worker):
             ballot.queue = [rid for rid in self.queue(name) if rid in ballot.mine]
             if ballot.queue:
                 vector = ballot.vector()
-                self._enter(name.lower(), len(vector), vector, partial(self._count, ballot, memory, commands))
+                self._enter(
+                    name.lower(),
+                    len(vector),
+                    vector,
+                    partial(self._count, ballot, memory, commands),
+                )
                 return
         self.turn(commands[0], ballot.merged, memory)
 
-    def _count(self, ballot: Ballot, memory: Memory, commands: list[Any], vectors: list[Any]) -> None:
+    def _count(
+        self, ballot: Ballot, memory: Memory, commands: list[Any], vectors: list[Any]
+    ) -> None:
         ballot.count(vectors)
         self._vote(ballot, memory, commands)
 
@@ -242,7 +303,9 @@ class Scheduler(Worker):
     def new_job(self, request: Request) -> Job:
         """Record a request that is about to be admitted."""
         pair = self.pair_of(request)
-        job = self.by_pair[pair] = Job(request, tuple.__new__(Incarnation, (*pair, self.rank.epoch)))
+        job = self.by_pair[pair] = Job(
+            request, tuple.__new__(Incarnation, (*pair, self.rank.epoch))
+        )
         if self.verdicts is not None:
             self.verdicts.watch(request.rid, StagedJob(self, job.own))
         return job
@@ -252,7 +315,9 @@ class Scheduler(Worker):
         return [rid for rid, job in self.jobs.items() if job.state[0] == name]
 
     def move(self, machine: Machine, job: Job, fact: str) -> bool:
-        """Step a request's queue machine and trace it. Returns True if the request has left the scheduler."""
+        """Step a request's queue machine and trace it. Returns True if the request has left the
+        scheduler.
+        """
         before = job.state
         after = job.state = machine.step(before, fact)[0]
         if before == after:
@@ -262,7 +327,9 @@ class Scheduler(Worker):
         host, gauges = self.host, self.GAUGES
         entered = gauges.get(after[0], "")
         if host.wants(Queued):
-            host.emit(Queued(host.now, self.node, job.request.rid, gauges.get(before[0], ""), entered))
+            host.emit(
+                Queued(host.now, self.node, job.request.rid, gauges.get(before[0], ""), entered)
+            )
         return not entered
 
     def refuse_too_long(self, job: Job) -> None:
@@ -285,11 +352,15 @@ class Scheduler(Worker):
             self.report_again(job.request.rid)
 
     def report_again(self, rid: str) -> None:
-        """Request a turn, in which the group learns whether a dropped request's pages are free on this rank."""
+        """Request a turn, in which the group learns whether a dropped request's pages are free on
+        this rank.
+        """
         self.turns.again(self.index)
 
     def finish(self, job: Job) -> None:
-        """A request has succeeded on every rank of the group, so no rank holds its pages after this."""
+        """A request has succeeded on every rank of the group, so no rank holds its pages after
+        this.
+        """
         self.rank.release(job.own.pair)
         if self._frees_in_group:
             self._free(job.own)
@@ -297,7 +368,9 @@ class Scheduler(Worker):
     # -- pages
 
     def pages_freed(self, own: Incarnation, pages: Sequence[int], were_taken: bool) -> None:
-        """The rank has returned pages. In a group they wait for the other ranks (``finish``, ``dropped``)."""
+        """The rank has returned pages. In a group they wait for the other ranks (``finish``,
+        ``dropped``).
+        """
         if self._frees_in_group:
             if own in self.dropped.values():
                 self.turns.wake()

@@ -1,4 +1,6 @@
-"""The common base of the simulator's and the explorer's host: what a simulated transport lets a rank observe."""
+"""The common base of the simulator's and the explorer's host: what a simulated transport lets a
+rank observe.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +26,9 @@ GENERATION_S: Final = 0.2
 
 
 def generation_key(node: str, epoch: int, generation: int) -> tuple[str, Incarnation]:
-    """The key of a closed generation among the refused rooms. It uses room 0, which no request has."""
+    """The key of a closed generation among the refused rooms. It uses room 0, which no
+    request has.
+    """
     return node, Incarnation(0, generation, epoch)
 
 
@@ -39,9 +43,11 @@ def is_refused(destination: Destination, refused: Container[tuple[str, Incarnati
 
 
 class Simulated(EngineHost, ABC):
-    """A host of simulated ranks. It knows which processes are up, but reveals only what its transport could prove.
+    """A host of simulated ranks. It knows which processes are up, but reveals only what its
+    transport could prove.
 
-    alive, epochs: by engine or server. survivors: engine -> the epoch of an instance that was replaced while paused.
+    alive, epochs: by engine or server. survivors: engine -> the epoch of an instance that was
+    replaced while paused.
     """
 
     profile: Profile
@@ -69,7 +75,9 @@ class Simulated(EngineHost, ABC):
         return not self.alive.get(engine_of(other), False) and not self.is_silent(node, other)
 
     def keeps_address(self, engine: str) -> bool:
-        """Does a successor of this engine listen at the same address, so that it answers its predecessor's probes?"""
+        """Does a successor of this engine listen at the same address, so that it answers its
+        predecessor's probes?
+        """
         return True
 
     @abstractmethod
@@ -81,7 +89,9 @@ class Simulated(EngineHost, ABC):
         """Call a function that expires a table entry, after every timeout that is running."""
 
     def has_exited(self, peer: PeerInstance, fence: bool) -> bool:
-        """True if the transport can prove it, and the process really is gone. It is first seen with a successor."""
+        """True if the transport can prove it, and the process really is gone. It is first seen with
+        a successor.
+        """
         engine = engine_of(peer.name)
         is_gone = peer.epoch < self.epochs[engine] and self.survivors.get(engine) != peer.epoch
         return self.topology.proves_exit and is_gone
@@ -92,14 +102,18 @@ class Simulated(EngineHost, ABC):
 
     @abstractmethod
     def refuse_writes(self, key: tuple[str, Incarnation]) -> None:
-        """Let no write land any more that is for this room of a rank, or has this ``generation_key``."""
+        """Let no write land any more that is for this room of a rank, or has this
+        ``generation_key``.
+        """
 
     @abstractmethod
     def worker_of(self, node: str) -> Worker | None:
         """The worker of a rank, or None while its engine is down."""
 
     def reader_of(self, node: str) -> Reader | None:
-        """What reads for a decode rank; None if the transport does not read, or while the engine is down."""
+        """What reads for a decode rank; None if the transport does not read, or while the engine is
+        down.
+        """
         worker = self.worker_of(node) if self.topology.mapped else None
         if worker is None:
             return None
@@ -109,7 +123,12 @@ class Simulated(EngineHost, ABC):
     def invite_offers(self, message: AnyMessage) -> None:
         """Take offers for the pages that this outgoing message publishes for reading, if any."""
         target = message.destination if isinstance(message, Metadata) else None
-        if target is not None and target.is_read and target.pages and (reader := self.reader_of(target.node)):
+        if (
+            target is not None
+            and target.is_read
+            and target.pages
+            and (reader := self.reader_of(target.node))
+        ):
             reader.table.invite(target.incarnation, target.generation)
 
     def refuse(self, node: str, own: Incarnation) -> bool:
@@ -134,7 +153,9 @@ class Simulated(EngineHost, ABC):
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
         self.after(GENERATION_S, then, True)
 
-    def close_generation(self, node: str, epoch: int, generation: int, then: Callable[[bool], None]) -> None:
+    def close_generation(
+        self, node: str, epoch: int, generation: int, then: Callable[[bool], None]
+    ) -> None:
         """Writes go on landing until the moment at which it is reported closed."""
         key = generation_key(node, epoch, generation)
         self.after(GENERATION_S, _Closing(self, node, generation).close_generation, key, then)

@@ -9,9 +9,11 @@ from kvpoll.statemachine.verdicts import UNDECIDED, Verdict, own_verdict
 
 
 class StagedJob:
-    """One rank's part of a request in a pipeline, until the verdict is final. That may be long after its drop.
+    """One rank's part of a request in a pipeline, until the verdict is final. That may be long
+    after its drop.
 
-    reports: by stage. Prefill's stage 0 keeps what the later ranks of its column have sent; they keep their own last.
+    reports: by stage. Prefill's stage 0 keeps what the later ranks of its column have sent; they
+    keep their own last.
     """
 
     def __init__(self, worker: Worker, own: Incarnation) -> None:
@@ -38,7 +40,9 @@ class StagedJob:
         worker, pair = self.worker, self.own.pair
         job = worker.by_pair.get(pair)
         poll, cause = (FAILED, None) if job is None else worker.report(job)
-        return own_verdict(poll, job is None or self.has_failed, pair not in worker.rank.held, cause)
+        return own_verdict(
+            poll, job is None or self.has_failed, pair not in worker.rank.held, cause
+        )
 
     def failed_in_pipeline(self, cause: str | None) -> None:
         """Abort the transfer on this rank. The scheduler drops the request in the same turn."""

@@ -1,4 +1,6 @@
-"""What every simulated engine keeps for one rank: its requests, its KV memory, and the rank that it calls."""
+"""What every simulated engine keeps for one rank: its requests, its KV memory, and the rank that it
+calls.
+"""
 
 from __future__ import annotations
 
@@ -43,8 +45,9 @@ class EngineHost(Host, Protocol):
 class Home(Protocol):
     """The engine that a worker belongs to. Its ranks start and stop together.
 
-    dp_attention, follows_room: of a prefill engine, as in ``RankConfig``. prefill_first: the router sends a request to
-    decode when prefill has answered. counts_attempts: the engine passes the router's attempt numbers to its ranks.
+    dp_attention, follows_room: of a prefill engine, as in ``RankConfig``. prefill_first: the router
+    sends a request to decode when prefill has answered. counts_attempts: the engine passes the
+    router's attempt numbers to its ranks.
     has_digest: as in ``Topology``.
     """
 
@@ -81,12 +84,15 @@ def cache_of(engine: Home, node: str) -> RankCache | None:
     """The further cache groups of one rank of an engine."""
     side, shape = "prefill" if engine.name[0] == "P" else "decode", engine.shape
     is_last = is_last_stage(node, shape.sizes.pp)
-    return rank_cache(engine.cache_groups, side, is_last, shape.kv_pages, engine.host.topology.page_tokens)
+    return rank_cache(
+        engine.cache_groups, side, is_last, shape.kv_pages, engine.host.topology.page_tokens
+    )
 
 
 def rank_config(engine: Home, node: str, dp: int, pp: int, tp: int, cp: int = 0) -> RankConfig:
     """The configuration of one rank of an engine."""
-    shape, is_dp_given = engine.shape, engine.prefill_first and not engine.counts_attempts  # see ``Worker.named_dp``
+    # see ``Worker.named_dp``
+    shape, is_dp_given = engine.shape, engine.prefill_first and not engine.counts_attempts
     cache = cache_of(engine, node)
     return RankConfig(
         engine.name,
@@ -141,9 +147,11 @@ class Job:
 
 
 class Worker(ABC):
-    """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the rank's attempt.
+    """One rank's share of an engine, and its ``Client``. jobs: by request id. by_pair: by the
+    rank's attempt.
 
-    choice: of rooms, if the engine runs as vLLM does. blocks: the pins of a decode engine behind prefill first.
+    choice: of rooms, if the engine runs as vLLM does. blocks: the pins of a decode engine behind
+        prefill first.
     reader: of a decode rank that reads.
     """
 
@@ -164,7 +172,9 @@ class Worker(ABC):
 
     @abstractmethod
     def accept(self, command: tuple[Any, ...]) -> None:
-        """Take a command of the router: ("open", request), ("abort", request id, cause) or ("drain",)."""
+        """Take a command of the router: ("open", request), ("abort", request id, cause) or
+        ("drain",).
+        """
 
     def receive(self, message: AnyMessage) -> None:
         """Pass a control message on to the rank."""
@@ -175,25 +185,36 @@ class Worker(ABC):
         room = request.handover or request.pair[0]
         pair = self.rank.pair_of(room, request.pair[1] if self.engine.counts_attempts else None)
         if not self.engine.counts_attempts and (pair[1] or request.pair[1] or request.handover):
-            self.host.emit(Assigned(self.host.now, self.node, Incarnation(*pair, self.rank.epoch), request.pair))
+            self.host.emit(
+                Assigned(
+                    self.host.now, self.node, Incarnation(*pair, self.rank.epoch), request.pair
+                )
+            )
         return pair
 
     def offer_room(self, request: Request) -> Request:
-        """Prefill: the request as its answer will carry it to decode, with another room if the router's is used up."""
+        """Prefill: the request as its answer will carry it to decode, with another room if the
+        router's is used up.
+        """
         if self.choice is None:
             return request
         dp = self.engine.shape.sizes.dp  # every rank draws the same, and a room of its own replica
         room = self.choice.offer(
-            request.pair[0], lambda: request.pair[0] % dp + dp * (1 + crc32(b"%r" % (request.pair,)))
+            request.pair[0],
+            lambda: request.pair[0] % dp + dp * (1 + crc32(b"%r" % (request.pair,))),
         )
         return request if room == request.pair[0] else request._replace(handover=room)
 
     def named_dp(self, request: Request) -> int | None:
-        """The prefill DP rank, if both sides are given it: in vLLM each DP rank has its own bootstrap address."""
+        """The prefill DP rank, if both sides are given it: in vLLM each DP rank has its own
+        bootstrap address.
+        """
         return None if self.choice is None else request.prefill_dp
 
     def claim_room(self, request: Request) -> bool:
-        """Decode: may the request load from its room? If not, it has been given up, and the caller answers it."""
+        """Decode: may the request load from its room? If not, it has been given up, and the caller
+        answers it.
+        """
         room = request.handover or request.pair[0]
         if self.choice is None or self.choice.claim(room, request.rid):
             return True
@@ -212,20 +233,28 @@ class Worker(ABC):
         return self.rank.report(job.entry)
 
     def request_of(self, own: Incarnation) -> Pair | None:
-        """The router's id of a request, which stands for its prompt. None where the run does not follow prompts."""
+        """The router's id of a request, which stands for its prompt. None where the run does not
+        follow prompts.
+        """
         if self.engine.counts_attempts and self.engine.has_digest:
             return None
         job = self.by_pair.get(own.pair)
         return None if job is None else job.request.pair
 
-    def read_late(self, destination: Destination, source: str, pages: tuple[int, ...], is_last: bool) -> None:
-        """A read has ended after prefill gave its pages up. What it has fetched belongs to no request."""
+    def read_late(
+        self, destination: Destination, source: str, pages: tuple[int, ...], is_last: bool
+    ) -> None:
+        """A read has ended after prefill gave its pages up. What it has fetched belongs to no
+        request.
+        """
         self.kv.place(source, NOBODY.pair, 0, 0, pages)
         if is_last:  # at worst, the aux row has not been reused yet
             self.kv.place_row(destination.row, destination.incarnation.pair, source)
 
     def tag_for(self, own: Incarnation, written: Pair | None) -> Pair:
-        """The request whose bytes a write to this incarnation holds. written: ``request_of`` on the writer."""
+        """The request whose bytes a write to this incarnation holds. written: ``request_of`` on the
+        writer.
+        """
         is_foreign = written is not None and self.request_of(own) not in (None, written)
         return (own.room, OTHER_REQUEST) if is_foreign else own.pair
 
@@ -269,12 +298,17 @@ class Worker(ABC):
             host.emit(Committed(host.now, self.node, own, writers, contents, *row))
 
     def contents(self, rank: Receiver, entry: Entry, writers: tuple[str, ...]) -> Contents:
-        """What the pages of a request hold from each prefill rank, in the groups that the model gives that rank."""
+        """What the pages of a request hold from each prefill rank, in the groups that the model
+        gives that rank.
+        """
         cache = self.kv.cache
         if cache is None:
             return self.kv.read(tuple(entry.pages), writers)
         stages = rank.host.plan(entry.engine).sizes.pp
-        expected = {name: cache.written_by(is_last_stage(name, stages), tuple(entry.pages)) for name in writers}
+        expected = {
+            name: cache.written_by(is_last_stage(name, stages), tuple(entry.pages))
+            for name in writers
+        }
         return {name: self.kv.read(pages, (name,))[name] for name, pages in expected.items()}
 
     # -- events of the rank that most engines ignore
@@ -312,8 +346,13 @@ class Worker(ABC):
         return {}
 
     def kept(self) -> dict[str, int]:
-        """The size of every per-request table of the engine and its rank. All are 0 when idle (R1)."""
-        kept = self.rank.kept() | {"requests": len(self.jobs), "kv_pages": self.kv.size - len(self.kv.free)}
+        """The size of every per-request table of the engine and its rank. All are 0 when
+        idle (R1).
+        """
+        kept = self.rank.kept() | {
+            "requests": len(self.jobs),
+            "kv_pages": self.kv.size - len(self.kv.free),
+        }
         if self.choice is not None:
             kept["claims"] = len(self.choice.claims)
         if self.blocks is not None:
@@ -323,4 +362,6 @@ class Worker(ABC):
     def survey(self) -> Surveyed:
         """What is left on this rank, and what its gauges report."""
         gauges = tuple((name, float(value)) for name, value in self.gauges.items())
-        return Surveyed(self.host.now, self.node, tuple(self.kept().items()), gauges, self.rank.timers.overdue())
+        return Surveyed(
+            self.host.now, self.node, tuple(self.kept().items()), gauges, self.rank.timers.overdue()
+        )

@@ -1,4 +1,6 @@
-"""The simulated bootstrap server, which can crash, lose its tables and restart, and the HTTP calls to it."""
+"""The simulated bootstrap server, which can crash, lose its tables and restart, and the HTTP calls
+to it.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ Reply = Callable[[int | str, Any], None]
 
 
 class BootstrapServer:
-    """Rank registration, route lookup, DP-rank registration and batch query of one prefill engine."""
+    """Rank registration, route lookup, DP-rank registration and batch query of one
+    prefill engine.
+    """
 
     def __init__(self, world: World, name: str) -> None:
         self.world = world
@@ -55,7 +59,9 @@ class BootstrapServer:
     # -- HTTP as a client sees it
 
     def request(self, client: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
-        """Send one request; ``reply(status, body)`` is called with a code, "refused" or "timeout"."""
+        """Send one request; ``reply(status, body)`` is called with a code, "refused"
+        or "timeout".
+        """
         world = self.world
         world.emit(Requested(world.now, client, self.name, route, repeat))
         timeout_s = world.profile.number("http_timeout_s")
@@ -68,7 +74,9 @@ class BootstrapServer:
             world.after(timeout_s, self._answer, client, route, "timeout", None, reply)
             world.after(self.slow_s, self._handle_unheard, route, detail, self.epoch)
         else:
-            world.after(latency_s + self.slow_s, self._handle, client, route, detail, self.epoch, reply)
+            world.after(
+                latency_s + self.slow_s, self._handle, client, route, detail, self.epoch, reply
+            )
 
     def _handle_unheard(self, route: str, detail: Any, epoch: int) -> None:
         """Apply a request whose client has already timed out."""
@@ -102,11 +110,17 @@ class BootstrapServer:
             self.registry, _ = machines.registry.step(self.registry, "RankRegistered", detail)
             return 200, None
         if route == "DELETE /route":
-            self.registry, actions = machines.registry.step(self.registry, "RankUnregistered", detail)
-            return {"AnswerRoute": 200, "AnswerUnknownRank": 404, "AnswerStale": 409}[actions[0][0]], None
+            self.registry, actions = machines.registry.step(
+                self.registry, "RankUnregistered", detail
+            )
+            return {"AnswerRoute": 200, "AnswerUnknownRank": 404, "AnswerStale": 409}[
+                actions[0][0]
+            ], None
         if route == "GET /route":
             self.registry, actions = machines.registry.step(self.registry, "RouteRequested", detail)
-            status = {"AnswerRoute": 200, "AnswerNotReady": 503, "AnswerUnknownRank": 404}[actions[0][0]]
+            status = {"AnswerRoute": 200, "AnswerNotReady": 503, "AnswerUnknownRank": 404}[
+                actions[0][0]
+            ]
             return status, dict(self.registry.ranks) if status == 200 else None
         table, now_s = self.dp_table, self.world.now
         if route == "POST /register_dp_rank":
@@ -114,7 +128,9 @@ class BootstrapServer:
             self._expire_later()
             return 200, None
         keys, asker = detail
-        return 200, {key: rank for key in keys if (rank := table.rank(_asked(key), asker, now_s)) is not None}
+        return 200, {
+            key: rank for key in keys if (rank := table.rank(_asked(key), asker, now_s)) is not None
+        }
 
     def _expire_later(self) -> None:
         expiry_s = self.dp_table.next_expiry_s

@@ -1,4 +1,6 @@
-"""The simulated cluster: servers, engines, router and transport, and the lookup of ranks by node name."""
+"""The simulated cluster: servers, engines, router and transport, and the lookup of ranks by node
+name.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +96,9 @@ class Cluster:
         if engine.up:
             engine.workers[node].receive(message)
 
-    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+    def request(
+        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+    ) -> None:
         self.server_of(engine).request(node, route, detail, repeat, reply)
 
     def refuse(self, node: str, own: Incarnation) -> None:
@@ -106,7 +110,9 @@ class Cluster:
     # -- disturbances
 
     def disturb(self, target: str) -> None:
-        """Start the heartbeats of every detector that could notice a change to ``target`` or its links."""
+        """Start the heartbeats of every detector that could notice a change to ``target`` or its
+        links.
+        """
         for engine in self.engines():
             engine.disturb(target)
 
@@ -139,7 +145,9 @@ class Cluster:
         self.disturb(engine.name)
 
     def replace(self, engine: PrefillEngine) -> None:
-        """Pause a prefill engine and start its successor. The writes that the old process has posted survive."""
+        """Pause a prefill engine and start its successor. The writes that the old process has
+        posted survive.
+        """
         self.transport.orphan(engine.name)
         self.world.survivors[engine.name] = engine.epoch
         self.server_of(engine.name).stop()
@@ -165,14 +173,20 @@ class Cluster:
     # -- surveys
 
     def look_for_overdue(self) -> None:
-        """From now on, report entries that have expired and were not removed, also while there is traffic (L5)."""
-        for worker in [worker for engine in self.engines() if engine.up for worker in engine.workers.values()]:
+        """From now on, report entries that have expired and were not removed, also while there is
+        traffic (L5).
+        """
+        for worker in [
+            worker for engine in self.engines() if engine.up for worker in engine.workers.values()
+        ]:
             if overdue := worker.survey().overdue:
                 self.world.emit(Surveyed(self.world.now, worker.node, (), (), overdue))
         self.world.after(OVERDUE_CHECK_S, self.look_for_overdue)
 
     def survey(self) -> None:
-        """Emit the health and tables of every node, for the leak checks. The cluster should be idle."""
+        """Emit the health and tables of every node, for the leak checks. The cluster should be
+        idle.
+        """
         for engine in self.engines():
             engine.report_health()
             for worker in engine.workers.values():
@@ -196,18 +210,28 @@ class Fleet:
         self.draw = cluster.world.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:
-        """The fraction of capacity that a prompt takes; a full load must be served within ``admission_timeout_s``."""
+        """The fraction of capacity that a prompt takes; a full load must be served within
+        ``admission_timeout_s``.
+        """
         topology = self.cluster.topology
         within_s = self.cluster.world.profile.number("admission_timeout_s")
-        return share_of(tokens, topology.page_tokens, self.prefill, self.decode, topology.tokens_per_s, within_s)
+        return share_of(
+            tokens, topology.page_tokens, self.prefill, self.decode, topology.tokens_per_s, within_s
+        )
 
-    def command(self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]) -> bool:
-        """Send a message to an engine's controller. Returns False if the engine is down; a partition loses it."""
+    def command(
+        self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]
+    ) -> bool:
+        """Send a message to an engine's controller. Returns False if the engine is down; a
+        partition loses it.
+        """
         target = self.cluster.engine(engine)
         if target is None or not target.up:
             return False
         identity = tuple.__new__(Incarnation, (*request.pair, target.epoch))
-        self.cluster.world.network.send("R", leader, message, identity, self._arrive, target, request, command)
+        self.cluster.world.network.send(
+            "R", leader, message, identity, self._arrive, target, request, command
+        )
         return True
 
     def _arrive(self, engine: Any, request: Request, command: tuple[Any, ...]) -> None:

@@ -1,4 +1,6 @@
-"""Tunes Python's garbage collector for work that creates many small objects and keeps most of them."""
+"""Tunes Python's garbage collector for work that creates many small objects and keeps most
+of them.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,9 @@ from contextlib import contextmanager
 from typing import Final
 
 KEPT_BETWEEN: Final = 400_000
-"""Allocations between collections. With Python's default of 700, collecting takes a fifth of an exploration."""
+"""Allocations between collections. With Python's default of 700, collecting takes a fifth of an
+exploration.
+"""
 
 
 @contextmanager

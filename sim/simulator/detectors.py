@@ -1,4 +1,6 @@
-"""Simulated heartbeats. A probe of a healthy peer changes nothing, so probes are sent only after a disturbance."""
+"""Simulated heartbeats. A probe of a healthy peer changes nothing, so probes are sent only after a
+disturbance.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +11,11 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Detector:
-    """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table evaluates the results.
+    """The heartbeats of one rank to the ranks of one engine, ``target``. The rank's peer table
+    evaluates the results.
 
-    ``disturb`` starts the probes at the next interval boundary; they stop when every rank answers again. A target that
-    has closed its connections is also retried in between (``QuickRetries``).
+    ``disturb`` starts the probes at the next interval boundary; they stop when every rank answers
+    again. A target that has closed its connections is also retried in between (``QuickRetries``).
     """
 
     def __init__(self, host: Simulated, rank: Rank, target: str, phase: float) -> None:
@@ -66,13 +69,21 @@ class Detector:
         return all_answer
 
     def suspect_falsely(self) -> bool:
-        """Lose heartbeats until the rank gives up on the live target. Returns False if it watches none of its ranks."""
+        """Lose heartbeats until the rank gives up on the live target. Returns False if it watches
+        none of its ranks.
+        """
         host, peers = self.host, self.rank.peers
-        live = [each for each in peers.instances(self.target) if each.epoch == host.epochs[self.target]]
+        live = [
+            each for each in peers.instances(self.target) if each.epoch == host.epochs[self.target]
+        ]
         if not live or self.rank.stopped or not host.alive[self.target]:
             return False
         for peer in live:
-            for _ in range(int(max(map(host.profile.number, ("heartbeat_max_silent", "heartbeat_max_failure"))))):
+            for _ in range(
+                int(
+                    max(map(host.profile.number, ("heartbeat_max_silent", "heartbeat_max_failure")))
+                )
+            ):
                 self.rank.missed(peer, is_refused=False)
         self.disturb()
         return True
@@ -89,6 +100,8 @@ class ServerDetector(Detector):
 
     def observe(self) -> bool:
         host = self.host
-        answers = host.alive.get(self.target, False) and not host.is_silent(self.rank.node, self.target)
+        answers = host.alive.get(self.target, False) and not host.is_silent(
+            self.rank.node, self.target
+        )
         self.watch.answered(200 if answers else "refused", host.epochs.get(self.target))
         return answers

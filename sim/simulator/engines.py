@@ -1,7 +1,8 @@
-"""Simulated engines: process trees whose ranks start and stop together, and restart at the same address.
+"""Simulated engines: process trees whose ranks start and stop together, and restart at the same
+address.
 
-An engine holds one worker per rank (``sim/schedulers``), their heartbeats, and the health that it reports. The
-simulator and the explorer run the same engines.
+An engine holds one worker per rank (``sim/schedulers``), their heartbeats, and the health that it
+reports. The simulator and the explorer run the same engines.
 """
 
 from __future__ import annotations
@@ -35,17 +36,25 @@ class Place(NamedTuple):
 
 
 def places_of(sizes: Sizes, engine: str = "P") -> list[Place]:
-    """The positions of an engine's groups. The ranks of one group run their scheduler steps together."""
+    """The positions of an engine's groups. The ranks of one group run their scheduler steps
+    together.
+    """
     return [Place(dp, pp) for dp in range(sizes.dp) for pp in range(separate_stages(engine, sizes))]
 
 
 def process_name(engine: str, sizes: Sizes, dp: int, pp: int) -> str:
-    """The common name of the ranks of one replica and stage: ``P0/pp1``, or ``P0`` if there is only one group."""
-    return rank_name(engine, sizes._replace(pp=separate_stages(engine, sizes), tp=1, cp=1), dp, pp, 0)
+    """The common name of the ranks of one replica and stage: ``P0/pp1``, or ``P0`` if there is only
+    one group.
+    """
+    return rank_name(
+        engine, sizes._replace(pp=separate_stages(engine, sizes), tp=1, cp=1), dp, pp, 0
+    )
 
 
 class Tempo(NamedTuple):
-    """The timing of one rank until it restarts. rng: its random generator. pace: its slowdown factor, from 1."""
+    """The timing of one rank until it restarts. rng: its random generator. pace: its slowdown
+    factor, from 1.
+    """
 
     rng: Random
     pace: float
@@ -54,13 +63,15 @@ class Tempo(NamedTuple):
 class Engine(ABC):
     """The base of prefill and decode engines.
 
-    part: the only group of ranks that this object holds, where the explorer keeps the others elsewhere. groups: the
-    names of the ranks, by replica and stage. workers: by rank name.
+    part: the only group of ranks that this object holds, where the explorer keeps the others
+    elsewhere. groups: the names of the ranks, by replica and stage. workers: by rank name.
     """
 
     side = ""
 
-    def __init__(self, host: Simulated, number: int, shape: EngineShape, part: Place | None = None) -> None:
+    def __init__(
+        self, host: Simulated, number: int, shape: EngineShape, part: Place | None = None
+    ) -> None:
         self.host = host
         self.shape = shape
         self.name = f"{self.side}{number}"
@@ -107,7 +118,9 @@ class Engine(ABC):
             self.groups[dp, pp] = group.own
             self.tempos |= {node: self._draw_tempo(node) for node in group.own}
             for index, node in enumerate(group.own):
-                self.workers[node] = self.make_worker(group, node, *divmod(index, self.shape.sizes.tp))
+                self.workers[node] = self.make_worker(
+                    group, node, *divmod(index, self.shape.sizes.tp)
+                )
         for node in self.workers:
             host.emit(NodeStarted(host.now, node, self.epoch))
         self.ready()
@@ -168,7 +181,9 @@ class Engine(ABC):
         """Trace what the health endpoint reports."""
         workers = self.workers.values()
         is_ready = all(each.rank.can_serve() and not each.rank.is_draining for each in workers)
-        healthy = reports_healthy(self.host.profile, self.up, is_ready, all(each.is_running for each in workers))
+        healthy = reports_healthy(
+            self.host.profile, self.up, is_ready, all(each.is_running for each in workers)
+        )
         self.host.emit(HealthReported(self.host.now, self.process, healthy))
 
     # -- heartbeats
@@ -177,16 +192,26 @@ class Engine(ABC):
         return self.tempos[node].rng.random()
 
     def disturb(self, target: str) -> None:
-        """Start the heartbeats of the detectors that could notice a change to ``target`` or its links."""
+        """Start the heartbeats of the detectors that could notice a change to ``target`` or its
+        links.
+        """
         for detector in self.detectors:
-            seen = covers(target, detector.target) or target == "*" or covers(target, detector.rank.node)
+            seen = (
+                covers(target, detector.target)
+                or target == "*"
+                or covers(target, detector.rank.node)
+            )
             if seen or engine_of(target) in (detector.target, self.name):
                 detector.disturb()
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
         """Start probing a peer that a rank has just met, but only if it would fail to answer."""
         host, engine = self.host, engine_of(peer.name)
-        if not host.alive[engine] or host.epochs[engine] != peer.epoch or host.is_silent(node, peer.name):
+        if (
+            not host.alive[engine]
+            or host.epochs[engine] != peer.epoch
+            or host.is_silent(node, peer.name)
+        ):
             for detector in self.detectors:
                 if (detector.rank.node, detector.target) == (node, engine):
                     detector.disturb()

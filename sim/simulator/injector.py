@@ -1,4 +1,6 @@
-"""Injects the faults of a schedule into a cluster. ``EFFECTS`` implements the effects that fault kinds name."""
+"""Injects the faults of a schedule into a cluster. ``EFFECTS`` implements the effects that fault
+kinds name.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +21,18 @@ if TYPE_CHECKING:
     from kvpoll.sim.simulator.cluster import Cluster
     from kvpoll.sim.simulator.transport import Transport, Write
 
-ABRUPT: Final = ("process_down", "pause", "jump_clock", "replace_process", "drain", "suspect_falsely", "pause_activity")
-"""Effects that a trigger starts only after the process has finished handling the triggering event."""
+ABRUPT: Final = (
+    "process_down",
+    "pause",
+    "jump_clock",
+    "replace_process",
+    "drain",
+    "suspect_falsely",
+    "pause_activity",
+)
+"""Effects that a trigger starts only after the process has finished handling the
+triggering event.
+"""
 
 OF_ENGINES: Final = ("process_down", "replace_process", "drain")
 """Effects on the whole engine of their target."""
@@ -30,7 +42,9 @@ DRAIN_CHECK_S: Final = 0.05
 
 
 def _traced_kind(fault: Fault) -> str:
-    """The fault's kind in the trace. The invariants recognize a paused scheduler by a single name."""
+    """The fault's kind in the trace. The invariants recognize a paused scheduler by a
+    single name.
+    """
     return SCHEDULER_PAUSE if fault.pauses_scheduler else fault.kind.name
 
 
@@ -75,11 +89,21 @@ class Injector:
         """Start a fault and schedule its end. Does nothing after ``heal``."""
         if self.healed:
             return
-        whole = engine_of(fault.target) if fault.kind.effect in OF_ENGINES or fault.pauses_scheduler else fault.target
+        whole = (
+            engine_of(fault.target)
+            if fault.kind.effect in OF_ENGINES or fault.pauses_scheduler
+            else fault.target
+        )
         severs = (whole,) if fault.kind.severs else ()
         world = self.world
-        world.emit(FaultBegan(world.now, fault.target, fault.id, _traced_kind(fault), severs, fault.peer))
-        effect = iter([None]) if fault.kind.effect == CONSULTED else EFFECTS[fault.kind.effect](self, fault)
+        world.emit(
+            FaultBegan(world.now, fault.target, fault.id, _traced_kind(fault), severs, fault.peer)
+        )
+        effect = (
+            iter([None])
+            if fault.kind.effect == CONSULTED
+            else EFFECTS[fault.kind.effect](self, fault)
+        )
         next(effect)
         self.active[fault.id] = (fault, effect)
         world.after(fault.for_s, self.end, fault)
@@ -92,7 +116,9 @@ class Injector:
             self.world.emit(FaultEnded(self.world.now, fault.target, fault.id, _traced_kind(fault)))
 
     def heal(self) -> None:
-        """End all active faults, which restarts crashed processes, and cancel those that have not begun."""
+        """End all active faults, which restarts crashed processes, and cancel those that have not
+        begun.
+        """
         self.healed = True
         for fault, _ in list(self.active.values()):
             self.end(fault)
@@ -110,7 +136,9 @@ class Injector:
 
     def struck(self, fault: Fault) -> list[Any]:
         """The workers of the ranks that a fault targets."""
-        workers = [worker for engine in self.cluster.engines() for worker in engine.workers.values()]
+        workers = [
+            worker for engine in self.cluster.engines() for worker in engine.workers.values()
+        ]
         return [worker for worker in workers if covers(fault.target, worker.node)]
 
     @property
@@ -127,7 +155,7 @@ class Injector:
         }
 
 
-# ------------------------------------------------------------------------------------------------------ effects
+# ------------------------------------------------------------------------------------------ effects
 # Each effect is a generator that yields once. The code after the yield runs when the fault ends.
 
 Effect = Callable[["Injector", Fault], Iterator[None]]
@@ -148,7 +176,9 @@ def _process_down(injector: Injector, fault: Fault) -> Iterator[None]:
     if _is_held_down(injector, name):
         return
     for server in servers:
-        if not _is_held_down(injector, server.name) and (engine is not None or cluster.prefill[int(name[1:])].up):
+        if not _is_held_down(injector, server.name) and (
+            engine is not None or cluster.prefill[int(name[1:])].up
+        ):
             server.start(engine is not None or bool(fault.parameters["amnesia"]))
             cluster.disturb(server.name)
     if engine is not None:
@@ -173,14 +203,18 @@ def _pause(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _pause_activity(injector: Injector, fault: Fault) -> Iterator[None]:
-    """The listener and the transfer thread defer their own work while the fault is active (``Stage.defers``)."""
+    """The listener and the transfer thread defer their own work while the fault is active
+    (``Stage.defers``).
+    """
     yield from _pause_schedulers(injector, fault) if fault.pauses_scheduler else [None]
     for call in injector.deferred.pop(fault.id, ()):
         call()
 
 
 def _pause_schedulers(injector: Injector, fault: Fault) -> Iterator[None]:
-    """Pause all schedulers of an engine, since one that hangs blocks the others in their next collective."""
+    """Pause all schedulers of an engine, since one that hangs blocks the others in their next
+    collective.
+    """
     engine = injector.cluster.engine(engine_of(fault.target))
     workers = engine.workers.values() if engine is not None and engine.up else ()
     schedulers = [each for each in workers if isinstance(each, Scheduler)]
@@ -249,7 +283,9 @@ def _lose_messages(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _listed(places: Callable[[Injector], Iterable[list[Any]]], *names: str) -> Effect:
-    """An effect that adds (target, *parameters) to the lists from ``places`` while the fault is active."""
+    """An effect that adds (target, *parameters) to the lists from ``places`` while the fault is
+    active.
+    """
 
     def effect(injector: Injector, fault: Fault) -> Iterator[None]:
         entry = (fault.target, *(fault.parameters.get(name, False) for name in names))
@@ -311,7 +347,9 @@ def _fail_allocations(injector: Injector, fault: Fault) -> Iterator[None]:
         worker.kv.fail_next = [each for each in worker.kv.fail_next if each is not fail]
 
 
-def _each_dispatch(injector: Injector, fault: Fault, give_up: Callable[[Request], None]) -> Iterator[None]:
+def _each_dispatch(
+    injector: Injector, fault: Fault, give_up: Callable[[Request], None]
+) -> Iterator[None]:
     """Call ``give_up`` for a share of the requests, some time after their dispatch."""
     parameters, rng = fault.parameters, injector.rng
 
@@ -348,7 +386,13 @@ def _reject_legs(injector: Injector, fault: Fault) -> Iterator[None]:
         if injector.rng.random() < fault.parameters["share"]:
             injector.fired(fault)
             router.withhold_from_prefill(request, fault.kind.name)
-            world.after(fault.parameters["after_s"], router.leg_answered, request, "prefill", fault.kind.name)
+            world.after(
+                fault.parameters["after_s"],
+                router.leg_answered,
+                request,
+                "prefill",
+                fault.kind.name,
+            )
 
     router.before_dispatch.append(hook)
     yield
@@ -356,11 +400,15 @@ def _reject_legs(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _stage_abort(injector: Injector, fault: Fault) -> Iterator[None]:
-    """One pipeline stage fails a request by itself, as a worker error or a rank-local check does."""
+    """One pipeline stage fails a request by itself, as a worker error or a rank-local
+    check does.
+    """
 
     def give_up(request: Request) -> None:
         engine = injector.cluster.prefill[request.prefill]
-        if not engine.up or (fault.target.startswith("P") and engine_of(fault.target) != engine.name):
+        if not engine.up or (
+            fault.target.startswith("P") and engine_of(fault.target) != engine.name
+        ):
             return
         for node in engine.groups[request.prefill_dp, int(fault.parameters["stage"])]:
             if engine.workers[node].give_up(request, "stage_abort"):
@@ -372,7 +420,8 @@ def _stage_abort(injector: Injector, fault: Fault) -> Iterator[None]:
 def _instead(
     router: Any, name: str, answer: Callable[..., int | None], usual: Callable[..., int | None]
 ) -> Iterator[None]:
-    """Override a choice of the router with ``answer``. If that returns None, an earlier fault or ``usual`` decides.
+    """Override a choice of the router with ``answer``. If that returns None, an earlier fault or
+    ``usual`` decides.
 
     Overlapping overrides may end in any order: one that has ended passes every call on.
     """
@@ -431,7 +480,9 @@ def _jump_clock(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _suspect_falsely(injector: Injector, fault: Fault) -> Iterator[None]:
-    """Every rank of the other side loses the heartbeats of a live engine, while its messages and writes go on."""
+    """Every rank of the other side loses the heartbeats of a live engine, while its messages and
+    writes go on.
+    """
     for engine in injector.cluster.engines():
         for detector in engine.detectors:
             if detector.target == engine_of(fault.target) and detector.suspect_falsely():
@@ -440,7 +491,9 @@ def _suspect_falsely(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _replace_process(injector: Injector, fault: Fault) -> Iterator[None]:
-    """Pause a prefill engine and start its successor. At the end the old process finishes its writes and exits."""
+    """Pause a prefill engine and start its successor. At the end the old process finishes its
+    writes and exits.
+    """
     cluster = injector.cluster
     engine = cluster.prefill[int(engine_of(fault.target)[1:])]
     is_struck = engine.up and engine.name not in injector.world.survivors
@@ -449,13 +502,19 @@ def _replace_process(injector: Injector, fault: Fault) -> Iterator[None]:
         injector.fired(fault)
     yield
     if is_struck:
-        for write in [each for each in cluster.transport.orphans.values() if covers(engine.name, each.source.node)]:
+        for write in [
+            each
+            for each in cluster.transport.orphans.values()
+            if covers(engine.name, each.source.node)
+        ]:
             cluster.transport.resume(write)
         cluster.bury(engine.name)
 
 
 def _drain(injector: Injector, fault: Fault) -> Iterator[None]:
-    """Drain an engine. It exits when it is done and its messages have arrived, and starts again at the end."""
+    """Drain an engine. It exits when it is done and its messages have arrived, and starts again at
+    the end.
+    """
     cluster, world = injector.cluster, injector.world
     engine = cluster.engine(engine_of(fault.target))
     assert engine is not None
@@ -481,11 +540,18 @@ def _drain(injector: Injector, fault: Fault) -> Iterator[None]:
 
 
 def _call_early(injector: Injector, fault: Fault) -> Iterator[None]:
-    """A direct engine aborts, releases or declines a request at a moment when that is legal but not due."""
+    """A direct engine aborts, releases or declines a request at a moment when that is legal but not
+    due.
+    """
 
     def call(request: Request) -> None:
         workers = [each for each in injector.struck(fault) if isinstance(each, DirectWorker)]
-        calls = [(each, name) for each in workers for name in each.legal_calls() if name.endswith(f" {request.rid}")]
+        calls = [
+            (each, name)
+            for each in workers
+            for name in each.legal_calls()
+            if name.endswith(f" {request.rid}")
+        ]
         if calls:
             worker, name = injector.rng.choice(calls)
             injector.fired(fault)
@@ -500,13 +566,17 @@ EFFECTS: Final[dict[str, Effect]] = {
     "pause_activity": _pause_activity,
     "server_slow": _server_slow,
     "server_errors": _server_errors,
-    "delay_messages": _listed(lambda injector: [injector.world.network.delays], "delay_s", "random"),
+    "delay_messages": _listed(
+        lambda injector: [injector.world.network.delays], "delay_s", "random"
+    ),
     "duplicate_messages": _listed(lambda injector: [injector.world.network.duplicating], "share"),
     "sever": _sever,
     "refuse_connections": _refuse_connections,
     "lose_messages": _lose_messages,
     "strike_writes": _strike_writes,
-    "slow_rank": _listed(lambda injector: [engine.slowdowns for engine in injector.cluster.engines()], "factor"),
+    "slow_rank": _listed(
+        lambda injector: [engine.slowdowns for engine in injector.cluster.engines()], "factor"
+    ),
     "slow_link": _slow_link,
     "fail_allocations": _fail_allocations,
     "abort_requests": _abort_requests,

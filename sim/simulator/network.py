@@ -1,4 +1,6 @@
-"""The simulated control plane: ordered channels with latency, on which messages can be lost, repeated or held up."""
+"""The simulated control plane: ordered channels with latency, on which messages can be lost,
+repeated or held up.
+"""
 
 from __future__ import annotations
 
@@ -13,14 +15,16 @@ from kvpoll.statemachine.decisions import sends_again
 from kvpoll.statemachine.serials import Serials
 
 SIDES: Final = ("PD", "DP")
-"""The first letters of the two ends of a channel between prefill and decode. Only those channels number messages."""
+"""The first letters of the two ends of a channel between prefill and decode. Only those channels
+number messages.
+"""
 
 
 class Channel:
     """The numbering of the messages from one process of a rank to another rank.
 
-    serial: the last one used. serials: what the receiver's process of ``receiver_epoch`` has seen. has_gap: a message
-    was lost, and none has arrived since.
+    serial: the last one used. serials: what the receiver's process of ``receiver_epoch`` has seen.
+    has_gap: a message was lost, and none has arrived since.
     """
 
     __slots__ = ("epoch", "has_gap", "receiver_epoch", "serial", "serials")
@@ -35,12 +39,13 @@ class Channel:
 class Network:
     """Ordered channels between nodes, with latency, disconnects and partitions.
 
-    A channel keeps order (TCP); nothing orders two channels. A severed channel loses what is in flight on it and what
-    is sent into it. The next message that arrives reveals the loss (``statemachine/serials.py``), and both ends are
-    notified (``on_gap``: the rank, and its peer). Heartbeats are sent only where they would reveal something.
+    A channel keeps order (TCP); nothing orders two channels. A severed channel loses what is in
+    flight on it and what is sent into it. The next message that arrives reveals the loss
+    (``statemachine/serials.py``), and both ends are notified (``on_gap``: the rank, and its peer).
+    Heartbeats are sent only where they would reveal something.
 
-    losing: functions that decide whether a message (sender, name) is lost. refusing: the severed links on which
-    connections are refused, as by a dead process.
+    losing: functions that decide whether a message (sender, name) is lost. refusing: the severed
+    links on which connections are refused, as by a dead process.
     """
 
     def __init__(self, world: Simulated) -> None:
@@ -65,7 +70,8 @@ class Network:
     def is_severed(self, left: str, right: str) -> bool:
         """Is there a partition between two nodes? Engines are named by prefix, "*" is everyone.
 
-        Ranks of one engine share their fate: a broken link inside it is a crash, not a lost message.
+        Ranks of one engine share their fate: a broken link inside it is a crash, not a lost
+        message.
         """
         if not self.severed or engine_of(left) == engine_of(right):
             return False
@@ -76,7 +82,9 @@ class Network:
         return bool(self.refusing) and _is_among(self.refusing, left, right)
 
     def is_silent(self, left: str, right: str) -> bool:
-        """Whether a request between two live nodes would go unanswered, because of a partition or a pause."""
+        """Whether a request between two live nodes would go unanswered, because of a partition or a
+        pause.
+        """
         return self.is_severed(left, right) or self._is_paused(left, right)
 
     def keeps_address(self, engine: str) -> bool:
@@ -86,7 +94,9 @@ class Network:
     def has_sent_all(self, engine: str) -> bool:
         """Is nothing in flight that the ranks of this engine have sent?"""
         is_kept = any(engine_of(nodes[0]) == engine for nodes, *_ in self._kept)
-        return not is_kept and all(at < self.world.now for (node, _), at in self._last.items() if covers(engine, node))
+        return not is_kept and all(
+            at < self.world.now for (node, _), at in self._last.items() if covers(engine, node)
+        )
 
     def _is_paused(self, *nodes: str) -> bool:
         return any(covers(target, node) for target in self.paused for node in nodes)
@@ -118,9 +128,17 @@ class Network:
         return delay
 
     def send(
-        self, node: str, to: str, message: str, incarnation: Incarnation, deliver: Callable[..., None], *arguments: Any
+        self,
+        node: str,
+        to: str,
+        message: str,
+        incarnation: Incarnation,
+        deliver: Callable[..., None],
+        *arguments: Any,
     ) -> None:
-        """Send a control message; ``deliver(*arguments)`` is called when it arrives, if it arrives."""
+        """Send a control message; ``deliver(*arguments)`` is called when it arrives, if
+        it arrives.
+        """
         world = self.world
         self._serial += 1
         serial = self._serial
@@ -134,16 +152,19 @@ class Network:
             self.duplicating
             and engine_of(node) != engine_of(to)
             and "R" not in (node, to)  # the router uses HTTP, which duplicates nothing
-            and any(covers(p, node) and self._copies.random() < share for p, share in self.duplicating)
+            and any(
+                covers(p, node) and self._copies.random() < share for p, share in self.duplicating
+            )
         ):
             world.mark(node, "message_duplicated")
-            world.after(delay_s, self._arrive, parcel)  # with a serial of its own, so that it reaches the rank
+            # with a serial of its own, so that it reaches the rank
+            world.after(delay_s, self._arrive, parcel)
 
     def _in_turn(self, node: str, to: str, latency_s: float) -> float:
         """The delay of a message, such that it does not overtake the previous one on its channel.
 
-        SimPy orders by now + delay. If that sum is rounded down by its last bit, the message overtakes one that is due
-        at the same time, so the delay is rounded up.
+        SimPy orders by now + delay. If that sum is rounded down by its last bit, the message
+        overtakes one that is due at the same time, so the delay is rounded up.
         """
         now, link = self.world.now, (node, to)
         last, due = self._last.get(link, 0.0), now + latency_s
@@ -157,10 +178,13 @@ class Network:
         node, to, message, incarnation, serial, epoch, deliver, arguments = parcel
         world = self.world
         is_severed, engine = self.severed and self.is_severed(node, to), engine_of(to)
-        is_resent = is_severed and node == "R"  # it must not overtake those that the partition has dropped before
+        # it must not overtake those that the partition has dropped before
+        is_resent = is_severed and node == "R"
         if self.paused and not is_resent and self.keeps((node, to), self._arrive, parcel):
             return
-        if not is_severed and (not world.alive.get(engine, True) or world.epochs.get(engine, 0) != epoch):
+        if not is_severed and (
+            not world.alive.get(engine, True) or world.epochs.get(engine, 0) != epoch
+        ):
             world.emit(Lost(world.now, to, node, message, incarnation, serial))
             return
         is_numbered = to != "R" and node[0] + to[0] in SIDES
@@ -178,7 +202,9 @@ class Network:
         return bool(self.losing) and any(strikes(parcel[0], parcel[2]) for strikes in self.losing)
 
     def lose(self, parcel: tuple[Any, ...], is_noticed: bool = True) -> None:
-        """Drop a message. is_noticed: it has used up a serial, so the next message reveals the loss."""
+        """Drop a message. is_noticed: it has used up a serial, so the next message reveals the
+        loss.
+        """
         node, to, message, incarnation, serial = parcel[:5]
         world = self.world
         world.mark(node, "message_lost")
@@ -193,7 +219,9 @@ class Network:
                 world.after(world.profile.number("heartbeat_interval_s"), self._ping, node, to)
 
     def _channel(self, node: str, to: str) -> Channel:
-        """The channel between the current process instances. Serials continue if only the receiver has restarted."""
+        """The channel between the current process instances. Serials continue if only the receiver
+        has restarted.
+        """
         epochs = self.world.epochs
         epoch, receiver_epoch = epochs.get(engine_of(node), 0), epochs.get(engine_of(to), 0)
         channel = self.channels.get((node, to))
@@ -205,7 +233,9 @@ class Network:
         return channel
 
     def _count(self, node: str, to: str) -> None:
-        """A message arrives. If earlier ones are missing, its receiver reports that to its rank and to the sender."""
+        """A message arrives. If earlier ones are missing, its receiver reports that to its rank and
+        to the sender.
+        """
         channel = self._channel(node, to)
         channel.serial += 1
         channel.has_gap = False
@@ -228,7 +258,9 @@ class Network:
         self._send_again()
 
     def _send_again(self) -> None:
-        """Resend the messages between router and engines that a partition dropped. Nothing else repairs them."""
+        """Resend the messages between router and engines that a partition dropped. Nothing else
+        repairs them.
+        """
         unsent, self._unsent = self._unsent, []
         for parcel in sorted(unsent, key=lambda parcel: parcel[4]):
             node, to, message, incarnation, _, epoch, deliver, arguments = parcel
@@ -239,7 +271,10 @@ class Network:
 
 
 def _is_among(links: list[tuple[str, str]], left: str, right: str) -> bool:
-    return any((covers(a, left) and covers(b, right)) or (covers(a, right) and covers(b, left)) for a, b in links)
+    return any(
+        (covers(a, left) and covers(b, right)) or (covers(a, right) and covers(b, left))
+        for a, b in links
+    )
 
 
 def _answer_ping() -> None:

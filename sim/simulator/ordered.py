@@ -1,7 +1,9 @@
-"""Executes a scenario's ``order``: a run whose steps happen in a given sequence, with the usual monitors.
+"""Executes a scenario's ``order``: a run whose steps happen in a given sequence, with the usual
+monitors.
 
-This confirms a counterexample of the explorer with the same ranks but none of the search's code. Every event is delayed
-until a line names it. ``sim/inputs/order.py`` has the forms of a line; for example::
+This confirms a counterexample of the explorer with the same ranks but none of the search's code.
+Every event is delayed until a line names it. ``sim/inputs/order.py`` has the forms of a line; for
+example::
 
     R dispatches: r0
     P0 hears R: open r0 + P0 begin_turn
@@ -34,7 +36,9 @@ from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.ranks.timers import Timers
 
 FIRST_ROOM: Final = 1001
-"""The first room that is given to requests which name none. Rooms that other requests name are skipped."""
+"""The first room that is given to requests which name none. Rooms that other requests name are
+skipped.
+"""
 
 PROBE: Final = (512, 2)
 """The input and output tokens of a probe request."""
@@ -46,16 +50,21 @@ GAP: Final = "a gap"
 """What a line names in place of a lost message, when the receiver detects the loss."""
 
 FAULTS: Final = (
-    " (with an error|too late|passes early|fails|stands still|has no memory|is set back|cut off|astray|reuses|twice"
-    "|falsely|loses)"
+    " (with an error|too late|passes early|fails|stands still|has no memory|is set back|cut "
+    "off|astray|reuses|twice|falsely|loses)"
 )
 """Matches the lines that inject a fault."""
 
-RENAMED: Final = {"_fail_unconfirmed_retry": "_use_overdue", "_end_announcement": "_request_overdue"}
+RENAMED: Final = {
+    "_fail_unconfirmed_retry": "_use_overdue",
+    "_end_announcement": "_request_overdue",
+}
 """The calls that the orders of earlier releases name differently."""
 
 FORMER_DEVICE_CHECK: Final = r"_send_computed( #\d+)?"
-"""Before 0.5.0 each request polled the device itself. One check now serves all, so a later line may find none."""
+"""Before 0.5.0 each request polled the device itself. One check now serves all, so a later line may
+find none.
+"""
 
 
 def partition_began(t: float) -> FaultBegan:
@@ -79,14 +88,21 @@ class Ask(NamedTuple):
 
 
 def asks_of(requests: Sequence[Arrival], probes: int, hostile_s: float = float("inf")) -> list[Ask]:
-    """The listed requests, named r0, r1, ... in order, and one probe request if ``probes`` is not 0.
+    """The listed requests, named r0, r1, ... in order, and one probe request if ``probes`` is not
+    0.
 
-    A retry that is listed for a time after ``hostile_s`` waits for the end of the faults, as a probe does.
+    A retry that is listed for a time after ``hostile_s`` waits for the end of the faults, as a
+    probe does.
     """
     named = {each.room for each in requests}
     free = (room for room in itertools.count(FIRST_ROOM) if room not in named)
     asks = [
-        Ask(f"r{number}", next(free) if each.room is None else each.room, each.input_tokens, each.output_tokens)
+        Ask(
+            f"r{number}",
+            next(free) if each.room is None else each.room,
+            each.input_tokens,
+            each.output_tokens,
+        )
         for number, each in enumerate(requests)
     ]
     for number, each in enumerate(requests):
@@ -96,12 +112,17 @@ def asks_of(requests: Sequence[Arrival], probes: int, hostile_s: float = float("
 
 
 def name_of(function: Callable[..., Any]) -> str:
-    """The name of a scheduled call in an order: its node and its function, such as "P0/tp1 begin_turn".
+    """The name of a scheduled call in an order: its node and its function, such as "P0/tp1
+    begin_turn".
 
     A periodic call has the name of the function that it repeats.
     """
     while isinstance(function, partial):
-        function = function.args[1] if getattr(function.func, "__name__", "") == "_repeat" else function.func
+        function = (
+            function.args[1]
+            if getattr(function.func, "__name__", "") == "_repeat"
+            else function.func
+        )
     owner = getattr(function, "__self__", None)
     node = getattr(owner, "node", "") or getattr(getattr(owner, "rank", None), "node", "")
     return f"{node} {function.__name__}".strip()
@@ -116,7 +137,9 @@ def _is_over(function: Callable[..., Any]) -> bool:
 
 
 def call_name(node: str, route: str, detail: Any) -> str:
-    """The name of an HTTP request in an order. It includes the caller if its engine has several ranks."""
+    """The name of an HTTP request in an order. It includes the caller if its engine has several
+    ranks.
+    """
     call = f"{route} {detail}" if isinstance(detail, str) else route
     return f"{call} for {node}" if "/" in node else call
 
@@ -233,7 +256,9 @@ class Order:
     def begin_without(self, servers: Sequence[str]) -> None:
         """Start the cluster without these bootstrap servers, which a later line starts."""
         for server in servers:
-            self.world.emit(FaultBegan(self.world.now, server, "bootstrap_late", "bootstrap_late", ()))
+            self.world.emit(
+                FaultBegan(self.world.now, server, "bootstrap_late", "bootstrap_late", ())
+            )
             self.amnesia[server] = True
         self.cluster.start(servers)
 
@@ -243,7 +268,11 @@ class Order:
             line = line.replace(old, new)
         what, *then = line.split(" + ")
         if re.search(FAULTS, what):
-            self.world.emit(FaultBegan(self.world.now, "R", what, HELD_BACK if " early" in what else "order", ()))
+            self.world.emit(
+                FaultBegan(
+                    self.world.now, "R", what, HELD_BACK if " early" in what else "order", ()
+                )
+            )
         for pattern, act in LINES.items():
             found = re.fullmatch(pattern, what)
             if found is not None:
@@ -286,7 +315,11 @@ class Order:
     def _workers(self, process: str) -> list[Worker]:
         """The workers of an engine, or of a part of it."""
         engine = self.cluster.engine(engine_of(process))
-        return [worker for node, worker in engine.workers.items() if covers(process, node)] if engine else []
+        return (
+            [worker for node, worker in engine.workers.items() if covers(process, node)]
+            if engine
+            else []
+        )
 
     def _ranks(self, process: str) -> list[Any]:
         return [worker.rank for worker in self._workers(process)]
@@ -317,7 +350,8 @@ class Order:
         """The earliest timer of that name fires, when it is due."""
         named = [pending for pending in self.world.waiting if pending.name == name]
         earliest = min(named, key=lambda pending: pending.due_s, default=None)
-        take = self._take if self.world.KEEPS_TIME else self._take_when_due  # with ticks, only lines pass time
+        # with ticks, only lines pass time
+        take = self._take if self.world.KEEPS_TIME else self._take_when_due
         take(self._find(name, lambda pending: pending is earliest))
 
     def pass_time(self, seconds: str) -> None:
@@ -325,7 +359,9 @@ class Order:
         self.world.pass_time(self.world.now + float(seconds))
 
     def hear(self, to: str, node: str, again: str | None, what: str) -> None:
-        """Deliver a message. For the router's commands, also run the scheduler step that reads them."""
+        """Deliver a message. For the router's commands, also run the scheduler step that reads
+        them.
+        """
         if what == GAP:  # the order itself names what follows from it
             channel = self.world.network.channels[node, to]
             channel.serial, channel.has_gap = channel.serial - 1, False
@@ -336,7 +372,8 @@ class Order:
 
         self._drop_superseded(node, to)
         names = [pending.arguments[0][2] for pending in self._messages(node, to)]
-        skipped = names.index(what) if what in names else 0  # repeats that the explorer has left out arrive first
+        # repeats that the explorer has left out arrive first
+        skipped = names.index(what) if what in names else 0
         for _ in range(len(what.split(", ")) if node == "R" else 1 + skipped):
             message = self._message(node, to)
             self._take(message)
@@ -344,12 +381,21 @@ class Order:
                 self.world.after(STEP_S, message.function, *message.arguments)
         if node == "R" or what == "Step":
             for worker in [each for each in self._workers(to) if isinstance(each, Scheduler)]:
-                turn = next((pending for pending in self.world.waiting if pending.function == worker.begin_turn), None)
+                turn = next(
+                    (
+                        pending
+                        for pending in self.world.waiting
+                        if pending.function == worker.begin_turn
+                    ),
+                    None,
+                )
                 if turn is not None and (worker.commands if node == "R" else worker.node == to):
                     self._take(turn)
 
     def _drop_superseded(self, node: str, to: str) -> None:
-        """Leave out a status that a later one on the same channel replaces, as the explorer does."""
+        """Leave out a status that a later one on the same channel replaces, as the
+        explorer does.
+        """
         latest: dict[Any, Waiting] = {}
         for pending in self._messages(node, to):
             _, _, message, incarnation, *_, arguments = pending.arguments[0]
@@ -383,12 +429,19 @@ class Order:
 
     def answer(self, server: str, engine: str, how: str | None, call: str) -> None:
         """Serve an HTTP request and deliver its response, error or timeout."""
-        asked = self._find_numbered(call, lambda pending, plain: self._is_call(pending, server, engine, plain))
+        asked = self._find_numbered(
+            call, lambda pending, plain: self._is_call(pending, server, engine, plain)
+        )
         reply = asked.arguments[-1]
         if how is None:
             self._take(asked)
             if asked.function.__name__ == "_handle":
-                self._take(self._find(call, lambda w: w.function.__name__ == "_answer" and w.arguments[-1] is reply))
+                self._take(
+                    self._find(
+                        call,
+                        lambda w: w.function.__name__ == "_answer" and w.arguments[-1] is reply,
+                    )
+                )
             return
         self.world.waiting.remove(asked)
         _, route, detail, *_ = asked.arguments
@@ -415,14 +468,20 @@ class Order:
                 self.world.pass_time(max(self.world.now + STEP_S, due_s))
                 rank.timers.ring(pair, name)
                 return
-        raise Missing(f"the order names the deadline {name!r} of room {room}/{attempt}, which does not run")
+        raise Missing(
+            f"the order names the deadline {name!r} of room {room}/{attempt}, which does not run"
+        )
 
     # -- writes
 
     def _write(self, engine: str, name: str) -> Waiting:
         def is_wanted(pending: Waiting) -> bool:
             write = pending.arguments[0] if pending.function.__name__ == "finish" else None
-            return isinstance(write, Write) and covers(engine, write.source.node) and write_name(write) == name
+            return (
+                isinstance(write, Write)
+                and covers(engine, write.source.node)
+                and write_name(write) == name
+            )
 
         return self._find(name, is_wanted)
 
@@ -439,7 +498,8 @@ class Order:
 
     def land_write(self, engine: str, name: str) -> None:
         """Place the bytes of a failed write."""
-        if name not in self.failed and self.world.topology.mapped:  # a read whose offer was withdrawn
+        # a read whose offer was withdrawn
+        if name not in self.failed and self.world.topology.mapped:
             self.end_write(engine, name)
             return
         self.cluster.transport.land(self.failed[name], len(self.failed[name].pages))
@@ -466,7 +526,9 @@ class Order:
     def cancel(self, side: str, rid: str) -> None:
         """Cancel a request on one side or on both."""
         leg = None if side == "everybody" else side
-        self.cluster.router.cancel(self.requests[rid], leg, f"{side}_abort" if leg else "abort_storm")
+        self.cluster.router.cancel(
+            self.requests[rid], leg, f"{side}_abort" if leg else "abort_storm"
+        )
 
     def give_up(self, engine: str, node: str, rid: str) -> None:
         """Abort a request on one pipeline stage only."""
@@ -495,7 +557,9 @@ class Order:
     def resume_write(self, process: str, name: str) -> None:
         """A write of the replaced process ends."""
         orphans = self.cluster.transport.orphans.values()
-        named = Named({write_name(each): each for each in orphans if covers(process, each.source.node)})
+        named = Named(
+            {write_name(each): each for each in orphans if covers(process, each.source.node)}
+        )
         self.cluster.transport.resume(named[name])
 
     def bury(self, engine: str) -> None:
@@ -533,7 +597,10 @@ class Order:
         """Drop every message that is in flight between two nodes."""
 
         def is_on_it(pending: Waiting) -> bool:
-            return pending.function.__name__ == "_arrive" and {*pending.arguments[0][:2]} == {left, right}
+            return pending.function.__name__ == "_arrive" and {*pending.arguments[0][:2]} == {
+                left,
+                right,
+            }
 
         self.world.waiting = [pending for pending in self.world.waiting if not is_on_it(pending)]
 
@@ -546,7 +613,9 @@ class Order:
     def end_partition(self, how: str) -> None:
         """End a partition. Its messages were held back like any others."""
         self.world.set_cut(False)
-        for left, right in itertools.combinations(self.world.topology.ranks, 2) if how == "are lost" else ():
+        for left, right in (
+            itertools.combinations(self.world.topology.ranks, 2) if how == "are lost" else ()
+        ):
             if left[0] != right[0]:
                 self.cut(left, right)
 
@@ -561,11 +630,14 @@ class Order:
     def _drop_pending(self, engine: str) -> None:
         def is_lost(pending: Waiting) -> bool:
             is_message = pending.function.__name__ == "_arrive" and len(pending.arguments) == 1
-            return _is_over(pending.function) or (is_message and engine_of(pending.arguments[0][1]) == engine)
+            return _is_over(pending.function) or (
+                is_message and engine_of(pending.arguments[0][1]) == engine
+            )
 
         self.world.waiting = [pending for pending in self.world.waiting if not is_lost(pending)]
         channels = self.world.network.channels
-        for key in [key for key in channels if engine_of(key[1]) == engine]:  # so that its successor sees no gap
+        # so that its successor sees no gap
+        for key in [key for key in channels if engine_of(key[1]) == engine]:
             del channels[key]
 
     def start(self, engine: str) -> None:

@@ -1,6 +1,8 @@
-"""One simulated run: traffic with faults, recovery, probe requests, a quiet period, and a check for leaks.
+"""One simulated run: traffic with faults, recovery, probe requests, a quiet period, and a check for
+leaks.
 
-The invariants are checked throughout. The phase with faults is called "hostile", and its end "the heal".
+The invariants are checked throughout. The phase with faults is called "hostile", and its end "the
+heal".
 """
 
 from __future__ import annotations
@@ -93,7 +95,9 @@ class Outcome:
 
 
 class Recorder:
-    """Writes a trace as JSON lines, and its digest, so that a repeat can be compared byte by byte."""
+    """Writes a trace as JSON lines, and its digest, so that a repeat can be compared byte
+    by byte.
+    """
 
     def __init__(self, stream: Stream, header: dict[str, Any], file: IO[str] | None) -> None:
         self._file = file
@@ -125,8 +129,8 @@ class Run:
     collect: a list that receives the events.
     progress: called with the simulated seconds so far and in total.
     check: False skips the invariants, to measure their cost.
-    listen: called with the event stream after the invariants have subscribed. A subscriber may raise ``Enough`` to end
-        the run.
+    listen: called with the event stream after the invariants have subscribed. A subscriber may
+        raise ``Enough`` to end the run.
     """
 
     protocol: Protocol
@@ -155,11 +159,19 @@ class Run:
         began = time.perf_counter()
         stream = Stream()
         seed = self.seed if not self.scenario.seed else self.scenario.seed + int(self.seed)
-        kind = World if not self.scenario.order else ClockedWorld if self.scenario.timing.tick_s else OrderedWorld
+        kind = (
+            World
+            if not self.scenario.order
+            else ClockedWorld
+            if self.scenario.timing.tick_s
+            else OrderedWorld
+        )
         world = kind(self.protocol, self.profile, self.scenario.topology, seed, stream, self.check)
         arrivals = self.arrivals
         if arrivals is None:
-            arrivals = self.scenario.workload(world.random("workload"), self.scenario.timing.hostile_s)
+            arrivals = self.scenario.workload(
+                world.random("workload"), self.scenario.timing.hostile_s
+            )
         recorder = None
         if self.trace is not None or self.record:
             recorder = Recorder(stream, self.header(arrivals), self.trace)
@@ -195,7 +207,9 @@ class Run:
             names=world.watch.names,
         )
 
-    def _play_to_end(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> bool:
+    def _play_to_end(
+        self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]
+    ) -> bool:
         """Execute the run. Returns whether Ctrl-C ended it."""
         try:
             if isinstance(world, OrderedWorld):
@@ -212,14 +226,24 @@ class Run:
         return False
 
     def _blame_altered_field(self, error: Exception, injector: Injector) -> None:
-        """Raises BadInput if a fault has put a value into a message that the simulator has no meaning for."""
-        for index, fault in enumerate(() if self.profile.hooks or isinstance(error, BadInput) else injector.faults):
+        """Raises BadInput if a fault has put a value into a message that the simulator has no
+        meaning for.
+        """
+        for index, fault in enumerate(
+            () if self.profile.hooks or isinstance(error, BadInput) else injector.faults
+        ):
             if fault.kind.name == MESSAGE_FIELD and fault.id in injector.acted:
-                problem = f"the simulator cannot go on with this value of `{fault.parameters['field']}`"
-                raise self.scenario.source.error(("fault", index), f"{problem} ({error!r}); choose another") from error
+                problem = (
+                    f"the simulator cannot go on with this value of `{fault.parameters['field']}`"
+                )
+                raise self.scenario.source.error(
+                    ("fault", index), f"{problem} ({error!r}); choose another"
+                ) from error
 
     def _cluster(self, world: World, chains: Chains) -> tuple[Cluster, Injector]:
-        """The plain cluster, unless the run uses optional mechanisms. Raises BadInput if it cannot have them."""
+        """The plain cluster, unless the run uses optional mechanisms. Raises BadInput if it cannot
+        have them.
+        """
         scenario = self.scenario
         if not scenario.mechanisms(self.profile, self.schedule):
             cluster = Cluster(world)
@@ -237,7 +261,9 @@ class Run:
 
     def header(self, arrivals: list[Arrival]) -> dict[str, Any]:
         """The header of this run's trace."""
-        workload = hashlib.sha256(repr([tuple(arrival) for arrival in arrivals]).encode()).hexdigest()[:12]
+        workload = hashlib.sha256(
+            repr([tuple(arrival) for arrival in arrivals]).encode()
+        ).hexdigest()[:12]
         topology = self.scenario.topology
         stall_s = topology.bounds(self.protocol.bounds).stall_s
         more: dict[str, Any] = {
@@ -247,7 +273,11 @@ class Run:
         more["hook_defects"] = [each.name for each in self.profile.defects if each.has_only_hooks]
         has_peers = any(fault.peer != "*" for fault in self.schedule)
         return {key: value for key, value in more.items() if value} | {
-            "kvpoll_trace": WITH_PEERS if has_peers else 1 if topology.counts_attempts else WITH_ASSIGNED,
+            "kvpoll_trace": WITH_PEERS
+            if has_peers
+            else 1
+            if topology.counts_attempts
+            else WITH_ASSIGNED,
             "spec": self.profile.digest,
             "scenario": self.scenario.name,
             "scenario_digest": self.scenario.digest,
@@ -258,27 +288,43 @@ class Run:
             "workload": workload,
         }
 
-    def _play(self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]) -> None:
+    def _play(
+        self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]
+    ) -> None:
         timing = self.scenario.timing
         injector.schedule()
         cluster.start(injector.down_from_the_start())
-        if world.bounds.pulls:  # only its leases have a reaper; the timers of ranks fire when they are due
+        # only its leases have a reaper; the timers of ranks fire when they are due
+        if world.bounds.pulls:
             cluster.look_for_overdue()
         world.env.process(_arrive(world, cluster, arrivals))
-        send_later_turns(world.stream, cluster.router, arrivals, timing.hostile_s, functools.partial(_submit, cluster))
+        send_later_turns(
+            world.stream,
+            cluster.router,
+            arrivals,
+            timing.hostile_s,
+            functools.partial(_submit, cluster),
+        )
         for number, arrival in enumerate(arrivals):
             if arrival.leaves_at_s is not None:
                 world.after(arrival.leaves_at_s, cluster.router.client_leaves, f"r{number}")
         self._advance(world, timing.hostile_s)
         settle(world, cluster, injector, timing, functools.partial(self._advance, world))
 
-    def _play_in_order(self, world: OrderedWorld, cluster: Cluster, arrivals: list[Arrival]) -> None:
+    def _play_in_order(
+        self, world: OrderedWorld, cluster: Cluster, arrivals: list[Arrival]
+    ) -> None:
         """Execute the scenario's order line by line, and then run freely until the cluster is idle.
 
-        If a bootstrap server may start late, the order begins at start-up. Otherwise the cluster is up before it.
+        If a bootstrap server may start late, the order begins at start-up. Otherwise the cluster is
+        up before it.
         """
         scenario = self.scenario
-        late = [server.name for server in cluster.servers] if "bootstrap_late" in scenario.budget else []
+        late = (
+            [server.name for server in cluster.servers]
+            if "bootstrap_late" in scenario.budget
+            else []
+        )
         if not late:
             cluster.start()
             self._advance(world, UP_S)
@@ -290,7 +336,9 @@ class Run:
             try:
                 order.play(line)
             except Missing as error:
-                raise Missing(f"{scenario.source.where(('order', index))}: {line!r}: {error}") from None
+                raise Missing(
+                    f"{scenario.source.where(('order', index))}: {line!r}: {error}"
+                ) from None
         world.release()
         _wait_until_quiet(world, scenario.timing, functools.partial(self._advance, world))
         cluster.survey()
@@ -309,12 +357,17 @@ class Run:
 
 
 def settle(
-    world: World, cluster: Cluster, injector: Injector, timing: Timing, advance: Callable[[float], None]
+    world: World,
+    cluster: Cluster,
+    injector: Injector,
+    timing: Timing,
+    advance: Callable[[float], None],
 ) -> None:
     """End the faults, send probe requests, wait until the cluster is idle, and check for leaks."""
     injector.heal()
     give_up_at = world.now + world.bounds.limit_s + world.bounds.end_s
-    while cluster.router.draining and world.now < give_up_at:  # a drain that has begun runs to its end
+    # a drain that has begun runs to its end
+    while cluster.router.draining and world.now < give_up_at:
         advance(world.now + 1.0)
     advance(world.now + timing.grace_s)
     world.emit(Healed(world.now, "R"))
@@ -322,7 +375,8 @@ def settle(
         cluster.router.submit(f"probe{number}", *PROBE)
         advance(world.now + PROBE_GAP_S)
     _wait_until_quiet(world, timing, advance)
-    if cluster.router.active and not world.watch.violations:  # a renewal may have moved L1's deadline past this time
+    # a renewal may have moved L1's deadline past this time
+    if cluster.router.active and not world.watch.violations:
         advance(world.now + world.bounds.end_s)
     cluster.survey()
     world.watch.finish(world.now)
@@ -339,10 +393,15 @@ def expiry_s(profile: Profile) -> float:
 
 
 def _wait_until_quiet(world: World, timing: Timing, advance: Callable[[float], None]) -> None:
-    """Let a quiet time pass in which no timeout is renewed, and in whose second half nothing is generated."""
+    """Let a quiet time pass in which no timeout is renewed, and in whose second half nothing is
+    generated.
+    """
     quiet_s = quiet_time_s(timing, world.protocol, world.profile)
     while True:
-        renewals, generates_until_s = world.marks.get("deadline_renewed"), world.last_due_s(GENERATING)
+        renewals, generates_until_s = (
+            world.marks.get("deadline_renewed"),
+            world.last_due_s(GENERATING),
+        )
         advance(world.now + quiet_s)
         is_busy = max(generates_until_s, world.last_due_s(GENERATING)) > world.now - quiet_s / 2
         if world.marks.get("deadline_renewed") == renewals and not is_busy:

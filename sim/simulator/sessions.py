@@ -10,13 +10,23 @@ from kvpoll.spec.trace import Resulted, Stream
 
 
 def send_later_turns(
-    stream: Stream, router: Router, arrivals: Sequence[Arrival], until_s: float, submit: Callable[[str, Arrival], None]
+    stream: Stream,
+    router: Router,
+    arrivals: Sequence[Arrival],
+    until_s: float,
+    submit: Callable[[str, Arrival], None],
 ) -> None:
-    """Call ``submit`` for each ``Turn`` that becomes due before ``until_s``. The caller sends the other arrivals.
+    """Call ``submit`` for each ``Turn`` that becomes due before ``until_s``. The caller sends the
+    other arrivals.
 
-    The router sees only the first token, so each further one counts as a step of decode. An error ends a turn at once.
+    The router sees only the first token, so each further one counts as a step of decode. An error
+    ends a turn at once.
     """
-    following = {f"r{each.after}": (number, each) for number, each in enumerate(arrivals) if isinstance(each, Turn)}
+    following = {
+        f"r{each.after}": (number, each)
+        for number, each in enumerate(arrivals)
+        if isinstance(each, Turn)
+    }
 
     def answered(result: Resulted) -> None:
         if result.rid in following:

@@ -1,15 +1,17 @@
 """One-sided KV writes over shared links.
 
-Each rank has one network card of ``link_bytes_per_s``. A write occupies the writer's and the target's card from the
-moment both are free, so writes queue behind each other as they do on real links. A write is posted, later lands, and
-then settles; with a fault it lands in part, fails, or lands late, when its pages may belong to another request. A
-failed write may still move bytes, so it settles only later. Over a transport that cannot confirm it
-(``Topology.settles_writes``), one that was cut off settles only when its target has fenced it. Where the writer can
-destroy its own agent (``Topology.drops_writes``), such a write is dropped if it has not settled by then: it reads no
+Each rank has one network card of ``link_bytes_per_s``. A write occupies the writer's and the
+target's card from the moment both are free, so writes queue behind each other as they do on real
+links. A write is posted, later lands, and then settles; with a fault it lands in part, fails, or
+lands late, when its pages may belong to another request. A failed write may still move bytes, so it
+settles only later. Over a transport that cannot confirm it (``Topology.settles_writes``), one that
+was cut off settles only when its target has fenced it. Where the writer can destroy its own agent
+(``Topology.drops_writes``), such a write is dropped if it has not settled by then: it reads no
 more, and may still land.
 
-Where decode reads (``Destination.is_read``), a write stands for an offer and its read. Decode's ``Reader`` takes and
-answers it. A read that lands after prefill has settled its offer, or has died, brings bytes of no request.
+Where decode reads (``Destination.is_read``), a write stands for an offer and its read. Decode's
+``Reader`` takes and answers it. A read that lands after prefill has settled its offer, or has died,
+brings bytes of no request.
 """
 
 from __future__ import annotations
@@ -29,7 +31,9 @@ from kvpoll.statemachine.ranks.messages import Status
 
 
 class Write(NamedTuple):
-    """One posted write: pages ``first`` .. of the prompt, from ``source`` (a prefill rank) to a destination."""
+    """One posted write: pages ``first`` .. of the prompt, from ``source`` (a prefill rank) to a
+    destination.
+    """
 
     serial: int
     source: Writer
@@ -77,12 +81,15 @@ class Transport:
         self.refused: set[tuple[str, Incarnation]] = set()
         self._busy: dict[str, float] = {}
         self._flying: dict[int, tuple[Write, float]] = {}
-        self._struck: dict[int, tuple[Write, float, Any]] = {}  # with the end that it would have had, and the fault
+        # with the end that it would have had, and the fault
+        self._struck: dict[int, tuple[Write, float, Any]] = {}
         self._serial = 0
         self._draw = world.random("writes")
         topology = world.topology
         self._page_bytes = topology.page_tokens * topology.kv_bytes_per_token
-        self._share = topology.prefill.sizes.pp * max(topology.prefill.sizes.tp, topology.decode.sizes.tp)
+        self._share = topology.prefill.sizes.pp * max(
+            topology.prefill.sizes.tp, topology.decode.sizes.tp
+        )
 
     def post(
         self,
@@ -109,7 +116,9 @@ class Transport:
         request = None if worker is None else worker.request_of(own)
         if destination.spans and (owner := self._worker(source.node)) is not None:
             first = owner.kv.part_of(own, source_pages, first)
-        write = tuple.__new__(Write, (number, source, own, destination, chunk, first, pages, last, epochs, request))
+        write = tuple.__new__(
+            Write, (number, source, own, destination, chunk, first, pages, last, epochs, request)
+        )
         self._unsettled[number] = write
         if destination.is_read:
             self._offers.add(number)
@@ -121,13 +130,17 @@ class Transport:
             self._strike(write, fault)
 
     def _strike(self, write: Write, fault: Any) -> None:
-        """Let a fault decide how a write ends, given its duration at the current speed of the links."""
+        """Let a fault decide how a write ends, given its duration at the current speed of the
+        links.
+        """
         end_s = self._end_s(write)
         self._struck[write.serial] = write, end_s, fault
         fault.strike(self, write, end_s - self.world.now)
 
     def end_struck(self, write: Write, delay_s: float, end: Callable[[Write], None]) -> None:
-        """For a fault: end a write in this way after a delay, unless it has been rescheduled by then."""
+        """For a fault: end a write in this way after a delay, unless it has been rescheduled by
+        then.
+        """
         self.world.after(delay_s, self._end_struck, self._struck[write.serial], end)
 
     def _end_struck(self, struck: tuple[Write, float, Any], end: Callable[[Write], None]) -> None:
@@ -146,7 +159,9 @@ class Transport:
         """Reserve both network cards for a write, and return the time at which it ends."""
         source, target, busy = write.source.node, write.destination.node, self._busy
         start_s = max(self.world.now, busy.get(source, 0.0), busy.get(target, 0.0))
-        end_s = busy[source] = busy[target] = start_s + self._duration_s(source, target, len(write.pages))
+        end_s = busy[source] = busy[target] = start_s + self._duration_s(
+            source, target, len(write.pages)
+        )
         return end_s
 
     def hurry(self) -> None:
@@ -174,9 +189,11 @@ class Transport:
         return None
 
     def finish(self, write: Write, end_s: float | None = None) -> None:
-        """End a write: place its pages and notify the writer, or fail it if its target is unreachable.
+        """End a write: place its pages and notify the writer, or fail it if its target is
+        unreachable.
 
-        end_s: the end for which this call was scheduled. The call is ignored if the write was rescheduled since.
+        end_s: the end for which this call was scheduled. The call is ignored if the write was
+        rescheduled since.
         """
         network = self.world.network
         if end_s is not None and self._flying.get(write.serial, (write, None))[1] != end_s:
@@ -211,12 +228,25 @@ class Transport:
     def _land_read(self, write: Write, pages: tuple[int, ...]) -> Answer:
         """Place pages of a read, if decode runs it."""
         self._deliver_offer(write)
-        world, reader, target = self.world, self._reader(write), self._worker(write.destination.node)
-        if reader is None or target is None or write.read not in reader.running or write.serial in self.orphans:
+        world, reader, target = (
+            self.world,
+            self._reader(write),
+            self._worker(write.destination.node),
+        )
+        if (
+            reader is None
+            or target is None
+            or write.read not in reader.running
+            or write.serial in self.orphans
+        ):
             return ""
         if self._is_late_read(write):
             world.mark(target.node, "late_read")
-            world.emit(WriteLanded(world.now, target.node, write.serial, write.destination.incarnation, pages))
+            world.emit(
+                WriteLanded(
+                    world.now, target.node, write.serial, write.destination.incarnation, pages
+                )
+            )
             target.read_late(write.destination, write.source.node, pages, write.last)
         else:
             self._place(write, pages)
@@ -234,7 +264,11 @@ class Transport:
 
     def withdraw_offers(self, node: str, own: Incarnation) -> None:
         """Fail the offers of a room on prefill. Their reads go on."""
-        for write in [each for each in self._unsettled.values() if each.own == own and each.destination.is_read]:
+        for write in [
+            each
+            for each in self._unsettled.values()
+            if each.own == own and each.destination.is_read
+        ]:
             if write.source.node == node:
                 self._answer(write, "failed")
 
@@ -243,15 +277,26 @@ class Transport:
         engine = engine_of(target.node)
         if not world.alive[engine] or world.epochs[engine] != write.epochs[1]:
             return True
-        if self.refused and not target.is_read and is_refused(target, self.refused) and not self._is_reopened(target):
+        if (
+            self.refused
+            and not target.is_read
+            and is_refused(target, self.refused)
+            and not self._is_reopened(target)
+        ):
             return True
         return world.network.is_severed(write.source.node, target.node)
 
     def _is_reopened(self, destination: Destination) -> bool:
-        """Has a later request got the same attempt number? To publish pages lifts a refusal, as in ``tcp``."""
+        """Has a later request got the same attempt number? To publish pages lifts a refusal, as in
+        ``tcp``.
+        """
         worker = self._worker(destination.node)
         entry = None if worker is None else worker.rank.entries.get(destination.incarnation.pair)
-        is_waiting = worker is not None and entry is not None and worker.rank.poll(entry) == "WaitingForInput"
+        is_waiting = (
+            worker is not None
+            and entry is not None
+            and worker.rank.poll(entry) == "WaitingForInput"
+        )
         return is_waiting and not is_fenced(destination, self.refused)
 
     def is_writer_gone(self, write: Write) -> bool:
@@ -260,8 +305,8 @@ class Transport:
         return not self.world.alive[engine] or self.world.epochs[engine] != write.epochs[0]
 
     def land(self, write: Write, count: int) -> None:
-        """Place the first ``count`` pages of a write, regardless of their current owner. A full last write fills the
-        aux row.
+        """Place the first ``count`` pages of a write, regardless of their current owner. A full
+        last write fills the aux row.
         """
         if write.destination.is_read:
             self._answer(write, self._land_read(write, write.pages[:count]))
@@ -272,15 +317,24 @@ class Transport:
         world = self.world
         target = self._worker(write.destination.node)
         assert target is not None
-        pair, source = target.tag_for(write.destination.incarnation, write.request), write.source.node
+        pair, source = (
+            target.tag_for(write.destination.incarnation, write.request),
+            write.source.node,
+        )
         target.kv.place(source, pair, write.chunk, write.first, pages)
         if write.last and len(pages) == len(write.pages):
             target.kv.place_row(write.destination.row, pair, source)
         if world.observers[WriteLanded]:
-            world.emit(WriteLanded(world.now, target.node, write.serial, write.destination.incarnation, pages))
+            world.emit(
+                WriteLanded(
+                    world.now, target.node, write.serial, write.destination.incarnation, pages
+                )
+            )
 
     def fail(self, write: Write, settle_s: float, is_confirmed: bool = True) -> None:
-        """Report a write as failed. It settles later; if its end is not confirmed, only where the transport can."""
+        """Report a write as failed. It settles later; if its end is not confirmed, only where the
+        transport can.
+        """
         if write.destination.is_read:
             reader = self._reader(write)
             self._answer(write, (reader.failed(write.read) if reader else "") or "failed")
@@ -309,7 +363,9 @@ class Transport:
         self._settle_failed(write, "dropped")
 
     def await_fence(self, write: Write) -> None:
-        """Settle an unconfirmed write once a heartbeat response reports its generation as closed."""
+        """Settle an unconfirmed write once a heartbeat response reports its generation
+        as closed.
+        """
         world, target = self.world, write.destination
         engine = engine_of(target.node)
         is_target_gone = not world.alive[engine] or world.epochs[engine] != target.epoch
@@ -321,9 +377,15 @@ class Transport:
             world.after(world.profile.number("heartbeat_interval_s"), self.await_fence, write)
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
-        """Report the failed writes of a rank to a peer as settled, whether their end is confirmed or not."""
+        """Report the failed writes of a rank to a peer as settled, whether their end is confirmed
+        or not.
+        """
         for write in list(self._failed.values()):
-            if (write.source.node, write.destination.node, write.epochs[1]) == (node, peer.name, peer.epoch):
+            if (write.source.node, write.destination.node, write.epochs[1]) == (
+                node,
+                peer.name,
+                peer.epoch,
+            ):
                 self._settle_failed(write)
 
     def _settle_failed(self, write: Write, outcome: WriteOutcome = "settled") -> None:
@@ -340,11 +402,15 @@ class Transport:
     def orphan(self, engine: str) -> None:
         """Suspend the writes of an engine that is being replaced, until ``resume``."""
         self.orphans |= {
-            number: write for number, write in self._unsettled.items() if covers(engine, write.source.node)
+            number: write
+            for number, write in self._unsettled.items()
+            if covers(engine, write.source.node)
         }
 
     def resume(self, write: Write) -> None:
-        """Finish a write of a replaced process: the bytes land unless they are refused, and it reports Success."""
+        """Finish a write of a replaced process: the bytes land unless they are refused, and it
+        reports Success.
+        """
         del self.orphans[write.serial]
         if write.destination.is_read:
             self._unsettled[write.serial] = write  # the replaced process still holds the pages
@@ -352,7 +418,8 @@ class Transport:
         elif lands := not self._is_cut(write):
             self._place(write, write.pages)
         self._settle(write, lands)
-        if lands and write.last and not write.first:  # of a longer prompt, another chunk may have been lost
+        # of a longer prompt, another chunk may have been lost
+        if lands and write.last and not write.first:
             status = Status(write.destination.incarnation, write.source.unique_index, "Success")
             self.world.send(write.source.node, write.destination.node, status)
 
@@ -360,4 +427,8 @@ class Transport:
         """Drop the writes of an engine that has died, and free its network cards."""
         for node in [node for node in self._busy if engine_of(node) == engine]:
             del self._busy[node]
-        self._unsettled = {n: write for n, write in self._unsettled.items() if not covers(engine, write.source.node)}
+        self._unsettled = {
+            n: write
+            for n, write in self._unsettled.items()
+            if not covers(engine, write.source.node)
+        }

@@ -1,7 +1,8 @@
 """The simulator's host: virtual time, random numbers, messages, HTTP, writes and the event stream.
 
-SimPy's heap of (time, priority, order) is the only scheduler, so equal times keep insertion order. All randomness comes
-from generators that are derived from the seed, so a repeated run is byte-identical.
+SimPy's heap of (time, priority, order) is the only scheduler, so equal times keep insertion order.
+All randomness comes from generators that are derived from the seed, so a repeated run is
+byte-identical.
 """
 
 from __future__ import annotations
@@ -35,12 +36,16 @@ class Enough(Exception):
 
 
 class Nodes(Interface):
-    """The processes of a world, to which it delivers what ranks ask for (``sim.simulator.cluster.Cluster``)."""
+    """The processes of a world, to which it delivers what ranks ask for
+    (``sim.simulator.cluster.Cluster``).
+    """
 
     def hand(self, node: str, message: AnyMessage) -> None:
         """Deliver a control message."""
 
-    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+    def request(
+        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+    ) -> None:
         """Deliver an HTTP request."""
 
     def post(
@@ -78,14 +83,17 @@ class Nodes(Interface):
 
 
 SOON_S: Final = 0.5
-"""Calls with a shorter delay go into a heap of their own. It stays small, so it takes few comparisons."""
+"""Calls with a shorter delay go into a heap of their own. It stays small, so it takes few
+comparisons.
+"""
 
 
 class Clock(simpy.Environment):
-    """SimPy's environment, with plain calls in its heap beside its events, because nearly nothing is awaited.
+    """SimPy's environment, with plain calls in its heap beside its events, because nearly nothing
+    is awaited.
 
-    ``World.after`` pushes a call as (time, priority, order, function, arguments). soon: a second heap for calls with a
-    short delay. The earlier of the two heads runs next.
+    ``World.after`` pushes a call as (time, priority, order, function, arguments). soon: a second
+    heap for calls with a short delay. The earlier of the two heads runs next.
     """
 
     _queue: list[Any]
@@ -96,11 +104,14 @@ class Clock(simpy.Environment):
         self.soon: list[Any] = []
 
     def step(self) -> None:
-        """Run all calls before SimPy's next event, and that event. Invariants' deadlines are checked before each."""
+        """Run all calls before SimPy's next event, and that event. Invariants' deadlines are
+        checked before each.
+        """
         world, queue, soon = self._world, self._queue, self.soon
         watch = world.watch
         while soon or queue:
-            if soon and (not queue or soon[0][0] < queue[0][0] or soon[0] < queue[0]):  # the times mostly decide
+            # the times mostly decide
+            if soon and (not queue or soon[0][0] < queue[0][0] or soon[0] < queue[0]):
                 now, _, _, function, arguments = heappop(soon)
             elif len(queue[0]) == 5:
                 now, _, _, function, arguments = heappop(queue)
@@ -142,7 +153,9 @@ class World(Simulated):
         self.observers = stream.observers
         self.wants = stream.wants
         self.emit = stream.emit  # to invariants and recorder
-        self.bounds = topology.bounds(protocol.bounds_of(profile))._replace(has_clock=self.KEEPS_TIME)
+        self.bounds = topology.bounds(protocol.bounds_of(profile))._replace(
+            has_clock=self.KEEPS_TIME
+        )
         self.watch = Watch(stream, self.bounds, None if check else (), protocol.invariants)
         self.machines = Machines(protocol, profile, self.watch.heeds)
         self.network = Network(self)
@@ -154,7 +167,9 @@ class World(Simulated):
         self._tempos: dict[str, Random] = {}
 
     def random(self, purpose: str) -> Random:
-        """A separate random generator for each purpose, so that extra draws for one do not change the others."""
+        """A separate random generator for each purpose, so that extra draws for one do not change
+        the others.
+        """
         return Random(f"{self.seed}/{purpose}")
 
     def random_of(self, node: str, epoch: int) -> Random:
@@ -162,7 +177,9 @@ class World(Simulated):
         return rng
 
     def after(self, delay_s: float, function: Callable[..., object], *arguments: Any) -> None:
-        """Schedule a call. Calls that are due at the same time run in the order in which they were scheduled."""
+        """Schedule a call. Calls that are due at the same time run in the order in which they were
+        scheduled.
+        """
         call = (self.now + delay_s, NORMAL, next(self._order), function, arguments)
         heappush(self._soon if delay_s < SOON_S else self._calls, call)
 
@@ -172,7 +189,9 @@ class World(Simulated):
         rng = self._tempos[node]
         return delay_s * (low + (high - low) * rng.random())
 
-    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+    def timers(
+        self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+    ) -> Timers:
         return Timers(self, durations_s, fire)
 
     # -- what ranks ask of the rest of the cluster, as ``statemachine.ranks.host.Host`` explains it
@@ -180,9 +199,13 @@ class World(Simulated):
     def send(self, node: str, to: str, message: AnyMessage) -> None:
         if self.topology.mapped:
             self.invite_offers(message)
-        self.network.send(node, to, trace_name(message), message.addressed, self.cluster.hand, to, message)
+        self.network.send(
+            node, to, trace_name(message), message.addressed, self.cluster.hand, to, message
+        )
 
-    def request(self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
+    def request(
+        self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Reply
+    ) -> None:
         self.cluster.request(node, engine, route, detail, repeat, reply)
 
     def post(
@@ -230,22 +253,32 @@ class World(Simulated):
     def leg_answered(self, node: str, request: Request, side: str, cause: str | None) -> None:
         identity = tuple.__new__(Incarnation, (*request.pair, 0))
         message = "FirstToken" if cause is None else "Error"
-        self.network.send(node, "R", message, identity, self.cluster.leg_answered, request, side, cause)
+        self.network.send(
+            node, "R", message, identity, self.cluster.leg_answered, request, side, cause
+        )
 
     # -- reporting
 
     def scheduled_events(self) -> int:
-        """How many calls and events this run has scheduled. SimPy's counter reveals its value only in its repr."""
+        """How many calls and events this run has scheduled. SimPy's counter reveals its value only
+        in its repr.
+        """
         return int(repr(self._order).removeprefix("count(").removesuffix(")"))
 
     def last_due_s(self, names: Container[str]) -> float:
-        """When the last pending call of a function with one of these names is due; -inf if there is none."""
+        """When the last pending call of a function with one of these names is due; -inf if there is
+        none.
+        """
         pending = (*self._calls, *self._soon)
-        calls = [each for each in pending if len(each) == 5 and getattr(each[3], "__name__", "") in names]
+        calls = [
+            each for each in pending if len(each) == 5 and getattr(each[3], "__name__", "") in names
+        ]
         return max([float(each[0]) for each in calls], default=-math.inf)
 
     def mark(self, node: str, mark: str) -> None:
-        """Count a mark that a scenario may expect. It is emitted the first time, and always if it has a subscriber."""
+        """Count a mark that a scenario may expect. It is emitted the first time, and always if it
+        has a subscriber.
+        """
         self.marks[mark] = self.marks.get(mark, 0) + 1
         if self.marks[mark] == 1 or self.observers[Marked]:
             self.emit(Marked(self.now, node, mark))

@@ -1,16 +1,18 @@
 """The invariants, and the monitors that check them on a trace.
 
-An id begins with its class: S safety, L liveness, R leak, O observability. A *monitor* folds trace events
-(``spec/trace.py``) into a small state and reports a ``Violated`` event when its invariant breaks. It reads only events,
-so the same monitors check a running simulation, an exhaustive search and a production log.
+An id begins with its class: S safety, L liveness, R leak, O observability. A *monitor* folds trace
+events (``spec/trace.py``) into a small state and reports a ``Violated`` event when its invariant
+breaks. It reads only events, so the same monitors check a running simulation, an exhaustive search
+and a production log.
 
-``Watch`` subscribes the monitors to a stream and collects their reports, and ``judge`` does that for a whole trace.
-``catalogue`` lists the invariants and ``coverage`` counts what they checked; the other modules hold the monitors.
+``Watch`` subscribes the monitors to a stream and collects their reports, and ``judge`` does that
+for a whole trace. ``catalogue`` lists the invariants and ``coverage`` counts what they checked; the
+other modules hold the monitors.
 
-A monitor never inspects a state machine, never changes what it observes, and never assumes what the trace does not
-record. For speed, a step that changes no poll returns at once, and pages are handled only by set and dictionary
-operations. Memory is bounded by the live requests plus ``REMEMBERED`` entries of history for each monitor (and node)
-that must recognize late messages.
+A monitor never inspects a state machine, never changes what it observes, and never assumes what the
+trace does not record. For speed, a step that changes no poll returns at once, and pages are handled
+only by set and dictionary operations. Memory is bounded by the live requests plus ``REMEMBERED``
+entries of history for each monitor (and node) that must recognize late messages.
 
 A *pair* is (room, attempt), which identifies a request on both sides.
 """

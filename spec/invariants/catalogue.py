@@ -8,7 +8,13 @@ from typing import Final, Literal
 from kvpoll.spec.invariants.cycles import NoCycle
 from kvpoll.spec.invariants.isolation import Isolated, Served
 from kvpoll.spec.invariants.leak import BoundedMaps, QuiesceZero, RetryBudget
-from kvpoll.spec.invariants.liveness import BoundedEnd, HonestTimer, NonBlocking, ReaperFree, Recover
+from kvpoll.spec.invariants.liveness import (
+    BoundedEnd,
+    HonestTimer,
+    NonBlocking,
+    ReaperFree,
+    Recover,
+)
 from kvpoll.spec.invariants.memory import CompleteSuccess, Conservation, PageLifetime, ProducerReady
 from kvpoll.spec.invariants.monitor import Monitor
 from kvpoll.spec.invariants.observability import HealthTruth, MetricTruth
@@ -72,21 +78,24 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "no-resurrection",
             "safety",
             NoResurrection,
-            "After a room is cleared nothing re-creates its state unless a new incarnation is opened.",
+            "After a room is cleared nothing re-creates its state unless a new incarnation is "
+            "opened.",
         ),
         Invariant(
             "S5",
             "complete-success",
             "safety",
             CompleteSuccess,
-            "Decode commits a request only if all required ranks have written and the right one filled the aux row.",
+            "Decode commits a request only if all required ranks have written and the right one "
+            "filled the aux row.",
         ),
         Invariant(
             "S6",
             "right-peer",
             "safety",
             RightPeer,
-            "Decode does not keep waiting on a prefill rank, or an epoch of it, that is not running its request.",
+            "Decode does not keep waiting on a prefill rank, or an epoch of it, "
+            "that is not running its request.",
         ),
         Invariant(
             "S7",
@@ -100,14 +109,16 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "conservation",
             "safety",
             Conservation,
-            "In every pool, free plus held pages equal the total; every holder releases exactly once.",
+            "In every pool, free plus held pages equal the total; "
+            "every holder releases exactly once.",
         ),
         Invariant(
             "S9",
             "truthful-result",
             "safety",
             TruthfulResult,
-            "A client gets success only if both sides succeeded; otherwise it gets the first cause of the failure.",
+            "A client gets success only if both sides succeeded; "
+            "otherwise it gets the first cause of the failure.",
         ),
         Invariant(
             "S10",
@@ -142,16 +153,18 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "propagate",
             "liveness",
             Propagate,
-            "If one side fails and the link is up, the other side ends promptly, not at its own timeout.",
+            "If one side fails and the link is up, the other side ends promptly, "
+            "not at its own timeout.",
         ),
         Invariant(
             "L3",
             "no-cycle",
             "liveness",
             NoCycle,
-            "No cycle of waits for pages, slots, credits or messages is broken only by a long timer.",
-            "optimistic prefill or another engine mechanism; the plain schedulers never hold pages on one side while "
-            "they wait for pages on the other, so they trace no waits",
+            "No cycle of waits for pages, slots, "
+            "credits or messages is broken only by a long timer.",
+            "optimistic prefill or another engine mechanism; the plain schedulers never hold "
+            "pages on one side while they wait for pages on the other, so they trace no waits",
         ),
         Invariant(
             "L4",
@@ -165,7 +178,8 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "reaper-free",
             "liveness",
             ReaperFree,
-            "Cleanup needs neither new traffic nor the resource it frees, and unexpired entries do not block it.",
+            "Cleanup needs neither new traffic nor the resource it frees, "
+            "and unexpired entries do not block it.",
         ),
         Invariant(
             "L6",
@@ -186,35 +200,40 @@ INVARIANTS: Final[dict[str, Invariant]] = {
             "no-needless-failure",
             "liveness",
             Served,
-            "No request fails unless it was aborted, met a fault on its own ranks or links, or waited out an overload.",
+            "No request fails unless it was aborted, met a fault on its own ranks or links, "
+            "or waited out an overload.",
         ),
         Invariant(
             "L9",
             "no-stall",
             "liveness",
             NoStall,
-            "A request moves on within seconds unless it waits for memory, computation, a write or an absent peer.",
+            "A request moves on within seconds unless it waits for memory, computation, "
+            "a write or an absent peer.",
         ),
         Invariant(
             "L10",
             "isolation",
             "liveness",
             Isolated,
-            "A request whose ranks and links are healthy neither fails nor stalls for an earlier or distant fault.",
+            "A request whose ranks and links are healthy neither fails nor stalls for an earlier "
+            "or distant fault.",
         ),
         Invariant(
             "L11",
             "room-recovers",
             "liveness",
             RoomRecovers,
-            "Once both sides have ended a room's earlier attempts and nothing is in flight, a clean retry succeeds.",
+            "Once both sides have ended a room's earlier attempts and nothing is in flight, "
+            "a clean retry succeeds.",
         ),
         Invariant(
             "R1",
             "quiesce-zero",
             "leak",
             QuiesceZero,
-            "Pages come back soon after a request has ended; without traffic every per-room table is empty.",
+            "Pages come back soon after a request has ended; "
+            "without traffic every per-room table is empty.",
         ),
         Invariant(
             "R2",

@@ -1,7 +1,8 @@
-"""What a verdict rests on: how many requests each invariant checked, and which exemptions its monitor applied.
+"""What a verdict rests on: how many requests each invariant checked, and which exemptions its
+monitor applied.
 
-``spec/exemptions.toml`` declares every exemption with its bound. A monitor reports to a ``Tally``, which is not part of
-its state and never affects a verdict.
+``spec/exemptions.toml`` declares every exemption with its bound. A monitor reports to a ``Tally``,
+which is not part of its state and never affects a verdict.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ CALLS: Final = "events"
 
 
 class Exemption(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A case that a monitor lets pass. when: its condition. bound: what ends it, or which check applies instead."""
+    """A case that a monitor lets pass. when: its condition. bound: what ends it, or which check
+    applies instead.
+    """
 
     when: str
     bound: str
@@ -60,7 +63,8 @@ class Coverage:
     unit: "requests", or "nodes" or "engines" for an invariant that is not about requests.
         A user's invariant counts the "events" with which it was called.
     checked: how many of them it applied to, without the exempted ones.
-    exempted: name of an exemption -> how many it kept from being checked. Each counts under the first that applied.
+    exempted: name of an exemption -> how many it kept from being checked. Each counts under the
+        first that applied.
     relaxed: name of an exemption -> how many it gave more time, or excused in part.
 
     In an exploration, each number counts those for which that was so in some interleaving.
@@ -101,7 +105,9 @@ def coverage_json(coverage: Mapping[str, Coverage]) -> dict[str, Any]:
 
 
 def total_of(results: Iterable[Mapping[str, Any]]) -> dict[str, Coverage]:
-    """The sum over results in JSON. An earlier release's have no counts. Raises ValueError for damaged ones."""
+    """The sum over results in JSON. An earlier release's have no counts. Raises ValueError for
+    damaged ones.
+    """
     total: dict[str, Coverage] = {}
     for result in results:
         for name, each in msgspec.convert(result.get("coverage", {}), dict[str, Coverage]).items():
@@ -114,7 +120,9 @@ class Tally:
     """Receives a monitor's reports. This base class discards them, as a serving rank does."""
 
     def count(self, subject: Hashable) -> None:
-        """Report that the invariant applies to this request, node or engine. Repeated calls count once."""
+        """Report that the invariant applies to this request, node or engine. Repeated calls count
+        once.
+        """
 
     def exempt(self, name: str, subject: Hashable) -> None:
         """Report that the named exemption keeps a counted subject from being checked."""
@@ -202,5 +210,7 @@ class SearchTally(Tally):
     @property
     def coverage(self) -> Coverage:
         """The counts so far."""
-        exempted, relaxed = (Counter(sorted(each.name for each in kind)) for kind in (self._exempted, self._relaxed))
+        exempted, relaxed = (
+            Counter(sorted(each.name for each in kind)) for kind in (self._exempted, self._relaxed)
+        )
         return Coverage(self._unit, len(self._checked), dict(exempted), dict(relaxed))

@@ -8,11 +8,12 @@ from kvpoll.spec.trace import Pair
 
 
 class NoCycle(TimedMonitor):
-    """L3. A wait (``Waited``) can end when any one of its holders moves on. A set of requests is deadlocked if each has
-    a wait whose holders are all in the set. No waits stay deadlocked, unchanged, for ``propagate_s``.
+    """L3. A wait (``Waited``) can end when any one of its holders moves on. A set of requests is
+    deadlocked if each has a wait whose holders are all in the set. No waits stay deadlocked,
+    unchanged, for ``propagate_s``.
 
-    Only schedulers that can hold memory on one side while they wait on the other trace their waits. The waits of a node
-    end when it stops.
+    Only schedulers that can hold memory on one side while they wait on the other trace their waits.
+    The waits of a node end when it stops.
     """
 
     invariant = "L3"
@@ -44,7 +45,8 @@ class NoCycle(TimedMonitor):
         if expected in stuck:
             other = next(wait for wait in stuck if wait.pair == expected.holders[0])
             text = (
-                f"{said(expected.pair)} waits for {expected.resource}, which depends on {said(other.pair)}; "
-                f"that waits on {other.node} for {other.resource}, and none of {len(pairs)} requests can go on"
+                f"{said(expected.pair)} waits for {expected.resource}, which depends on "
+                f"{said(other.pair)}; that waits on {other.node} for {other.resource}, "
+                f"and none of {len(pairs)} requests can go on"
             )
             self.violate(deadline, expected.node, expected.pair, text)

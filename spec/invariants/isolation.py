@@ -8,13 +8,30 @@ from collections.abc import Collection
 from typing import Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import DRAIN, Cut, Recent, RequestMonitor, TimedMonitor, with_servers
+from kvpoll.spec.invariants.monitor import (
+    DRAIN,
+    Cut,
+    Recent,
+    RequestMonitor,
+    TimedMonitor,
+    with_servers,
+)
 from kvpoll.spec.trace import Pair, covers, engine_of
 
 OF_REQUESTS: Final = frozenset(
-    {"abort_storm", "client_abort", "decode_abort", "engine_call", "prefill_abort", "prefill_rejection", "room_reuse"}
+    {
+        "abort_storm",
+        "client_abort",
+        "decode_abort",
+        "engine_call",
+        "prefill_abort",
+        "prefill_rejection",
+        "room_reuse",
+    }
 )
-"""Kinds of faults that act on single requests, which the trace names. They excuse no other request."""
+"""Kinds of faults that act on single requests, which the trace names. They excuse no
+other request.
+"""
 
 OF_ARRIVALS: Final = (DRAIN, "dp_override")
 """Kinds of faults that act only on the requests which are admitted meanwhile."""
@@ -34,7 +51,9 @@ class _Load:
         self.full_t = -math.inf
 
     def drop(self, pair: Pair, t: float, recover_s: float) -> None:
-        """Remove a request. The backlog of an overload may last until the rank is idle, but only for ``recover_s``."""
+        """Remove a request. The backlog of an overload may last until the rank is idle, but only
+        for ``recover_s``.
+        """
         self.total -= self.shares.pop(pair, 0.0)
         if not self.shares:
             self.total = 0.0
@@ -45,13 +64,14 @@ class _Load:
 class HealthyRequests(RequestMonitor):
     """The base of L8, L10 and L11. It follows the requests that are *healthy*.
 
-    A request is healthy until it is GivenUp, another request takes its room, one of its ranks or its bootstrap server
-    stops, a fault acts on one of them or on a link between them, or its engine is not ready again after such a fault.
-    It is not healthy either if it is admitted in such a state, or less than ``heartbeat_s + propagate_s`` after its
-    end, which is how long peers may need to notice. A drain harms no request that was admitted before it.
+    A request is healthy until it is GivenUp, another request takes its room, one of its ranks or
+    its bootstrap server stops, a fault acts on one of them or on a link between them, or its engine
+    is not ready again after such a fault. It is not healthy either if it is admitted in such a
+    state, or less than ``heartbeat_s + propagate_s`` after its end, which is how long peers may
+    need to notice. A drain harms no request that was admitted before it.
 
-    A rank's load is the sum of ``share`` over the requests admitted to it. Each counts until the rank has Released its
-    pages, or until the client has received its failure if the rank has none.
+    A rank's load is the sum of ``share`` over the requests admitted to it. Each counts until the
+    rank has Released its pages, or until the client has received its failure if the rank has none.
 
     Without a clock, or without ``isolates``, only the requests before the first fault are followed.
     """
@@ -64,7 +84,8 @@ class HealthyRequests(RequestMonitor):
         self._healthy: Recent[Pair, trace.Admitted] = Recent()
         self._loads: dict[str, _Load] = {}
         self._holders: set[tuple[str, Pair]] = set()
-        self._harms: dict[tuple[str, str], tuple[Cut, float]] = {}  # by node and reason, with their end
+        # by node and reason, with their end
+        self._harms: dict[tuple[str, str], tuple[Cut, float]] = {}
         self._draining: set[str] = set()
         self._failed_t: Recent[int, float] = Recent()  # by room
         self._was_disturbed = False
@@ -101,7 +122,13 @@ class HealthyRequests(RequestMonitor):
         is_followed = event.share and (self._isolates or not self._was_disturbed)
         if self.applies_to(event):
             self._tally.count(event.pair)
-            name = self._exemption(event) if is_followed else "no_clock" if event.share else "unknown_load"
+            name = (
+                self._exemption(event)
+                if is_followed
+                else "no_clock"
+                if event.share
+                else "unknown_load"
+            )
             if name is None:
                 self._healthy.remember(event.pair, event)
             else:
@@ -116,20 +143,32 @@ class HealthyRequests(RequestMonitor):
                 load.full_t = math.inf
 
     def _exemption(self, event: trace.Admitted) -> str | None:
-        if event.pair[1] and (name := "room_shared" if self._meets_rival(event.pair) else self.room_exemption(event)):
+        if event.pair[1] and (
+            name := "room_shared" if self._meets_rival(event.pair) else self.room_exemption(event)
+        ):
             return name
         return self._harm_met(event) if self._harms else None
 
     def _meets_rival(self, pair: Pair) -> bool:
         """Is an earlier request with this room not over on every rank? Then neither is healthy."""
-        rivals = [each for load in self._loads.values() for each in load.shares if each[0] == pair[0]]
+        rivals = [
+            each for load in self._loads.values() for each in load.shares if each[0] == pair[0]
+        ]
         for rival in rivals:
             self.exempt("room_shared", rival)
         return bool(rivals)
 
     def _harm_met(self, event: trace.Admitted) -> str | None:
-        self._harms = {key: harm for key, harm in self._harms.items() if harm[1] + self.bounds.recover_s >= event.t}
-        harms = [(key, cut) for key, (cut, end_t) in self._harms.items() if not self._is_over(key, end_t, event.t)]
+        self._harms = {
+            key: harm
+            for key, harm in self._harms.items()
+            if harm[1] + self.bounds.recover_s >= event.t
+        }
+        harms = [
+            (key, cut)
+            for key, (cut, end_t) in self._harms.items()
+            if not self._is_over(key, end_t, event.t)
+        ]
         nodes = self.needs(event) if harms else ()
         names = {_exemption_of(key) for key, cut in harms if cut.hits(nodes)}
         return "own_fault" if "own_fault" in names else next(iter(names), None)
@@ -167,7 +206,9 @@ class HealthyRequests(RequestMonitor):
         cause = str(event.cause).partition(":")[0]
         if cause == "prompt_too_long" and admitted.share > 1.0:
             return True
-        return (cause == OVERLOADED or event.t - admitted.t >= self.bounds.limit_s > 0) and self.is_crowded(admitted)
+        return (
+            cause == OVERLOADED or event.t - admitted.t >= self.bounds.limit_s > 0
+        ) and self.is_crowded(admitted)
 
     # -- what harms requests
 
@@ -197,7 +238,9 @@ class HealthyRequests(RequestMonitor):
             self._end((event.node, "down"), event.t)
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
-        """An engine may take ``recover_s`` to get ready after a fault of its own. Nothing else excuses it."""
+        """An engine may take ``recover_s`` to get ready after a fault of its own. Nothing else
+        excuses it.
+        """
         key, engine = (event.node, "unready"), engine_of(event.node)
         if event.healthy:
             self._end(key, event.t)
@@ -205,14 +248,27 @@ class HealthyRequests(RequestMonitor):
             self._begin(key, Cut((event.node,)), spares_admitted=engine in self._draining)
 
     def _own_faults_end(self, engine: str) -> float:
-        """When the faults of an engine and its bootstrap server stop excusing requests; -inf if it has none."""
+        """When the faults of an engine and its bootstrap server stop excusing requests; -inf if it
+        has none.
+        """
         own = {"*", *with_servers([engine])}
-        faults = [harm for key, harm in self._harms.items() if key[1] != "unready" and harm[0].peer[0] in "*B"]
-        ends = [end_t for cut, end_t in faults if any(engine_of(target) in own for target in cut.targets)]
+        faults = [
+            harm
+            for key, harm in self._harms.items()
+            if key[1] != "unready" and harm[0].peer[0] in "*B"
+        ]
+        ends = [
+            end_t
+            for cut, end_t in faults
+            if any(engine_of(target) in own for target in cut.targets)
+        ]
         return max(ends, default=-math.inf)
 
     def _is_over(self, key: tuple[str, str], end_t: float, t: float) -> bool:
-        is_overdue = key[1] == "unready" and self._own_faults_end(engine_of(key[0])) + self.bounds.recover_s < t
+        is_overdue = (
+            key[1] == "unready"
+            and self._own_faults_end(engine_of(key[0])) + self.bounds.recover_s < t
+        )
         return end_t < t or is_overdue
 
     def _begin(self, key: tuple[str, str], cut: Cut, spares_admitted: bool) -> None:
@@ -229,7 +285,10 @@ class HealthyRequests(RequestMonitor):
     def _end(self, key: tuple[str, str], t: float) -> None:
         if key in self._harms:
             cut, end_t = self._harms[key]
-            self._harms[key] = cut, min(end_t, t + self.bounds.heartbeat_s + self.bounds.propagate_s)
+            self._harms[key] = (
+                cut,
+                min(end_t, t + self.bounds.heartbeat_s + self.bounds.propagate_s),
+            )
 
 
 def _exemption_of(harm: tuple[str, str]) -> str:
@@ -243,9 +302,9 @@ def _is_refused_retry(event: trace.Resulted) -> bool:
 class Served(HealthyRequests):
     """L8. A healthy request (``HealthyRequests``) does not fail, at any time of a run.
 
-    Load excuses only a prompt that can never fit, an explicit refusal by a rank that is over capacity, and a request
-    that has been queued until ``limit_s``. A retry is left to L11 if it follows a failure in its room within ``end_s``,
-    or is refused as ``room_in_use``.
+    Load excuses only a prompt that can never fit, an explicit refusal by a rank that is over
+    capacity, and a request that has been queued until ``limit_s``. A retry is left to L11 if it
+    follows a failure in its room within ``end_s``, or is refused as ``room_in_use``.
     """
 
     invariant = "L8"
@@ -259,18 +318,21 @@ class Served(HealthyRequests):
 
 
 class Isolated(HealthyRequests, TimedMonitor):
-    """L10. Once there has been a fault or an abort, a healthy request (``HealthyRequests``) neither fails nor stalls.
+    """L10. Once there has been a fault or an abort, a healthy request (``HealthyRequests``) neither
+    fails nor stalls.
 
-    It stalls if for ``stall_s`` none of its ranks has Computed or Committed it or an earlier request; ``recover_s`` if
-    a write for it has been posted. On a rank that is over capacity it may also wait for memory, whoever holds that. It
-    then stalls if its ranks have served or released nothing for as long as a timeout may take.
+    It stalls if for ``stall_s`` none of its ranks has Computed or Committed it or an earlier
+    request; ``recover_s`` if a write for it has been posted. On a rank that is over capacity it may
+    also wait for memory, whoever holds that. It then stalls if its ranks have served or released
+    nothing for as long as a timeout may take.
     """
 
     invariant = "L10"
 
     def begin(self) -> None:
         super().begin()
-        self._served: dict[str, deque[tuple[float, float]]] = {}  # by rank: (admitted, served), both rising
+        # by rank: (admitted, served), both rising
+        self._served: dict[str, deque[tuple[float, float]]] = {}
         self._moved_t: dict[str, float] = {}
         self._decoding: set[tuple[str, Pair]] = set()
         self._admitted_t: Recent[Pair, float] = Recent()
@@ -280,7 +342,10 @@ class Isolated(HealthyRequests, TimedMonitor):
         if _is_refused_retry(event):
             self._tally.exempt("retry", event.pair)
         elif self._was_disturbed:
-            text = f"request {event.rid} failed ({event.cause}), although its own ranks and links were healthy"
+            text = (
+                f"request {event.rid} failed ({event.cause}), "
+                "although its own ranks and links were healthy"
+            )
             self.violate(event.t, event.node, event.pair, text)
 
     def on_admitted(self, event: trace.Admitted) -> None:
@@ -332,7 +397,10 @@ class Isolated(HealthyRequests, TimedMonitor):
             later = since_t + bound_s if self._was_disturbed else math.inf
             self.expect_sooner(min(later, deadline + self.bounds.stall_s), expected)
             return
-        text = f"request {expected.rid} has not moved for {bound_s:g} s, although its own ranks and links are healthy"
+        text = (
+            f"request {expected.rid} has not moved for {bound_s:g} s, "
+            "although its own ranks and links are healthy"
+        )
         self.violate(deadline, expected.node, expected.pair, text)
 
     def _last_progress(self, admitted: trace.Admitted, t: float) -> tuple[float, float]:
@@ -341,9 +409,18 @@ class Isolated(HealthyRequests, TimedMonitor):
         if self.is_crowded(admitted):
             self._tally.relax("full_pool", admitted.pair)
             is_generating = any(node in admitted.decode for node, _ in self._decoding)
-            moves = [t] if is_generating else [self._moved_t.get(node, admitted.t) for node in ranks]
+            moves = (
+                [t] if is_generating else [self._moved_t.get(node, admitted.t) for node in ranks]
+            )
             return max(admitted.t, *moves), bounds.end_s + bounds.engine_stall_s
         if admitted.pair in self._written:
             self._tally.relax("write_started", admitted.pair)
-        moves = [at for node in ranks for ahead_t, at in self._served.get(node, ()) if ahead_t <= admitted.t]
-        return max([admitted.t, *moves]), bounds.recover_s if admitted.pair in self._written else bounds.stall_s
+        moves = [
+            at
+            for node in ranks
+            for ahead_t, at in self._served.get(node, ())
+            if ahead_t <= admitted.t
+        ]
+        return max(
+            [admitted.t, *moves]
+        ), bounds.recover_s if admitted.pair in self._written else bounds.stall_s

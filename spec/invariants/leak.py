@@ -7,7 +7,16 @@ from collections.abc import Collection
 from typing import Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import GONE, OPENING, Cut, Kind, Monitor, Recent, TimedMonitor, with_servers
+from kvpoll.spec.invariants.monitor import (
+    GONE,
+    OPENING,
+    Cut,
+    Kind,
+    Monitor,
+    Recent,
+    TimedMonitor,
+    with_servers,
+)
 from kvpoll.spec.invariants.progress import PatientMonitor
 from kvpoll.spec.trace import Pair
 
@@ -21,13 +30,24 @@ class _Holding:
     holders: the ranks that have KV pages for it.
     writes: the number of its unsettled writes.
     keeps: the ranks that may keep using their pages.
-    since, due: after the client's response, when the clock last started and when it is checked next.
+    since, due: after the client's response, when the clock last started and when it is checked
+        next.
     is_hindered: a fault stops the clock.
     is_unfound: decode failed the request before it had found prefill.
     is_untold: a rank may never learn that the request has ended.
     """
 
-    __slots__ = ("due", "holders", "is_hindered", "is_unfound", "is_untold", "keeps", "ranks", "since", "writes")
+    __slots__ = (
+        "due",
+        "holders",
+        "is_hindered",
+        "is_unfound",
+        "is_untold",
+        "keeps",
+        "ranks",
+        "since",
+        "writes",
+    )
 
     def __init__(self, event: trace.Admitted) -> None:
         self.ranks = (*event.prefill, *event.decode)
@@ -47,15 +67,17 @@ class _Holding:
 class QuiesceZero(PatientMonitor):
     """R1. On Surveyed: every table of the node has 0 entries.
 
-    Also, within ``stall_s`` of a request's answer, and of its last write, its KV pages are Released: on prefill, and on
-    decode if it has failed. While one of its ranks is down, cut off or slowed, nothing is due; the clock starts again
-    when that ends. The same goes for a bootstrap server in which decode has not found prefill yet.
+    Also, within ``stall_s`` of a request's answer, and of its last write, its KV pages are
+    Released: on prefill, and on decode if it has failed. While one of its ranks is down, cut off or
+    slowed, nothing is due; the clock starts again when that ends. The same goes for a bootstrap
+    server in which decode has not found prefill yet.
 
-    The bound is ``end_s`` instead if no rank may be able to report the end, so that only a timeout frees the pages: one
-    of its ranks has stopped, or decode had to refuse its room, and so cannot name it to prefill.
+    The bound is ``end_s`` instead if no rank may be able to report the end, so that only a timeout
+    frees the pages: one of its ranks has stopped, or decode had to refuse its room, and so cannot
+    name it to prefill.
 
-    A write counts for the request whose pages it fills, and for the one whose pages it reads. Without attempt numbers
-    these can be two requests with one room.
+    A write counts for the request whose pages it fills, and for the one whose pages it reads.
+    Without attempt numbers these can be two requests with one room.
     """
 
     invariant = "R1"
@@ -63,7 +85,8 @@ class QuiesceZero(PatientMonitor):
     def begin(self) -> None:
         self._holdings: Recent[Pair, _Holding] = Recent()
         self._writes: dict[int, tuple[tuple[Pair, ...], str]] = {}
-        self._owners: dict[str, dict[int, Pair]] = {}  # by prefill rank, the request that holds each page
+        # by prefill rank, the request that holds each page
+        self._owners: dict[str, dict[int, Pair]] = {}
 
     def on_admitted(self, event: trace.Admitted) -> None:
         self._tally.count(event.pair)
@@ -83,7 +106,11 @@ class QuiesceZero(PatientMonitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        return (step.role, step.poll_before, step.poll_after) == ("receiver", "Bootstrapping", "Failed")
+        return (step.role, step.poll_before, step.poll_after) == (
+            "receiver",
+            "Bootstrapping",
+            "Failed",
+        )
 
     def on_stepped(self, event: trace.Stepped) -> None:
         if holding := self._holdings.get(self.request_of(event.node, event.incarnation)):
@@ -105,7 +132,8 @@ class QuiesceZero(PatientMonitor):
             holding := self._holdings.get(pair := self.request_of(event.node, event.incarnation))
         ):
             holding.holders.add(event.node)
-            if self.bounds.has_clock and event.node not in holding.keeps:  # without a clock no write is late
+            # without a clock no write is late
+            if self.bounds.has_clock and event.node not in holding.keeps:
                 self._owners.setdefault(event.node, {}).update(dict.fromkeys(event.pages, pair))
             if holding.due is not None:
                 self._wait(event.t, pair, holding)
@@ -123,7 +151,11 @@ class QuiesceZero(PatientMonitor):
 
     def on_write_posted(self, event: trace.WritePosted) -> None:
         target = self.request_of(event.target, event.incarnation)
-        source = self._owners.get(event.node, {}).get(event.source_pages[0], target) if event.source_pages else target
+        source = (
+            self._owners.get(event.node, {}).get(event.source_pages[0], target)
+            if event.source_pages
+            else target
+        )
         ends = (target, source) if source != target and source[0] == target[0] else (target,)
         if pairs := tuple(pair for pair in ends if pair in self._holdings):
             self._writes[event.write] = pairs, event.node
@@ -171,7 +203,10 @@ class QuiesceZero(PatientMonitor):
         del self._holdings[pair]
         for node in late:
             self.violate(
-                deadline, node, pair, f"its pages are still held {bound_s:g} s after the client got its answer"
+                deadline,
+                node,
+                pair,
+                f"its pages are still held {bound_s:g} s after the client got its answer",
             )
 
     def on_surveyed(self, event: trace.Surveyed) -> None:
@@ -181,10 +216,10 @@ class QuiesceZero(PatientMonitor):
 
 
 class BoundedMaps(TimedMonitor):
-    """R2. A room is *ownerless* on a node while it is Announced, or numbered without a RequestOpened. At most
-    ``ownerless_rooms`` are so at once (reported where the bound is crossed, with the pair that crosses it),
-    and none for longer than ``ownerless_s`` (reported at the deadline, once for each room). Renewals of its timeout
-    extend that, up to ``limit_s``.
+    """R2. A room is *ownerless* on a node while it is Announced, or numbered without a
+    RequestOpened. At most ``ownerless_rooms`` are so at once (reported where the bound is crossed,
+    with the pair that crosses it), and none for longer than ``ownerless_s`` (reported at the
+    deadline, once for each room). Renewals of its timeout extend that, up to ``limit_s``.
     """
 
     invariant = "R2"
@@ -195,8 +230,8 @@ class BoundedMaps(TimedMonitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        """Select openings, announcements and ends. Another attempt can replace an announced one without
-        a poll change.
+        """Select openings, announcements and ends. Another attempt can replace an announced one
+        without a poll change.
         """
         if step.fact == OPENING or step.poll_before == step.poll_after:
             return not step.is_foreign and (step.fact == OPENING or step.poll_after == "Announced")
@@ -218,12 +253,18 @@ class BoundedMaps(TimedMonitor):
             self._orphan(event)
 
     def _orphan(self, event: trace.Stepped) -> None:
-        rooms, pair, most = self._ownerless[event.node], event.incarnation.pair, self.bounds.ownerless_rooms
+        rooms, pair, most = (
+            self._ownerless[event.node],
+            event.incarnation.pair,
+            self.bounds.ownerless_rooms,
+        )
         self._tally.count(pair)
         rooms[pair[0]] = (pair, event.t)
         self.expect(event.t + self.bounds.ownerless_s, (event.node, pair, event.t))
         if len(rooms) == most + 1:
-            self.violate(event.t, event.node, pair, f"{len(rooms)} rooms that nobody opened (at most {most})")
+            self.violate(
+                event.t, event.node, pair, f"{len(rooms)} rooms that nobody opened (at most {most})"
+            )
 
     def lapse(self, deadline: float, expected: tuple[str, Pair, float]) -> None:
         node, pair, since = expected
@@ -235,7 +276,10 @@ class BoundedMaps(TimedMonitor):
             self._tally.relax("renewed", pair)
             self.expect(deadline + self.bounds.ownerless_s, expected)
         else:
-            text = f"nobody opened the room within {self.bounds.ownerless_s:g} s, and it is still there"
+            text = (
+                f"nobody opened the room within {self.bounds.ownerless_s:g} s, "
+                "and it is still there"
+            )
             self.violate(deadline, node, pair, text)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
@@ -243,13 +287,17 @@ class BoundedMaps(TimedMonitor):
 
 
 class RetryBudget(Monitor):
-    """R3. In any second, a node sends one server at most ``repeats_per_s`` Requested events with repeat > 0."""
+    """R3. In any second, a node sends one server at most ``repeats_per_s`` Requested events with
+    repeat > 0.
+    """
 
     invariant = "R3"
 
     def begin(self) -> None:
         one_too_many = int(self.bounds.repeats_per_s) + 1
-        self._times: defaultdict[tuple[str, str], deque[float]] = defaultdict(lambda: deque(maxlen=one_too_many))
+        self._times: defaultdict[tuple[str, str], deque[float]] = defaultdict(
+            lambda: deque(maxlen=one_too_many)
+        )
 
     def on_requested(self, event: trace.Requested) -> None:
         if event.repeat <= 0:

@@ -1,4 +1,6 @@
-"""The time limits: L1 bounded-end, L4 recover, L5 reaper-free, L6 non-blocking and L7 honest-timer."""
+"""The time limits: L1 bounded-end, L4 recover, L5 reaper-free, L6 non-blocking and
+L7 honest-timer.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +25,15 @@ from kvpoll.spec.trace import Pair, covers, engine_of
 from kvpoll.spec.vocabulary import TERMINAL_POLLS
 
 NOTICE_S: Final = 2.0
-"""The time that a decode rank has, after finding prefill, to get its first keep-alive there (L7)."""
+"""The time that a decode rank has, after finding prefill, to get its first keep-alive
+there (L7).
+"""
 
 
 class _Ending:
-    """An admitted request that has not ended everywhere; pending: node -> has it opened the room there?"""
+    """An admitted request that has not ended everywhere; pending: node -> has it opened the room
+    there?
+    """
 
     __slots__ = ("admitted_t", "pending", "ranks", "renewed", "resulted", "router", "since_t")
 
@@ -40,24 +46,27 @@ class _Ending:
 
 
 class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
-    """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for the pair: Success,
-    Failed, Retired, or from a numbered poll to Absent; and the client has its answer. The violation is at the deadline,
-    on the rank, or on the router. A request whose timeout was renewed in that time gets another ``end_s``, until it is
-    older than ``limit_s``. Only a completed write counts as a renewal once the scheduler of a rank that still has the
-    request has been paused for ``engine_stall_s``.
+    """L1. Within ``end_s`` of Admitted every prefill and decode rank of it has come to an end for
+    the pair: Success, Failed, Retired, or from a numbered poll to Absent; and the client has its
+    answer. The violation is at the deadline, on the rank, or on the router. A request whose timeout
+    was renewed in that time gets another ``end_s``, until it is older than ``limit_s``. Only a
+    completed write counts as a renewal once the scheduler of a rank that still has the request has
+    been paused for ``engine_stall_s``.
 
-    A rank that is down or stopped since the admission is excused. So is one that never opened the room, once the client
-    has its answer: the request can no longer reach it.
+    A rank that is down or stopped since the admission is excused. So is one that never opened the
+    room, once the client has its answer: the request can no longer reach it.
 
-    While a fault cuts an engine off from the router, the request cannot reach it, nor its answer the client. For those
-    two the time counts from the end of that fault. A rank that has the request must end it on time all the same.
+    While a fault cuts an engine off from the router, the request cannot reach it, nor its answer
+    the client. For those two the time counts from the end of that fault. A rank that has the
+    request must end it on time all the same.
     """
 
     invariant = "L1"
 
     def begin(self) -> None:
         self._endings: dict[Pair, _Ending] = {}
-        self._stalls: dict[tuple[str, str], float] = {}  # by engine and fault: when renewals must stop
+        # by engine and fault: when renewals must stop
+        self._stalls: dict[tuple[str, str], float] = {}
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         super().on_fault_began(event)
@@ -72,9 +81,13 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         return self.cut_off_until(ending.ranks, from_router=True)
 
     def _is_stalled(self, nodes: Collection[str], t: float) -> bool:
-        """Is the engine of one of these ranks paused for too long? One that has restarted since is not."""
+        """Is the engine of one of these ranks paused for too long? One that has restarted since is
+        not.
+        """
         return any(
-            covers(engine, node) and self.stopped_at(node) < stalled_t - self.bounds.engine_stall_s and stalled_t < t
+            covers(engine, node)
+            and self.stopped_at(node) < stalled_t - self.bounds.engine_stall_s
+            and stalled_t < t
             for (engine, _), stalled_t in self._stalls.items()
             for node in nodes
         )
@@ -92,12 +105,20 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         return before != after and before not in TERMINAL_POLLS and ends(step)
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation.pair
+        pair = (
+            self.request_of(event.node, event.incarnation)
+            if self._requests
+            else event.incarnation.pair
+        )
         opened, ending = event.poll_after in LIVE_POLLS, self._endings.get(pair)
         if ending is None or event.node not in ending.pending:
             return
         if opened:
-            if self._cut_t and not ending.pending[event.node] and self._cut_until(ending) >= ending.admitted_t:
+            if (
+                self._cut_t
+                and not ending.pending[event.node]
+                and self._cut_until(ending) >= ending.admitted_t
+            ):
                 ending.since_t, ending.renewed = (
                     event.t,
                     ending.renewed or event.t > ending.admitted_t + self.bounds.stall_s,
@@ -113,7 +134,9 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
                 del self._endings[pair]
 
     def on_resulted(self, event: trace.Resulted) -> None:
-        """Record the client's response. Ranks that never opened the room are excused from then on."""
+        """Record the client's response. Ranks that never opened the room are excused from
+        then on.
+        """
         ending = self._endings.get(event.pair)
         if ending is not None:
             ending.resulted = True
@@ -124,8 +147,14 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         pair, ending = expected
         if self._endings.get(pair) is not ending:
             return
-        is_renewed = ending.renewed and deadline - ending.since_t < self.bounds.limit_s + self.bounds.end_s / 2
-        is_open = any(opened and not self.excuse(node, ending.admitted_t) for node, opened in ending.pending.items())
+        is_renewed = (
+            ending.renewed
+            and deadline - ending.since_t < self.bounds.limit_s + self.bounds.end_s / 2
+        )
+        is_open = any(
+            opened and not self.excuse(node, ending.admitted_t)
+            for node, opened in ending.pending.items()
+        )
         if is_renewed or (not is_open and self._cut_until(ending) >= deadline - self.bounds.end_s):
             self._tally.relax("renewed" if is_renewed else "cut_off", pair)
             ending.renewed = False
@@ -135,7 +164,9 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
         age = f"{round(deadline - ending.admitted_t, 6):g} s after admission"
         for node, opened in ending.pending.items():
             if (ending.resulted and not opened) or self.excuse(node, ending.admitted_t):
-                self._tally.relax("never_arrived" if ending.resulted and not opened else "rank_stopped", pair)
+                self._tally.relax(
+                    "never_arrived" if ending.resulted and not opened else "rank_stopped", pair
+                )
                 continue
             state = "has not ended" if opened else "was never opened"
             self.violate(deadline, node, pair, f"the room {state} {age}")
@@ -144,11 +175,12 @@ class BoundedEnd(RequestMonitor, MortalMonitor, TimedMonitor):
 
 
 class Recover(RequestMonitor, TimedMonitor):
-    """L4. Every request Admitted after Healed is Resulted ok within ``recover_s``. The violation is at the answer when
-    it is not ok, else at the deadline, on the router.
+    """L4. Every request Admitted after Healed is Resulted ok within ``recover_s``. The violation is
+    at the answer when it is not ok, else at the deadline, on the router.
 
-    The time counts from its admission, or from when it or an earlier request was last served on one of its ranks
-    (Computed, or between Committed and Released). A request that waits its turn is healthy, even until ``limit_s``.
+    The time counts from its admission, or from when it or an earlier request was last served on one
+    of its ranks (Computed, or between Committed and Released). A request that waits its turn is
+    healthy, even until ``limit_s``.
     """
 
     invariant = "L4"
@@ -156,7 +188,8 @@ class Recover(RequestMonitor, TimedMonitor):
     def begin(self) -> None:
         self._healed = False
         self._pending: dict[Pair, tuple[trace.Admitted, float]] = {}
-        self._decoding: dict[tuple[str, Pair], float] = {}  # with the time of admission, if that was after the heal
+        # with the time of admission, if that was after the heal
+        self._decoding: dict[tuple[str, Pair], float] = {}
         self._behind: set[Pair] = set()
 
     def on_healed(self, event: trace.Healed) -> None:
@@ -186,7 +219,9 @@ class Recover(RequestMonitor, TimedMonitor):
             self._served(event.t, event.node, self._admitted_t(event))
 
     def on_committed(self, event: trace.Committed) -> None:
-        self._decoding[event.node, event.incarnation.pair] = self._admitted_t(event) if self._pending else -math.inf
+        self._decoding[event.node, event.incarnation.pair] = (
+            self._admitted_t(event) if self._pending else -math.inf
+        )
 
     def on_released(self, event: trace.Released) -> None:
         admitted_t = self._decoding.pop((event.node, event.incarnation.pair), None)
@@ -197,12 +232,16 @@ class Recover(RequestMonitor, TimedMonitor):
         self._decoding = {key: t for key, t in self._decoding.items() if key[0] != event.node}
 
     def on_resulted(self, event: trace.Resulted) -> None:
-        """Stop the clock. A failure is a violation unless the request was queued behind others until ``limit_s``."""
+        """Stop the clock. A failure is a violation unless the request was queued behind others
+        until ``limit_s``.
+        """
         admitted, since = self._pending.pop(event.pair, (None, 0.0))
         self._behind.discard(event.pair)
         if admitted is None or event.ok:
             return
-        is_queued = since > max(admitted.t, event.t - self.bounds.recover_s) or self._is_behind(admitted)
+        is_queued = since > max(admitted.t, event.t - self.bounds.recover_s) or self._is_behind(
+            admitted
+        )
         if is_queued and event.t - admitted.t >= self.bounds.limit_s > 0:
             self._tally.exempt("overload", event.pair)
         else:
@@ -211,11 +250,15 @@ class Recover(RequestMonitor, TimedMonitor):
 
     def _is_behind(self, admitted: trace.Admitted) -> bool:
         """Is one of its decode ranks generating for an earlier request?"""
-        return any(node in admitted.decode and t < admitted.t for (node, _), t in self._decoding.items())
+        return any(
+            node in admitted.decode and t < admitted.t for (node, _), t in self._decoding.items()
+        )
 
     def lapse(self, deadline: float, expected: trace.Admitted) -> None:
         admitted, since = self._pending.get(expected.pair, (None, 0.0))
-        if admitted is expected and (since + self.bounds.recover_s > deadline or self._is_behind(expected)):
+        if admitted is expected and (
+            since + self.bounds.recover_s > deadline or self._is_behind(expected)
+        ):
             self._tally.relax("queued", expected.pair)
         if admitted is expected and since + self.bounds.recover_s == deadline:
             if self._is_behind(expected):
@@ -231,7 +274,10 @@ class Recover(RequestMonitor, TimedMonitor):
 
     def _unanswered(self, t: float, admitted: trace.Admitted) -> None:
         del self._pending[admitted.pair]
-        text = f"request {admitted.rid}, admitted after the faults, has no answer after {self.bounds.recover_s:g} s"
+        text = (
+            f"request {admitted.rid}, admitted after the faults, "
+            f"has no answer after {self.bounds.recover_s:g} s"
+        )
         self.violate(t, admitted.node, admitted.pair, text)
 
 
@@ -243,7 +289,9 @@ class ReaperFree(Monitor):
     def on_surveyed(self, event: trace.Surveyed) -> None:
         self._tally.count(event.node)
         if event.overdue:
-            self.violate(event.t, event.node, None, f"{event.overdue} expired entries were not removed")
+            self.violate(
+                event.t, event.node, None, f"{event.overdue} expired entries were not removed"
+            )
 
 
 class NonBlocking(Monitor):
@@ -254,27 +302,34 @@ class NonBlocking(Monitor):
     def on_stalled(self, event: trace.Stalled) -> None:
         self._tally.count(event.node)
         if event.blocked_s > self.bounds.step_s:
-            text = f"one step waited {event.blocked_s:g} s for {event.on} (at most {self.bounds.step_s:g} s)"
+            text = (
+                f"one step waited {event.blocked_s:g} s for {event.on} (at most "
+                f"{self.bounds.step_s:g} s)"
+            )
             self.violate(event.t, event.node, None, text)
 
 
 class HonestTimer(RequestMonitor, MortalMonitor):
-    """L7. A timeout blames only a peer that could have acted. It checks DeadlineReached steps that change the poll.
+    """L7. A timeout blames only a peer that could have acted. It checks DeadlineReached steps that
+    change the poll.
 
-    A receiver's "waiting" timeout must follow an Addressed of that node and pair: before that, the peer had nowhere to
-    write. At a sender's "bootstrap" timeout, no receiver of the pair may have been in WaitingForInput without an
-    Addressed for ``NOTICE_S``: such a peer waits only for its own memory, and has had the time to say so.
+    A receiver's "waiting" timeout must follow an Addressed of that node and pair: before that, the
+    peer had nowhere to write. At a sender's "bootstrap" timeout, no receiver of the pair may have
+    been in WaitingForInput without an Addressed for ``NOTICE_S``: such a peer waits only for its
+    own memory, and has had the time to say so.
 
-    A receiver that was paused at any time since it opened the room is excused, because its own timeout, which would
-    have ended the request first, was paused too. The same holds if a rank of the request was cut off in that time: the
-    receiver then waited for a message, or could not send its keep-alives.
+    A receiver that was paused at any time since it opened the room is excused, because its own
+    timeout, which would have ended the request first, was paused too. The same holds if a rank of
+    the request was cut off in that time: the receiver then waited for a message, or could not send
+    its keep-alives.
     """
 
     invariant = "L7"
 
     def begin(self) -> None:
         self._addressed: Recent[tuple[str, Pair], None] = Recent()
-        self._holding: dict[Pair, dict[str, float]] = {}  # since when each receiver waits for memory
+        # since when each receiver waits for memory
+        self._holding: dict[Pair, dict[str, float]] = {}
         self._opened_t: dict[tuple[str, Pair], float] = {}
         self._ranks: Recent[Pair, tuple[str, ...]] = Recent()
 
@@ -294,14 +349,20 @@ class HonestTimer(RequestMonitor, MortalMonitor):
     @staticmethod
     def heeds(step: Kind) -> bool:
         is_ours = step.role == "receiver" or step.fact == "DeadlineReached"
-        return is_ours and step.poll_before != step.poll_after and not LIVE_POLLS.isdisjoint(step[2:4])
+        return (
+            is_ours and step.poll_before != step.poll_after and not LIVE_POLLS.isdisjoint(step[2:4])
+        )
 
     def on_stepped(self, event: trace.Stepped) -> None:
         if event.fact == "DeadlineReached":
             self._judge(event)
         if event.role != "receiver":
             return
-        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation.pair
+        pair = (
+            self.request_of(event.node, event.incarnation)
+            if self._requests
+            else event.incarnation.pair
+        )
         after = event.poll_after
         if after in LIVE_POLLS:
             self._opened_t.setdefault((event.node, pair), event.t)
@@ -325,9 +386,14 @@ class HonestTimer(RequestMonitor, MortalMonitor):
             cut_t = self.cut_off_until(self._ranks.get(pair, ()))
             waiting = [node for node, t in self._holding[pair].items() if event.t - t >= NOTICE_S]
             opened_t = {node: self._opened_t[node, pair] for node in waiting}
-            held = {node for node, t in opened_t.items() if t > cut_t and not self.stood_still(node, t)}
+            held = {
+                node for node, t in opened_t.items() if t > cut_t and not self.stood_still(node, t)
+            }
             if held:
-                text = f"gave up on {', '.join(sorted(held))}, which was only waiting for its own memory"
+                text = (
+                    f"gave up on {', '.join(sorted(held))}, "
+                    "which was only waiting for its own memory"
+                )
                 self.violate(event.t, event.node, pair, text)
             else:
                 self._tally.exempt("paused_or_cut_off" if waiting else "just_found", pair)

@@ -18,7 +18,9 @@ Owners = dict[Pair, tuple[int, ...]]
 
 
 def _take_back(owners: Owners, pair: Pair, pages: tuple[int, ...]) -> None:
-    """Remove pages from their owners. The common case, a pair returning all its pages, looks up no single page."""
+    """Remove pages from their owners. The common case, a pair returning all its pages, looks up no
+    single page.
+    """
     held = owners.get(pair)
     if held is pages or held == pages:
         del owners[pair]
@@ -41,20 +43,28 @@ def _touched(write: trace.WritePosted, node: str, pool: str) -> tuple[int, ...]:
     """The pages of this node and pool that a write may read or fill until it settles."""
     if pool == "aux":
         return () if write.row is None or node != write.target else (write.row,)
-    return write.target_pages if node == write.target else write.source_pages if node == write.node else ()
+    return (
+        write.target_pages
+        if node == write.target
+        else write.source_pages
+        if node == write.node
+        else ()
+    )
 
 
 class PageLifetime(Monitor):
-    """S1. On Reserved(node, pool, pages): none of them is the source or target of a WritePosted that has no
-    WriteSettled. On WriteLanded: none of its pages is reserved by a pair other than the write's own. On WritePosted:
-    its first source page has not gone to another room. That is checked only behind kvpoll's router: a real engine sends
-    a cached prefix for several rooms at once. If an engine's allocator is inspected, there is no Overwritten.
+    """S1. On Reserved(node, pool, pages): none of them is the source or target of a WritePosted
+    that has no WriteSettled. On WriteLanded: none of its pages is reserved by a pair other than the
+    write's own. On WritePosted: its first source page has not gone to another room. That is checked
+    only behind kvpoll's router: a real engine sends a cached prefix for several rooms at once. If
+    an engine's allocator is inspected, there is no Overwritten.
 
-    Targets are the ``kv`` pages (and the ``aux`` row) of ``target``, sources the ``kv`` pages of ``node``. The
-    violation carries the pair of the event that breaks it: the new owner, or the write that landed late. A stopped node
-    has lost its memory, so its pages are forgotten and writes from and to it count as settled; a write posted later to
-    a dead instance of its target lands nowhere (its registration died with it). After Fenced, no write to that
-    incarnation places anything; it may still be reading its source. An engine that was paused and replaced (a fault of
+    Targets are the ``kv`` pages (and the ``aux`` row) of ``target``, sources the ``kv`` pages of
+    ``node``. The violation carries the pair of the event that breaks it: the new owner, or the
+    write that landed late. A stopped node has lost its memory, so its pages are forgotten and
+    writes from and to it count as settled; a write posted later to a dead instance of its target
+    lands nowhere (its registration died with it). After Fenced, no write to that incarnation places
+    anything; it may still be reading its source. An engine that was paused and replaced (a fault of
     kind "stale_resume") is reported as stopped, but its writes can still land.
     """
 
@@ -83,7 +93,9 @@ class PageLifetime(Monitor):
     def _judge_handover(self, event: trace.Reserved, place: Place, pair: Pair) -> None:
         out = self._under_way(place, set(event.pages))
         if out:
-            page = next(page for page in event.pages if any(page in pages for pages in out.values()))
+            page = next(
+                page for page in event.pages if any(page in pages for pages in out.values())
+            )
             write = self._writes[min(number for number, pages in out.items() if page in pages)]
             text = (
                 f"{event.pool} page {page} went to {said(pair)} while write {write.write} of "
@@ -92,7 +104,9 @@ class PageLifetime(Monitor):
             self.violate(event.t, event.node, pair, text)
 
     def _under_way(self, place: Place, pages: set[int]) -> dict[int, tuple[int, ...]]:
-        """Writes that are not settled and touch one of these pages, with all that they touch there."""
+        """Writes that are not settled and touch one of these pages, with all that they
+        touch there.
+        """
         return {
             number: touched
             for number, write in self._writes.items()
@@ -114,18 +128,25 @@ class PageLifetime(Monitor):
 
     def _judge_source(self, event: trace.WritePosted) -> None:
         """Only room numbers are compared, because the two sides may count attempts differently."""
-        owners, room, page = self._owners.get((event.node, "kv"), {}), event.incarnation.room, event.source_pages[0]
+        owners, room, page = (
+            self._owners.get((event.node, "kv"), {}),
+            event.incarnation.room,
+            event.source_pages[0],
+        )
         if page in owners.get(event.incarnation.pair, ()):
             return
         holders = [pair for pair, pages in owners.items() if page in pages]
         if holders and all(pair[0] != room for pair in holders):
             text = (
-                f"write {event.write} for {said(event.incarnation.pair)} reads page {page}, now of {said(holders[0])}"
+                f"write {event.write} for {said(event.incarnation.pair)} reads page {page}, "
+                f"now of {said(holders[0])}"
             )
             self.violate(event.t, event.node, event.incarnation.pair, text)
 
     def on_write_landed(self, event: trace.WriteLanded) -> None:
-        """Report a write that lands on a page which was allocated to another pair after the write's own."""
+        """Report a write that lands on a page which was allocated to another pair after the write's
+        own.
+        """
         pair, pages = event.incarnation.pair, None
         for owner, theirs in reversed(self._owners[event.node, "kv"].items()):
             if owner == pair:
@@ -133,7 +154,10 @@ class PageLifetime(Monitor):
             pages = pages or set(event.pages)
             if not pages.isdisjoint(theirs):
                 page = next(page for page in event.pages if page in theirs)
-                text = f"write {event.write} of {said(pair)} landed on page {page}, now of {said(owner)}"
+                text = (
+                    f"write {event.write} of {said(pair)} landed on page {page}, "
+                    f"now of {said(owner)}"
+                )
                 self.violate(event.t, event.node, pair, text)
                 return
 
@@ -153,7 +177,9 @@ class PageLifetime(Monitor):
         self._surviving.discard(event.write)
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
-        """Record a stale_resume fault: if the engine stops at this same time, its writes survive."""
+        """Record a stale_resume fault: if the engine stops at this same time, its
+        writes survive.
+        """
         if event.kind == STALE_RESUME:
             self._paused_t[engine_of(event.node)] = event.t
 
@@ -164,7 +190,9 @@ class PageLifetime(Monitor):
         """Forget a stopped node's memory, and every write from or to it that does not survive."""
         node = event.node
         self._ended[node] = event.epoch
-        for number, write in self._writes.items() if self._paused_t.get(engine_of(node)) == event.t else ():
+        for number, write in (
+            self._writes.items() if self._paused_t.get(engine_of(node)) == event.t else ()
+        ):
             if write.node == node:  # it reads the old process's memory
                 self._surviving.add(number)
                 self._writes[number] = write._replace(source_pages=())
@@ -177,10 +205,11 @@ class PageLifetime(Monitor):
 
 
 class CompleteSuccess(RequestMonitor):
-    """S5. On Committed: every page of the prompt holds, of each prefill rank that has to write to the node, a tag with
-    the committing pair and that part of the prompt; and the aux row was filled for that pair by the one of them that
-    has the first token. The Admitted event names those ranks; if it does not, decode's own list is used. Where each
-    forward pass inspects what it uses, there is no Misread.
+    """S5. On Committed: every page of the prompt holds, of each prefill rank that has to write to
+    the node, a tag with the committing pair and that part of the prompt; and the aux row was filled
+    for that pair by the one of them that has the first token. The Admitted event names those ranks;
+    if it does not, decode's own list is used. Where each forward pass inspects what it uses, there
+    is no Misread.
     """
 
     invariant = "S5"
@@ -197,7 +226,12 @@ class CompleteSuccess(RequestMonitor):
         self._admitted.pop(event.pair, None)
 
     def on_misread(self, event: trace.Misread) -> None:
-        self.violate(event.t, event.node, event.pair, f"wrong {event.what} in {said(event.pair)}: {event.found}")
+        self.violate(
+            event.t,
+            event.node,
+            event.pair,
+            f"wrong {event.what} in {said(event.pair)}: {event.found}",
+        )
 
     def on_committed(self, event: trace.Committed) -> None:
         pair, components = event.incarnation.pair, event.components
@@ -212,9 +246,14 @@ class CompleteSuccess(RequestMonitor):
             self.violate(event.t, event.node, pair, wrong)
         elif event.row_pair != pair:
             found = "nobody" if event.row_pair is None else _writer(event.row_pair)
-            self.violate(event.t, event.node, pair, f"aux row: expected {said(pair)}, found {found}")
+            self.violate(
+                event.t, event.node, pair, f"aux row: expected {said(pair)}, found {found}"
+            )
         elif admitted is not None and event.row_source != components[0]:
-            text = f"aux row: {components[0]} has the first token, {event.row_source or 'nobody'} filled it"
+            text = (
+                f"aux row: {components[0]} has the first token, "
+                f"{event.row_source or 'nobody'} filled it"
+            )
             self.violate(event.t, event.node, pair, text)
 
 
@@ -230,18 +269,23 @@ def _wrong_page(contents: Contents, components: tuple[str, ...], pair: Pair) -> 
         part = 0
         for tag in contents.get(component, (None,)):
             if tag is None or tag.part != part or tag.pair != pair or tag.source != component:
-                found = "nothing" if tag is None else f"page {tag.part} of {_writer(tag.pair)} from {tag.source}"
+                found = (
+                    "nothing"
+                    if tag is None
+                    else f"page {tag.part} of {_writer(tag.pair)} from {tag.source}"
+                )
                 return f"page {part}, component {component}: expected {said(pair)}, found {found}"
             part += tag.length
     return None
 
 
 class Conservation(Monitor):
-    """S8. In each pool: no Reserved of a page that is owned, no Released by a pair that owns nothing there or of a page
-    that it does not own, and after each Released free + owned is the same total as after the first one.
+    """S8. In each pool: no Reserved of a page that is owned, no Released by a pair that owns
+    nothing there or of a page that it does not own, and after each Released free + owned is the
+    same total as after the first one.
 
-    After a total that does not add up the new one is taken as true, so that one leak is one violation. A
-    stopped node begins with a full pool again.
+    After a total that does not add up the new one is taken as true, so that one leak is one
+    violation. A stopped node begins with a full pool again.
     """
 
     invariant = "S8"
@@ -266,7 +310,10 @@ class Conservation(Monitor):
         if page is None:
             text = f"a {event.pool} page was handed out twice in one go"
         else:
-            text = f"{event.pool} page {page} went to {said(pair)} while {_said(owners, page)} owned it"
+            text = (
+                f"{event.pool} page {page} went to {said(pair)} while {_said(owners, page)} owned "
+                "it"
+            )
             _take_back(owners, pair, event.pages)
         self.violate(event.t, event.node, pair, text)
 
@@ -277,7 +324,10 @@ class Conservation(Monitor):
         if own is not pages and own != pages:
             foreign = next((page for page in pages if page not in (own or ())), None)
             if foreign is not None:
-                text = f"{said(pair)} released {event.pool} page {foreign}, owned by {_said(owners, foreign)}"
+                text = (
+                    f"{said(pair)} released {event.pool} page {foreign}, "
+                    f"owned by {_said(owners, foreign)}"
+                )
                 self.violate(event.t, event.node, pair, text)
             elif own is None:
                 text = f"{said(pair)} released its {event.pool} pages, and holds none"
@@ -302,8 +352,8 @@ def _said(owners: Owners, page: int) -> str:
 
 
 class ProducerReady(Monitor):
-    """S11. The source pages of a WritePosted have been Computed since they were last Reserved, in the same process
-    instance. Their owner is not checked here; S1 covers what a late write reads.
+    """S11. The source pages of a WritePosted have been Computed since they were last Reserved, in
+    the same process instance. Their owner is not checked here; S1 covers what a late write reads.
     """
 
     invariant = "S11"
@@ -322,7 +372,9 @@ class ProducerReady(Monitor):
     def on_write_posted(self, event: trace.WritePosted) -> None:
         self._tally.count(event.incarnation.pair)
         if not self._computed[event.node].issuperset(event.source_pages):
-            text = f"write {event.write} reads pages of chunk {event.chunk} before they are computed"
+            text = (
+                f"write {event.write} reads pages of chunk {event.chunk} before they are computed"
+            )
             self.violate(event.t, event.node, event.incarnation.pair, text)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:

@@ -1,4 +1,6 @@
-"""The base classes of monitors: handlers found by name, deadlines, bounded history, and excuses for dead nodes."""
+"""The base classes of monitors: handlers found by name, deadlines, bounded history, and excuses for
+dead nodes.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ GONE: Final[frozenset[str]] = frozenset({"Absent", "Retired"})
 """Room states in which a node holds nothing that could act for the room."""
 
 OPENING: Final = "RequestOpened"
-"""The only fact that gives a room an owner. Any other fact acts on an existing room or leaves it ownerless."""
+"""The only fact that gives a room an owner. Any other fact acts on an existing room or leaves it
+ownerless.
+"""
 
 REJECTION: Final = "RejectRequest"
 """The action with which a machine refuses a room that is in use or has ended."""
@@ -44,16 +48,22 @@ REJECTION: Final = "RejectRequest"
 PAUSE: Final = "pause"
 SCHEDULER_PAUSE: Final = "scheduler_pause"
 PAUSES: Final = (PAUSE, "rank_pause", SCHEDULER_PAUSE, "activity_pause")
-"""Kinds of the faults that pause the processes of a node (SIGSTOP), or one of their activities, for a while."""
+"""Kinds of the faults that pause the processes of a node (SIGSTOP), or one of their activities, for
+a while.
+"""
 
 DRAIN: Final = "drain"
 """Kind of the fault in which an engine finishes its requests, exits as planned and starts again."""
 
 STALE_RESUME: Final = "stale_resume"
-"""Kind of the fault in which a paused engine is replaced. It is reported as stopped, but its writes can still land."""
+"""Kind of the fault in which a paused engine is replaced. It is reported as stopped, but its writes
+can still land.
+"""
 
 HELD_BACK: Final = "held_back"
-"""Kind of the fault in which an `order` lets time pass while it holds back everything that is under way."""
+"""Kind of the fault in which an `order` lets time pass while it holds back everything that is under
+way.
+"""
 
 RENEWALS: Final = frozenset({"KeepAliveReceived", "ProgressMade"})
 """Facts that renew a timeout."""
@@ -63,23 +73,30 @@ REMEMBERED: Final = 16_384
 
 
 class Bounds(NamedTuple):
-    """The time bounds, in seconds, and other parameters of the invariants. See ``Protocol.bounds_of``.
+    """The time bounds, in seconds, and other parameters of the invariants. See
+    ``Protocol.bounds_of``.
 
     end_s: from admission until a request has ended on every rank (L1).
     propagate_s: until a failure has reached the other side (L2), or a wrong peer is detected (S6).
     recover_s: until a request admitted after the faults has succeeded (L4).
     step_s: the longest wait of one scheduler step (L6).
     repeats_per_s: the most repeated HTTP requests of one node to one server in any second (R3).
-    ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist without being opened (R2).
+    ownerless_s, ownerless_rooms: how long, and how many at once, rooms may exist without being
+        opened (R2).
     limit_s: the overall limit of a request whose timeouts are renewed (L1, L8).
     pulls: the pull protocol is used, which always dispatches to prefill first (S9).
-    stall_s: the longest that a request waits only for messages (L9), and keeps pages after its response (R1).
-    engine_stall_s: how long keep-alives may renew a request whose scheduler is paused (L1); 0 is no limit.
+    stall_s: the longest that a request waits only for messages (L9), and keeps pages after its
+        response (R1).
+    engine_stall_s: how long keep-alives may renew a request whose scheduler is paused (L1); 0 is no
+        limit.
     heartbeat_s: how long a lost message may go unnoticed (L2).
     reuses_rooms: two requests may have the same room (S9).
-    has_clock: false in the explorer, where no keep-alive is sent and no fault lies far in the past (L2, L8).
-    isolates: a fault excuses only the requests that it hits (L8). If false, it excuses all later ones too.
-    failover_s: how long prefill waits for another replica after a draining decode has rejected a leg (L2).
+    has_clock: false in the explorer, where no keep-alive is sent and no fault lies far in the past
+        (L2, L8).
+    isolates: a fault excuses only the requests that it hits (L8). If false, it excuses all later
+        ones too.
+    failover_s: how long prefill waits for another replica after a draining decode has rejected a
+        leg (L2).
     """
 
     end_s: float
@@ -101,7 +118,9 @@ class Bounds(NamedTuple):
 
 
 class Cut(NamedTuple):
-    """Where a fault acts: on these targets (see ``covers``), and with a peer only on their links to it."""
+    """Where a fault acts: on these targets (see ``covers``), and with a peer only on their links to
+    it.
+    """
 
     targets: tuple[str, ...]
     peer: str = "*"
@@ -118,7 +137,9 @@ def with_servers(ranks: Collection[str]) -> set[str]:
 
 
 def shows_prefill_first(fact: str, poll: str) -> bool:
-    """Does a prefill compute a prompt before decode has published? Then no router relays failures between the two."""
+    """Does a prefill compute a prompt before decode has published? Then no router relays failures
+    between the two.
+    """
     return fact == "ProgressMade" and poll == "Bootstrapping"
 
 
@@ -126,7 +147,9 @@ def _handler_name(event_name: str) -> str:
     return "on_" + re.sub(r"(?<!^)(?=[A-Z])", "_", event_name).lower()
 
 
-_EVENT_OF_HANDLER: Final[dict[str, type[Any]]] = {_handler_name(name): cls for name, cls in EVENTS.items()}
+_EVENT_OF_HANDLER: Final[dict[str, type[Any]]] = {
+    _handler_name(name): cls for name, cls in EVENTS.items()
+}
 
 
 class Kind(NamedTuple):
@@ -152,10 +175,11 @@ def kind_of(step: Stepped) -> tuple[Any, ...]:
 
 
 class Monitor:
-    """The base class of the checker of one invariant. A subclass's docstring states the invariant exactly.
+    """The base class of the checker of one invariant. A subclass's docstring states the invariant
+    exactly.
 
-    Define ``on_write_posted(event)`` to handle WritePosted, and so on, set up state in ``begin``, and call ``violate``.
-    ``on_stepped`` receives only the kinds of steps that ``heeds`` accepts.
+    Define ``on_write_posted(event)`` to handle WritePosted, and so on, set up state in ``begin``,
+    and call ``violate``. ``on_stepped`` receives only the kinds of steps that ``heeds`` accepts.
 
     due: the earliest deadline, or inf. ``advance(t)`` must be called as soon as t is later.
     """
@@ -166,23 +190,33 @@ class Monitor:
     _tally: Tally = Tally()
 
     def __init_subclass__(cls) -> None:
-        """Find the handlers by name. Raises TypeError for one that names no event, which would never run."""
+        """Find the handlers by name. Raises TypeError for one that names no event, which would
+        never run.
+        """
         super().__init_subclass__()
         names = [name for name in dir(cls) if name.startswith("on_")]
         for name in names:
             if name not in _EVENT_OF_HANDLER:
-                raise TypeError(f"{cls.__name__}.{name} handles no event{nearest(name, _EVENT_OF_HANDLER)}")
+                raise TypeError(
+                    f"{cls.__name__}.{name} handles no event{nearest(name, _EVENT_OF_HANDLER)}"
+                )
         cls.handles = {_EVENT_OF_HANDLER[name]: name for name in names}
 
-    def __init__(self, bounds: Bounds, report: Callable[[Violated], None], wake: Callable[[float], None]) -> None:
-        """report: receives each violation. wake: called with the new ``due`` when it has become earlier."""
+    def __init__(
+        self, bounds: Bounds, report: Callable[[Violated], None], wake: Callable[[float], None]
+    ) -> None:
+        """report: receives each violation. wake: called with the new ``due`` when it has become
+        earlier.
+        """
         self.bounds = bounds
         self._report = report
         self._wake = wake
         self.begin()
 
     def report_to(self, tally: Tally) -> None:
-        """Report to ``tally`` what is checked and exempted from now on. Only the built-in monitors do."""
+        """Report to ``tally`` what is checked and exempted from now on. Only the built-in monitors
+        do.
+        """
         self._tally = tally
 
     def begin(self) -> None:
@@ -196,7 +230,9 @@ class Monitor:
     @classmethod
     def hears(cls, event: Any) -> bool:
         """Whether this monitor handles the event."""
-        return type(event) in cls.handles and (type(event) is not Stepped or cls.heeds(Kind(*kind_of(event))))
+        return type(event) in cls.handles and (
+            type(event) is not Stepped or cls.heeds(Kind(*kind_of(event)))
+        )
 
     def violate(self, t: float, node: str, pair: Pair | None, text: str) -> None:
         """Report that the invariant does not hold at ``t`` on ``node``."""
@@ -210,9 +246,11 @@ class Monitor:
 
 
 class TimedMonitor(Monitor, ABC):
-    """A monitor with one constant bound, so that its deadlines come due in the order in which they were made.
+    """A monitor with one constant bound, so that its deadlines come due in the order in which they
+    were made.
 
-    A deadline may be met exactly on time: it lapses when time has passed it, or when the trace ends on it.
+    A deadline may be met exactly on time: it lapses when time has passed it, or when the trace ends
+    on it.
     """
 
     def __init__(self, *arguments: Any) -> None:
@@ -227,12 +265,16 @@ class TimedMonitor(Monitor, ABC):
             self._wake(deadline)
 
     def expect_sooner(self, deadline: float, expected: Any) -> None:
-        """As ``expect``, from ``lapse``, for a deadline that may come before those that were made earlier."""
+        """As ``expect``, from ``lapse``, for a deadline that may come before those that were made
+        earlier.
+        """
         insort(self._deadlines, (deadline, expected), key=itemgetter(0))
 
     @abstractmethod
     def lapse(self, deadline: float, expected: Any) -> None:
-        """Called when a deadline has passed. Report a violation if ``expected`` has not happened."""
+        """Called when a deadline has passed. Report a violation if ``expected`` has
+        not happened.
+        """
 
     def advance(self, t: float) -> None:
         """Let every deadline before ``t`` lapse."""
@@ -247,7 +289,9 @@ class TimedMonitor(Monitor, ABC):
 
 
 class RequestMonitor(Monitor):
-    """A monitor that follows requests across ranks by the router's id, even where each rank counts attempts itself."""
+    """A monitor that follows requests across ranks by the router's id, even where each rank counts
+    attempts itself.
+    """
 
     def __init__(self, *arguments: Any) -> None:
         self._requests: Recent[tuple[str, Incarnation], Pair] = Recent()
@@ -263,17 +307,25 @@ class RequestMonitor(Monitor):
     def request_of(self, node: str, incarnation: Incarnation) -> Pair:
         """The router's (room, attempt) of what a rank calls ``incarnation``.
 
-        The handlers of the most frequent events skip this call while ``_requests`` is empty, for speed.
+        The handlers of the most frequent events skip this call while ``_requests`` is empty, for
+        speed.
         """
-        return self._requests.get((node, incarnation), incarnation.pair) if self._requests else incarnation.pair
+        return (
+            self._requests.get((node, incarnation), incarnation.pair)
+            if self._requests
+            else incarnation.pair
+        )
 
 
 class MortalMonitor(Monitor):
-    """A monitor that tracks which nodes were down, paused or cut off, and when, so that it can excuse them."""
+    """A monitor that tracks which nodes were down, paused or cut off, and when, so that it can
+    excuse them.
+    """
 
     def __init__(self, *arguments: Any) -> None:
         self._pauses: set[tuple[str, str]] = set()
-        self._cut_t: dict[tuple[str, str], tuple[Cut, float]] = {}  # the faults that sever, and when each has ended
+        # the faults that sever, and when each has ended
+        self._cut_t: dict[tuple[str, str], tuple[Cut, float]] = {}
         self._went_on_t: dict[str, float] = {}
         self._down: set[str] = set()
         self._stopped_at: dict[str, float] = {}
@@ -285,7 +337,9 @@ class MortalMonitor(Monitor):
         self._stopped_at[event.node] = event.t
 
     def on_fault_began(self, event: FaultBegan) -> None:
-        """Record a pause or a cut. A paused process receives nothing, and its peers cannot know that."""
+        """Record a pause or a cut. A paused process receives nothing, and its peers cannot know
+        that.
+        """
         if event.kind in PAUSES:
             self._pauses.add((event.node, event.fault))
         if event.severs:
@@ -304,8 +358,12 @@ class MortalMonitor(Monitor):
         }
 
     def cut_off_until(self, nodes: Collection[str], from_router: bool = False) -> float:
-        """When a fault has last cut these nodes off from each other, or from the router: inf if it still does."""
-        cuts = [each for each in self._cut_t.values() if not from_router or each[0].peer in ("*", "R")]
+        """When a fault has last cut these nodes off from each other, or from the router: inf if it
+        still does.
+        """
+        cuts = [
+            each for each in self._cut_t.values() if not from_router or each[0].peer in ("*", "R")
+        ]
         return max([end_t for cut, end_t in cuts if cut.hits(nodes)], default=-math.inf)
 
     def on_node_started(self, event: NodeStarted) -> None:
@@ -318,7 +376,9 @@ class MortalMonitor(Monitor):
 
     def stood_still(self, node: str, since: float) -> bool:
         """Has ``node``, or a rank of it, been paused at or after ``since``?"""
-        paused = [name for name, _ in self._pauses] + [name for name, t in self._went_on_t.items() if t >= since]
+        paused = [name for name, _ in self._pauses] + [
+            name for name, t in self._went_on_t.items() if t >= since
+        ]
         return any(covers(name, node) or covers(node, name) for name in paused)
 
     def excuse(self, node: str, since: float) -> bool:
@@ -331,7 +391,9 @@ Value = TypeVar("Value")
 
 
 class Recent(dict[Key, Value]):
-    """A bounded dictionary. When ``remember`` exceeds the limit, the oldest eighth of the entries is evicted."""
+    """A bounded dictionary. When ``remember`` exceeds the limit, the oldest eighth of the entries
+    is evicted.
+    """
 
     def __init__(self, limit: int = REMEMBERED) -> None:
         super().__init__()
@@ -346,7 +408,9 @@ class Recent(dict[Key, Value]):
 
 
 def ends(step: Stepped | Kind) -> bool:
-    """Does this change of poll end the room: Success, Failed, Retired, or Absent once it was opened?"""
+    """Does this change of poll end the room: Success, Failed, Retired, or Absent once it was
+    opened?
+    """
     after = step.poll_after
     if after == "Absent":
         return step.poll_before in POLL_NUMBERS

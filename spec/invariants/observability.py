@@ -15,8 +15,8 @@ UNREGISTERED: Final = "not all of its ranks are registered"
 
 
 class MetricTruth(Monitor):
-    """O1. On Surveyed (an idle node): every gauge is 0, the count of Queued events is 0 for every queue of the node,
-    and a gauge that is named after a queue equals that count.
+    """O1. On Surveyed (an idle node): every gauge is 0, the count of Queued events is 0 for every
+    queue of the node, and a gauge that is named after a queue equals that count.
     """
 
     invariant = "O1"
@@ -40,7 +40,11 @@ class MetricTruth(Monitor):
             if value or queues.get(name)
         ]
         said = {name for name, _ in event.gauges}
-        wrong += [f"{name} not reported, counted {n}" for name, n in queues.items() if n and name not in said]
+        wrong += [
+            f"{name} not reported, counted {n}"
+            for name, n in queues.items()
+            if n and name not in said
+        ]
         if wrong:
             self.violate(event.t, event.node, None, f"on an idle node: {'; '.join(wrong)}")
 
@@ -49,12 +53,14 @@ class MetricTruth(Monitor):
 
 
 class HealthTruth(MortalMonitor, TimedMonitor):
-    """O2. An engine stops reporting healthy within ``propagate_s`` of evidence that no request can finish on it.
+    """O2. An engine stops reporting healthy within ``propagate_s`` of evidence that no request can
+    finish on it.
 
-    The evidence is: a loop of one of its ranks stopped; its ranks entered a collective that can never complete; or its
-    bootstrap server answered that not all ranks are registered, and none has registered since. It is also a violation
-    if a bootstrap server answers as if all ranks were registered but does not know one (404). An engine with a paused
-    rank cannot report, and gets ``propagate_s`` again when it resumes.
+    The evidence is: a loop of one of its ranks stopped; its ranks entered a collective that can
+    never complete; or its bootstrap server answered that not all ranks are registered, and none has
+    registered since. It is also a violation if a bootstrap server answers as if all ranks were
+    registered but does not know one (404). An engine with a paused rank cannot report, and gets
+    ``propagate_s`` again when it resumes.
     """
 
     invariant = "O2"
@@ -73,12 +79,19 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             self._judge(event.t, engine)
 
     def _is_healthy(self, engine: str) -> bool:
-        """Whether the engine reports healthy. If its processes report separately, all of them must."""
+        """Whether the engine reports healthy. If its processes report separately, all of
+        them must.
+        """
         said = self._said.get(engine, {})
         return bool(said) and all(said.values())
 
     def _judge(self, t: float, engine: str) -> None:
-        self.violate(t, engine, None, f"says it is healthy, but no request can finish on it: {self._ill[engine][1]}")
+        self.violate(
+            t,
+            engine,
+            None,
+            f"says it is healthy, but no request can finish on it: {self._ill[engine][1]}",
+        )
 
     def _seen(self, t: float, engine: str, why: str) -> None:
         if engine not in self._ill:
@@ -95,21 +108,30 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             self._judge(deadline, engine)
 
     def on_loop_stopped(self, event: trace.LoopStopped) -> None:
-        self._seen(event.t, engine_of(event.node), f"the {event.loop} loop of {event.node} has stopped")
+        self._seen(
+            event.t, engine_of(event.node), f"the {event.loop} loop of {event.node} has stopped"
+        )
 
     def on_collective_entered(self, event: trace.CollectiveEntered) -> None:
         if self._meetings.enter(event) is not None:
-            self._seen(event.t, engine_of(event.node), f"the ranks of {event.group} hang in a collective")
+            self._seen(
+                event.t, engine_of(event.node), f"the ranks of {event.group} hang in a collective"
+            )
 
     def on_answered(self, event: trace.Answered) -> None:
-        """Take a bootstrap server's response as evidence about the prefill engine with the same number."""
+        """Take a bootstrap server's response as evidence about the prefill engine with the same
+        number.
+        """
         engine = "P" + event.server[1:]
         if event.status == 200 and event.route in ("GET /route", "PUT /route"):
             self._forget_unregistered(engine)
         elif event.route == "GET /route" and event.status == 503:
             self._seen(event.t, engine, UNREGISTERED)
         elif event.route == "GET /route" and event.status == 404:
-            text = f"answers as if all ranks were registered, and does not know one that {event.node} needs"
+            text = (
+                "answers as if all ranks were registered, "
+                f"and does not know one that {event.node} needs"
+            )
             self.violate(event.t, event.server, None, text)
 
     def _forget_unregistered(self, engine: str) -> None:
@@ -117,7 +139,9 @@ class HealthTruth(MortalMonitor, TimedMonitor):
             del self._ill[engine]
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        """Forget the evidence about a stopped engine. A server's "not registered" lapses when that server stops."""
+        """Forget the evidence about a stopped engine. A server's "not registered" lapses when that
+        server stops.
+        """
         super().on_node_stopped(event)
         engine = engine_of(event.node)
         self._forget_unregistered("P" + engine[1:])

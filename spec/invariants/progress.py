@@ -27,7 +27,8 @@ SLOWING: Final = ("slow_rank", "message_delay", "message_reorder")
 
 
 class PatientMonitor(RequestMonitor, TimedMonitor):
-    """A monitor that allows each request ``stall_s`` per step, and knows which nodes a fault prevents from acting.
+    """A monitor that allows each request ``stall_s`` per step, and knows which nodes a fault
+    prevents from acting.
 
     Deadlines are rounded up to whole seconds, so that the steps of a healthy request share one.
     """
@@ -48,14 +49,22 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
 
     def is_hindered(self, nodes: Collection[str]) -> bool:
         """Is one of these nodes down, slowed, or cut off from the others?"""
-        return not self._down.isdisjoint(nodes) or any(cut.hits(nodes) for cut in self._faults.values())
+        return not self._down.isdisjoint(nodes) or any(
+            cut.hits(nodes) for cut in self._faults.values()
+        )
 
     @abstractmethod
     def hindrance_changed(self, t: float, cut: Cut) -> None:
         """A fault has begun or ended here, or a node has stopped or started."""
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
-        targets = ("*",) if event.kind == HELD_BACK else (event.node,) if event.kind in SLOWING else event.severs
+        targets = (
+            ("*",)
+            if event.kind == HELD_BACK
+            else (event.node,)
+            if event.kind in SLOWING
+            else event.severs
+        )
         if targets:
             cut = self._faults[event.node, event.fault] = Cut(targets, event.peer)
             self.hindrance_changed(event.t, cut)
@@ -65,7 +74,9 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
             self.hindrance_changed(event.t, cut)
 
     def on_health_reported(self, event: trace.HealthReported) -> None:
-        """A prefill engine that is not ready may not be listed, which is as if its bootstrap server were down."""
+        """A prefill engine that is not ready may not be listed, which is as if its bootstrap server
+        were down.
+        """
         key = event.node, "unready"
         if event.node.startswith("P") and event.healthy == (key in self._faults):
             cut = Cut(("B" + engine_of(event.node)[1:],))
@@ -84,8 +95,8 @@ class PatientMonitor(RequestMonitor, TimedMonitor):
 
 
 class _Moving:
-    """A request that has not failed or been answered. states: the poll of each rank that has opened it, or "Published"
-    on decode. computed: the prefill ranks that have computed a chunk.
+    """A request that has not failed or been answered. states: the poll of each rank that has opened
+    it, or "Published" on decode. computed: the prefill ranks that have computed a chunk.
     """
 
     __slots__ = ("computed", "decode", "due", "prefill", "rank_count", "states")
@@ -101,19 +112,22 @@ class _Moving:
     def needs(self) -> Collection[str]:
         """Its ranks, and the bootstrap server until every decode rank has found prefill."""
         ranks = (*self.prefill, *self.decode)
-        is_found = all(self.states.get(node, "Bootstrapping") != "Bootstrapping" for node in self.decode)
+        is_found = all(
+            self.states.get(node, "Bootstrapping") != "Bootstrapping" for node in self.decode
+        )
         return ranks if is_found else with_servers(ranks)
 
 
 class NoStall(PatientMonitor):
-    """L9. A request that every rank has opened, and none has failed, takes its next step within ``stall_s`` whenever
-    that step needs only messages: decode finds prefill, prefill learns of the pages that decode has published, starts
-    to write what it has computed, and decode learns of prefill's success.
+    """L9. A request that every rank has opened, and none has failed, takes its next step within
+    ``stall_s`` whenever that step needs only messages: decode finds prefill, prefill learns of the
+    pages that decode has published, starts to write what it has computed, and decode learns of
+    prefill's success.
 
-    Waiting for memory, for a computation or for a write that has started is no stall. Nothing is due while one of the
-    request's ranks is down, slowed or cut off from the others; nor, until decode has found prefill, while that holds
-    for its bootstrap server or prefill reports that it is not ready. A request ends here when one of its ranks stops;
-    L1 remains.
+    Waiting for memory, for a computation or for a write that has started is no stall. Nothing is
+    due while one of the request's ranks is down, slowed or cut off from the others; nor, until
+    decode has found prefill, while that holds for its bootstrap server or prefill reports that it
+    is not ready. A request ends here when one of its ranks stops; L1 remains.
     """
 
     invariant = "L9"
@@ -132,13 +146,20 @@ class NoStall(PatientMonitor):
         before, after = step[2:4]
         if step.fact == OPENING and before in LIVE_POLLS:
             return True
-        return before != after and (after in LIVE_POLLS or after == "Failed" or before in LIVE_POLLS)
+        return before != after and (
+            after in LIVE_POLLS or after == "Failed" or before in LIVE_POLLS
+        )
 
     def on_stepped(self, event: trace.Stepped) -> None:
-        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation.pair
+        pair = (
+            self.request_of(event.node, event.incarnation)
+            if self._requests
+            else event.incarnation.pair
+        )
         poll = event.poll_after
         if event.fact == OPENING and event.poll_before in LIVE_POLLS:
-            if REJECTION not in event.actions:  # it has taken the room from another request, which is for S12
+            # it has taken the room from another request, which is for S12
+            if REJECTION not in event.actions:
                 for each in [each for each in self._moving if each[0] == pair[0]]:
                     self._exempt("room_taken", each)
         elif poll not in LIVE_POLLS and poll != "Success":
@@ -168,7 +189,11 @@ class NoStall(PatientMonitor):
             moving.due = self.allow(event.t, pair)
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        for pair in [pair for pair, each in self._moving.items() if event.node in (*each.prefill, *each.decode)]:
+        for pair in [
+            pair
+            for pair, each in self._moving.items()
+            if event.node in (*each.prefill, *each.decode)
+        ]:
             self._exempt("rank_stopped", pair)
         super().on_node_stopped(event)
 
@@ -184,11 +209,15 @@ class NoStall(PatientMonitor):
         if self.is_hindered(moving.needs):
             self._tally.relax("hindered", pair)
         else:
-            self.violate(deadline, stall[0], pair, f"no progress for {self.bounds.stall_s:g} s: {stall[1]}")
+            self.violate(
+                deadline, stall[0], pair, f"no progress for {self.bounds.stall_s:g} s: {stall[1]}"
+            )
 
 
 def _stall_of(moving: _Moving) -> tuple[str, str] | None:
-    """The rank that waits only for a message, and for which; None if the request waits for something else."""
+    """The rank that waits only for a message, and for which; None if the request waits for
+    something else.
+    """
     states = moving.states
     if any(node not in states for node in (*moving.prefill, *moving.decode)):
         return None

@@ -20,21 +20,26 @@ from kvpoll.spec.vocabulary import DRAINING
 
 
 class Propagate(RequestMonitor, TimedMonitor):
-    """L2. Within ``propagate_s`` of the first Failed on one side, every rank of the other side that holds the pair in a
-    live poll has left it. The violation is at the deadline, on the rank that still holds it.
+    """L2. Within ``propagate_s`` of the first Failed on one side, every rank of the other side that
+    holds the pair in a live poll has left it. The violation is at the deadline, on the rank that
+    still holds it.
 
-    A rank that opens the room after the failure has ``propagate_s`` from its opening. While a fault severs any rank of
-    the pair, nothing is due; when it ends the clock starts again, as it does when such a rank stops or starts. (Ranks
-    of a pair: those it was admitted to, that hold it or that failed it; and the bootstrap server, while a decode rank
-    has not found its prefill ranks there, or has failed before it did.) Nothing is expected of a stopped node, nor
-    after a failure that only stopped nodes knew of (L1 still applies). When a message about the room is Lost, the clock
-    starts again ``heartbeat_s`` later, when the next heartbeat reveals the loss; and again if that is Lost.
+    A rank that opens the room after the failure has ``propagate_s`` from its opening. While a fault
+    severs any rank of the pair, nothing is due; when it ends the clock starts again, as it does
+    when such a rank stops or starts. (Ranks of a pair: those it was admitted to, that hold it or
+    that failed it; and the bootstrap server, while a decode rank has not found its prefill ranks
+    there, or has failed before it did.) Nothing is expected of a stopped node, nor after a failure
+    that only stopped nodes knew of (L1 still applies). When a message about the room is Lost, the
+    clock starts again ``heartbeat_s`` later, when the next heartbeat reveals the loss; and again if
+    that is Lost.
 
-    With prefill first no router relays a failure, so the clock starts only when decode has found prefill. Without a
-    clock there are no keep-alives, and decode's starts only when it has published.
+    With prefill first no router relays a failure, so the clock starts only when decode has found
+    prefill. Without a clock there are no keep-alives, and decode's starts only when it has
+    published.
 
-    After a draining decode has rejected a request, prefill has ``failover_s`` longer. If the router admits the request
-    again with another decode replica, the failure of the first one need not reach prefill.
+    After a draining decode has rejected a request, prefill has ``failover_s`` longer. If the router
+    admits the request again with another decode replica, the failure of the first one need not
+    reach prefill.
     """
 
     invariant = "L2"
@@ -47,9 +52,12 @@ class Propagate(RequestMonitor, TimedMonitor):
         self._owed: dict[tuple[Pair, str], float] = {}
         self._severing: dict[tuple[str, str], Cut] = {}
         self._searching: dict[Pair, set[str]] = {}
-        self._failed_early: Recent[Pair, None] = Recent()  # on a decode rank that had not found prefill
-        self._unrelayed: Recent[Pair, set[str]] = Recent()  # with the decode ranks that prefill can reach
-        self._rejected: Recent[Pair, dict[str, float]] = Recent()  # by a drain; with the extended deadlines
+        # on a decode rank that had not found prefill
+        self._failed_early: Recent[Pair, None] = Recent()
+        # with the decode ranks that prefill can reach
+        self._unrelayed: Recent[Pair, set[str]] = Recent()
+        # by a drain; with the extended deadlines
+        self._rejected: Recent[Pair, dict[str, float]] = Recent()
 
     def on_admitted(self, event: trace.Admitted) -> None:
         """Record the ranks that a failure of this request must reach."""
@@ -63,12 +71,21 @@ class Propagate(RequestMonitor, TimedMonitor):
     def heeds(step: Kind) -> bool:
         before, after = step[2:4]
         if before in LIVE_POLLS and after in LIVE_POLLS:
-            return (step.role == "receiver" and before != after) or step.fact in ("ProgressMade", "MetadataSent")
-        return before != after and (before in LIVE_POLLS or after in LIVE_POLLS or after == "Failed")
+            return (step.role == "receiver" and before != after) or step.fact in (
+                "ProgressMade",
+                "MetadataSent",
+            )
+        return before != after and (
+            before in LIVE_POLLS or after in LIVE_POLLS or after == "Failed"
+        )
 
     def on_stepped(self, event: trace.Stepped) -> None:
         before, after = event.poll_before, event.poll_after
-        pair = self.request_of(event.node, event.incarnation) if self._requests else event.incarnation.pair
+        pair = (
+            self.request_of(event.node, event.incarnation)
+            if self._requests
+            else event.incarnation.pair
+        )
         if after in LIVE_POLLS:
             if before not in LIVE_POLLS:
                 self._open(event, pair)
@@ -88,7 +105,9 @@ class Propagate(RequestMonitor, TimedMonitor):
             is_published = not self.bounds.has_clock and event.fact == "MetadataSent"
             if (is_found or is_published) and pair in self._unrelayed:
                 self._unrelayed[pair].add(event.node)
-                for node in [node for node in self._holders.get(pair, ()) if (pair, node) in self._owed]:
+                for node in [
+                    node for node in self._holders.get(pair, ()) if (pair, node) in self._owed
+                ]:
                     self._owe(event.t, pair, node)
         elif shows_prefill_first(event.fact, event.poll_after) and pair not in self._unrelayed:
             self._unrelayed.remember(pair, set())
@@ -148,11 +167,18 @@ class Propagate(RequestMonitor, TimedMonitor):
         if self._owed.get(expected) != deadline:
             return
         pair, node = expected
-        if self._is_out_of_reach(pair, node) or any(cut.hits(self._ranks(pair)) for cut in self._severing.values()):
-            self._tally.relax("prefill_first" if self._is_out_of_reach(pair, node) else "cut_off", pair)
+        if self._is_out_of_reach(pair, node) or any(
+            cut.hits(self._ranks(pair)) for cut in self._severing.values()
+        ):
+            self._tally.relax(
+                "prefill_first" if self._is_out_of_reach(pair, node) else "cut_off", pair
+            )
             self._owed[expected] = math.inf
             return
-        if deadline < (noticed_t := self._noticed_t.get(pair[0], -math.inf)) + self.bounds.propagate_s:
+        if (
+            deadline
+            < (noticed_t := self._noticed_t.get(pair[0], -math.inf)) + self.bounds.propagate_s
+        ):
             self._tally.relax("message_lost", pair)
             self._owed[expected] = later = min(noticed_t, deadline) + self.bounds.propagate_s
             self.expect_sooner(later, expected)
@@ -161,7 +187,8 @@ class Propagate(RequestMonitor, TimedMonitor):
             end_t = self._rejected[pair].setdefault(node, deadline + self.bounds.failover_s)
             if deadline < end_t:
                 self._tally.relax("failover", pair)
-                # The queue of deadlines stays in order only if none lies more than propagate_s ahead.
+                # The queue of deadlines stays in order only if none lies more than propagate_s
+                # ahead.
                 self._owed[expected] = min(end_t, deadline + self.bounds.propagate_s)
                 self.expect_sooner(self._owed[expected], expected)
                 return
@@ -177,11 +204,19 @@ class Propagate(RequestMonitor, TimedMonitor):
         return ranks.union(*self._failed.get(pair, {}).values())
 
     def on_lost(self, event: trace.Lost) -> None:
-        """Extend the deadline after a lost message. One without a room may have been the heartbeat or its response."""
-        since, room = event.t - self.bounds.propagate_s, self.request_of(event.node, event.incarnation)[0]
-        if not room or (room not in self._noticed_t and len(self._noticed_t).bit_count() == 1):  # when it has doubled
+        """Extend the deadline after a lost message. One without a room may have been the heartbeat
+        or its response.
+        """
+        since, room = (
+            event.t - self.bounds.propagate_s,
+            self.request_of(event.node, event.incarnation)[0],
+        )
+        # when it has doubled
+        if not room or (room not in self._noticed_t and len(self._noticed_t).bit_count() == 1):
             self._noticed_t = {each: t for each, t in self._noticed_t.items() if t >= since}
-        self._noticed_t |= dict.fromkeys([room] if room else self._noticed_t, event.t + self.bounds.heartbeat_s)
+        self._noticed_t |= dict.fromkeys(
+            [room] if room else self._noticed_t, event.t + self.bounds.heartbeat_s
+        )
 
     def on_fault_began(self, event: trace.FaultBegan) -> None:
         if event.severs:

@@ -1,4 +1,6 @@
-"""The relations between ranks: S6 right-peer (across the two sides), S7 rank-agreement (within a group)."""
+"""The relations between ranks: S6 right-peer (across the two sides), S7 rank-agreement (within a
+group).
+"""
 
 from __future__ import annotations
 
@@ -6,19 +8,29 @@ from collections import defaultdict, deque
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.spec.invariants.monitor import Kind, Monitor, MortalMonitor, Recent, RequestMonitor, TimedMonitor, ends
+from kvpoll.spec.invariants.monitor import (
+    Kind,
+    Monitor,
+    MortalMonitor,
+    Recent,
+    RequestMonitor,
+    TimedMonitor,
+    ends,
+)
 from kvpoll.spec.trace import Pair, engine_of
 
 AGREEMENT_WINDOW: Final = 4_096
 """How far, in decisions, one rank may lag behind its group and still be compared."""
 
 TAKEN: Final[frozenset[str]] = frozenset({"Announced", "Bootstrapping", "WaitingForInput"})
-"""Sender states that take a destination without a visible change, as one of several that are needed."""
+"""Sender states that take a destination without a visible change, as one of several that are
+needed.
+"""
 
 
 class _Waiting:
-    """An admitted request; decode: its decode ranks that have not come to an end. astray: the other prefill ranks that
-    they have addressed.
+    """An admitted request; decode: its decode ranks that have not come to an end. astray: the other
+    prefill ranks that they have addressed.
     """
 
     __slots__ = ("admitted_t", "astray", "decode", "prefill")
@@ -31,14 +43,16 @@ class _Waiting:
 
 
 class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
-    """S6. Decode's pages (DestinationRegistered) are *accepted by the wrong peer* when a sender takes them that is no
-    prefill rank of the pair's admission, or is in another process epoch than they were meant for. Then every decode
-    rank of the pair has ended within ``propagate_s``: decode may ask the wrong peer, but it must not go on waiting for
-    it. The violation is at that deadline, on the wrong peer.
+    """S6. Decode's pages (DestinationRegistered) are *accepted by the wrong peer* when a sender
+    takes them that is no prefill rank of the pair's admission, or is in another process epoch than
+    they were meant for. Then every decode rank of the pair has ended within ``propagate_s``: decode
+    may ask the wrong peer, but it must not go on waiting for it. The violation is at that deadline,
+    on the wrong peer.
 
-    The last ``REMEMBERED`` admitted pairs are checked, each until its last decode rank has ended. Decode ranks that are
-    down or stopped since the admission are excused. Only the request's own prefill can end the mistake, so, as in L2,
-    the clock starts again when a fault that severs one of the request's ranks ends.
+    The last ``REMEMBERED`` admitted pairs are checked, each until its last decode rank has ended.
+    Decode ranks that are down or stopped since the admission are excused. Only the request's own
+    prefill can end the mistake, so, as in L2, the clock starts again when a fault that severs one
+    of the request's ranks ends.
     """
 
     invariant = "S6"
@@ -76,14 +90,19 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
                 del self._waiting[pair]
 
     def _judge(self, event: trace.Stepped) -> None:
-        pair, meant = self.request_of(event.node, event.fact_incarnation), event.fact_incarnation.epoch
+        pair, meant = (
+            self.request_of(event.node, event.fact_incarnation),
+            event.fact_incarnation.epoch,
+        )
         waiting = self._waiting.get(pair)
         if waiting is None:
             return
-        # A room that the message itself made may bear the epoch of the message, not of the process (sglang#36029).
+        # A room that the message itself made may bear the epoch of the message, not of the process
+        # (sglang#36029).
         epoch = max(event.incarnation.epoch, self._epochs.get(event.node, 0))
         if event.node not in waiting.prefill:
-            if self._requests and event.node not in waiting.astray:  # they are of another request with this room
+            # they are of another request with this room
+            if self._requests and event.node not in waiting.astray:
                 self._tally.relax("room_shared", pair)
                 return
             mistake = f"{event.node} took the pages"
@@ -96,7 +115,9 @@ class RightPeer(RequestMonitor, MortalMonitor, TimedMonitor):
     def lapse(self, deadline: float, expected: tuple[str, Pair, _Waiting, str]) -> None:
         node, pair, waiting, mistake = expected
         left = sorted(rank for rank in waiting.decode if not self.excuse(rank, waiting.admitted_t))
-        later = min(self.cut_off_until((*waiting.prefill, *left)), deadline) + self.bounds.propagate_s
+        later = (
+            min(self.cut_off_until((*waiting.prefill, *left)), deadline) + self.bounds.propagate_s
+        )
         if len(left) < len(waiting.decode):
             self._tally.relax("rank_stopped", pair)
         if left and later > deadline:
@@ -125,7 +146,9 @@ class Meetings:
         self._entered: dict[tuple[str, int | str], tuple[str, Any, str, int]] = {}
 
     def enter(self, event: trace.CollectiveEntered) -> tuple[str, Any, str] | None:
-        """Record an entry. Returns the first entrant's (kind, shape, node) if this one differs from it, else None."""
+        """Record an entry. Returns the first entrant's (kind, shape, node) if this one differs from
+        it, else None.
+        """
         key = event.group, event.sequence
         first = self._entered.pop(key, None)
         if first is None:
@@ -139,11 +162,15 @@ class Meetings:
 
     def forget(self, engine: str) -> None:
         """Forget the open collectives of an engine that has stopped."""
-        self._entered = {key: first for key, first in self._entered.items() if engine_of(key[0]) != engine}
+        self._entered = {
+            key: first for key, first in self._entered.items() if engine_of(key[0]) != engine
+        }
 
 
 class _History:
-    """The decisions of one agreement group, and each rank's position in them; None once the rank has diverged."""
+    """The decisions of one agreement group, and each rank's position in them; None once the rank
+    has diverged.
+    """
 
     def __init__(self) -> None:
         self.first = 0
@@ -158,13 +185,14 @@ class _History:
 
 
 class RankAgreement(Monitor):
-    """S7. In each group, the k-th collective that any rank enters has the kind and shape of the k-th of every other;
-    and the decisions (rid, outcome) of each rank are a prefix of one common history.
+    """S7. In each group, the k-th collective that any rank enters has the kind and shape of the
+    k-th of every other; and the decisions (rid, outcome) of each rank are a prefix of one common
+    history.
 
-    The history is what the rank that came first did. A rank is checked up to its first differing decision. The check
-    covers collectives that some rank has not entered yet, and the last ``AGREEMENT_WINDOW`` decisions. While a rank of
-    an engine is down its groups (those whose name begins with the same engine) are not checked, and once all are up
-    again histories begin anew.
+    The history is what the rank that came first did. A rank is checked up to its first differing
+    decision. The check covers collectives that some rank has not entered yet, and the last
+    ``AGREEMENT_WINDOW`` decisions. While a rank of an engine is down its groups (those whose name
+    begins with the same engine) are not checked, and once all are up again histories begin anew.
     """
 
     invariant = "S7"
@@ -204,10 +232,14 @@ class RankAgreement(Monitor):
             history.position[event.node] = None
             rid, outcome = history.decisions[place]
             text = f"decision {position} of {event.group}: {event.outcome} {event.rid} here, "
-            self.violate(event.t, event.node, None, f"{text}{outcome} {rid} on the rank that came first")
+            self.violate(
+                event.t, event.node, None, f"{text}{outcome} {rid} on the rank that came first"
+            )
 
     def on_node_stopped(self, event: trace.NodeStopped) -> None:
-        """Suspend the check for the node's engine: a group with a dead rank cannot agree on anything."""
+        """Suspend the check for the node's engine: a group with a dead rank cannot agree on
+        anything.
+        """
         engine = engine_of(event.node)
         self._down.setdefault(engine, set()).add(event.node)
         self._meetings.forget(engine)

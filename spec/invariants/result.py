@@ -22,10 +22,14 @@ ENDED: Final = ("Success", "Failed")
 """The polls from which a step to Retired adds no failure cause."""
 
 HEARSAY: Final = frozenset({"PeerAborted", "StatusReceived"})
-"""Facts by which a rank learns that another has failed. The resulting cause is not the rank's own."""
+"""Facts by which a rank learns that another has failed. The resulting cause is not the
+rank's own.
+"""
 
 REFUSALS: Final = ("prefill_lost", "room_in_use")
-"""Prefill's answers to a message for its predecessor, or for a room that is taken. No prefill room fails with them."""
+"""Prefill's answers to a message for its predecessor, or for a room that is taken. No prefill room
+fails with them.
+"""
 
 UNREACHABLE: Final = ("engine_crashed", "connection_refused")
 """The failure causes of a request that meets a dead process."""
@@ -52,17 +56,19 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     Success: every decode rank of the admission has Committed, and no rank of the pair has Failed.
 
-    Failure: the reported cause is the first one, or arose within ``propagate_s`` of it, while the first could still be
-    in transit. Nothing is in transit while a fault cuts off one of the request's own ranks. A cause is an abort from
-    outside, a rank refusing the room, a rank that stopped or was down, or the cause of a rank that failed before
-    learning of a failure on the other side. With prefill first any of these may be reported, because no router relays
-    the first one and so its delivery has no time limit.
+    Failure: the reported cause is the first one, or arose within ``propagate_s`` of it, while the
+    first could still be in transit. Nothing is in transit while a fault cuts off one of the
+    request's own ranks. A cause is an abort from outside, a rank refusing the room, a rank that
+    stopped or was down, or the cause of a rank that failed before learning of a failure on the
+    other side. With prefill first any of these may be reported, because no router relays the first
+    one and so its delivery has no time limit.
 
-    Ranks without attempt numbers cannot distinguish two requests with the same room, so a cause of the other request
-    counts too, from when a rank receives it.
+    Ranks without attempt numbers cannot distinguish two requests with the same room, so a cause of
+    the other request counts too, from when a rank receives it.
 
-    Ranks that have stopped since the admission are not checked, but their earlier causes still count. Events after the
-    response, such as a late abort, do not make it false. Causes are compared up to the first colon.
+    Ranks that have stopped since the admission are not checked, but their earlier causes still
+    count. Events after the response, such as a late abort, do not make it false. Causes are
+    compared up to the first colon.
     """
 
     invariant = "S9"
@@ -74,7 +80,8 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
     def on_admitted(self, event: trace.Admitted) -> None:
         running = _Running(event)
         earlier = self._running.get(event.pair)
-        if earlier is not None and earlier.admitted.rid == event.rid:  # Its decode leg has gone to another replica.
+        # Its decode leg has gone to another replica.
+        if earlier is not None and earlier.admitted.rid == event.rid:
             running = earlier
             running.admitted = event
         if self._down and not self._down.isdisjoint((*event.prefill, *event.decode)):
@@ -94,8 +101,14 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        is_over = step.poll_after == "Failed" or (step.poll_after == "Retired" and step.poll_before not in ENDED)
-        return is_over if step.poll_before != step.poll_after else step.fact in (OPENING, "ProgressMade")
+        is_over = step.poll_after == "Failed" or (
+            step.poll_after == "Retired" and step.poll_before not in ENDED
+        )
+        return (
+            is_over
+            if step.poll_before != step.poll_after
+            else step.fact in (OPENING, "ProgressMade")
+        )
 
     def on_stepped(self, event: trace.Stepped) -> None:
         pair = self.request_of(event.node, event.incarnation)
@@ -109,7 +122,11 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
                 or self._is_news(running, event.incarnation.room, cause)
             ):
                 self._blame(event.t, pair, cause)
-        elif event.poll_after == "Retired" != event.poll_before and event.poll_before not in ENDED and event.cause:
+        elif (
+            event.poll_after == "Retired" != event.poll_before
+            and event.poll_before not in ENDED
+            and event.cause
+        ):
             self._blame(event.t, pair, event.cause)  # over before its request came
         elif event.fact == OPENING and REJECTION in event.actions:
             self._blame(event.t, self.request_of(event.node, event.fact_incarnation), "room_in_use")
@@ -117,21 +134,26 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
             self._running[pair].is_relayed = False
 
     def _is_news(self, running: _Running | None, room: int, cause: str) -> bool:
-        """Whether a cause that a rank received from a peer counts. room: the rank's, which prefill may have chosen."""
+        """Whether a cause that a rank received from a peer counts. room: the rank's, which prefill
+        may have chosen.
+        """
         if running is None:
             return False
         if not running.causes:
             self._tally.relax("cause_from_peer", running.admitted.pair)
             return True
         pair = running.admitted.pair
-        is_inherited = running.is_shared and any(cause in self._causes.get(each, ()) for each in (room, pair[0]))
+        is_inherited = running.is_shared and any(
+            cause in self._causes.get(each, ()) for each in (room, pair[0])
+        )
         if is_inherited and all(cause != own for _, own in running.causes):
             self._tally.relax("cause_of_other_attempt", pair)
         return is_inherited
 
     def on_given_up(self, event: trace.GivenUp) -> None:
         self._blame(event.t, event.pair, event.cause)
-        if event.cause == "endpoint_draining":  # a draining prefill reports that to decode under another name
+        # a draining prefill reports that to decode under another name
+        if event.cause == "endpoint_draining":
             self._blame(event.t, event.pair, "never_opened")
 
     def _blame(self, t: float, pair: Pair, cause: str) -> None:
@@ -152,7 +174,8 @@ class TruthfulResult(RequestMonitor, MortalMonitor):
         lie = self._false_success(running) if event.ok else self._false_cause(running, event.cause)
         if lie:
             self.violate(event.t, event.node, event.pair, lie)
-        elif not event.ok:  # such as the end of a process, which the router passes on to the other side
+        elif not event.ok:
+            # such as the end of a process, which the router passes on to the other side
             self._note(event.pair[0], _head(event.cause))
 
     def _false_success(self, running: _Running) -> str | None:

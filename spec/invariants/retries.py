@@ -35,16 +35,17 @@ def _without(nodes: tuple[str, ...], node: str) -> tuple[str, ...]:
 
 
 class RoomRecovers(HealthyRequests):
-    """L11. A retry, which is any request in a room that was used before, does not fail if it is healthy
-    (``HealthyRequests``) and the room is idle at its admission. It does not matter how the earlier attempts ended, or
-    which side the retry reaches first. A retry that hangs violates L9 or L1.
+    """L11. A retry, which is any request in a room that was used before, does not fail if it is
+    healthy (``HealthyRequests``) and the room is idle at its admission. It does not matter how the
+    earlier attempts ended, or which side the retry reaches first. A retry that hangs violates L9 or
+    L1.
 
-    A room is idle once the previous attempt has reached all its ranks, all ranks have cleared all attempts, and
-    ``propagate_s`` has passed, so that no message is in flight. A fault on the ranks of an earlier attempt can hold
-    such a message back, so it counts as a fault on the retry's own.
+    A room is idle once the previous attempt has reached all its ranks, all ranks have cleared all
+    attempts, and ``propagate_s`` has passed, so that no message is in flight. A fault on the ranks
+    of an earlier attempt can hold such a message back, so it counts as a fault on the retry's own.
 
-    Without a clock, all rooms are idle at Healed, which the explorer emits only when nothing is in flight. The monitor
-    keeps no state before that, so it adds no states to a search.
+    Without a clock, all rooms are idle at Healed, which the explorer emits only when nothing is in
+    flight. The monitor keeps no state before that, so it adds no states to a search.
     """
 
     invariant = "L11"
@@ -67,7 +68,11 @@ class RoomRecovers(HealthyRequests):
 
     def needs(self, event: trace.Admitted) -> Collection[str]:
         history = self._rooms.get(event.pair[0])
-        earlier = (*history.earlier_ranks, *history.latest.prefill, *history.latest.decode) if history else ()
+        earlier = (
+            (*history.earlier_ranks, *history.latest.prefill, *history.latest.decode)
+            if history
+            else ()
+        )
         return with_servers((*event.prefill, *event.decode, *earlier))
 
     def room_exemption(self, event: trace.Admitted) -> str | None:
@@ -85,14 +90,18 @@ class RoomRecovers(HealthyRequests):
             history, earlier = _RoomHistory(event), self._rooms.pop(event.pair[0], None)
             if earlier is not None:
                 history.holders = earlier.holders
-                history.earlier_ranks = (*{*earlier.earlier_ranks, *earlier.latest.prefill, *earlier.latest.decode},)
+                history.earlier_ranks = (
+                    *{*earlier.earlier_ranks, *earlier.latest.prefill, *earlier.latest.decode},
+                )
             self._rooms.remember(event.pair[0], history)
         elif not self._was_disturbed:
             self._used_since_heal.add(event.pair[0])
 
     @staticmethod
     def heeds(step: Kind) -> bool:
-        return step.fact == OPENING or (step.poll_before in POLL_NUMBERS) != (step.poll_after in POLL_NUMBERS)
+        return step.fact == OPENING or (step.poll_before in POLL_NUMBERS) != (
+            step.poll_after in POLL_NUMBERS
+        )
 
     def on_stepped(self, event: trace.Stepped) -> None:
         node, meant = event.node, event.fact_incarnation
@@ -106,7 +115,8 @@ class RoomRecovers(HealthyRequests):
         elif node not in history.holders:
             history.holders += (node,)
         if pair != history.latest.pair:
-            self.exempt("room_busy", history.latest.pair)  # a delayed leg of an earlier attempt has arrived
+            # a delayed leg of an earlier attempt has arrived
+            self.exempt("room_busy", history.latest.pair)
         elif history.unreached:
             history.unreached = _without(history.unreached, node)
 
@@ -126,5 +136,8 @@ class RoomRecovers(HealthyRequests):
                 history.holders = _without(history.holders, event.node)
 
     def failed(self, event: trace.Resulted, admitted: trace.Admitted) -> None:
-        text = f"retry {event.rid} failed ({event.cause}), although all earlier attempts in its room had ended"
+        text = (
+            f"retry {event.rid} failed ({event.cause}), "
+            "although all earlier attempts in its room had ended"
+        )
         self.violate(event.t, event.node, event.pair, text)

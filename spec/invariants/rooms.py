@@ -5,20 +5,31 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import Final
 
-from kvpoll.spec.invariants.monitor import GONE, LIVE_POLLS, OPENING, REJECTION, Kind, Monitor, Recent, said
+from kvpoll.spec.invariants.monitor import (
+    GONE,
+    LIVE_POLLS,
+    OPENING,
+    REJECTION,
+    Kind,
+    Monitor,
+    Recent,
+    said,
+)
 from kvpoll.spec.trace import Assigned, Healed, NodeStopped, Pair, Stepped
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 
 RIVALRY: Final = "RivalOpened"
-"""The fact that another request asked for a room in use. It gets the room unless the step emits ``REJECTION``."""
+"""The fact that another request asked for a room in use. It gets the room unless the step emits
+``REJECTION``.
+"""
 
 
 class Generation(Monitor):
-    """S2. A Stepped whose fact was meant for another incarnation than the room's own changes neither poll nor
-    lease; answering such a fact (actions only) is harmless.
+    """S2. A Stepped whose fact was meant for another incarnation than the room's own changes
+    neither poll nor lease; answering such a fact (actions only) is harmless.
 
-    ``incarnation`` is the room's own before the step, or after it if the step opened the room: so a fact that
-    opens a room is compared with what it opened.
+    ``incarnation`` is the room's own before the step, or after it if the step opened the room: so a
+    fact that opens a room is compared with what it opened.
     """
 
     invariant = "S2"
@@ -32,18 +43,19 @@ class Generation(Monitor):
         if event.poll_before == event.poll_after and event.lease_before == event.lease_after:
             return
         text = (
-            f"{event.fact} meant for {tuple(event.fact_incarnation)} moved {tuple(event.incarnation)} "
-            f"from {event.poll_before}/{event.lease_before} to {event.poll_after}/{event.lease_after}"
+            f"{event.fact} meant for {tuple(event.fact_incarnation)} moved "
+            f"{tuple(event.incarnation)} from {event.poll_before}/{event.lease_before} to "
+            f"{event.poll_after}/{event.lease_after}"
         )
         self.violate(event.t, event.node, event.incarnation.pair, text)
 
 
 class StickyTerminal(Monitor):
-    """S3. No Stepped leads from Success or Failed to another numbered poll, and none from a numbered poll to a smaller
-    one, except to Failed.
+    """S3. No Stepped leads from Success or Failed to another numbered poll, and none from a
+    numbered poll to a smaller one, except to Failed.
 
-    A room that is over may be taken by another attempt: RequestOpened of a pair other than the one that ended there is
-    not checked here.
+    A room that is over may be taken by another attempt: RequestOpened of a pair other than the one
+    that ended there is not checked here.
     """
 
     invariant = "S3"
@@ -55,7 +67,9 @@ class StickyTerminal(Monitor):
     def heeds(step: Kind) -> bool:
         before, after = step.poll_before, step.poll_after
         goes_back = POLL_NUMBERS.get(after, 9) < POLL_NUMBERS.get(before, 0)
-        return before != after and (before in TERMINAL_POLLS or after in TERMINAL_POLLS or goes_back)
+        return before != after and (
+            before in TERMINAL_POLLS or after in TERMINAL_POLLS or goes_back
+        )
 
     def on_stepped(self, event: Stepped) -> None:
         self._tally.count(event.incarnation.pair)
@@ -82,12 +96,12 @@ class StickyTerminal(Monitor):
 
 
 class NoResurrection(Monitor):
-    """S4. A pair that a node has cleared (numbered to Absent, or anything to Retired) never becomes Announced or
-    numbered there again. A message that comes before its room was ever opened is early, not late, and is no violation:
-    R2 covers such a room.
+    """S4. A pair that a node has cleared (numbered to Absent, or anything to Retired) never becomes
+    Announced or numbered there again. A message that comes before its room was ever opened is
+    early, not late, and is no violation: R2 covers such a room.
 
-    Each node remembers up to ``REMEMBERED`` cleared pairs, the last ones, and forgets them when it stops. Another
-    attempt at the same room is another pair, and is allowed.
+    Each node remembers up to ``REMEMBERED`` cleared pairs, the last ones, and forgets them when it
+    stops. Another attempt at the same room is another pair, and is allowed.
     """
 
     invariant = "S4"
@@ -99,7 +113,11 @@ class NoResurrection(Monitor):
     @staticmethod
     def heeds(step: Kind) -> bool:
         is_forgotten = step[2:4] == ("Retired", "Absent")
-        return step.poll_before != step.poll_after and not GONE.isdisjoint(step[2:4]) and not is_forgotten
+        return (
+            step.poll_before != step.poll_after
+            and not GONE.isdisjoint(step[2:4])
+            and not is_forgotten
+        )
 
     def on_stepped(self, event: Stepped) -> None:
         after = event.poll_after
@@ -116,11 +134,15 @@ class NoResurrection(Monitor):
             self.violate(event.t, event.node, pair, text)
 
     def on_healed(self, event: Healed) -> None:
-        """Without a clock, only the retry after the faults comes late enough for a rank to have forgotten a number."""
+        """Without a clock, only the retry after the faults comes late enough for a rank to have
+        forgotten a number.
+        """
         self._allows_reuse = True
 
     def on_assigned(self, event: Assigned) -> None:
-        """A rank that counts attempts itself may give an old number to a new request, which prefill then adopts."""
+        """A rank that counts attempts itself may give an old number to a new request, which prefill
+        then adopts.
+        """
         if event.incarnation.attempt < event.request[1] and self._allows_reuse:
             for cleared in self._cleared.values():
                 if event.incarnation.pair in cleared:
@@ -133,9 +155,10 @@ class NoResurrection(Monitor):
 
 
 class RoomUnique(Monitor):
-    """S12. A Stepped by RequestOpened never makes a pair live (numbered, not terminal) on a node on which
-    another pair of the same room is live; nor does it move a live room that belongs to another pair than it
-    opens. A RivalOpened of another pair that is offered to a live room is answered by RejectRequest.
+    """S12. A Stepped by RequestOpened never makes a pair live (numbered, not terminal) on a node on
+    which another pair of the same room is live; nor does it move a live room that belongs to
+    another pair than it opens. A RivalOpened of another pair that is offered to a live room is
+    answered by RejectRequest.
     """
 
     invariant = "S12"

@@ -23,14 +23,15 @@ class InvariantError(BadInput):
 class Watch:
     """Runs the invariants' monitors on a stream, and collects their violations.
 
-    violations: the first violation of each (invariant, pair, node), in order of discovery, and at most ``RECORDED`` per
-        invariant. They are also emitted on the stream if it has a subscriber for them.
+    violations: the first violation of each (invariant, pair, node), in order of discovery, and at
+        most ``RECORDED`` per invariant. They are also emitted on the stream if it has a subscriber
+        for them.
     counts: invariant id -> the number of all its violations.
     first: invariant id -> its first violation.
     names: the router's ids of the requests that those first violations mention, where known.
 
-    The producer must call ``advance(t)`` before it emits events of time t, and ``finish(t)`` at the end. Violations are
-    then recorded in time order, including those found at a deadline.
+    The producer must call ``advance(t)`` before it emits events of time t, and ``finish(t)`` at the
+    end. Violations are then recorded in time order, including those found at a deadline.
     """
 
     COUNTS_COVERAGE: ClassVar = True
@@ -42,7 +43,8 @@ class Watch:
         only: Iterable[str] | None = None,
         known: Mapping[str, Invariant] = INVARIANTS,
     ) -> None:
-        """Subscribe to ``stream`` the monitors of all ``known`` invariants, or of the ids in ``only``.
+        """Subscribe to ``stream`` the monitors of all ``known`` invariants, or of the ids in
+        ``only``.
 
         bounds: the time limits that they enforce. Raises InvariantError for an unknown id.
         """
@@ -117,7 +119,13 @@ class Watch:
     def _step(self, event: Stepped) -> None:
         """Pass a step to the monitors that want it. That list is cached for each kind of step."""
         meant, own = event.fact_incarnation, event.incarnation
-        kind = event.role, event.fact, event.poll_before, event.poll_after, meant is not own and meant != own
+        kind = (
+            event.role,
+            event.fact,
+            event.poll_before,
+            event.poll_after,
+            meant is not own and meant != own,
+        )
         try:
             told = self._told[kind]
         except KeyError:
@@ -136,7 +144,9 @@ class Watch:
             self._in_order(t, [monitor.advance for monitor in self._timed if monitor.due < t])
 
     def finish(self, t: float) -> None:
-        """End the trace at ``t``: check the deadlines up to and including it, and ignore later ones."""
+        """End the trace at ``t``: check the deadlines up to and including it, and ignore later
+        ones.
+        """
         self._in_order(t, [monitor.finish for monitor in self._timed])
 
     def _in_order(self, t: float, judges: list[Callable[[float], None]]) -> None:
@@ -183,7 +193,8 @@ def judge(events: Iterable[Any], bounds: Bounds, only: Iterable[str] | None = No
     """Check a whole trace, whose events must be in time order, and return the finished ``Watch``.
 
     bounds: the time bounds, usually ``protocol.bounds_of(profile)``.
-    only: the ids of the invariants to check; None checks all. Raises InvariantError for an unknown id.
+    only: the ids of the invariants to check; None checks all. Raises InvariantError for an unknown
+        id.
     """
     stream = Stream()
     watch = Watch(stream, bounds, only)

@@ -1,8 +1,10 @@
-"""kvpoll: the prefill/decode KV-transfer protocol, written once: specified, simulated under faults, and run.
+"""kvpoll: the prefill/decode KV-transfer protocol, written once: specified, simulated under faults,
+and run.
 
-Packages: ``kvpoll.spec`` (what must hold), ``kvpoll.statemachine`` (the protocol logic), ``kvpoll.sim`` (virtual time),
-``kvpoll.runtime`` (what a serving engine embeds), ``kvpoll.staging`` (test clusters of real processes),
-``kvpoll.judge`` (trace validation) and ``kvpoll.reports`` (figures). Importing one loads only what it depends on.
+Packages: ``kvpoll.spec`` (what must hold), ``kvpoll.statemachine`` (the protocol logic),
+``kvpoll.sim`` (virtual time), ``kvpoll.runtime`` (what a serving engine embeds), ``kvpoll.staging``
+(test clusters of real processes), ``kvpoll.judge`` (trace validation) and ``kvpoll.reports``
+(figures). Importing one loads only what it depends on.
 """
 
 import sys
@@ -35,7 +37,9 @@ __version__ = RELEASE
 
 
 class _MovedModules:
-    """The import hook for old module paths. It comes last, so it only sees imports that would otherwise fail."""
+    """The import hook for old module paths. It comes last, so it only sees imports that would
+    otherwise fail.
+    """
 
     @staticmethod
     def find_spec(name: str, path: object = None, target: object = None) -> ModuleSpec | None:

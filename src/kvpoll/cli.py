@@ -1,4 +1,6 @@
-"""The command ``kvpoll``. Everything behind it is loaded late, so that Ctrl-C is heard from the first moment."""
+"""The command ``kvpoll``. Everything behind it is loaded late, so that Ctrl-C is heard from the
+first moment.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,9 @@ INTERRUPTED = 130
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command. Returns the exit status; raises nothing but SystemExit after --help and --version."""
+    """Run one command. Returns the exit status; raises nothing but SystemExit after --help and
+    --version.
+    """
     try:
         from kvpoll.commands.encoding import restart_in_utf8_mode
 

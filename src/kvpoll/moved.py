@@ -1,7 +1,8 @@
-"""Aliases that keep the import paths of earlier releases working after code has moved. New code uses the new paths.
+"""Aliases that keep the import paths of earlier releases working after code has moved. New code
+uses the new paths.
 
-``kvpoll/__init__.py`` installs an import hook that asks ``find_spec`` about modules that are not on disk. A module
-that still exists but lost some names ends with ``__getattr__ = forward(__name__)``.
+``kvpoll/__init__.py`` installs an import hook that asks ``find_spec`` about modules that are not on
+disk. A module that still exists but lost some names ends with ``__getattr__ = forward(__name__)``.
 """
 
 from __future__ import annotations
@@ -17,7 +18,10 @@ from typing import Any, Final
 from kvpoll.lazy import import_lazily
 
 PACKAGES: Final = {
-    "kvpoll.runtime.cluster": ("kvpoll.staging.cluster", "child config launcher pattern process staged"),
+    "kvpoll.runtime.cluster": (
+        "kvpoll.staging.cluster",
+        "child config launcher pattern process staged",
+    ),
     "kvpoll.engines.servers": ("kvpoll.staging.servers", "cpu_stubs model server sglang vllm"),
     "kvpoll.sim.mechanisms": (
         "kvpoll.sim.simulator.mechanisms",
@@ -27,13 +31,19 @@ PACKAGES: Final = {
 """Old package -> its new name and its released modules."""
 
 GROUPED: Final = {
-    "sim.inputs": "own_invariants released scenario topology triggers workload workload_formats workload_rows",
+    "sim.inputs": (
+        "own_invariants released scenario topology triggers workload workload_formats workload_rows"
+    ),
     "sim.simulator": "bootstrap cluster collector detectors engines run transport world",
     "sim.schedulers": "simulated",
-    "sim.campaigns": "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm",
+    "sim.campaigns": (
+        "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm"
+    ),
     "sim.outcomes": "catalogue findings results shrunk_text steps symptoms",
     "runtime.api": "endpoint metrics rank_client settings transfer",
-    "runtime.hosting": "codec guard host live_watch lookups loop memory outages peer_watch probes silences writes",
+    "runtime.hosting": (
+        "codec guard host live_watch lookups loop memory outages peer_watch probes silences writes"
+    ),
     "runtime.observability": "health metrics_server page_trace trace_file",
     "runtime.operations": "admin metrics_export readiness",
     "runtime.system": "addresses forks linux logs own_host threads",
@@ -43,7 +53,9 @@ GROUPED: Final = {
     "runtime.transports.reading": "offers paths reads",
     "runtime.transports.tcp": "payload",
     "runtime.transports.writing": "discards posting writer_thread",
-    "reports.drawing": "gauges palette perfetto races reading spacetime style timeline workload_fit",
+    "reports.drawing": (
+        "gauges palette perfetto races reading spacetime style timeline workload_fit"
+    ),
     "reports.pages": "defect_pages diagrams engines matrix presets race_list",
     "reports.model_checking": "tla tlc",
     "testing.fuzzing.generation": "deployments generator shrinker",
@@ -119,7 +131,11 @@ MODULES: Final = {
     "kvpoll.statemachine.ranks.memory_waits": "kvpoll.statemachine.decode.backoff",
     "kvpoll.statemachine.ranks.untold": "kvpoll.statemachine.decode.endings",
     "kvpoll.statemachine.ranks.lockstep": "kvpoll.sim.schedulers.lockstep",
-    **{f"{old}.{name}": f"{new}.{name}" for old, (new, names) in PACKAGES.items() for name in names.split()},
+    **{
+        f"{old}.{name}": f"{new}.{name}"
+        for old, (new, names) in PACKAGES.items()
+        for name in names.split()
+    },
 }
 """Old module -> new module. Both names give the same object, so patching one patches the other."""
 
@@ -139,8 +155,14 @@ SPLIT: Final = {
     "kvpoll.testing.fuzzing.findings.causes": ("kvpoll.testing.fuzzing.findings.known",),
     "kvpoll.sim.faults": ("kvpoll.sim.inputs.faults", "kvpoll.sim.simulator.injector"),
     "kvpoll.sim.ordered": ("kvpoll.sim.simulator.ordered", "kvpoll.sim.inputs.order"),
-    "kvpoll.sim.scenario_text": ("kvpoll.sim.inputs.scenario_text", "kvpoll.sim.outcomes.run_document"),
-    "kvpoll.runtime.api.transfer": ("kvpoll.runtime.api.prefill_transfer", "kvpoll.runtime.api.decode_transfer"),
+    "kvpoll.sim.scenario_text": (
+        "kvpoll.sim.inputs.scenario_text",
+        "kvpoll.sim.outcomes.run_document",
+    ),
+    "kvpoll.runtime.api.transfer": (
+        "kvpoll.runtime.api.prefill_transfer",
+        "kvpoll.runtime.api.decode_transfer",
+    ),
     "kvpoll.runtime.embedded": (
         "kvpoll.statemachine.prefill.sender",
         "kvpoll.statemachine.decode.receiver",
@@ -172,7 +194,9 @@ def forward(old: str) -> Callable[[str], Any]:
     def find(name: str) -> Any:
         if name == "__all__":  # for `from old import *`
             modules = [sys.modules[old], *map(import_lazily, SPLIT[old])]
-            return sorted({each for module in modules for each in vars(module) if not each.startswith("_")})
+            return sorted(
+                {each for module in modules for each in vars(module) if not each.startswith("_")}
+            )
         for home in () if name.startswith("__") else map(import_lazily, SPLIT[old]):
             if RENAMED.get(name, name) in vars(home):
                 return vars(home)[RENAMED.get(name, name)]
@@ -184,7 +208,8 @@ def forward(old: str) -> Callable[[str], Any]:
 def find_spec(name: str) -> ModuleSpec | None:
     """The import spec of an old module path, or None if ``name`` is not one."""
     if name in PACKAGES or name in MODULES or name in SPLIT:
-        # An old package has an empty search path; with the new one, its modules would be loaded a second time.
+        # An old package has an empty search path; with the new one, its modules would be loaded a
+        # second time.
         return ModuleSpec(name, _AliasLoader(), is_package=name in PACKAGES)
     return None
 
@@ -202,4 +227,8 @@ class _AliasLoader(Loader):
     def get_code(self, old: str) -> CodeType:
         """What ``python -m`` runs for an old module."""
         new = MODULES.get(old) or SPLIT[old][0]
-        return compile(f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)", old, "exec")
+        return compile(
+            f"import runpy; runpy.run_module({new!r}, run_name='__main__', alter_sys=True)",
+            old,
+            "exec",
+        )

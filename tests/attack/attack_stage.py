@@ -1,4 +1,6 @@
-"""What is attacked: real servers, endpoints and processes. All that is made here is ended with the attack."""
+"""What is attacked: real servers, endpoints and processes. All that is made here is ended with the
+attack.
+"""
 
 import contextlib
 import socket
@@ -6,7 +8,14 @@ import socket
 import numpy as np
 from support.waiting import until
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.spec.protocol import load
 from kvpoll.staging.harness.worker import Worker
 
@@ -25,7 +34,9 @@ def new_server(port=0, **given):
 
 def new_prefill(bootstrap=None, layout=SMALL, **given):
     """Registered; at a server of its own, unless one is named."""
-    prefill = AT_END.enter_context(PrefillEndpoint(Settings(layout, bootstrap or new_server().address, **given)))
+    prefill = AT_END.enter_context(
+        PrefillEndpoint(Settings(layout, bootstrap or new_server().address, **given))
+    )
     prefill.wait_registered(WAIT_S)
     return prefill
 
@@ -48,7 +59,9 @@ def spawn(function, *arguments):
 
 def reaches(transfer, poll=KVPoll.WaitingForInput):
     found = transfer.wait(poll, timeout_s=WAIT_S)
-    assert found == poll, f"{transfer} is not {poll.name}: {transfer.failure}; {transfer.endpoint.health()}"
+    assert found == poll, (
+        f"{transfer} is not {poll.name}: {transfer.failure}; {transfer.endpoint.health()}"
+    )
     return transfer
 
 
@@ -78,17 +91,24 @@ def request(prefill, decode, room, pages=(1,)):
 def fill(endpoint, pages, value):
     for plane in endpoint.pool.layout.planes:
         for page in pages:
-            endpoint.pool.put(*plane, page, np.full(endpoint.pool.layout.page_bytes, value, np.uint8))
+            endpoint.pool.put(
+                *plane, page, np.full(endpoint.pool.layout.page_bytes, value, np.uint8)
+            )
 
 
 def holding(endpoint, pages, value):
     """How many of these pages have this value in every byte."""
     pool = endpoint.pool
-    return sum(all((pool.get(*plane, page) == value).all() for plane in pool.layout.planes) for page in pages)
+    return sum(
+        all((pool.get(*plane, page) == value).all() for plane in pool.layout.planes)
+        for page in pages
+    )
 
 
 def metric(endpoint, name, **labels):
-    return endpoint.metrics.registry.get_sample_value(f"kvpoll_{name}", {"node": endpoint.node, **labels})
+    return endpoint.metrics.registry.get_sample_value(
+        f"kvpoll_{name}", {"node": endpoint.node, **labels}
+    )
 
 
 def control_port(endpoint):

@@ -31,7 +31,9 @@ def traced_decode(**given):
 
 @contextlib.contextmanager
 def full_disk(endpoint):
-    """A limit of file sizes stands for it. It lasts for the block, and until the trace has run into it."""
+    """A limit of file sizes stands for it. It lasts for the block, and until the trace has run into
+    it.
+    """
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (endpoint.settings.trace.stat().st_size, limits[1]))
     yield
@@ -40,9 +42,13 @@ def full_disk(endpoint):
 
 
 def assert_closed(endpoint):
-    assert f"kvpoll {endpoint.node}" not in [thread.name for thread in threading.enumerate()], "its thread is left"
+    assert f"kvpoll {endpoint.node}" not in [thread.name for thread in threading.enumerate()], (
+        "its thread is left"
+    )
     with socket.socket() as probe:
-        assert probe.connect_ex(("127.0.0.1", stage.control_port(endpoint))), "its port still answers"
+        assert probe.connect_ex(("127.0.0.1", stage.control_port(endpoint))), (
+            "its port still answers"
+        )
 
 
 def admit_two(report, address):
@@ -52,21 +58,26 @@ def admit_two(report, address):
 
 
 def d02_full_disk_stops_failure_detection():
-    """A trace's disk was full while a prefill died: neither that death was noticed nor any later one."""
+    """A trace's disk was full while a prefill died: neither that death was noticed nor any later
+    one.
+    """
     decode = traced_decode(numbers=SOON)
     for room, disk in ((1, full_disk), (2, contextlib.nullcontext)):
         address = stage.new_server().address
         prefill, _ = stage.spawn(admit_two, address)
         target = reaches(decode.admit(room, address))
         target.publish([2 * room, 2 * room + 1])
-        assert target.wait(timeout_s=0.5) != KVPoll.Failed  # from now on only the failure detector writes
+        # from now on only the failure detector writes
+        assert target.wait(timeout_s=0.5) != KVPoll.Failed
         with disk(decode):
             prefill.kill()
         reaches(target, KVPoll.Failed)
 
 
 def d03_d14_closed_loop_drops_messages():
-    """One client's asyncio loop closed as it was woken, and the messages behind its Success were thrown away."""
+    """One client's asyncio loop closed as it was woken, and the messages behind its Success were
+    thrown away.
+    """
 
     class Unlucky(asyncio.SelectorEventLoop):
         def call_soon_threadsafe(self, *arguments, **given):
@@ -79,7 +90,10 @@ def d03_d14_closed_loop_drops_messages():
     loop.run_until_complete(asyncio.sleep(0))
     # In one turn of prefill's loop, so that the answers travel together, as under load.
     prefill.do(lambda: [source.send([page], last=True) for page, (source, _) in enumerate(pairs)])
-    until(lambda: all(target.poll() == KVPoll.Success for _, target in pairs), "all eight requests succeed")
+    until(
+        lambda: all(target.poll() == KVPoll.Success for _, target in pairs),
+        "all eight requests succeed",
+    )
     until(lambda: loop.is_closed() and not client.done(), "the loop is closed under its client")
     assert not decode.health()["defects"], decode.health()
 
@@ -96,10 +110,14 @@ def d04_full_disk_breaks_protocol():
 
 
 def d08_close_leaves_thread():
-    """``close`` left thread and port when giving up a request raised, as the trace of a full disk did."""
+    """``close`` left thread and port when giving up a request raised, as the trace of a full disk
+    did.
+    """
     decode = traced_decode()
     target = decode.admit(1, stage.new_server().address)
-    until(lambda: "503" in (decode.host.last_answer or ""), "decode has asked for prefill, and waits")
+    until(
+        lambda: "503" in (decode.host.last_answer or ""), "decode has asked for prefill, and waits"
+    )
     assert target.wait(timeout_s=0.3) == KVPoll.Bootstrapping
     with full_disk(decode):
         decode.close()
@@ -117,7 +135,9 @@ def d09_no_advertise_for_endpoints():
 
 
 def d13_close_races_with_admit():
-    """``close`` beside a router that names ever new engines ended the thread halfway: sockets and requests stayed."""
+    """``close`` beside a router that names ever new engines ended the thread halfway: sockets and
+    requests stayed.
+    """
     errors = []
     threading.excepthook = errors.append
 
@@ -139,7 +159,8 @@ def d13_close_races_with_admit():
         assert len(transfers) > before, "nothing was admitted beside close"
         assert_closed(decode)
         assert {transfer.poll() for transfer in transfers} == {KVPoll.Failed}
-        stage.AT_END.close()  # or it keeps every round's endpoint, and garbage collection stops all threads for seconds
+        # or it keeps every round's endpoint, and garbage collection stops all threads for seconds
+        stage.AT_END.close()
 
 
 def serve_long_prompts(report, address, within):
@@ -153,7 +174,9 @@ def serve_long_prompts(report, address, within):
             os._exit(0)
 
     def waking(*arguments, write=wakeups.signal):
-        """A signal often comes at the system call that wakes the endpoint's thread; here it is waited for."""
+        """A signal often comes at the system call that wakes the endpoint's thread; here it is
+        waited for.
+        """
         write(*arguments)
         if within == "waking" and threading.current_thread() is threading.main_thread():
             wakeups.signal = write
@@ -176,9 +199,12 @@ def serve_long_prompts(report, address, within):
 
 
 def d15_close_in_signal_handler():
-    """``close`` in a SIGTERM handler waited for a lock that its own thread held in ``publish``: 3 of 6 engines hung."""
+    """``close`` in a SIGTERM handler waited for a lock that its own thread held in ``publish``: 3
+    of 6 engines hung.
+    """
     prefill = new_prefill(layout=LONG)
-    # Three are struck wherever they are, the others again and again until they are within this function.
+    # Three are struck wherever they are, the others again and again until they are within this
+    # function.
     for number, within in enumerate((None, None, None, "giving", "_as_array", "waking")):
         engine, _ = stage.spawn(serve_long_prompts, prefill.name, within)
         time.sleep(0.5 + 0.0137 * number)
@@ -193,7 +219,8 @@ def d15_close_in_signal_handler():
 def close_under_signals(report):
     plane, close = ControlPlane("N", 1), os.close
     loop = Loop(plane)
-    signal.signal(signal.SIGTERM, lambda number, frame: loop.stop())  # as the processes of a cluster do
+    # as the processes of a cluster do
+    signal.signal(signal.SIGTERM, lambda number, frame: loop.stop())
     signal.raise_signal(signal.SIGTERM)
     loop.run(plane.receive)
     plane.clear_wake()  # as the loop's last sleep does
@@ -209,7 +236,9 @@ def close_under_signals(report):
 
 
 def d15b_second_sigterm_in_close():
-    """A second SIGTERM, while the control plane closed what wakes it, hung the processes of `kvpoll up`."""
+    """A second SIGTERM, while the control plane closed what wakes it, hung the processes of `kvpoll
+    up`.
+    """
     process, _ = stage.spawn(close_under_signals)
     process.wait(15)
     assert process.status == 0, "it hangs in close, or has raised"

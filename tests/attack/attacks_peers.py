@@ -9,7 +9,17 @@ from pathlib import Path
 from unittest import mock
 
 import attack_stage as stage
-from attack_stage import SMALL, SOON, WAIT_S, metric, new_decode, new_prefill, new_server, reaches, request
+from attack_stage import (
+    SMALL,
+    SOON,
+    WAIT_S,
+    metric,
+    new_decode,
+    new_prefill,
+    new_server,
+    reaches,
+    request,
+)
 from support.waiting import until
 
 from kvpoll.runtime import KVPoll, Sizes
@@ -22,9 +32,12 @@ FOUR_ROWS = {"layout": replace(SMALL, rows=4), "transport": "tcp"}
 
 
 def d01_crashed_peers_fill_channels(channels=1024):
-    """After 1,024 decode processes that ended without a Goodbye, prefill could speak to no new one."""
+    """After 1,024 decode processes that ended without a Goodbye, prefill could speak to no
+    new one.
+    """
     most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(channels * FILES_A_PEER, most), most))  # so many channels, no more
+    # so many channels, no more
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(channels * FILES_A_PEER, most), most))
     prefill = new_prefill()
     with new_decode() as decode:
         request(prefill, decode, 1, [1, 2])
@@ -40,7 +53,9 @@ def d01_crashed_peers_fill_channels(channels=1024):
 
 
 def d01b_crashed_peers_in_a_burst():
-    """The same with fewer files, so that also on a slow machine all channels are taken before a peer is forgotten."""
+    """The same with fewer files, so that also on a slow machine all channels are taken before a
+    peer is forgotten.
+    """
     d01_crashed_peers_fill_channels(100)
 
 
@@ -72,8 +87,13 @@ def publish_four(report, address):
 
 
 def d06_stopped_decode_starves_all():
-    """A stopped decode with as many requests as prefill has aux rows stopped prefill for everybody."""
-    prefill, healthy = new_prefill(numbers={"heartbeat_interval_s": 0.5}, **FOUR_ROWS), new_decode(**FOUR_ROWS)
+    """A stopped decode with as many requests as prefill has aux rows stopped prefill
+    for everybody.
+    """
+    prefill, healthy = (
+        new_prefill(numbers={"heartbeat_interval_s": 0.5}, **FOUR_ROWS),
+        new_decode(**FOUR_ROWS),
+    )
     victim, _ = stage.spawn(publish_four, prefill.name)
     reaches(prefill.admit(1)).send([0], last=True)
     sources = [reaches(prefill.admit(room)) for room in range(2, 6)]
@@ -83,14 +103,18 @@ def d06_stopped_decode_starves_all():
         source.send([page], last=True)
     until(lambda: metric(prefill, "writes_unsettled") == 4, "four writes hang")
     stage.finish(*beside, [50])
-    assert metric(prefill, "writes_unsettled") >= 3, "the healthy decode had to wait for the end of those writes"
+    assert metric(prefill, "writes_unsettled") >= 3, (
+        "the healthy decode had to wait for the end of those writes"
+    )
     for source in sources:
         reaches(source, KVPoll.Failed)
     request(prefill, new_decode(**FOUR_ROWS), 100, [50])
 
 
 def d17_clock_set_back():
-    """A rank that restarted with its clock 60 s behind was stale to its peers, and refused by the server."""
+    """A rank that restarted with its clock 60 s behind was stale to its peers, and refused by the
+    server.
+    """
     prefill, real = new_prefill(), time.time_ns
     with new_decode(name="D") as decode:
         request(prefill, decode, 1)
@@ -103,9 +127,14 @@ def d17_clock_set_back():
 
 
 def d19_dp_rank_told_once():
-    """Prefill told the server once which DP rank has a room: after one answer of 500 decode asked in vain."""
+    """Prefill told the server once which DP rank has a room: after one answer of 500 decode asked
+    in vain.
+    """
     server, decode = new_server(), new_decode()
-    _, prefill = [new_prefill(server.address, sizes=Sizes(dp=2), dp=dp, epoch=1, follows_room=False) for dp in (0, 1)]
+    _, prefill = [
+        new_prefill(server.address, sizes=Sizes(dp=2), dp=dp, epoch=1, follows_room=False)
+        for dp in (0, 1)
+    ]
     request(prefill, decode, 2)
     register = server.entries.register
 
@@ -141,4 +170,6 @@ def d26_directory_grows():
         speaker.node = f"decode-{number}"
         until(lambda: speaker.send(plane.endpoint, decode.node, None, Pong(1)), "decode reads on")
     until(lambda: plane.received == 100_000, "all names are heard", 60)
-    assert len(decode.rank.peers.watched) < 10_000, f"{len(decode.rank.peers.watched)} names are remembered"
+    assert len(decode.rank.peers.watched) < 10_000, (
+        f"{len(decode.rank.peers.watched)} names are remembered"
+    )

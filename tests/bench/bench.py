@@ -1,10 +1,12 @@
-"""How fast kvpoll is, each figure beside a named peer that is measured in the same run on the same machine.
+"""How fast kvpoll is, each figure beside a named peer that is measured in the same run on the same
+machine.
 
     kvpoll bench [PART ...]
 
-A part is a function that takes ``Rounds`` and yields rows. To measure something new, write one and name it in PARTS.
-Speeds of one machine say little about another, ratios more: every round measures all subjects in turn, and a figure is the
-median of the rounds. Nothing fails because a machine is slow; a figure that misses its target is shown as such.
+A part is a function that takes ``Rounds`` and yields rows. To measure something new, write one and
+name it in PARTS. Speeds of one machine say little about another, ratios more: every round measures
+all subjects in turn, and a figure is the median of the rounds. Nothing fails because a machine is
+slow; a figure that misses its target is shown as such.
 """
 
 from __future__ import annotations
@@ -74,15 +76,29 @@ Part = dict[str, Any]
 
 def add(parser: argparse.ArgumentParser) -> None:
     """The options of ``kvpoll bench``."""
-    parser.add_argument("parts", nargs="*", metavar="PART", help=f"any of {', '.join(PARTS)} (default: all)")
     parser.add_argument(
-        "--rounds", metavar="N", type=counted, default=3, help="report the median of N rounds (default: 3)"
+        "parts", nargs="*", metavar="PART", help=f"any of {', '.join(PARTS)} (default: all)"
+    )
+    parser.add_argument(
+        "--rounds",
+        metavar="N",
+        type=counted,
+        default=3,
+        help="report the median of N rounds (default: 3)",
     )
     text = f"send N requests in each run of the part serving (default: {Rounds().requests})"
-    parser.add_argument("--requests", metavar="N", type=counted, default=Rounds().requests, help=text)
-    parser.add_argument("--trace", metavar="FILE", help="simulate this recorded workload, in the Mooncake format")
-    parser.add_argument("--save", action="store_true", help="save the results in reports/ and docs/benchmarks.md")
-    parser.add_argument("--out", metavar="FILE", help="also write the results to this file, as JSON")
+    parser.add_argument(
+        "--requests", metavar="N", type=counted, default=Rounds().requests, help=text
+    )
+    parser.add_argument(
+        "--trace", metavar="FILE", help="simulate this recorded workload, in the Mooncake format"
+    )
+    parser.add_argument(
+        "--save", action="store_true", help="save the results in reports/ and docs/benchmarks.md"
+    )
+    parser.add_argument(
+        "--out", metavar="FILE", help="also write the results to this file, as JSON"
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -104,7 +120,11 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.json(found)
     else:
         more = ["--requests", str(arguments.requests)] * ("serving" in found)
-        screen.say(" ".join(["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds), *more]))
+        screen.say(
+            " ".join(
+                ["kvpoll", "bench", *arguments.parts, "--rounds", str(arguments.rounds), *more]
+            )
+        )
     if arguments.out:
         with open_to_write(Path(arguments.out)) as file:
             json.dump(found, file)
@@ -121,23 +141,32 @@ def title(name: str, part: Part) -> str:
 def machine() -> str:
     """What the figures were measured on."""
     lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-    processor = next((line.partition(": ")[2] for line in lines if line.startswith("model name")), platform.machine())
+    processor = next(
+        (line.partition(": ")[2] for line in lines if line.startswith("model name")),
+        platform.machine(),
+    )
     cores = plural(len(os.sched_getaffinity(0)), "core")
     return f"{processor} ({cores}), {platform.python_implementation()} {platform.python_version()}, kvpoll {RELEASE}"
 
 
 def save(found: dict[str, Part]) -> None:
-    """Put the parts that were measured in the place of the former ones, in the file and on the page."""
+    """Put the parts that were measured in the place of the former ones, in the file and on the
+    page.
+    """
     kept = json.loads(STORE.read_text(encoding="utf-8")) | found
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(part)}" for name, part in kept.items())
     STORE.write_text(f"{{\n{lines}\n}}\n", encoding="utf-8")
     PAGE.write_text(with_figures(PAGE.read_text(encoding="utf-8"), kept), encoding="utf-8")
     for name in found.keys() & PLOTS.keys():
-        PLOTS[name].draw([Row(*row) for row in found[name]["rows"]], STORE.parent / "figures" / f"{name}.png")
+        PLOTS[name].draw(
+            [Row(*row) for row in found[name]["rows"]], STORE.parent / "figures" / f"{name}.png"
+        )
 
 
 def with_figures(page: str, kept: dict[str, Part]) -> str:
-    """The page with its results written anew. It leaves out the project's targets, which only the command shows."""
+    """The page with its results written anew. It leaves out the project's targets, which only the
+    command shows.
+    """
     before, _, rest = page.partition(BEGIN)
     tables = []
     for name in filter(kept.__contains__, PARTS):
@@ -145,6 +174,10 @@ def with_figures(page: str, kept: dict[str, Part]) -> str:
         tables.append(f"**{title(name, kept[name])}**")
         if plot:
             tables.append(f"![{plot.caption}](../reports/figures/{name}.png)")
-        if lines := [f"| {row.what} | {row.cells[1]} | {row.note} |" for row in rows if not (plot and plot.shows(row))]:
+        if lines := [
+            f"| {row.what} | {row.cells[1]} | {row.note} |"
+            for row in rows
+            if not (plot and plot.shows(row))
+        ]:
             tables.append("\n".join(["| figure | measured | note |", "|---|---:|---|", *lines]))
     return f"{before}{BEGIN}\n\n" + "\n\n".join(tables) + f"\n\n{END}{rest.partition(END)[2]}"

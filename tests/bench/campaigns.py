@@ -26,7 +26,9 @@ def per_s(records: Iterable[Record]) -> float:
 
 
 def campaigns(rounds: Rounds) -> Iterator[Row]:
-    """One minute of `main` with swarm faults per seed. Ray's cluster is private, and starting it is timed apart."""
+    """One minute of `main` with swarm faults per seed. Ray's cluster is private, and starting it is
+    timed apart.
+    """
     if find_spec("ray") is None:
         yield Row(WHAT, None, "x the local pool", 0.8, "needs the ray extra")
         return

@@ -1,4 +1,6 @@
-"""What a client sees: each engine's own serving benchmark through its router (``tests/engines/serving.py``)."""
+"""What a client sees: each engine's own serving benchmark through its router
+(``tests/engines/serving.py``).
+"""
 
 from __future__ import annotations
 
@@ -29,19 +31,30 @@ def serving(rounds: Rounds) -> Iterator[Row]:
     """Each figure beside that of the built-in connector."""
     for engine, title in TITLES.items():
         has_routers = (engines.HOUSE / ROUTERS).exists()
-        if note := engines.not_installed(engine) or ("" if has_routers else f"not installed: make {ROUTERS}"):
+        if note := engines.not_installed(engine) or (
+            "" if has_routers else f"not installed: make {ROUTERS}"
+        ):
             yield Row(title, None, "x", note=note)
             continue
         rounds.tell(f"{title}: four servers and two routers, some minutes")
-        download = [engines.HOUSE / f".venv-{engine}/bin/python", "-c", "import guides; guides.download()"]
+        download = [
+            engines.HOUSE / f".venv-{engine}/bin/python",
+            "-c",
+            "import guides; guides.download()",
+        ]
         subprocess.run(download, cwd=engines.HOUSE / "tests/engines", check=True)
         yield from rows(
-            title, *engines.run_script(engine, "serving.py", engine, str(rounds.count), str(rounds.requests))
+            title,
+            *engines.run_script(
+                engine, "serving.py", engine, str(rounds.count), str(rounds.requests)
+            ),
         )
 
 
 def rows(title: str, ours: Runs, theirs: Runs) -> Iterator[Row]:
-    """The two runs of a round have the same requests, so a figure is the median of the rounds' ratios."""
+    """The two runs of a round have the same requests, so a figure is the median of the rounds'
+    ratios.
+    """
     for key, what in FIGURES.items():
         one, two = ([run[key] for run in runs] for runs in (ours, theirs))
         ratios = [each / other for each, other in zip(one, two, strict=True)]
@@ -53,19 +66,28 @@ def rows(title: str, ours: Runs, theirs: Runs) -> Iterator[Row]:
 
 
 def tail_rows(title: str, ours: Runs, theirs: Runs) -> Iterator[Row]:
-    """One run is too short for a high percentile, so these figures pool the samples of all rounds."""
+    """One run is too short for a high percentile, so these figures pool the samples of
+    all rounds.
+    """
     for key, what in TAILS.items():
         our_samples = [sample for run in ours for sample in run[key]]
         their_samples = [sample for run in theirs for sample in run[key]]
         count = min(len(our_samples), len(their_samples))
         percent = highest_percentile(count)
         if percent is None:
-            yield Row(f"{title}: p90 {what}", None, "x", note=f"only {count} samples; raise --requests or --rounds")
+            yield Row(
+                f"{title}: p90 {what}",
+                None,
+                "x",
+                note=f"only {count} samples; raise --requests or --rounds",
+            )
             continue
         our_ms = percentile(our_samples, percent)
         their_ms = percentile(their_samples, percent)
         note = f"of {count:,} samples; kvpoll {number(our_ms)} ms, built-in {number(their_ms)} ms"
-        yield Row(f"{title}: p{percent} {what}", round(our_ms / their_ms, 2), "x", note=note, most=1)
+        yield Row(
+            f"{title}: p{percent} {what}", round(our_ms / their_ms, 2), "x", note=note, most=1
+        )
 
 
 def spread(values: list[float], unit: str) -> str:

@@ -1,5 +1,6 @@
-"""Two servers of vLLM and of SGLang, with kvpoll between them and with what the engine has built in: ``tests/engines/speed.py``
-in their environments, and in a network namespace that has only loopback.
+"""Two servers of vLLM and of SGLang, with kvpoll between them and with what the engine has built
+in: ``tests/engines/speed.py`` in their environments, and in a network namespace that has only
+loopback.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ FIGURES: Final = {
     "whole 330": ("first token of 330 tokens", None),
     "whole 8000": ("first token of 8,000 tokens", None),
 }
-"""What is measured, and at most how many times as long as with the built-in connector it may take."""
+"""What is measured, and at most how many times as long as with the built-in connector it
+may take.
+"""
 SLOWER_MAX: Final = 1.03
 """Throughput may be so much lower."""
 
@@ -41,7 +44,12 @@ def not_installed(engine: str) -> str:
 def run_script(engine: str, script: str, *arguments: str) -> list[Any]:
     """The results of a script in ``tests/engines``: kvpoll's, then the built-in connector's."""
     home = HOUSE / f".venv-{engine}"
-    command = [*LONELY, str(home / "bin" / "python"), str(HOUSE / "tests" / "engines" / script), *arguments]
+    command = [
+        *LONELY,
+        str(home / "bin" / "python"),
+        str(HOUSE / "tests" / "engines" / script),
+        *arguments,
+    ]
     environment = os.environ | {"PYTHONPATH": f"{HOUSE / 'tests'}:{home / 'nixl'}"}
     ran = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=True, env=environment)
     return list(json.loads(ran.stdout.splitlines()[-1]).values())
@@ -58,16 +66,24 @@ def engines(rounds: Rounds) -> Iterator[Row]:
         for figure, (what, most) in FIGURES.items():
             one, two = median(ours[figure]), median(theirs[figure])
             note = f"{one * 1000:,.1f} ms against {two * 1000:,.1f} ms"
-            yield Row(f"{name}: {what}, beside {other}", one / two, "x the time", note=note, most=most)
+            yield Row(
+                f"{name}: {what}, beside {other}", one / two, "x the time", note=note, most=most
+            )
         one, two = median(ours["load"]), median(theirs["load"])
         note = f"{200 / one:.1f} against {200 / two:.1f} requests a second"
         yield Row(
-            f"{name}: 200 requests, 8 at once, beside {other}", one / two, "x the time", note=note, most=SLOWER_MAX
+            f"{name}: 200 requests, 8 at once, beside {other}",
+            one / two,
+            "x the time",
+            note=note,
+            most=SLOWER_MAX,
         )
 
 
 def busy_prefill(rounds: Rounds) -> Iterator[Row]:
-    """vLLM with asynchronous scheduling, its default on a GPU: ``tests/engines/busy_prefill.py``."""
+    """vLLM with asynchronous scheduling, its default on a
+    GPU: ``tests/engines/busy_prefill.py``.
+    """
     what = "vLLM: hand-over from a busy prefill, beside NixlConnector"
     if note := not_installed("vllm"):
         yield Row(what, None, "x", note=note)
@@ -75,6 +91,8 @@ def busy_prefill(rounds: Rounds) -> Iterator[Row]:
     rounds.tell("two vLLM servers, and then two others, two minutes")
     ours, theirs = run_script("vllm", "busy_prefill.py", str(rounds.count))
     one, two = median(ours), median(theirs)
-    slowest = f"the slowest of {len(ours)}: {max(ours) * 1000:,.0f} and {max(theirs) * 1000:,.0f} ms"
+    slowest = (
+        f"the slowest of {len(ours)}: {max(ours) * 1000:,.0f} and {max(theirs) * 1000:,.0f} ms"
+    )
     note = f"{one * 1000:,.1f} ms against {two * 1000:,.1f} ms; {slowest}"
     yield Row(what, one / two, "x the time", note=note, most=1.0)

@@ -1,4 +1,6 @@
-"""Every order of a pair of ranks, beside TLC: processor seconds until both have the same verdicts."""
+"""Every order of a pair of ranks, beside TLC: processor seconds until both have the
+same verdicts.
+"""
 
 from __future__ import annotations
 
@@ -28,4 +30,6 @@ def exploring(rounds: Rounds) -> Iterator[Row]:
         for who, taken in spent_s.items():
             taken.append(sum(each[who].seconds for each in found))
     ours, theirs = median(spent_s["explorer"]), median(spent_s["TLC"])
-    yield Row(TITLE, theirs / ours, "x the speed of TLC", 20, f"{ours:.1f} s against {theirs:.1f} s")
+    yield Row(
+        TITLE, theirs / ours, "x the speed of TLC", 20, f"{ours:.1f} s against {theirs:.1f} s"
+    )

@@ -16,7 +16,15 @@ from typing import Any
 
 import numpy as np
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+    Sizes,
+)
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.testing.fuzzing.system.forks import Child
@@ -66,17 +74,26 @@ def layout_of(pages: int) -> Layout:
 
 
 class Ranks:
-    """A decode rank, or prefill engines with ``dp`` ranks each. No lock file shows its exit to the other side."""
+    """A decode rank, or prefill engines with ``dp`` ranks each. No lock file shows its exit to the
+    other side.
+    """
 
     def __init__(self, layout: Layout, transport: str, engines: int = 0, dp: int = 1) -> None:
         os.environ["XDG_STATE_HOME"] = tempfile.mkdtemp()
         common = Settings(
-            layout, transport=transport, numbers=ADAPTERS["sglang"].numbers, secret=b"s" * 32, token=TOKEN
+            layout,
+            transport=transport,
+            numbers=ADAPTERS["sglang"].numbers,
+            secret=b"s" * 32,
+            token=TOKEN,
         )
         self.servers = [
-            BootstrapServer(load(), load().profile("reference"), port=0, token=TOKEN).start() for _ in range(engines)
+            BootstrapServer(load(), load().profile("reference"), port=0, token=TOKEN).start()
+            for _ in range(engines)
         ]
-        replica = replace(common, sizes=Sizes(dp=dp), epoch=time.time_ns() // 1000, follows_room=False)
+        replica = replace(
+            common, sizes=Sizes(dp=dp), epoch=time.time_ns() // 1000, follows_room=False
+        )
         self.ends: list[Any] = [
             PrefillEndpoint(replace(replica, bootstrap=each.address, dp=index))
             for each in self.servers
@@ -116,12 +133,16 @@ class Ranks:
         loop.turn = timed
 
     def longest_turn_ms(self, quarantined: int) -> float:
-        """Wait until all requests have failed, release them, and wait for their pages or for the quarantine."""
+        """Wait until all requests have failed, release them, and wait for their pages or for the
+        quarantine.
+        """
         until(lambda: all(each.poll() is KVPoll.Failed for each in self.transfers))
         for each in self.transfers:
             each.release()
         end = self.ends[0]
-        until(lambda: len(end.transfers) == end.host.marks.get("pages_quarantined", 0) == quarantined)
+        until(
+            lambda: len(end.transfers) == end.host.marks.get("pages_quarantined", 0) == quarantined
+        )
         time.sleep(1.2)
         return 1000 * max(self.turns_s)
 
@@ -135,21 +156,33 @@ class Ranks:
             began_s += rng.expovariate(20)
             rank = int(rng.random() * 2 * len(addresses))
             step_s = began_s + (0.137 * (rank // 2) - began_s) % 0.5
-            plan.append((step_s, rank, room) if self.servers else (began_s, 0, room, addresses[rank // 2]))
+            plan.append(
+                (step_s, rank, room) if self.servers else (began_s, 0, room, addresses[rank // 2])
+            )
         found = {}
         for at_s, rank, room, *bootstrap in sorted(plan):
             time.sleep(max(0.0, at_s - time.monotonic()))
             found[room] = self.ends[rank].admit(room, *bootstrap)
         until(lambda: self.servers or all(each.ready_s for each in found.values()))
-        return [found[room].admitted_s if self.servers else found[room].ready_s for room in sorted(found)]
+        return [
+            found[room].admitted_s if self.servers else found[room].ready_s
+            for room in sorted(found)
+        ]
 
     def peak_mib(self, address: str) -> float:
-        """How far one transfer of the whole pool, in random order, raises the resident memory. Without the pool."""
+        """How far one transfer of the whole pool, in random order, raises the resident memory.
+        Without the pool.
+        """
         end = self.ends[0]
-        pages = np.random.default_rng(len(self.servers)).permutation(end.settings.layout.pages).astype(np.int32)
+        pages = (
+            np.random.default_rng(len(self.servers))
+            .permutation(end.settings.layout.pages)
+            .astype(np.int32)
+        )
         for region in end.pool.regions():
             ctypes.memset(region.address, 0, region.nbytes)
-        for room, given in enumerate((pages[:1000], pages), 1):  # the first one opens the connections
+        # the first one opens the connections
+        for room, given in enumerate((pages[:1000], pages), 1):
             Path("/proc/self/clear_refs").write_text("5")
             before = _peak_mib()
             transfer = end.admit(room) if self.servers else end.admit(room, address)
@@ -165,8 +198,12 @@ def _peak_mib() -> float:
     return int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
 
 
-def after_a_kill_ms(layout: Layout, transport: str, count: int, published: int, pages: int) -> float:
-    """Decode's longest turn when prefill is killed. Over shm, nothing proves the exit of a prefill that never wrote."""
+def after_a_kill_ms(
+    layout: Layout, transport: str, count: int, published: int, pages: int
+) -> float:
+    """Decode's longest turn when prefill is killed. Over shm, nothing proves the exit of a prefill
+    that never wrote.
+    """
     with Remote(Ranks, layout, transport) as decode:
         with Remote(Ranks, layout, transport, 1) as prefill:
             if transport == "tcp":
@@ -179,7 +216,10 @@ def after_a_kill_ms(layout: Layout, transport: str, count: int, published: int, 
 
 def lookup_ms(engines: int) -> float:
     """The median time from prefill's admission until decode has found the DP rank."""
-    with Remote(Ranks, layout_of(64), "tcp", engines, 2) as prefill, Remote(Ranks, layout_of(64), "tcp") as decode:
+    with (
+        Remote(Ranks, layout_of(64), "tcp", engines, 2) as prefill,
+        Remote(Ranks, layout_of(64), "tcp") as decode,
+    ):
         addresses = prefill("addresses")
         admitted, found = together([prefill, decode], "play", time.monotonic() + 0.5, addresses)
         return 1000 * median(np.subtract(found, admitted))

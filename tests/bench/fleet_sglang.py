@@ -1,4 +1,6 @@
-"""The measurements of ``fleet.py`` in which SGLang's scheduler calls kvpoll's backend classes, or Mooncake's."""
+"""The measurements of ``fleet.py`` in which SGLang's scheduler calls kvpoll's backend classes, or
+Mooncake's.
+"""
 
 from __future__ import annotations
 
@@ -39,7 +41,11 @@ class Scheduler:
     """One rank. On prefill it also runs the bootstrap server."""
 
     def __init__(self, backend: str, side: str, port: int) -> None:
-        self.is_ours, self.is_prefill, suite = backend == "kvpoll", side == "prefill", BUILT_IN[backend]()
+        self.is_ours, self.is_prefill, suite = (
+            backend == "kvpoll",
+            side == "prefill",
+            BUILT_IN[backend](),
+        )
         make_manager = suite.make_manager
 
         def after_server(*given: Any) -> Any:
@@ -55,21 +61,35 @@ class Scheduler:
         """Create a sender or a receiver."""
         rank = self.rank
         self.transfers.append(
-            (rank.classes.sender if self.is_prefill else rank.classes.receiver)(rank.manager, rank.address, room)
+            (rank.classes.sender if self.is_prefill else rank.classes.receiver)(
+                rank.manager, rank.address, room
+            )
         )
         self.transfers[-1].prompt = bytes(32)
         if not self.is_prefill:
             self.transfers[-1].init(0)
 
     def request_ms(self, room: int) -> float:
-        """The scheduler's time for one long request: its creation, its pages, the last poll and ``clear``."""
-        until(lambda: self.is_ours or self.is_prefill or self.rank.manager.try_ensure_parallel_info(self.rank.address))
+        """The scheduler's time for one long request: its creation, its pages, the last poll and
+        ``clear``.
+        """
+        until(
+            lambda: (
+                self.is_ours
+                or self.is_prefill
+                or self.rank.manager.try_ensure_parallel_info(self.rank.address)
+            )
+        )
         pages, spent_ms = np.arange(TOKENS, dtype=np.int32), cpu_ms(self.open, room)
         transfer, polls = self.transfers.pop(), []
         until(lambda: transfer.poll() == KVPoll.WaitingForInput, 0.005)
         if self.is_prefill:
             spent_ms += cpu_ms(
-                lambda: (transfer.pop_decode_prefix_len(), transfer.init(TOKENS, 0), transfer.send(pages))
+                lambda: (
+                    transfer.pop_decode_prefix_len(),
+                    transfer.init(TOKENS, 0),
+                    transfer.send(pages),
+                )
             )
         else:
             spent_ms += cpu_ms(transfer.send_metadata, pages, 0, None, 0)
@@ -80,10 +100,15 @@ class Scheduler:
         return spent_ms + poll_ms + cpu_ms(transfer.clear)
 
     def step_ms(self, file: str, ports: list[int]) -> float:
-        """A step of stage 0 in which nothing changes. The stores of the later stages are in this process."""
+        """A step of stage 0 in which nothing changes. The stores of the later stages are in this
+        process.
+        """
         dist.destroy_process_group()
         dist.init_process_group(
-            "gloo", f"file://{file}", rank=ports.index(int(self.rank.address.split(":")[1])), world_size=TP
+            "gloo",
+            f"file://{file}",
+            rank=ports.index(int(self.rank.address.split(":")[1])),
+            world_size=TP,
         )
         first: dict[int, Any] = {}
         column = SimpleNamespace(broadcast_object=lambda value, src: first.setdefault(src, value))
@@ -103,7 +128,9 @@ class Scheduler:
         def step() -> None:
             if self.is_ours:
                 verdicts.step([])
-            polls = utils._all_reduce_polls(utils._poll_with_failure_injection_pp(self.transfers), dist.group.WORLD)
+            polls = utils._all_reduce_polls(
+                utils._poll_with_failure_injection_pp(self.transfers), dist.group.WORLD
+            )
             assert set(polls) == {KVPoll.Bootstrapping}
 
         return median([cpu_ms(step) for _ in range(7)])
@@ -116,11 +143,20 @@ def measure() -> dict[str, float]:
         BUILT_IN[backend]().classes()  # imported once, before the forks
         with ExitStack() as stack:
             port = free_port()
-            pair = [stack.enter_context(Remote(Scheduler, backend, side, port)) for side in ("prefill", "decode")]
+            pair = [
+                stack.enter_context(Remote(Scheduler, backend, side, port))
+                for side in ("prefill", "decode")
+            ]
             times = [together(pair, "request_ms", room) for room in range(1, 16)]
-            found[f"{backend} prefill"], found[f"{backend} decode"] = map(median, zip(*times, strict=True))
+            found[f"{backend} prefill"], found[f"{backend} decode"] = map(
+                median, zip(*times, strict=True)
+            )
         with ExitStack() as stack:
             ports = list(range(20_000, 20_000 + TP))  # the namespace is this benchmark's own
-            group = [stack.enter_context(Remote(Scheduler, backend, "prefill", port)) for port in ports]
-            found[f"{backend} step"] = median(together(group, "step_ms", f"{tempfile.mkdtemp()}/group", ports))
+            group = [
+                stack.enter_context(Remote(Scheduler, backend, "prefill", port)) for port in ports
+            ]
+            found[f"{backend} step"] = median(
+                together(group, "step_ms", f"{tempfile.mkdtemp()}/group", ports)
+            )
     return found

@@ -1,7 +1,9 @@
-"""Generated cases of ``kvpoll fuzz`` per CPU second: kvpoll's adapters beside the engines' built-in connectors.
+"""Generated cases of ``kvpoll fuzz`` per CPU second: kvpoll's adapters beside the engines' built-in
+connectors.
 
-The figure includes drawing the cases, starting their clusters and checking them. It leaves out the engine's import and
-shrinking. As a script, this measures one backend in the engine's environment: ``fuzzing.py BACKEND ROUNDS``.
+The figure includes drawing the cases, starting their clusters and checking them. It leaves out the
+engine's import and shrinking. As a script, this measures one backend in the engine's environment:
+``fuzzing.py BACKEND ROUNDS``.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ from typing import Final
 from measured import Rounds, Row
 
 ROOT: Final = Path(__file__).resolve().parents[2]
-BACKENDS: Final = {"vllm": ("NixlConnector", "KvpollConnector"), "sglang": ("mooncake", "nixl", "kvpoll")}
+BACKENDS: Final = {
+    "vllm": ("NixlConnector", "KvpollConnector"),
+    "sglang": ("mooncake", "nixl", "kvpoll"),
+}
 FIRST_SEED, ROUND_CPU_S = 9000, 8.0
 
 
@@ -29,10 +34,14 @@ def fuzzing(rounds: Rounds) -> Iterator[Row]:
         python = ROOT / f".venv-{engine}" / "bin" / "python"
         for backend in backends:
             if not python.exists():
-                yield Row(f"{engine}, {backend}", None, " cases/s", note=f"make .venv-{engine}/.installed")
+                yield Row(
+                    f"{engine}, {backend}", None, " cases/s", note=f"make .venv-{engine}/.installed"
+                )
                 continue
             rounds.tell(f"{engine} with {backend}, about {15 + 10 * rounds.count} s")
-            ran = subprocess.run([python, __file__, backend, str(rounds.count)], stdout=subprocess.PIPE, check=True)
+            ran = subprocess.run(
+                [python, __file__, backend, str(rounds.count)], stdout=subprocess.PIPE, check=True
+            )
             title, *measured = json.loads(ran.stdout.splitlines()[-1])
             rates = [cases / cpu_s for cases, cpu_s in measured]
             note = f"{sum(cases for cases, _ in measured)} cases; rounds from {min(rates):.1f} to {max(rates):.1f}"
@@ -54,8 +63,10 @@ def measure(backend: str, rounds: int) -> list:
         for seed in range(FIRST_SEED, FIRST_SEED + rounds):
             began_s, batches, runs = player.cpu_s, generator.batches(seed, driver), []
             while player.cpu_s < began_s + ROUND_CPU_S:
-                for batch in itertools.islice(batches, 3):  # one small deployment and two varied ones
-                    with contextlib.suppress(BadInput):  # as in a search, a refused deployment only costs time
+                # one small deployment and two varied ones
+                for batch in itertools.islice(batches, 3):
+                    # as in a search, a refused deployment only costs time
+                    with contextlib.suppress(BadInput):
                         runs += [player.play(case, is_traced=False) for case in batch]
             assert any(each.has_loaded for each in runs), "no KV was transferred"
             yield len(runs), player.cpu_s - began_s

@@ -1,14 +1,17 @@
-"""Complete handshakes of small requests: kvpoll's endpoints beside SGLang's own classes, and what watching ours costs.
+"""Complete handshakes of small requests: kvpoll's endpoints beside SGLang's own classes, and what
+watching ours costs.
 
-A handshake is what a request costs beside its KV: both sides admit it, decode publishes four pages of 256 bytes in each of
-four planes and an aux row, prefill writes them, both learn of Success, both release, and the pages are free again. A window
-of requests is kept under way. Prefill, with the bootstrap server, is one process and decode another.
+A handshake is what a request costs beside its KV: both sides admit it, decode publishes four pages
+of 256 bytes in each of four planes and an aux row, prefill writes them, both learn of Success, both
+release, and the pages are free again. A window of requests is kept under way. Prefill, with the
+bootstrap server, is one process and decode another.
 
     python tests/bench/handshakes.py prefill|decode [ADDRESS] [SETTINGS]
 
 is one of ours, and ``sglang_side.py`` one of SGLang's, which `make engines` installs. Both say
-``{"ready": ADDRESS}``, and answer each ``{"first": ROOM, "requests": N, "window": N}`` with ``{"wall_s": S,
-"latency_s": [...]}``. Both freeze what is warm (gc.freeze), as SGLang's server does on request.
+``{"ready": ADDRESS}``, and answer each ``{"first": ROOM, "requests": N, "window":
+N}`` with ``{"wall_s": S, "latency_s": [...]}``. Both freeze what is warm (gc.freeze), as SGLang's
+server does on request.
 """
 
 from __future__ import annotations
@@ -30,16 +33,27 @@ from typing import Any, Final
 
 from measured import ENGINES, Rounds, Row, highest_percentile, percentile
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
 SHAPES: Final = {
     "small": (range(4), Layout((0, 1), pages=1024, page_tokens=1, heads=1, head_dim=128, rows=256)),
-    "1.4 MB": (range(0, 42, 2), Layout(tuple(range(12)), pages=42, page_tokens=16, heads=1, head_dim=88, rows=1)),
+    "1.4 MB": (
+        range(0, 42, 2),
+        Layout(tuple(range(12)), pages=42, page_tokens=16, heads=1, head_dim=88, rows=1),
+    ),
 }
-"""Pages of a request, and the pools. The second is a prompt of 330 tokens of a small model, no two of
-whose pages lie side by side."""
+"""Pages of a request, and the pools. The second is a prompt of 330 tokens of a small model, no two
+of whose pages lie side by side.
+"""
 
 LIMIT_S: Final = 60.0
 WINDOWS: Final = {32: 3000, 1: 500}
@@ -55,13 +69,21 @@ OURS: Final = (sys.executable, __file__)
 
 
 class Drive:
-    """``requests`` handshakes of one endpoint, from room ``first`` on, ``window`` at once, of so many pages each.
+    """``requests`` handshakes of one endpoint, from room ``first`` on, ``window`` at once, of so
+    many pages each.
 
-    is_busy: this thread computes in Python meanwhile, and never gives the interpreter's lock away by itself.
+    is_busy: this thread computes in Python meanwhile, and never gives the interpreter's lock away
+    by itself.
     """
 
     def __init__(
-        self, admit: Callable[..., Any], pages: range, first: int, requests: int, window: int, is_busy: bool
+        self,
+        admit: Callable[..., Any],
+        pages: range,
+        first: int,
+        requests: int,
+        window: int,
+        is_busy: bool,
     ) -> None:
         self.admit, self.pages, self.requests = admit, pages, requests
         self.latency_s: list[float] = []
@@ -85,7 +107,9 @@ class Drive:
         began, pages = time.perf_counter(), [slot * len(self.pages) + page for page in self.pages]
 
         def moved(end: Any, poll: KVPoll) -> None:
-            """What an engine does: give pages when the room is ready, release it when it has succeeded."""
+            """What an engine does: give pages when the room is ready, release it when it has
+            succeeded.
+            """
             if poll is KVPoll.WaitingForInput:
                 end.send(pages, last=True) if hasattr(end, "send") else end.publish(pages)
             elif poll is KVPoll.Success:
@@ -111,9 +135,13 @@ def serve(side: str, address: str = "", settings: str = "{}") -> None:
     with ExitStack() as stack:
         if side == "prefill":
             protocol = load()
-            server = stack.enter_context(BootstrapServer(protocol, protocol.profile("reference"), port=0))
+            server = stack.enter_context(
+                BootstrapServer(protocol, protocol.profile("reference"), port=0)
+            )
             address = server.address
-            prefill = stack.enter_context(PrefillEndpoint(Settings(layout, bootstrap=address, **more)))
+            prefill = stack.enter_context(
+                PrefillEndpoint(Settings(layout, bootstrap=address, **more))
+            )
             prefill.wait_registered(LIMIT_S)
             admit: Callable[..., Any] = prefill.admit
         else:
@@ -132,11 +160,18 @@ def serve(side: str, address: str = "", settings: str = "{}") -> None:
                 name: [now - then for now, then in zip(each, before.get(name, (0, 0)), strict=True)]
                 for name, each in threads().items()
             }
-            print(json.dumps({"wall_s": drive.wall_s, "latency_s": drive.latency_s, "threads": spent}), flush=True)
+            print(
+                json.dumps(
+                    {"wall_s": drive.wall_s, "latency_s": drive.latency_s, "threads": spent}
+                ),
+                flush=True,
+            )
 
 
 def threads() -> dict[str, list[float]]:
-    """Microseconds of processor time and voluntary context switches of this process, by what its threads are there for."""
+    """Microseconds of processor time and voluntary context switches of this process, by what its
+    threads are there for.
+    """
     names = {thread.native_id: thread.name for thread in threading.enumerate()}
     found: dict[str, list[float]] = {}
     for task in Path("/proc/self/task").iterdir():
@@ -185,11 +220,15 @@ class Pair:
     def _hear(self, process: subprocess.Popen[str]) -> dict[str, Any]:
         line = process.stdout.readline()  # type: ignore[union-attr]
         if not line:
-            raise BadInput(f"{' '.join(map(str, process.args[-3:]))!r} has ended; its last words are above")  # type: ignore[index]
+            raise BadInput(
+                f"{' '.join(map(str, process.args[-3:]))!r} has ended; its last words are above"
+            )  # type: ignore[index]
         return dict(json.loads(line))
 
     def per_s(self, window: int, requests: int = 0) -> float:
-        """Handshakes a second of one round, until both sides are through. What their threads did is in ``spent`` then."""
+        """Handshakes a second of one round, until both sides are through. What their threads did is
+        in ``spent`` then.
+        """
         requests = requests or WINDOWS[window]
         order = {"first": next(self._rooms), "requests": requests, "window": window}
         for process in self._processes:
@@ -209,7 +248,9 @@ class Pair:
         """Latencies of all rounds, as decode saw them."""
         samples = self.latency_s[window]
         percents = filter(None, [50, highest_percentile(len(samples))])
-        return ", ".join(f"p{percent} {1e3 * percentile(samples, percent):.2f} ms" for percent in percents)
+        return ", ".join(
+            f"p{percent} {1e3 * percentile(samples, percent):.2f} ms" for percent in percents
+        )
 
 
 def handshakes(rounds: Rounds) -> Iterator[Row]:
@@ -224,15 +265,24 @@ def handshakes(rounds: Rounds) -> Iterator[Row]:
             for pair in pairs.values():
                 pair.per_s(window)  # warms up and counts for nothing
                 pair.latency_s[window].clear()
-            speeds = rounds.medians({name: lambda pair=pair: pair.per_s(window) for name, pair in subjects.items()})  # noqa: B023
-            yield from (Row(name, speeds[name], "/s", note=pair.note(window)) for name, pair in subjects.items())
+            speeds = rounds.medians(
+                {name: lambda pair=pair: pair.per_s(window) for name, pair in subjects.items()}
+            )  # noqa: B023
+            yield from (
+                Row(name, speeds[name], "/s", note=pair.note(window))
+                for name, pair in subjects.items()
+            )
             ours, *theirs = speeds.values()
             why = "" if theirs else "`make engines` installs SGLang"
-            yield Row(f"kvpoll beside SGLang, {how}", ours / theirs[0] if theirs else None, "x", note=why)
+            yield Row(
+                f"kvpoll beside SGLang, {how}", ours / theirs[0] if theirs else None, "x", note=why
+            )
 
 
 def costs(rounds: Rounds) -> Iterator[Row]:
-    """What a hand-over of 1.4 MB costs both processes together, one at a time, and which threads it goes to."""
+    """What a hand-over of 1.4 MB costs both processes together, one at a time, and which threads it
+    goes to.
+    """
     for transport in ("shm", "tcp"):
         with ExitStack() as stack:
             pair = Pair(stack, OURS, json.dumps({"shape": "1.4 MB", "transport": transport}))
@@ -240,18 +290,41 @@ def costs(rounds: Rounds) -> Iterator[Row]:
             pair.spent.clear()
             pair.latency_s[1].clear()
             rounds.medians({transport: lambda pair=pair: pair.per_s(1)})  # type: ignore[misc]
-        spent = {place: [median(each[place][i] for each in pair.spent) for i in (0, 1)] for place in pair.spent[0]}
+        spent = {
+            place: [median(each[place][i] for each in pair.spent) for i in (0, 1)]
+            for place in pair.spent[0]
+        }
         whole_us, wakes = (sum(each[i] for each in spent.values()) for i in (0, 1))
-        yield Row(f"1.4 MB over {transport}, processor time", float(f"{whole_us:.4g}"), " us", note=pair.note(1))
+        yield Row(
+            f"1.4 MB over {transport}, processor time",
+            float(f"{whole_us:.4g}"),
+            " us",
+            note=pair.note(1),
+        )
         yield Row(f"1.4 MB over {transport}, wake-ups", float(f"{wakes:.4g}"), "")
         for (side, kind), (used_us, woken) in sorted(spent.items(), key=lambda item: -item[1][0]):
             if used_us >= whole_us / 100:
-                yield Row(f"of it {side}, {kind}", float(f"{used_us:.4g}"), " us", note=f"{woken:.1f} wake-ups")
+                yield Row(
+                    f"of it {side}, {kind}",
+                    float(f"{used_us:.4g}"),
+                    " us",
+                    note=f"{woken:.1f} wake-ups",
+                )
         with ExitStack() as stack:
-            pair = Pair(stack, OURS, json.dumps({"shape": "1.4 MB", "transport": transport, "is_busy": True}))
+            pair = Pair(
+                stack,
+                OURS,
+                json.dumps({"shape": "1.4 MB", "transport": transport, "is_busy": True}),
+            )
             pair.per_s(1, 1)
-            busy_ms = rounds.medians({transport: lambda pair=pair: 1e3 / pair.per_s(1, 5)})[transport]
-        yield Row(f"1.4 MB over {transport}, both engines computing in Python without a pause", busy_ms, " ms")
+            busy_ms = rounds.medians({transport: lambda pair=pair: 1e3 / pair.per_s(1, 5)})[
+                transport
+            ]
+        yield Row(
+            f"1.4 MB over {transport}, both engines computing in Python without a pause",
+            busy_ms,
+            " ms",
+        )
 
 
 def watching(rounds: Rounds) -> Iterator[Row]:
@@ -261,9 +334,13 @@ def watching(rounds: Rounds) -> Iterator[Row]:
         pairs = {name: Pair(stack, OURS, json.dumps(given)) for name, given in settings.items()}
         for pair in pairs.values():
             pair.per_s(32)
-        speeds = rounds.medians({name: lambda pair=pair: pair.per_s(32) for name, pair in pairs.items()})
+        speeds = rounds.medians(
+            {name: lambda pair=pair: pair.per_s(32) for name, pair in pairs.items()}
+        )
         for name in ("monitored", "traced"):
-            yield Row(f"handshakes, {name}", speeds[name] / speeds["plain"], "x the speed of plain ones")
+            yield Row(
+                f"handshakes, {name}", speeds[name] / speeds["plain"], "x the speed of plain ones"
+            )
 
 
 if __name__ == "__main__":

@@ -1,9 +1,10 @@
-"""The host's CPU time for 8,192 tokens between two ranks of Llama-70B, beside the built-in connectors' own planning.
+"""The host's CPU time for 8,192 tokens between two ranks of Llama-70B, beside the built-in
+connectors' own planning.
 
-Both get the same scattered pages, and end where the library would post its descriptors: NIXL is real up to
-``transfer``, and Mooncake up to its Python call. kvpoll's figure also has its threads, and for reads both ranks and the
-offer between them. A kernel costs torch's dispatch and moves nothing. In an engine's environment, as a script:
-``host_cost.py ENGINE ROUNDS``.
+Both get the same scattered pages, and end where the library would post its descriptors: NIXL is
+real up to ``transfer``, and Mooncake up to its Python call. kvpoll's figure also has its threads,
+and for reads both ranks and the offer between them. A kernel costs torch's dispatch and moves
+nothing. In an engine's environment, as a script: ``host_cost.py ENGINE ROUNDS``.
 """
 
 from __future__ import annotations
@@ -43,7 +44,9 @@ SIZES = ((8, 8), (4, 8), (8, 4))
 CASES = {
     "vllm": [("nixl", 16, sizes) for sizes in SIZES],
     "sglang": [
-        (name, *case) for name in ("nixl", "mooncake") for case in (*((64, each) for each in SIZES), (1, (8, 8)))
+        (name, *case)
+        for name in ("nixl", "mooncake")
+        for case in (*((64, each) for each in SIZES), (1, (8, 8)))
     ],
 }
 """(library, tokens of a page, TP sizes)."""
@@ -53,26 +56,39 @@ counts = Counter()
 
 
 def host_cost(rounds: Rounds) -> Iterator[Row]:
-    """A row for each case and path. Its target is the built-in connector's time, with NIXL 1.7 times that."""
+    """A row for each case and path. Its target is the built-in connector's time, with NIXL 1.7
+    times that.
+    """
     for engine, title in (("vllm", "vLLM"), ("sglang", "SGLang")):
         home = ROOT / f".venv-{engine}"
         if not (stamp := home / ("nixl/.unpacked" if engine == "vllm" else ".installed")).exists():
             yield Row(title, None, " ms", note=f"make {stamp.relative_to(ROOT)}")
             continue
         rounds.tell(f"{title}, a minute")
-        paths = {"PYTHONPATH": os.pathsep.join(map(str, (ROOT / "src", ROOT / "tests", home / "nixl")))}
+        paths = {
+            "PYTHONPATH": os.pathsep.join(map(str, (ROOT / "src", ROOT / "tests", home / "nixl")))
+        }
         command = [home / "bin" / "python", __file__, engine, str(rounds.count)]
         ran = subprocess.run(
-            command, env=os.environ | paths | {"PYTHONWARNINGS": "ignore"}, stdout=subprocess.PIPE, check=True
+            command,
+            env=os.environ | paths | {"PYTHONWARNINGS": "ignore"},
+            stdout=subprocess.PIPE,
+            check=True,
         )
-        for (name, page, sizes), found in zip(CASES[engine], json.loads(ran.stdout.splitlines()[-1]), strict=True):
+        for (name, page, sizes), found in zip(
+            CASES[engine], json.loads(ran.stdout.splitlines()[-1]), strict=True
+        ):
             theirs = found.pop("built-in")
             for path, ours in found.items():
                 note = f"{ours['descriptors']:,} descriptors, {ours.get('kernels', 0)} kernels; "
                 note += f"built-in {number(theirs['ms'])} ms, {theirs['descriptors']:,} descriptors"
                 what = f"{title}, {name}, page size {page}, TP{sizes[0]} to {sizes[1]}, {path}"
                 yield Row(
-                    what, ours["ms"], " ms", note=note, most=round(theirs["ms"] * (1.7 if name == "nixl" else 1), 2)
+                    what,
+                    ours["ms"],
+                    " ms",
+                    note=note,
+                    most=round(theirs["ms"] * (1.7 if name == "nixl" else 1), 2),
                 )
 
 
@@ -88,7 +104,9 @@ class CountingMooncake:
         return self._submit(*batch) - 1
 
     batch_transfer_async_write = batch_transfer_async_read = _submit
-    initialize = register_memory = unregister_memory = get_batch_transfer_status = send_probe = lambda *given: 0
+    initialize = register_memory = unregister_memory = get_batch_transfer_status = send_probe = (
+        lambda *given: 0
+    )
     transfer_check_status = get_rpc_port = lambda *given: 1
 
 
@@ -98,7 +116,8 @@ def count_instead_of_moving():
 
     def counting(function, descriptors):
         def call(*given):
-            counts["descriptors"] += (count := descriptors(*given)) * (count > 1)  # one is a test of the connection
+            # one is a test of the connection
+            counts["descriptors"] += (count := descriptors(*given)) * (count > 1)
             return function(*given)
 
         return call
@@ -107,10 +126,18 @@ def count_instead_of_moving():
         counts["kernels"] += 1
         select(one, 0, one, out=other)
 
-    select, one, other = torch.index_select, torch.zeros(1, dtype=torch.int64), torch.zeros(1, dtype=torch.int64)
+    select, one, other = (
+        torch.index_select,
+        torch.zeros(1, dtype=torch.int64),
+        torch.zeros(1, dtype=torch.int64),
+    )
     torch.index_select = torch.Tensor.index_copy_ = kernel
-    nixl_agent.initialize_xfer = counting(nixl_agent.initialize_xfer, lambda *given: given[2].descCount())
-    nixl_agent.make_prepped_xfer = counting(nixl_agent.make_prepped_xfer, lambda *given: len(given[3]))
+    nixl_agent.initialize_xfer = counting(
+        nixl_agent.initialize_xfer, lambda *given: given[2].descCount()
+    )
+    nixl_agent.make_prepped_xfer = counting(
+        nixl_agent.make_prepped_xfer, lambda *given: len(given[3])
+    )
     nixl_agent.transfer = nixl_agent.check_xfer_state = lambda *given: "DONE"
     samples.peek = proving_peer.peek = lambda *given: b""  # nothing is moved
     nixl.MEMORY["cuda"], nixl.PROGRESS_PAUSE_US = "DRAM", 1_000_000
@@ -126,7 +153,10 @@ def stage_as_on_a_gpu(transport):
         queued=lambda: nullcontext(SimpleNamespace(query=lambda: True)),
         buffers=lambda nbytes, is_pinned: Staged(None, torch.empty(nbytes, dtype=torch.uint8)),
     )
-    mapped = [Mapped(each.address, each.nbytes, None, each.keep.view(torch.uint8)) for each in transport.regions]
+    mapped = [
+        Mapped(each.address, each.nbytes, None, each.keep.view(torch.uint8))
+        for each in transport.regions
+    ]
     transport.bounces.strided = StridedCopies(device, mapped)
 
 
@@ -137,7 +167,11 @@ def pool_of(engine, page, tp):
     shape = (2 * HEAD_DIM, "bfloat16", "kv", "HND") if engine == "vllm" else (HEAD_DIM,)
     layout = Layout(range(LAYERS), 2 * TOKENS // page, page, HEADS, *shape, tp_size=tp)
     return KVPool.adopt(
-        layout, {each: torch.empty(layout.plane_bytes // 2, dtype=torch.bfloat16) for each in layout.planes}
+        layout,
+        {
+            each: torch.empty(layout.plane_bytes // 2, dtype=torch.bfloat16)
+            for each in layout.planes
+        },
     )
 
 
@@ -147,8 +181,11 @@ def pool_of(engine, page, tp):
 def kvpoll_requests(stack, name, pools, pages):
     """The two transports, and a request on each path."""
     ended = threading.Event()
-    options = {"module": "nixl_cu12"} if name == "nixl" else {"allow_all_interfaces": True}  # nothing of it listens
-    prefill, decode = sides = [make(name, node, 0, ended.set, print, reads=True, **options) for node in "PD"]
+    # nothing of it listens
+    options = {"module": "nixl_cu12"} if name == "nixl" else {"allow_all_interfaces": True}
+    prefill, decode = sides = [
+        make(name, node, 0, ended.set, print, reads=True, **options) for node in "PD"
+    ]
     for transport, pool in zip(sides, pools, strict=True):
         stack.enter_context(closing(transport)).register(pool.regions())
         transport.links = ("rdma",)
@@ -158,38 +195,60 @@ def kvpoll_requests(stack, name, pools, pages):
 
     def request(is_read):
         ended.clear()
-        peer = prefill.connect((decode.invite_offers if is_read else decode.invite)("P", room), "D", 0)
+        peer = prefill.connect(
+            (decode.invite_offers if is_read else decode.invite)("P", room), "D", 0
+        )
         decode.accept(room, Published(target, pages[1], 0))
         handle = prefill.post(peer, plan := copier.plan(*pages, may_list=False), Tag(room, 0))
-        assert ended.wait(60) and prefill.poll(handle) == DONE and plan.total == NBYTES, prefill.poll(handle)
+        assert ended.wait(60) and prefill.poll(handle) == DONE and plan.total == NBYTES, (
+            prefill.poll(handle)
+        )
         prefill.forget(handle), decode.revoke(room)
 
-    return sides, {"NIC": lambda: request(is_finely_sliced(target, source.tp_size)), "NVLink": lambda: request(True)}
+    return sides, {
+        "NIC": lambda: request(is_finely_sliced(target, source.tp_size)),
+        "NVLink": lambda: request(True),
+    }
 
 
 def builtin_nixl(engine, sides, pools, pages):
-    """The engine's functions that number the descriptors, and NIXL's request from lists that were prepared before."""
+    """The engine's functions that number the descriptors, and NIXL's request from lists that were
+    prepared before.
+    """
     agent, layouts = sides[0].agent._agent, [each.layout for each in pools]
     agent.add_remote_agent(sides[1].agent._agent.get_agent_metadata())
     planes, slots = len(layouts[0].planes), layouts[0].pages
-    slices = layouts[0].page_tokens if engine == "sglang" and layouts[0].tp_size != layouts[1].tp_size else 1
+    slices = (
+        layouts[0].page_tokens
+        if engine == "sglang" and layouts[0].tp_size != layouts[1].tp_size
+        else 1
+    )
     nbytes, lists = min(each.page_bytes for each in layouts) // slices, []
     for name, pool in zip(("", sides[1].agent.name), pools, strict=True):
-        rows = [(each.address, nbytes, 0, pool.layout.page_bytes // slices, slots * slices) for each in pool.regions()]
+        rows = [
+            (each.address, nbytes, 0, pool.layout.page_bytes // slices, slots * slices)
+            for each in pool.regions()
+        ]
         lists.append(agent.prep_xfer_dlist(name, np.array(rows, np.uint64), "DRAM"))
     if engine == "vllm":
         from vllm.distributed.kv_transfer.kv_connector.v1.nixl.worker import NixlConnectorWorker
 
         worker = SimpleNamespace(_has_mamba=False, _transfer_layer_group_ids=(), num_regions=planes)
         numbered = NixlConnectorWorker._compute_desc_ids
-        given = [(worker, [each.tolist()], slots, None, 1, None, [0] * planes, False) for each in pages]
+        given = [
+            (worker, [each.tolist()], slots, None, 1, None, [0] * planes, False) for each in pages
+        ]
     else:
         from sglang.srt.disaggregation.nixl import conn
 
-        numbered = conn.repeat_indices_over_layers if slices == 1 else conn.expand_page_indices_for_slice
+        numbered = (
+            conn.repeat_indices_over_layers if slices == 1 else conn.expand_page_indices_for_slice
+        )
         given = [(each, planes, slots, *[slices] * (slices > 1)) for each in pages]
     return lambda: agent.release_xfer_handle(
-        agent.make_prepped_xfer("WRITE", lists[0], numbered(*given[0]), lists[1], numbered(*given[1]))
+        agent.make_prepped_xfer(
+            "WRITE", lists[0], numbered(*given[0]), lists[1], numbered(*given[1])
+        )
     )
 
 
@@ -200,11 +259,20 @@ def builtin_mooncake(stack, pools, pages):
     source, target = (each.layout for each in pools)
     own, theirs = ([region.address for region in each.regions()] for each in pools)
     manager, threads = object.__new__(MooncakeKVManager), stack.enter_context(ThreadPoolExecutor(1))
-    sizes, flags = [source.page_bytes] * len(own), ("is_mla_backend", "is_hybrid_mla_backend", "enable_custom_mem_pool")
-    vars(manager).update(dict.fromkeys(flags, False), max_transfer_batch_indices=0, attn_tp_size=source.tp_size)
+    sizes, flags = (
+        [source.page_bytes] * len(own),
+        ("is_mla_backend", "is_hybrid_mla_backend", "enable_custom_mem_pool"),
+    )
+    vars(manager).update(
+        dict.fromkeys(flags, False), max_transfer_batch_indices=0, attn_tp_size=source.tp_size
+    )
     manager.engine, manager.enable_deferred_decode_kv_release = CountingMooncake(), False
-    manager.kv_args = SimpleNamespace(kv_data_ptrs=own, kv_item_lens=sizes, kv_layer_ids=[], prefill_start_layer=0)
-    vars(manager.kv_args).update(page_size=source.page_tokens, total_kv_head_num=HEADS, engine_rank=0)
+    manager.kv_args = SimpleNamespace(
+        kv_data_ptrs=own, kv_item_lens=sizes, kv_layer_ids=[], prefill_start_layer=0
+    )
+    vars(manager.kv_args).update(
+        page_size=source.page_tokens, total_kv_head_num=HEADS, engine_rank=0
+    )
     if source.tp_size == target.tp_size:
         return lambda: manager._send_kvcache_generic("D", own, theirs, sizes, *pages, threads)
     return lambda: manager.send_kvcache_slice(
@@ -215,11 +283,15 @@ def builtin_mooncake(stack, pools, pages):
 def measure(engine, name, page, sizes, rounds):
     """The median time and the counts of each subject, after a first request that connects."""
     pools, draw = [pool_of(engine, page, tp) for tp in sizes], np.random.default_rng(0)
-    pages = [draw.permutation(each.layout.pages)[: TOKENS // page].astype(np.int32) for each in pools]
+    pages = [
+        draw.permutation(each.layout.pages)[: TOKENS // page].astype(np.int32) for each in pools
+    ]
     with ExitStack() as stack:
         sides, subjects = kvpoll_requests(stack, name, pools, pages)
         subjects["built-in"] = (
-            builtin_nixl(engine, sides, pools, pages) if name == "nixl" else builtin_mooncake(stack, pools, pages)
+            builtin_nixl(engine, sides, pools, pages)
+            if name == "nixl"
+            else builtin_mooncake(stack, pools, pages)
         )
         taken, found = {path: [] for path in subjects}, {}
         for path in [each for each in subjects for _ in range(REPEATS)] * rounds:
@@ -229,12 +301,18 @@ def measure(engine, name, page, sizes, rounds):
             taken[path].append(time.process_time() - began_s)
             found[path] = dict(counts)
         subjects.clear()  # prepared lists must not outlast their agent
-    return {path: found[path] | {"ms": round(median(times[1:]) * 1e3, 2)} for path, times in taken.items()}
+    return {
+        path: found[path] | {"ms": round(median(times[1:]) * 1e3, 2)}
+        for path, times in taken.items()
+    }
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "sglang":
         import support.engine_on_cpu  # noqa: F401
     count_instead_of_moving()
-    print(json.dumps([measure(sys.argv[1], *case, int(sys.argv[2])) for case in CASES[sys.argv[1]]]), flush=True)
+    print(
+        json.dumps([measure(sys.argv[1], *case, int(sys.argv[2])) for case in CASES[sys.argv[1]]]),
+        flush=True,
+    )
     os._exit(0)  # NIXL can crash at exit

@@ -1,10 +1,12 @@
-"""One long prompt between two processes: how long the protocol's thread stalls, the extra memory, and the whole time.
+"""One long prompt between two processes: how long the protocol's thread stalls, the extra memory,
+and the whole time.
 
     python tests/bench/long_prompts.py kvpoll|sglang prefill|decode CASE [ADDRESS]
 
-is one side. The model has 8 KV heads of 128 bfloat16 values. The subject is one prefill rank of TP4, with two heads, and
-the one (TP4) or two (TP8) decode ranks that it writes to. Pages are scattered at random on both sides, which is the worst
-case. All planes share the memory of ``PLANES`` real ones, since 128k tokens of 80 layers would take 10 GiB a side.
+is one side. The model has 8 KV heads of 128 bfloat16 values. The subject is one prefill rank of
+TP4, with two heads, and the one (TP4) or two (TP8) decode ranks that it writes to. Pages are
+scattered at random on both sides, which is the worst case. All planes share the memory of
+``PLANES`` real ones, since 128k tokens of 80 layers would take 10 GiB a side.
 """
 
 from __future__ import annotations
@@ -28,7 +30,9 @@ from transfers import BATCH, LONELY, SOURCES
 LAYERS, PLANES, HEADS, LIMIT_S = 80, 4, 2, 600.0
 STALL_BEFORE_MS: Final = 8700
 PEER_RANGES: Final = 400_000
-"""SGLang needs minutes for millions of ranges, so the comparison uses as many layers as give about this many."""
+"""SGLang needs minutes for millions of ranges, so the comparison uses as many layers as give about
+this many.
+"""
 
 
 class Case(NamedTuple):
@@ -52,14 +56,20 @@ class Case(NamedTuple):
         return np.random.default_rng(side == "decode").permutation(self.pages).astype(np.int32)
 
     def memory(self, side: str) -> Any:
-        """uint32 [plane, page, token, head, word]. On prefill each slice of a head holds its own number."""
+        """uint32 [plane, page, token, head, word]. On prefill each slice of a head holds its own
+        number.
+        """
         heads = HEADS if side == "prefill" else HEADS // self.split
-        memory = np.empty((PLANES, self.pages, self.page_tokens, heads, self.head_dim // 2), np.uint32)
+        memory = np.empty(
+            (PLANES, self.pages, self.page_tokens, heads, self.head_dim // 2), np.uint32
+        )
         memory[:] = self._numbers()[..., None] if side == "prefill" else 0
         return memory
 
     def _numbers(self) -> Any:
-        return 1 + np.arange(PLANES * self.tokens * HEADS, dtype=np.uint32).reshape(PLANES, self.pages, -1, HEADS)
+        return 1 + np.arange(PLANES * self.tokens * HEADS, dtype=np.uint32).reshape(
+            PLANES, self.pages, -1, HEADS
+        )
 
     def is_right(self, memory: Any, rank: int) -> bool:
         """Has every byte of this decode rank arrived?"""
@@ -85,7 +95,9 @@ class Ours:
 
         self.side, self.address, self.polls, self.stall_s = side, address, runtime.KVPoll, 0.0
         if side == "prefill":
-            self.address = runtime.BootstrapServer(load(), load().profile("reference"), port=0).start().address
+            self.address = (
+                runtime.BootstrapServer(load(), load().profile("reference"), port=0).start().address
+            )
         self.endpoints: list[Any] = []
         for rank, memory in enumerate(memories):
             layout = runtime.Layout(
@@ -106,9 +118,13 @@ class Ours:
                 tp=rank,
                 epoch=1,
                 transport="tcp",
-                pool=runtime.KVPool(layout, [Region(memory.ctypes.data, memory.nbytes, keep=memory)]),
+                pool=runtime.KVPool(
+                    layout, [Region(memory.ctypes.data, memory.nbytes, keep=memory)]
+                ),
             )
-            self.endpoints.append((runtime.PrefillEndpoint if side == "prefill" else runtime.DecodeEndpoint)(settings))
+            self.endpoints.append(
+                (runtime.PrefillEndpoint if side == "prefill" else runtime.DecodeEndpoint)(settings)
+            )
             self._time_turns(self.endpoints[-1].host.plane)
         if side == "prefill":
             self.endpoints[0].wait_registered(LIMIT_S)
@@ -126,7 +142,8 @@ class Ours:
 
     def hand_over(self, room: int, pages: Any) -> None:
         ends = [
-            each.admit(room) if self.side == "prefill" else each.admit(room, self.address) for each in self.endpoints
+            each.admit(room) if self.side == "prefill" else each.admit(room, self.address)
+            for each in self.endpoints
         ]
         for end in ends:
             end.wait(self.polls.WaitingForInput, timeout_s=LIMIT_S)
@@ -137,7 +154,9 @@ class Ours:
 
 
 class Theirs:
-    """SGLang's unmodified Mooncake classes over the real Mooncake, whose batches are cut so as not to overflow it."""
+    """SGLang's unmodified Mooncake classes over the real Mooncake, whose batches are cut so as not
+    to overflow it.
+    """
 
     stall_s = 0.0
 
@@ -148,7 +167,11 @@ class Theirs:
         from kvpoll.runtime.transports.mooncake import SETTINGS
 
         os.environ |= SETTINGS
-        self.side, self.sglang, self.address = side, sglang, address or f"127.0.0.1:{sglang.free_port()}"
+        self.side, self.sglang, self.address = (
+            side,
+            sglang,
+            address or f"127.0.0.1:{sglang.free_port()}",
+        )
         port, sglang.Copier = int(self.address.rpartition(":")[2]), Mooncake
         arguments = sglang.configure(port, load_balance_method="follow_bootstrap_room")
         self.server = sglang.start_bootstrap(port) if side == "prefill" else None
@@ -156,15 +179,27 @@ class Theirs:
         for rank, (memory, rows) in enumerate(zip(memories, self.rows, strict=True)):
             args, planes = rows.described(), 2 * case.layers
             args.kv_data_ptrs = [memory.ctypes.data + start for start in case.starts(memory)]
-            args.kv_data_lens, args.kv_item_lens = [memory[0].nbytes] * planes, [memory[0, 0].nbytes] * planes
-            args.engine_rank, args.page_size, args.prefill_end_layer = rank, case.page_tokens, case.layers
+            args.kv_data_lens, args.kv_item_lens = (
+                [memory[0].nbytes] * planes,
+                [memory[0, 0].nbytes] * planes,
+            )
+            args.engine_rank, args.page_size, args.prefill_end_layer = (
+                rank,
+                case.page_tokens,
+                case.layers,
+            )
             args.kv_head_num, args.total_kv_head_num = memory.shape[3], HEADS
             self.managers.append(
-                sglang.CopyingManager(args, getattr(sglang.DisaggregationMode, side.upper()), arguments)
+                sglang.CopyingManager(
+                    args, getattr(sglang.DisaggregationMode, side.upper()), arguments
+                )
             )
             if side == "decode":
                 self.managers[-1].attn_tp_size, self.managers[-1].attn_tp_rank = len(memories), rank
-                sglang.until(partial(self.managers[-1].try_ensure_parallel_info, self.address), "the topology")
+                sglang.until(
+                    partial(self.managers[-1].try_ensure_parallel_info, self.address),
+                    "the topology",
+                )
 
     def hand_over(self, room: int, pages: Any) -> None:
         sglang, is_prefill = self.sglang, self.side == "prefill"
@@ -172,7 +207,11 @@ class Theirs:
         ends = [kind(manager, self.address, room) for manager in self.managers]
         for end in ends:
             if is_prefill:
-                sglang.until(lambda end=end: end.poll() != sglang.KVPoll.Bootstrapping, "decode's pages", LIMIT_S)
+                sglang.until(
+                    lambda end=end: end.poll() != sglang.KVPoll.Bootstrapping,
+                    "decode's pages",
+                    LIMIT_S,
+                )
                 end.pop_decode_prefix_len()
                 end.init(len(pages), aux_index=0)
                 end.send(pages)
@@ -181,7 +220,9 @@ class Theirs:
                 end.send_metadata(pages, aux_index=0, state_indices=None, decode_prefix_len=0)
         for end in ends:
             sglang.until(
-                lambda end=end: end.poll() in (sglang.KVPoll.Success, sglang.KVPoll.Failed), "the end", LIMIT_S
+                lambda end=end: end.poll() in (sglang.KVPoll.Success, sglang.KVPoll.Failed),
+                "the end",
+                LIMIT_S,
             )
             assert end.poll() == sglang.KVPoll.Success
             end.clear()
@@ -200,24 +241,46 @@ class Mooncake:
         return f"127.0.0.1:{self.engine.get_rpc_port()}"
 
     def batch_register(self, addresses: list[int], lengths: list[int]) -> int:
-        return min(itertools.starmap(self.engine.register_memory, set(zip(addresses, lengths, strict=True))))
+        return min(
+            itertools.starmap(
+                self.engine.register_memory, set(zip(addresses, lengths, strict=True))
+            )
+        )
 
     def batch_transfer_sync(self, session: str, *columns: list[int]) -> int:
-        batches = ([column[first : first + BATCH] for column in columns] for first in range(0, len(columns[0]), BATCH))
-        return min((self.engine.batch_transfer_sync_write(session, *batch) for batch in batches), default=0)
+        batches = (
+            [column[first : first + BATCH] for column in columns]
+            for first in range(0, len(columns[0]), BATCH)
+        )
+        return min(
+            (self.engine.batch_transfer_sync_write(session, *batch) for batch in batches), default=0
+        )
 
 
 def resident_mib(field: str) -> float:
     """VmRSS, or its peak VmHWM."""
-    return int(Path("/proc/self/status").read_text(encoding="ascii").partition(f"{field}:")[2].split()[0]) / 1024
+    return (
+        int(
+            Path("/proc/self/status")
+            .read_text(encoding="ascii")
+            .partition(f"{field}:")[2]
+            .split()[0]
+        )
+        / 1024
+    )
 
 
 def serve(subject: str, side: str, described: str, address: str = "") -> None:
-    """Print the address, then hand over one page to connect, and after a line of input the whole prompt."""
+    """Print the address, then hand over one page to connect, and after a line of input the whole
+    prompt.
+    """
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # engines print too
     case = Case(*json.loads(described))
-    memories, pages = [case.memory(side) for _ in range(1 if side == "prefill" else case.split)], case.order(side)
+    memories, pages = (
+        [case.memory(side) for _ in range(1 if side == "prefill" else case.split)],
+        case.order(side),
+    )
     made = (Ours if subject == "kvpoll" else Theirs)(side, case, memories, address)
     print(made.address, file=answers)
     made.hand_over(1, pages[:1])
@@ -231,18 +294,26 @@ def serve(subject: str, side: str, described: str, address: str = "") -> None:
         "stall_ms": 1000 * made.stall_s,
         "mib": resident_mib("VmHWM") - before_mib,
     }
-    assert side == "prefill" or all(case.is_right(memory, rank) for rank, memory in enumerate(memories)), "wrong bytes"
+    assert side == "prefill" or all(
+        case.is_right(memory, rank) for rank, memory in enumerate(memories)
+    ), "wrong bytes"
     print(json.dumps(found), file=answers)
     sys.stdin.readline()
 
 
 def measure(subject: str, case: Case) -> dict[str, float]:
-    """The larger figure of the two sides. It needs a network namespace of its own: see ``measured``."""
+    """The larger figure of the two sides. It needs a network namespace of its own: see
+    ``measured``.
+    """
     with ExitStack() as stack:
         sides, address = [], ""
         for side in ("prefill", "decode"):
             command = [sys.executable, __file__, subject, side, json.dumps(case), address]
-            sides.append(stack.enter_context(subprocess.Popen(command, stdin=-1, stdout=-1, text=True, bufsize=1)))
+            sides.append(
+                stack.enter_context(
+                    subprocess.Popen(command, stdin=-1, stdout=-1, text=True, bufsize=1)
+                )
+            )
             stack.callback(sides[-1].kill)
             address = sides[-1].stdout.readline().strip()
         assert all(each.stdout.readline() for each in sides), "a side did not start"
@@ -253,11 +324,16 @@ def measure(subject: str, case: Case) -> dict[str, float]:
 
 
 def measured(subject: str, case: Case) -> dict[str, float]:
-    """``measure`` in a process of its own; for Mooncake, which listens everywhere, also in a network of its own."""
+    """``measure`` in a process of its own; for Mooncake, which listens everywhere, also in a
+    network of its own.
+    """
     python = [*LONELY, ENGINES] if subject == "sglang" else [sys.executable]
     environment = {**os.environ, "PYTHONPATH": str(SOURCES)}
     said = subprocess.run(
-        [*python, __file__, subject, json.dumps(case)], capture_output=True, text=True, env=environment
+        [*python, __file__, subject, json.dumps(case)],
+        capture_output=True,
+        text=True,
+        env=environment,
     )
     assert not said.returncode, said.stderr[-2000:]
     return dict(json.loads(said.stdout))
@@ -265,7 +341,9 @@ def measured(subject: str, case: Case) -> dict[str, float]:
 
 def long_prompts(rounds: Rounds) -> Iterator[Row]:
     """Every case once, whatever the number of rounds: together they take about ten minutes."""
-    for case in itertools.starmap(Case, itertools.product((32 << 10, 128 << 10), (1, 16, 64), (1, 2))):
+    for case in itertools.starmap(
+        Case, itertools.product((32 << 10, 128 << 10), (1, 16, 64), (1, 2))
+    ):
         rounds.tell(str(case))
         ours = measured("kvpoll", case)
         yield Row(f"{case}: longest stall", ours["stall_ms"], " ms", most=STALL_BEFORE_MS / 100)
@@ -278,7 +356,10 @@ def long_prompts(rounds: Rounds) -> Iterator[Row]:
                 (ours if short == case else measured("kvpoll", short))["s"],
                 measured("sglang", short)["s"],
             )
-            note, ratio = f"{note}; {short.layers} compared: {ours_s:.2f} s against {theirs_s:.2f} s", theirs_s / ours_s
+            note, ratio = (
+                f"{note}; {short.layers} compared: {ours_s:.2f} s against {theirs_s:.2f} s",
+                theirs_s / ours_s,
+            )
         yield Row(f"{case}: beside SGLang's Mooncake classes", ratio, "x", 2, note)
     million = Case(1 << 20, 1, 2, head_dim=8)
     rounds.tell(str(million))

@@ -1,4 +1,6 @@
-"""What every part of the benchmarks is made of: rounds that measure all subjects in turn, and rows."""
+"""What every part of the benchmarks is made of: rounds that measure all subjects in turn,
+and rows.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +10,20 @@ from statistics import median, quantiles
 from typing import Final, NamedTuple
 
 ENGINES: Final = Path(__file__).resolve().parents[2] / ".venv-sglang" / "bin" / "python"
-"""The interpreter that has the peers of the runtime: SGLang, Mooncake and NIXL. `make engines` makes it."""
+"""The interpreter that has the peers of the runtime: SGLang, Mooncake and NIXL. `make engines`
+makes it.
+"""
 
 TAIL_SAMPLES: Final = 10
-"""A percentile is reported only if so many samples lie above it. With fewer, it is little more than the maximum."""
+"""A percentile is reported only if so many samples lie above it. With fewer, it is little more than
+the maximum.
+"""
 
 
 class Row(NamedTuple):
-    """One figure. value: None where it stays open, and ``note`` says why. least, most: its target."""
+    """One figure. value: None where it stays open, and ``note`` says why. least, most:
+    its target.
+    """
 
     what: str
     value: float | None
@@ -31,10 +39,17 @@ class Row(NamedTuple):
         bar = self.least if self.most is None else self.most
         if bar is None:
             return [self.what, shown, "", self.note]
-        is_reached = self.value is not None and (self.value >= bar if self.most is None else self.value <= bar)
+        is_reached = self.value is not None and (
+            self.value >= bar if self.most is None else self.value <= bar
+        )
         verdict = "open" if self.value is None else "reached" if is_reached else "NOT reached"
         side = "at least" if self.most is None else "at most"
-        return [self.what, shown, f"{side} {number(bar)}{self.unit.split(' ')[0]}: {verdict}", self.note]
+        return [
+            self.what,
+            shown,
+            f"{side} {number(bar)}{self.unit.split(' ')[0]}: {verdict}",
+            self.note,
+        ]
 
 
 def number(value: float) -> str:
@@ -43,7 +58,9 @@ def number(value: float) -> str:
 
 
 def highest_percentile(count: int) -> int | None:
-    """Return 99 or 90, whichever is the highest percentile that so many samples support, or None."""
+    """Return 99 or 90, whichever is the highest percentile that so many samples support,
+    or None.
+    """
     for percent in (99, 90):
         if count * (100 - percent) >= 100 * TAIL_SAMPLES:
             return percent
@@ -56,8 +73,8 @@ def percentile(samples: Sequence[float], percent: int) -> float:
 
 
 class Rounds(NamedTuple):
-    """How often everything is measured, the recorded workload to use, the progress callback, and the length of a
-    run of ``serving``.
+    """How often everything is measured, the recorded workload to use, the progress callback, and
+    the length of a run of ``serving``.
     """
 
     count: int = 1
@@ -66,7 +83,9 @@ class Rounds(NamedTuple):
     requests: int = 20
 
     def medians(self, subjects: Mapping[str, Callable[[], float]]) -> dict[str, float]:
-        """Measure all subjects in turn, in every round; four significant digits, for the rest is noise."""
+        """Measure all subjects in turn, in every round; four significant digits, for the rest is
+        noise.
+        """
         taken: dict[str, list[float]] = {name: [] for name in subjects}
         for current in range(self.count):
             for name, measure in subjects.items():

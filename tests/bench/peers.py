@@ -1,8 +1,10 @@
-"""What a peer costs: one decode endpoint that has had KV from 1, 10, 100, 500, 1,000 and 1,001 prefill ranks.
+"""What a peer costs: one decode endpoint that has had KV from 1, 10, 100, 500, 1,000 and 1,001
+prefill ranks.
 
-The prefill ranks are real ones, 100 in a process, as DP ranks of engines with 1, 9, 90, 400, 500 and 1 of them, each engine with its
-bootstrap server. Decode is a process of its own. It meets every new rank once, then its memory is read, then one request after
-the other goes to ranks that lie evenly among all that it knows.
+The prefill ranks are real ones, 100 in a process, as DP ranks of engines with 1, 9, 90, 400, 500
+and 1 of them, each engine with its bootstrap server. Decode is a process of its own. It meets every
+new rank once, then its memory is read, then one request after the other goes to ranks that lie
+evenly among all that it knows.
 
     python peers.py ADDRESS FIRST COUNT TOTAL      prefill ranks FIRST to FIRST + COUNT of TOTAL
     python peers.py                                decode
@@ -23,7 +25,15 @@ from typing import Any, Final
 
 from measured import Rounds, Row
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+    Sizes,
+)
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
 
@@ -34,11 +44,15 @@ REQUESTS: Final = 200
 LIMIT_S: Final = 60.0
 
 Rank = tuple[str, int, int]
-"""Address of its engine's bootstrap server, how many ranks that engine has, and which of them it is."""
+"""Address of its engine's bootstrap server, how many ranks that engine has, and which of them it
+is.
+"""
 
 
 def prefill(address: str, *place: str) -> None:
-    """Serve rooms, as many as each line says, until the input ends. A room is of the DP rank that its number gives."""
+    """Serve rooms, as many as each line says, until the input ends. A room is of the DP rank that
+    its number gives.
+    """
     first, count, total = map(int, place)
     with ExitStack() as stack:
         ends = {}
@@ -73,7 +87,9 @@ def _serve(end: Any, poll: KVPoll) -> None:
 
 
 def decode() -> None:
-    """For each line, [address, room] of requests: say how long the median one took, and what this process weighs."""
+    """For each line, [address, room] of requests: say how long the median one took, and what this
+    process weighs.
+    """
     with DecodeEndpoint(Settings(LAYOUT, name="decode")) as end:
         print("ready", flush=True)
         for line in sys.stdin:
@@ -81,7 +97,10 @@ def decode() -> None:
             for address, room in json.loads(line):
                 began = time.perf_counter()
                 request = end.admit(room, address)
-                if request.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput:
+                if (
+                    request.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
+                    == KVPoll.WaitingForInput
+                ):
                     request.publish([0, 1])
                 if request.wait(timeout_s=LIMIT_S) != KVPoll.Success:
                     sys.exit(f"room {room}: {request.failure}")
@@ -89,7 +108,11 @@ def decode() -> None:
                 request.release()
                 request.wait_pages_free(LIMIT_S)
             gc.collect()
-            resident = next(line for line in Path("/proc/self/status").read_text().splitlines() if "VmRSS" in line)
+            resident = next(
+                line
+                for line in Path("/proc/self/status").read_text().splitlines()
+                if "VmRSS" in line
+            )
             print(json.dumps([1e3 * median(spent_s), int(resident.split()[1]) / 1024]), flush=True)
 
 
@@ -98,7 +121,9 @@ class _Process:
 
     def __init__(self, stack: ExitStack, *words: Any) -> None:
         self._process = stack.enter_context(
-            subprocess.Popen([sys.executable, __file__, *map(str, words)], stdin=-1, stdout=-1, text=True)
+            subprocess.Popen(
+                [sys.executable, __file__, *map(str, words)], stdin=-1, stdout=-1, text=True
+            )
         )
         stack.callback(self._process.stdin.close)  # type: ignore[union-attr]  (which ends it)
 
@@ -124,9 +149,16 @@ class _Cluster:
     def grow(self, count: int) -> None:
         """One more engine, of so many ranks, and a request for each."""
         protocol = load()
-        server = self._stack.enter_context(BootstrapServer(protocol, protocol.profile("reference"), port=0))
-        places = [(first, min(IN_A_PROCESS, count - first), count) for first in range(0, count, IN_A_PROCESS)]
-        made = self._prefills[server.address] = [_Process(self._stack, server.address, *place) for place in places]
+        server = self._stack.enter_context(
+            BootstrapServer(protocol, protocol.profile("reference"), port=0)
+        )
+        places = [
+            (first, min(IN_A_PROCESS, count - first), count)
+            for first in range(0, count, IN_A_PROCESS)
+        ]
+        made = self._prefills[server.address] = [
+            _Process(self._stack, server.address, *place) for place in places
+        ]
         for process in made:
             process.hear()
         fresh = [(server.address, count, dp) for dp in range(count)]
@@ -134,7 +166,9 @@ class _Cluster:
         self.serve(fresh)
 
     def serve(self, ranks: list[Rank]) -> list[float]:
-        """A request for each of these, one after the other: milliseconds of the median one, and MiB of decode."""
+        """A request for each of these, one after the other: milliseconds of the median one, and MiB
+        of decode.
+        """
         asked = []
         for address, total, dp in ranks:
             self._turn += 1

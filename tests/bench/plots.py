@@ -1,4 +1,6 @@
-"""The plots of docs/benchmarks.md. Each takes the rows of its part, and replaces those that it shows."""
+"""The plots of docs/benchmarks.md. Each takes the rows of its part, and replaces those that it
+shows.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ def _bars(axes: Any, title: str, series: dict[str, dict[str, float]]) -> None:
     from kvpoll.reports.drawing import style
 
     labels = list(dict.fromkeys(label for values in series.values() for label in values))
-    for offset, color, (name, values) in zip((-0.2, 0.2), (style.BLUE, style.ORANGE), series.items(), strict=False):
+    for offset, color, (name, values) in zip(
+        (-0.2, 0.2), (style.BLUE, style.ORANGE), series.items(), strict=False
+    ):
         places = [labels.index(label) + offset for label in values]
         bars = axes.barh(places, list(values.values()), 0.4, color=color, label=name)
         axes.bar_label(bars, list(map(number, values.values())), padding=2, fontsize=8)
@@ -30,7 +34,11 @@ def _bars(axes: Any, title: str, series: dict[str, dict[str, float]]) -> None:
 
 def _transfers(figure: Any, rows: Sequence[Row]) -> None:
     series = {
-        size: {row.what.removesuffix(f", {size}"): row.value for row in rows if row.what.endswith(size) and row.value}
+        size: {
+            row.what.removesuffix(f", {size}"): row.value
+            for row in rows
+            if row.what.endswith(size) and row.value
+        }
         for size in (f"pages of {each}" for each in PAGE_SIZES)
     }
     axes = figure.subplots()
@@ -44,11 +52,17 @@ def _long_prompts(figure: Any, rows: Sequence[Row]) -> None:
         "longest stall": "Longest stall, ms",
         "extra memory": "Extra memory, MiB",
     }
-    cases = [(found, row.value) for row in rows if (found := LONG_PROMPT.fullmatch(row.what)) and row.value]
+    cases = [
+        (found, row.value)
+        for row in rows
+        if (found := LONG_PROMPT.fullmatch(row.what)) and row.value
+    ]
     panels = figure.subplots(1, 3, sharey=True)
     for axes, (what, title) in zip(panels, titles.items(), strict=True):
         series = {
-            f"TP4 to {tp}": {found[1]: value for found, value in cases if (found[2], found[3]) == (tp, what)}
+            f"TP4 to {tp}": {
+                found[1]: value for found, value in cases if (found[2], found[3]) == (tp, what)
+            }
             for tp in ("TP4", "TP8")
         }
         _bars(axes, title, series)
@@ -59,12 +73,28 @@ def _peers(figure: Any, rows: Sequence[Row]) -> None:
     from kvpoll.reports.drawing import style
 
     titles = ("Memory of a decode endpoint, MiB", "A request, median, ms")
-    for axes, title, curve in zip(figure.subplots(1, 2), titles, (rows[::2], rows[1::2]), strict=True):
-        counts, values = [int(re.sub(r"\D", "", row.what)) for row in curve], [row.value or 0 for row in curve]
+    for axes, title, curve in zip(
+        figure.subplots(1, 2), titles, (rows[::2], rows[1::2]), strict=True
+    ):
+        counts, values = (
+            [int(re.sub(r"\D", "", row.what)) for row in curve],
+            [row.value or 0 for row in curve],
+        )
         axes.plot(counts, values, "o-", color=style.BLUE, markersize=4)
-        axes.set(title=title, xlabel="prefill ranks that it has had KV from", ylim=(0, 1.3 * max(values)))
-        last = "\n".join(f"{count:,}: {row.cells[1]}" for count, row in zip(counts[-2:], curve[-2:], strict=True))
-        axes.annotate(last, (counts[-1], min(values[-2:])), (4, -14), textcoords="offset points", ha="right", va="top")
+        axes.set(
+            title=title, xlabel="prefill ranks that it has had KV from", ylim=(0, 1.3 * max(values))
+        )
+        last = "\n".join(
+            f"{count:,}: {row.cells[1]}" for count, row in zip(counts[-2:], curve[-2:], strict=True)
+        )
+        axes.annotate(
+            last,
+            (counts[-1], min(values[-2:])),
+            (4, -14),
+            textcoords="offset points",
+            ha="right",
+            va="top",
+        )
 
 
 class Plot(NamedTuple):
@@ -77,7 +107,8 @@ class Plot(NamedTuple):
 
     def draw(self, rows: Sequence[Row], out: Path) -> None:
         """Write the picture."""
-        from kvpoll.reports.drawing import style  # loads matplotlib, which the measured processes must not have
+        # loads matplotlib, which the measured processes must not have
+        from kvpoll.reports.drawing import style
 
         with style.dressed():
             figure = style.blank(self.height, 9.0)
@@ -87,9 +118,16 @@ class Plot(NamedTuple):
 
 
 PLOTS: Final = {
-    "transfers": Plot("Throughput of each transport", 4.0, lambda row: row.unit == " GB/s", _transfers),
-    "long-prompts": Plot(
-        "Speed-up, stall and memory for long prompts", 3.2, lambda row: LONG_PROMPT.fullmatch(row.what), _long_prompts
+    "transfers": Plot(
+        "Throughput of each transport", 4.0, lambda row: row.unit == " GB/s", _transfers
     ),
-    "peers": Plot("Memory and latency of a decode endpoint by number of peers", 2.8, lambda row: True, _peers),
+    "long-prompts": Plot(
+        "Speed-up, stall and memory for long prompts",
+        3.2,
+        lambda row: LONG_PROMPT.fullmatch(row.what),
+        _long_prompts,
+    ),
+    "peers": Plot(
+        "Memory and latency of a decode endpoint by number of peers", 2.8, lambda row: True, _peers
+    ),
 }

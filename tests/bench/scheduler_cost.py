@@ -1,6 +1,8 @@
-"""What a request costs the engines' schedulers through kvpoll's adapter, beside the built-in one for the same library.
+"""What a request costs the engines' schedulers through kvpoll's adapter, beside the built-in one
+for the same library.
 
-The KV is that of one TP8 rank of Llama-70B. In an engine's environment, as a script: ``scheduler_cost.py ENGINE ROUNDS``.
+The KV is that of one TP8 rank of Llama-70B. In an engine's environment, as a script:
+``scheduler_cost.py ENGINE ROUNDS``.
 """
 
 from __future__ import annotations
@@ -22,7 +24,16 @@ from gil.tombstones import tracked_objects
 from measured import Rounds, Row, number
 
 ROOT = Path(__file__).resolve().parents[2]
-ALONE = ("unshare", "-rnpf", "--kill-child", "--mount-proc", "sh", "-ec", 'ip link set lo up; exec "$@"', "-")
+ALONE = (
+    "unshare",
+    "-rnpf",
+    "--kill-child",
+    "--mount-proc",
+    "sh",
+    "-ec",
+    'ip link set lo up; exec "$@"',
+    "-",
+)
 TITLES = {"sglang": "SGLang", "vllm": "vLLM", "nixl": "NIXL", "mooncake": "Mooncake"}
 FIGURES = {
     "gil_ms": ("GIL time", " ms"),
@@ -42,9 +53,11 @@ ABSOLUTE = (*COUNTS, "input_ms", "steps")
 
 
 class Load(NamedTuple):
-    """A steady stream of ``per_s`` requests a second, or with 0, single requests under a scheduler that never sleeps.
+    """A steady stream of ``per_s`` requests a second, or with 0, single requests under a scheduler
+    that never sleeps.
 
-    switch_s: Python's switch interval; 0 leaves the connector's own. event_s: how long a device event is pending.
+    switch_s: Python's switch interval; 0 leaves the connector's own. event_s: how long a device
+    event is pending.
     """
 
     tokens: int
@@ -59,9 +72,15 @@ class Load(NamedTuple):
 
     def __str__(self):
         words = [f"{self.tokens:,} {'scattered ' * self.is_scattered}tokens"]
-        words += [f"{self.at_once} at once" if self.at_once > 1 else f"{self.per_s} a second"] * bool(self.per_s)
-        words += [f"steps of {self.step_s * 1e3:g} ms"] * (self.step_s != self._field_defaults["step_s"])
-        return ", ".join(words + [f"{self.switch_s * 1e3:g} ms switch interval"] * bool(self.switch_s))
+        words += [
+            f"{self.at_once} at once" if self.at_once > 1 else f"{self.per_s} a second"
+        ] * bool(self.per_s)
+        words += [f"steps of {self.step_s * 1e3:g} ms"] * (
+            self.step_s != self._field_defaults["step_s"]
+        )
+        return ", ".join(
+            words + [f"{self.switch_s * 1e3:g} ms switch interval"] * bool(self.switch_s)
+        )
 
 
 CALM, BUSY = Load(512, 20), Load(512, 200, length_s=1)
@@ -90,7 +109,11 @@ CASES = {
         ("nixl", CALM, {"gil_ms": 3, "steps": None}),
         ("nixl", SLOW_STEPS, {"gil_ms": None, "steps": None}),
         ("nixl", BUSY, {"gil_ms": None}),
-        ("nixl", Load(8192, 20, step_s=0.025), {"hooks_ms": 2, "pickling_ms": 2, "input_ms": None, "gil_ms": None}),
+        (
+            "nixl",
+            Load(8192, 20, step_s=0.025),
+            {"hooks_ms": 2, "pickling_ms": 2, "input_ms": None, "gil_ms": None},
+        ),
     ],
 }
 """(library, load, the target of each figure)."""
@@ -108,14 +131,27 @@ def scheduler_cost(rounds: Rounds) -> Iterator[Row]:
             for figure, most in targets.items():
                 yield row(f"{TITLES[engine]}, {TITLES[library]}, {load}", figure, most, taken)
     for side, count in zip(("prefill", "decode"), tracked_objects(), strict=True):
-        yield Row(f"GC-tracked objects of a finished request on {side}", max(0, round(count, 1)), "", most=2)
+        yield Row(
+            f"GC-tracked objects of a finished request on {side}",
+            max(0, round(count, 1)),
+            "",
+            most=2,
+        )
 
 
 def row(case, figure, most, taken):
     """taken: the figures by round, connector (the built-in one first) and side."""
-    (what, unit), sides = FIGURES[figure], {1: ""} if figure in OF_DECODE else {0: "prefill ", 1: "decode "}
-    theirs, ours = ([median(each[at][side].get(figure, 0) for each in taken) for side in sides] for at in (0, 1))
-    note = ", ".join(name + number(value) for name, value in zip(sides.values(), ours, strict=True)) + unit
+    (what, unit), sides = (
+        FIGURES[figure],
+        {1: ""} if figure in OF_DECODE else {0: "prefill ", 1: "decode "},
+    )
+    theirs, ours = (
+        [median(each[at][side].get(figure, 0) for each in taken) for side in sides] for at in (0, 1)
+    )
+    note = (
+        ", ".join(name + number(value) for name, value in zip(sides.values(), ours, strict=True))
+        + unit
+    )
     if any(theirs):
         note += f"; built-in {' and '.join(map(number, theirs))}{unit}"
     value, unit = (sum(ours), unit) if figure in ABSOLUTE else (sum(ours) / sum(theirs), "x")
@@ -126,9 +162,12 @@ def in_engine(engine, home, rounds):
     with tempfile.TemporaryDirectory() as folder:
         meter = Path(folder, "meter.so")
         subprocess.run(
-            ["cc", "-O2", "-shared", "-fPIC", Path(__file__).parent / "gil/meter.c", "-o", meter], check=True
+            ["cc", "-O2", "-shared", "-fPIC", Path(__file__).parent / "gil/meter.c", "-o", meter],
+            check=True,
         )
-        paths = os.pathsep.join(map(str, (ROOT / "src", ROOT / "tests", ROOT / "tests/engines", home / "nixl")))
+        paths = os.pathsep.join(
+            map(str, (ROOT / "src", ROOT / "tests", ROOT / "tests/engines", home / "nixl"))
+        )
         variables = os.environ | {"PYTHONPATH": paths, "LD_PRELOAD": str(meter), "TMPDIR": folder}
         command = [*ALONE, home / "bin/python", __file__, engine, str(rounds)]
         ran = subprocess.run(command, env=variables, capture_output=True, text=True)
@@ -141,7 +180,10 @@ def measure(engine, rounds):
     start = import_module(f"gil.on_{engine}").start
     for library in dict.fromkeys(case[0] for case in CASES[engine]):
         with ExitStack() as stack:
-            pairs = [start(stack, Path(tempfile.gettempdir()), library, is_kvpoll) for is_kvpoll in (False, True)]
+            pairs = [
+                start(stack, Path(tempfile.gettempdir()), library, is_kvpoll)
+                for is_kvpoll in (False, True)
+            ]
             for play in pairs:
                 play(CALM._replace(length_s=0.5))
             for _, load, targets in (case for case in CASES[engine] if case[0] == library):

@@ -1,8 +1,9 @@
-"""One side of SGLang's own handshakes, for ``handshakes.py``: what a scheduler does, around its unmodified classes.
+"""One side of SGLang's own handshakes, for ``handshakes.py``: what a scheduler does, around its
+unmodified classes.
 
-It runs in the interpreter that has SGLang 0.5.23. The engine that copies is process_vm_writev, which costs microseconds;
-a real one would cost more. One loop polls all requests, and rests 0.1 ms when nothing has moved: of the pauses that were
-tried the fastest, or a twentieth from it.
+It runs in the interpreter that has SGLang 0.5.23. The engine that copies is process_vm_writev,
+which costs microseconds; a real one would cost more. One loop polls all requests, and rests 0.1 ms
+when nothing has moved: of the pauses that were tried the fastest, or a twentieth from it.
 """
 
 import ctypes
@@ -35,12 +36,18 @@ class Copier(engine.Copier):
     def __init__(self) -> None:
         self.session = f"127.0.0.1:{os.getpid()}"
 
-    def batch_transfer_sync(self, session: str, sources: list[int], targets: list[int], lengths: list[int]) -> int:
+    def batch_transfer_sync(
+        self, session: str, sources: list[int], targets: list[int], lengths: list[int]
+    ) -> int:
         here, there = (
-            (Vector * len(lengths))(*[Vector(int(at), int(size)) for at, size in zip(side, lengths, strict=True)])
+            (Vector * len(lengths))(
+                *[Vector(int(at), int(size)) for at, size in zip(side, lengths, strict=True)]
+            )
             for side in (sources, targets)
         )
-        written = self.write(int(session.rpartition(":")[2]), here, len(lengths), there, len(lengths), 0)
+        written = self.write(
+            int(session.rpartition(":")[2]), here, len(lengths), there, len(lengths), 0
+        )
         return 0 if written == sum(map(int, lengths)) else -1
 
 
@@ -58,7 +65,9 @@ class Side:
         mode = getattr(engine.DisaggregationMode, side.upper())
         self.manager = engine.CopyingManager(self.memory.described(), mode, arguments)
         if not self.is_prefill:
-            engine.until(lambda: self.manager.try_ensure_parallel_info(self.address), "the topology", LIMIT_S)
+            engine.until(
+                lambda: self.manager.try_ensure_parallel_info(self.address), "the topology", LIMIT_S
+            )
 
     def admit(self, room: int) -> Any:
         """This side's end of a request."""
@@ -92,7 +101,9 @@ class Side:
             for room, (end, slot, since) in list(live.items()):
                 poll = end.poll()
                 if poll == KVPoll.Failed or time.perf_counter() - began > LIMIT_S:
-                    sys.exit(f"room {room}: {engine.name(poll)} after {len(latency_s)} of {requests} handshakes")
+                    sys.exit(
+                        f"room {room}: {engine.name(poll)} after {len(latency_s)} of {requests} handshakes"
+                    )
                 if poll == KVPoll.WaitingForInput and room not in given:
                     self.give(end, room, slot)
                     given.add(room)

@@ -1,8 +1,8 @@
 """Simulated hours beside seconds of one core, and beside SimPy doing nothing as often.
 
-The clock covers everything from making the cluster to the last second of traffic; the quiet tail in which leaks would
-show is run too, but counts for nothing. Each job runs with every invariant judging every event, as `kvpoll run` does it,
-and without, which says what the judging costs.
+The clock covers everything from making the cluster to the last second of traffic; the quiet tail in
+which leaks would show is run too, but counts for nothing. Each job runs with every invariant
+judging every event, as `kvpoll run` does it, and without, which says what the judging costs.
 """
 
 from __future__ import annotations
@@ -34,7 +34,9 @@ LONE_PAIR: Final = Topology(
     decode=EngineShape(kv_pages=8192, rows=512),
     chunk_tokens=16_384,
 )
-"""1P1D of one rank each, large enough to serve the conversation trace: what is overloaded waits, and waiting is cheap."""
+"""1P1D of one rank each, large enough to serve the conversation trace: what is overloaded waits,
+and waiting is cheap.
+"""
 
 
 class Job(NamedTuple):
@@ -72,7 +74,10 @@ def lone_pair(trace: str | None, traffic_s: float = 3600.0) -> Job:
     )
     arrivals = None if trace is None else read_mooncake(Path(trace), traffic_s)
     return Job(
-        "1P1D", partial(Run, protocol, scenario, protocol.profile("reference"), arrivals=arrivals), traffic_s, 49
+        "1P1D",
+        partial(Run, protocol, scenario, protocol.profile("reference"), arrivals=arrivals),
+        traffic_s,
+        49,
     )
 
 
@@ -83,7 +88,9 @@ def main_job(trace: str | None) -> Job:
 
 
 def bare_loop_s(events: int, pending: int) -> float:
-    """Seconds that SimPy needs for ``events`` timeouts of one callback each, with ``pending`` on its heap."""
+    """Seconds that SimPy needs for ``events`` timeouts of one callback each, with ``pending`` on
+    its heap.
+    """
     env = simpy.Environment()
     left = events - pending
 
@@ -107,7 +114,9 @@ def bare_loop_s(events: int, pending: int) -> float:
 
 
 def simulation(rounds: Rounds) -> Iterator[Row]:
-    """Both jobs. An invariant that breaks under `reference` is a defect of kvpoll, and told as one."""
+    """Both jobs. An invariant that breaks under `reference` is a defect of kvpoll, and told
+    as one.
+    """
     for job in (lone_pair(rounds.trace), main_job(rounds.trace)):
         outcomes: list[Outcome] = []
         core_s = rounds.medians(
@@ -124,11 +133,13 @@ def simulation(rounds: Rounds) -> Iterator[Row]:
         if outcome.violations:
             raise RuntimeError(f"{job.name}: {', '.join(outcome.violations)} broke under reference")
         served, ttft_s = outcome.succeeded / max(1, outcome.requests), median(outcome.ttft_s)
-        load = (
-            f"{outcome.requests:,} requests, {served:.1%} served, TTFT p50 {ttft_s:.2f} s, {len(outcome.faults)} faults"
-        )
+        load = f"{outcome.requests:,} requests, {served:.1%} served, TTFT p50 {ttft_s:.2f} s, {len(outcome.faults)} faults"
         title = f"{job.name}, {job.traffic_s:,.0f} s"
-        yield Row(f"{title}, every invariant judged", job.traffic_s / judged, "x real time", note=load)
+        yield Row(
+            f"{title}, every invariant judged", job.traffic_s / judged, "x real time", note=load
+        )
         yield Row(f"{title}, none judged", job.traffic_s / unjudged, "x real time")
         note = f"{bare:.2f} s for as many events ({outcome.events:,}) that do nothing"
-        yield Row(f"{job.name}, judged", judged / bare, "x the time of a bare SimPy loop", note=note)
+        yield Row(
+            f"{job.name}, judged", judged / bare, "x the time of a bare SimPy loop", note=note
+        )

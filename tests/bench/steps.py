@@ -1,8 +1,9 @@
 """One checked step and one room, beside `transitions`.
 
-Both live the life of a prefill sender: open, register the destination, register it again (ignored), post a write,
-complete it, post the last one, complete it, clear. An event out of turn raises and moves nothing. kvpoll's sender does more
-with it: it keeps the lease of the pages too (and so hears of their reservation), settles identity, and orders actions.
+Both live the life of a prefill sender: open, register the destination, register it again (ignored),
+post a write, complete it, post the last one, complete it, clear. An event out of turn raises and
+moves nothing. kvpoll's sender does more with it: it keeps the lease of the pages too (and so hears
+of their reservation), settles identity, and orders actions.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ class Kvpoll:
 
 
 class Sender:
-    """A model of ``transitions``; it counts the writes that are out, and whether the last one is among them."""
+    """A model of ``transitions``; it counts the writes that are out, and whether the last one is
+    among them.
+    """
 
     def __init__(self) -> None:
         self.outstanding, self.last = 0, False
@@ -88,9 +91,18 @@ class Transitions:
     )
 
     def __init__(self) -> None:
-        states = ["Absent", "Bootstrapping", "WaitingForInput", "Transferring", "Success", "Retired"]
+        states = [
+            "Absent",
+            "Bootstrapping",
+            "WaitingForInput",
+            "Transferring",
+            "Success",
+            "Retired",
+        ]
         rows = [list(row) for row in self.rows]
-        self.machine = Machine(model=None, states=states, initial="Absent", transitions=rows, auto_transitions=False)
+        self.machine = Machine(
+            model=None, states=states, initial="Absent", transitions=rows, auto_transitions=False
+        )
 
     def make(self, number: int) -> Sender:
         room = Sender()
@@ -131,9 +143,15 @@ def bytes_a_room(subject: Any) -> float:
 def steps(rounds: Rounds) -> Iterator[Row]:
     """Steps a second, and bytes of a room."""
     subjects = {"kvpoll": Kvpoll(), "transitions": Transitions()}
-    ours, theirs = rounds.medians({name: partial(steps_per_s, each) for name, each in subjects.items()}).values()
+    ours, theirs = rounds.medians(
+        {name: partial(steps_per_s, each) for name, each in subjects.items()}
+    ).values()
     yield Row(
-        "a checked step", ours / theirs, "x the speed of transitions", 10, f"{ours:,.0f}/s against {theirs:,.0f}/s"
+        "a checked step",
+        ours / theirs,
+        "x the speed of transitions",
+        10,
+        f"{ours:,.0f}/s against {theirs:,.0f}/s",
     )
     ours, theirs = map(bytes_a_room, subjects.values())
     yield Row("a room", ours, " bytes")

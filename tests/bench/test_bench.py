@@ -1,4 +1,6 @@
-"""The benchmarks measure what they say: the same lives, whole handshakes, verified bytes. Speed is never asserted."""
+"""The benchmarks measure what they say: the same lives, whole handshakes, verified bytes. Speed is
+never asserted.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +55,16 @@ def test_a_room_takes_at_most_200_bytes_and_a_step_without_change_keeps_nothing(
     assert 100 < steps.bytes_a_room(subject) <= 200
     room = subject.live(subject.make(0), 2)
     assert subject.live(room, 0) is room
-    after, actions = subject.machine.step_room(room, Fact("DestinationRegistered", room.incarnation, (0, 1)))
+    after, actions = subject.machine.step_room(
+        room, Fact("DestinationRegistered", room.incarnation, (0, 1))
+    )
     assert after is room and actions == ()
 
 
 def test_the_lone_pair_serves_its_load_and_an_idle_one_schedules_nothing() -> None:
-    """An overloaded cluster would be cheap to simulate. An idle one costs the same however long it idles."""
+    """An overloaded cluster would be cheap to simulate. An idle one costs the same however long it
+    idles.
+    """
     outcomes: list[Any] = []
     assert simulation.lone_pair(None, 60.0).traffic_core_s(True, outcomes) > 0.0
     assert outcomes[0].succeeded == outcomes[0].requests > 50 and outcomes[0].holds
@@ -68,7 +74,9 @@ def test_the_lone_pair_serves_its_load_and_an_idle_one_schedules_nothing() -> No
 def idle_events(idle_s: float) -> int:
     """Events that SimPy schedules while 1P1D is up for so long and nobody asks anything of it."""
     run = simulation.lone_pair(None, idle_s).make()
-    scenario = replace(run.scenario, timing=Timing(hostile_s=idle_s, grace_s=0.0, probes=0, quiet_s=0.0))
+    scenario = replace(
+        run.scenario, timing=Timing(hostile_s=idle_s, grace_s=0.0, probes=0, quiet_s=0.0)
+    )
     return replace(run, scenario=scenario, arrivals=[])().events
 
 
@@ -97,7 +105,9 @@ def test_a_kind_that_is_not_here_says_why(monkeypatch: pytest.MonkeyPatch) -> No
 def test_the_command_measures_handshakes_and_keeps_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Two processes, 20 requests, every one complete; then the file and the page have the new figures, and the others."""
+    """Two processes, 20 requests, every one complete; then the file and the page have the new
+    figures, and the others.
+    """
     monkeypatch.setattr(handshakes, "WINDOWS", {4: 20, 1: 5})
     monkeypatch.setattr(handshakes, "ENGINES", tmp_path / "nowhere")
     for name in ("STORE", "PAGE"):
@@ -117,23 +127,35 @@ def test_a_hand_over_costs_what_its_threads_cost(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(handshakes, "WINDOWS", {1: 20})
     rows = list(handshakes.costs(Rounds(1)))
     for transport in ("shm", "tcp"):
-        first = next(place for place, row in enumerate(rows) if row.what == f"1.4 MB over {transport}, processor time")
+        first = next(
+            place
+            for place, row in enumerate(rows)
+            if row.what == f"1.4 MB over {transport}, processor time"
+        )
         parts = [row for row in rows[first + 2 : first + 7] if row.what.startswith("of it ")]
-        assert {"of it prefill, the protocol", "of it decode, the protocol"} <= {row.what for row in parts}
+        assert {"of it prefill, the protocol", "of it decode, the protocol"} <= {
+            row.what for row in parts
+        }
         whole, wakes = (row.value or 0 for row in rows[first : first + 2])
         assert whole / 2 < sum(row.value or 0 for row in parts) <= whole * 1.01 and wakes >= 2
 
 
 @pytest.mark.slow
-def test_a_decode_endpoint_is_weighed_with_each_number_of_peers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Three prefill ranks in two engines, and a request with each of them before anything is measured."""
+def test_a_decode_endpoint_is_weighed_with_each_number_of_peers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Three prefill ranks in two engines, and a request with each of them before anything is
+    measured.
+    """
     monkeypatch.setattr(peers, "PEERS", (1, 3))
     monkeypatch.setattr(peers, "REQUESTS", 6)
     rows = list(peers.peers(Rounds(1)))
     assert [row.what for row in rows[::2]] == [
         f"memory of a decode endpoint with {each}" for each in ("1 peer", "3 peers")
     ]
-    assert all(row.value and row.value > 20 for row in rows[::2]) and all(row.value for row in rows[1::2])
+    assert all(row.value and row.value > 20 for row in rows[::2]) and all(
+        row.value for row in rows[1::2]
+    )
 
 
 def test_a_part_that_runs_once_reports_one_round(
@@ -145,7 +167,9 @@ def test_a_part_that_runs_once_reports_one_round(
 
 
 @pytest.mark.parametrize("part", ["engines", "busy-prefill", "serving"])
-def test_vllm_without_nixl_is_not_started(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_vllm_without_nixl_is_not_started(
+    part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / ".venv-vllm/bin").mkdir(parents=True)
     (tmp_path / ".venv-vllm/bin/python").touch()
     monkeypatch.setattr("engines.HOUSE", tmp_path)
@@ -156,13 +180,21 @@ def test_vllm_without_nixl_is_not_started(part: str, tmp_path: Path, monkeypatch
 def test_serving_compares_the_runs_of_each_round_and_wants_less_time_and_more_throughput() -> None:
     keys = [*end_to_end.FIGURES, "completed"]
     samples = dict.fromkeys(end_to_end.TAILS, ())
-    ours, theirs = ([dict.fromkeys(keys, value) | samples for value in runs] for runs in ((11, 20, 60), (10, 40, 50)))
+    ours, theirs = (
+        [dict.fromkeys(keys, value) | samples for value in runs]
+        for runs in ((11, 20, 60), (10, 40, 50))
+    )
     first, _, throughput, *_ = (row.cells[1:] for row in end_to_end.rows("", ours, theirs))
     note = "0.50x to 1.20x; kvpoll 20 ms (11 to 60), built-in 40 ms (10 to 50)"
-    assert first == ["1.1x", "at most 1x: NOT reached", note] and throughput[1] == "at least 1x: reached"
+    assert (
+        first == ["1.1x", "at most 1x: NOT reached", note]
+        and throughput[1] == "at least 1x: reached"
+    )
 
 
-@pytest.mark.parametrize(("count", "expected"), [(49, ("p90", None)), (50, ("p90", 2)), (500, ("p99", 2))])
+@pytest.mark.parametrize(
+    ("count", "expected"), [(49, ("p90", None)), (50, ("p90", 2)), (500, ("p99", 2))]
+)
 def test_a_percentile_needs_ten_samples_above_it(count, expected):
     ours = [dict.fromkeys(end_to_end.TAILS, range(0, 2 * count, 2))] * 2
     theirs = [dict.fromkeys(end_to_end.TAILS, range(count))] * 2
@@ -189,7 +221,10 @@ def test_a_scheduler_figure_adds_both_sides_and_names_each() -> None:
 
 
 def test_the_page_shows_the_committed_figures() -> None:
-    page, kept = bench.PAGE.read_text(encoding="utf-8"), json.loads(bench.STORE.read_text(encoding="utf-8"))
+    page, kept = (
+        bench.PAGE.read_text(encoding="utf-8"),
+        json.loads(bench.STORE.read_text(encoding="utf-8")),
+    )
     assert bench.with_figures(page, kept) == page, "write it with `kvpoll bench PART --save`"
 
 
@@ -201,10 +236,15 @@ def test_a_row_says_whether_its_bar_is_reached() -> None:
         ["open", "at least 1.5x: open"],
     ]
     ticks = iter(range(6))
-    assert Rounds(3).medians({"a": lambda: next(ticks), "b": lambda: next(ticks)}) == {"a": 2, "b": 3}
+    assert Rounds(3).medians({"a": lambda: next(ticks), "b": lambda: next(ticks)}) == {
+        "a": 2,
+        "b": 3,
+    }
 
 
-def test_bad_input_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_input_is_one_line(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(["bench", "stepz"]) == 2
     assert "there is no part 'stepz' (did you mean 'steps'?)" in capsys.readouterr().err
     monkeypatch.setattr("kvpoll.commands.bench.HOME", Path("/nowhere"))

@@ -1,12 +1,14 @@
-"""Paged KV moved between two processes: by kvpoll's shm and tcp, by Mooncake and NIXL over tcp, and by one memcpy.
+"""Paged KV moved between two processes: by kvpoll's shm and tcp, by Mooncake and NIXL over tcp, and
+by one memcpy.
 
     python tests/bench/transfers.py KIND WORKLOAD [busy]      prints GB/s, the median of some repetitions, all bytes verified
 
-64 layers, scattered pages, source and target permuted independently, pools twice the size of what is moved. Each kind runs
-in processes of its own in a network namespace with nothing but `lo`. The engines are called as their own documentation
-does it, without our adapters: Mooncake in batches of 1,024 ranges (more overflow its queue), NIXL with lists prepared once
-and a progress thread. `make engines` installs them. The kinds kvpoll-mooncake and kvpoll-nixl are our transports over the
-same libraries.
+64 layers, scattered pages, source and target permuted independently, pools twice the size of what
+is moved. Each kind runs in processes of its own in a network namespace with nothing but `lo`. The
+engines are called as their own documentation does it, without our adapters: Mooncake in batches of
+1,024 ranges (more overflow its queue), NIXL with lists prepared once and a progress thread. `make
+engines` installs them. The kinds kvpoll-mooncake and kvpoll-nixl are our transports over the same
+libraries.
 """
 
 from __future__ import annotations
@@ -49,7 +51,9 @@ class Work:
         pages, self.page_bytes = WORKLOADS[workload]
         draw = np.random.default_rng(0)
         layer = np.arange(LAYERS, dtype=np.int64)[:, None] * 2 * pages
-        self.source, self.target = ((layer + draw.permutation(2 * pages)[:pages]).ravel() for _ in range(2))
+        self.source, self.target = (
+            (layer + draw.permutation(2 * pages)[:pages]).ravel() for _ in range(2)
+        )
         self.moved_bytes = LAYERS * pages * self.page_bytes
 
     def offsets(self, base: int = 0) -> list[list[int]]:
@@ -84,7 +88,9 @@ def ours(kind: str, work: Work, told: Any) -> tuple[Any, Any, Bytes]:
     from kvpoll.spec.vocabulary import Incarnation
 
     rang, room = threading.Event(), Incarnation(1, 0, 0)
-    side = transports.make(kind, "prefill" if told else "decode", 0, rang.set, lambda node, epoch: None)
+    side = transports.make(
+        kind, "prefill" if told else "decode", 0, rang.set, lambda node, epoch: None
+    )
     region = transports.allocate(kind, 2 * work.moved_bytes)
     if region is None:
         memory = plain(kind, 2 * work.moved_bytes)
@@ -118,7 +124,10 @@ def as_array(region: Any) -> Bytes:
 def mooncake(kind: str, work: Work, told: Any) -> tuple[Any, Any, Bytes]:
     """Its engine, in batches."""
     os.environ |= {"MC_TCP_BIND_ADDRESS": "127.0.0.1", "MC_LOG_LEVEL": "ERROR", "MC_TE_METRIC": "0"}
-    engine, pool = importlib.import_module("mooncake.engine").TransferEngine(), plain(kind, 2 * work.moved_bytes)
+    engine, pool = (
+        importlib.import_module("mooncake.engine").TransferEngine(),
+        plain(kind, 2 * work.moved_bytes),
+    )
     assert engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0
     engine.register_memory(pool.ctypes.data, pool.nbytes)
     if told is None:
@@ -130,7 +139,9 @@ def mooncake(kind: str, work: Work, told: Any) -> tuple[Any, Any, Bytes]:
     def push() -> None:
         for first in range(0, len(sources), BATCH):
             part = slice(first, first + BATCH)
-            status = engine.batch_transfer_sync_write(session, sources[part], targets[part], lengths[part])
+            status = engine.batch_transfer_sync_write(
+                session, sources[part], targets[part], lengths[part]
+            )
             assert status == 0, f"batch_transfer_sync_write answered {status}"
 
     return push, engine, pool
@@ -149,7 +160,9 @@ def nixl(kind: str, work: Work, told: Any) -> tuple[Any, Any, Bytes]:
     every = np.arange(0, pool.nbytes, work.page_bytes, dtype=np.uint64)
 
     def described(base: int) -> NDArray[np.uint64]:
-        return np.stack([every + np.uint64(base), np.full_like(every, work.page_bytes), np.zeros_like(every)], 1)
+        return np.stack(
+            [every + np.uint64(base), np.full_like(every, work.page_bytes), np.zeros_like(every)], 1
+        )
 
     local = agent.prep_xfer_dlist("NIXL_INIT_AGENT", described(pool.ctypes.data), "DRAM")
     remote = agent.prep_xfer_dlist(peer, described(told[1]), "DRAM")
@@ -159,7 +172,8 @@ def nixl(kind: str, work: Work, told: Any) -> tuple[Any, Any, Bytes]:
         handle = agent.make_prepped_xfer("WRITE", local, pages[0], remote, pages[1], b"")
         state = agent.transfer(handle)
         while state == "PROC":
-            time.sleep(0.0002)  # on few cores a poll without a pause takes them from the progress threads
+            # on few cores a poll without a pause takes them from the progress threads
+            time.sleep(0.0002)
             state = agent.check_xfer_state(handle)
         assert state == "DONE", f"the transfer ended as {state}"
         agent.release_xfer_handle(handle)
@@ -176,7 +190,9 @@ KINDS: Final[dict[str, Callable[..., tuple[Any, Any, Bytes]]]] = {
 
 
 def compute() -> None:
-    """The worst that an engine can do to other threads: it never gives the interpreter's lock away by itself."""
+    """The worst that an engine can do to other threads: it never gives the interpreter's lock away
+    by itself.
+    """
     while True:
         pass
 
@@ -192,13 +208,17 @@ def own(kind: str, work: Work, pipe: Any) -> None:
 
 
 def measure(kind: str, workload: str, busy: str = "") -> float:
-    """GB/s. busy: a thread of the writer computes meanwhile. Raises AssertionError when bytes are not where they belong."""
+    """GB/s. busy: a thread of the writer computes meanwhile. Raises AssertionError when bytes are
+    not where they belong.
+    """
     work = Work(workload)
     if kind == "memcpy":
         source, target = (plain(kind, work.moved_bytes) for _ in range(2))
         return work.moved_bytes / 1e9 / seconds(lambda: np.copyto(target, source))
     here, there = multiprocessing.Pipe()
-    owner = multiprocessing.get_context("spawn").Process(target=own, args=(kind, work, there), daemon=True)
+    owner = multiprocessing.get_context("spawn").Process(
+        target=own, args=(kind, work, there), daemon=True
+    )
     owner.start()
     assert here.poll(LIMIT_S), "the owner did not start"
     push, _, pool = KINDS[kind](kind, work, here.recv())
@@ -236,9 +256,14 @@ def measured(kind: str, workload: str, *busy: str) -> float:
     if is_peer and not ENGINES.exists():
         raise Absent("`make engines` installs it")
     python = ENGINES if is_peer else sys.executable
-    can_be_alone = shutil.which("unshare") and not subprocess.run([*LONELY, "true"], capture_output=True).returncode
+    can_be_alone = (
+        shutil.which("unshare")
+        and not subprocess.run([*LONELY, "true"], capture_output=True).returncode
+    )
     if kind.endswith("mooncake") and not can_be_alone:
-        raise Absent("it listens on every interface, and no network namespace can be made here (unshare -rn)")
+        raise Absent(
+            "it listens on every interface, and no network namespace can be made here (unshare -rn)"
+        )
     command = [*(LONELY if can_be_alone else ()), python, __file__, kind, workload, *busy]
     environment = {**os.environ, "PYTHONPATH": str(SOURCES)}
     said = subprocess.run(command, capture_output=True, text=True, env=environment)
@@ -248,7 +273,9 @@ def measured(kind: str, workload: str, *busy: str) -> float:
 
 
 def transfers(rounds: Rounds) -> Iterator[Row]:
-    """GB/s of each kind, and how ours stand to the others. What is not here stays open and says why."""
+    """GB/s of each kind, and how ours stand to the others. What is not here stays open and says
+    why.
+    """
     for workload in list(WORKLOADS)[1:]:
         kinds, missing = ["memcpy", "shm", "tcp"], {}
         for kind in ("mooncake", "nixl"):
@@ -258,9 +285,14 @@ def transfers(rounds: Rounds) -> Iterator[Row]:
             except Absent as error:
                 missing[kind] = str(error)
         measures = {kind: partial(measured, kind, workload) for kind in kinds}
-        measures |= {f"{kind} from a busy engine": partial(measured, kind, workload, "busy") for kind in ("shm", "tcp")}
+        measures |= {
+            f"{kind} from a busy engine": partial(measured, kind, workload, "busy")
+            for kind in ("shm", "tcp")
+        }
         speeds = rounds.medians(measures)
-        yield from (Row(f"{kind}, pages of {workload}", speed, " GB/s") for kind, speed in speeds.items())
+        yield from (
+            Row(f"{kind}, pages of {workload}", speed, " GB/s") for kind, speed in speeds.items()
+        )
         yield Row(f"shm beside memcpy, {workload}", speeds["shm"] / speeds["memcpy"], "x", 0.9)
         for kind in ("shm", "tcp"):
             ratio = speeds[f"{kind} from a busy engine"] / speeds[kind]
@@ -270,7 +302,13 @@ def transfers(rounds: Rounds) -> Iterator[Row]:
             bar = 2.0 if (kind, workload) == ("nixl", "1 MiB") else 1.5
             yield Row(f"tcp beside {kind}, {workload}", ratio, "x", bar, missing.get(kind, ""))
             ratio = speeds[f"kvpoll-{kind}"] / speeds[kind] if kind in speeds else None
-            yield Row(f"kvpoll-{kind} beside the bare library, {workload}", ratio, "x", 0.95, missing.get(kind, ""))
+            yield Row(
+                f"kvpoll-{kind} beside the bare library, {workload}",
+                ratio,
+                "x",
+                0.95,
+                missing.get(kind, ""),
+            )
 
 
 if __name__ == "__main__":

@@ -1,8 +1,10 @@
-"""The ways to free pages that the manuals have described, each with a request that fails at every stage.
+"""The ways to free pages that the manuals have described, each with a request that fails at every
+stage.
 
     python idioms.py NAME...
 
-prints how often each case has freed its pages. It uses only what the release of an idiom has, so it runs there too.
+prints how often each case has freed its pages. It uses only what the release of an idiom has, so it
+runs there too.
 """
 
 import asyncio
@@ -10,7 +12,14 @@ import itertools
 import json
 import sys
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.spec.protocol import load
 
 LAYOUT = Layout(layers=(0,), pages=64, page_tokens=4, heads=1, head_dim=8, rows=16)
@@ -35,7 +44,9 @@ def awaiting(admit, run, free):
 
 
 def callback_if_taken(admit, run, free):
-    """Up to 0.3.0: the callback returns the pages that were taken, and the engine frees the others."""
+    """Up to 0.3.0: the callback returns the pages that were taken, and the engine frees
+    the others.
+    """
     if not run(transfer := admit(on_pages_free=free)):
         free()
     transfer.release()
@@ -56,7 +67,10 @@ def reusable(admit, run, free):
 def play(source, target, own, ending):
     """Play one request. Returns whether ``own`` has taken pages."""
     peer, page, is_taken = target if own is source else source, own.pair[0], False
-    steps = (target, lambda: target.publish([page])), (source, lambda: source.send([page], ending == "success"))
+    steps = (
+        (target, lambda: target.publish([page])),
+        (source, lambda: source.send([page], ending == "success")),
+    )
     for transfer, give in () if ending in ("refused", "released early") else steps:
         transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         if transfer is own and ending == "fails before":
@@ -67,7 +81,9 @@ def play(source, target, own, ending):
     if ending == "fails after":
         peer.abort("the client left")
     if ending != "released early":
-        assert own.wait(timeout_s=LIMIT_S) == (KVPoll.Success if ending == "success" else KVPoll.Failed)
+        assert own.wait(timeout_s=LIMIT_S) == (
+            KVPoll.Success if ending == "success" else KVPoll.Failed
+        )
     peer.release()
     return is_taken
 
@@ -84,7 +100,9 @@ def frees(name):
         freed = counts[f"{side}, {ending}"] = []
 
         def run(own):
-            return play(*(own if each == side else admit() for each, admit in admits.items()), own, ending)
+            return play(
+                *(own if each == side else admit() for each, admit in admits.items()), own, ending
+            )
 
         globals()[name](admits[side], run, lambda *_: freed.append(room))
 

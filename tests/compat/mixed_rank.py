@@ -1,7 +1,10 @@
-"""One endpoint of whichever kvpoll is on the path, for ``test_mixed_pair``. It uses only what 64d13b9 has.
+"""One endpoint of whichever kvpoll is on the path, for ``test_mixed_pair``. It uses only what
+64d13b9 has.
 
-``python mixed_rank.py prefill|decode ADDRESS TRANSPORT LOSS`` serves requests with one room, and prints results.
-LOSS is "none", the name of a message of which the first to arrive is lost, or "until NAME" to lose all before it too.
+``python mixed_rank.py prefill|decode ADDRESS TRANSPORT LOSS`` serves requests with one room, and
+prints results.
+LOSS is "none", the name of a message of which the first to arrive is lost, or "until NAME" to lose
+all before it too.
 """
 
 from __future__ import annotations
@@ -17,13 +20,20 @@ from kvpoll.runtime.control import messages as wire
 from kvpoll.runtime.control import plane
 
 LAYOUT = Layout((0, 1), pages=8, page_tokens=4, heads=2, head_dim=16, rows=4)
-NUMBERS = {"heartbeat_interval_s": 0.5, "heartbeat_max_failure": 20, "topology_retry_s": 0.1, "topology_attempts": 400}
+NUMBERS = {
+    "heartbeat_interval_s": 0.5,
+    "heartbeat_max_failure": 20,
+    "topology_retry_s": 0.1,
+    "topology_attempts": 400,
+}
 LIMIT_S = 30.0
 ROOM, PAGES, ABORTED = 7, [1, 2], 1
 
 
 def lose(loss: str) -> list[str]:
-    """Drop incoming frames before their serials are read. Returns the list that collects their messages."""
+    """Drop incoming frames before their serials are read. Returns the list that collects their
+    messages.
+    """
     lost: list[str] = []
     name = loss.removeprefix("until ")
 
@@ -57,7 +67,10 @@ def serve(endpoint: Any, address: str, number: int) -> dict[str, Any]:
     poll = transfer.wait(timeout_s=LIMIT_S)
     found = {"poll": poll.name, "failure": transfer.failure, "seconds": time.monotonic() - began_s}
     if poll == KVPoll.Success and not is_prefill:
-        found |= {"token": transfer.aux().first_token, "is_whole": all((each == number + 1).all() for each in planes)}
+        found |= {
+            "token": transfer.aux().first_token,
+            "is_whole": all((each == number + 1).all() for each in planes),
+        }
     transfer.release()
     return found | {"is_free": transfer.wait_pages_free(LIMIT_S)}
 
@@ -65,14 +78,21 @@ def serve(endpoint: Any, address: str, number: int) -> dict[str, Any]:
 def main(role: str, address: str, transport: str, loss: str) -> None:
     """Serve one request for each line of standard input."""
     lost = lose(loss)
-    given = {"transport": transport, "numbers": NUMBERS} | ({"bootstrap": address} if role == "prefill" else {})
-    with (PrefillEndpoint if role == "prefill" else DecodeEndpoint)(Settings(LAYOUT, **given)) as endpoint:
+    given = {"transport": transport, "numbers": NUMBERS} | (
+        {"bootstrap": address} if role == "prefill" else {}
+    )
+    with (PrefillEndpoint if role == "prefill" else DecodeEndpoint)(
+        Settings(LAYOUT, **given)
+    ) as endpoint:
         if role == "prefill":
             endpoint.wait_registered(LIMIT_S)
         print(json.dumps(kvpoll.__file__), flush=True)
         for number, _ in enumerate(sys.stdin):
             found = serve(endpoint, address, number)
-            print(json.dumps(found | {"lost": lost, "defects": endpoint.health()["defects"]}), flush=True)
+            print(
+                json.dumps(found | {"lost": lost, "defects": endpoint.health()["defects"]}),
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -1,12 +1,13 @@
-"""Pins a release: its own code writes the files and the interface snapshot that later versions are tested against.
+"""Pins a release: its own code writes the files and the interface snapshot that later versions are
+tested against.
 
     mkdir /tmp/release && git archive COMMIT | tar -x -C /tmp/release
     PYTHONPATH=/tmp/release/src:tests .venv/bin/python tests/compat/pin.py tests/compat/COMMIT
 
-Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that the examples
-of the README and of docs/library.md do not use. Likewise, put files of known findings and corpora into COMMIT/files,
-as known-*.json and corpus-*.json; writing them needs an engine. The directory of a pinned release is never edited
-afterwards.
+Programs that already are in COMMIT/programs are kept. Put one there first for each new feature that
+the examples of the README and of docs/library.md do not use. Likewise, put files of known findings
+and corpora into COMMIT/files, as known-*.json and corpus-*.json; writing them needs an engine. The
+directory of a pinned release is never edited afterwards.
 """
 
 from __future__ import annotations
@@ -33,12 +34,23 @@ DEFECTS = {
     "sets-a-number.toml": ("one-attempt-to-register", "sglang-25125", "after-sglang-25125"),
     "sets-a-decision.toml": ("dp-conflict-is-unchecked", "sglang-22901", "reference"),
 }
-"""Defect files, as a user would derive them: the shipped defect that is copied, and a scenario and profile to run it in."""
+"""Defect files, as a user would derive them: the shipped defect that is copied, and a scenario and
+profile to run it in.
+"""
 
 COUNTEREXAMPLES = {
-    "counterexample-setup.toml": ("S3", "one-room-small --profile before-sglang-24772 --states 2000"),
-    "counterexample-cleared-room.toml": ("S4", "one-room-small --profile before-sglang-24772 --states 2000"),
-    "counterexample-late-write.toml": ("S1", "late-write --defect pages-reused-at-once --states 20000"),
+    "counterexample-setup.toml": (
+        "S3",
+        "one-room-small --profile before-sglang-24772 --states 2000",
+    ),
+    "counterexample-cleared-room.toml": (
+        "S4",
+        "one-room-small --profile before-sglang-24772 --states 2000",
+    ),
+    "counterexample-late-write.toml": (
+        "S1",
+        "late-write --defect pages-reused-at-once --states 20000",
+    ),
 }
 
 FINDINGS = (
@@ -78,13 +90,18 @@ for_s = 2
 
 
 def blocks(page: Path, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL)
+    return re.findall(
+        rf"^```{language}\n(.*?)^```$", page.read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
+    )
 
 
 def copy_programs(programs: Path) -> None:
     programs.mkdir(parents=True, exist_ok=True)
     shutil.copytree(
-        SOURCE / "examples", programs, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.yml", "__pycache__")
+        SOURCE / "examples",
+        programs,
+        dirs_exist_ok=True,
+        ignore=shutil.ignore_patterns("*.yml", "__pycache__"),
     )
     for name, page in (("readme", "README.md"), ("library", "docs/library.md")):
         for number, text in enumerate(blocks(SOURCE / page, "python"), 1):
@@ -92,7 +109,9 @@ def copy_programs(programs: Path) -> None:
 
 
 def write_scenarios() -> list[dict[str, Any]]:
-    """Scenario files, defect files and counterexamples. Returns how each is run and which invariants must then break."""
+    """Scenario files, defect files and counterexamples. Returns how each is run and which
+    invariants must then break.
+    """
     smallest, every_key = blocks(SOURCE / "docs" / "scenarios.md", "toml")[:2]
     own_defect = blocks(SOURCE / "docs" / "library.md", "toml")[-1]
     texts = {"smallest.toml": smallest, "every-key.toml": every_key, "brief.toml": BRIEF}
@@ -105,7 +124,9 @@ def write_scenarios() -> list[dict[str, Any]]:
         Path(name).write_text(text, encoding="utf-8")
     violated = {"own-defect.toml": ["S3"], "mechanism.toml": ["R1"]}
     runs = {name: ([f"./{name}"], violated.get(name, [])) for name in texts}
-    shrunk = run_json("shrink", "sglang-24772", "--profile", "before-sglang-24772", "--out", "shrunk.toml")[1]
+    shrunk = run_json(
+        "shrink", "sglang-24772", "--profile", "before-sglang-24772", "--out", "shrunk.toml"
+    )[1]
     runs["shrunk.toml"] = (["./shrunk.toml"], [shrunk["invariant"]])
     for name, (invariant, line) in COUNTEREXAMPLES.items():
         found = run_json("explore", *line.split(), "--out", "explored")[1]
@@ -116,10 +137,14 @@ def write_scenarios() -> list[dict[str, Any]]:
         shutil.copy(SOURCE / "spec" / "defects" / f"{shipped}.toml", name)
         words = [scenario, "--profile", profile, "--defect", name]
         meant = re.findall(
-            r"\w+", re.search(r"^breaks = (.*)", Path(name).read_text(encoding="utf-8"), re.MULTILINE)[1]
+            r"\w+",
+            re.search(r"^breaks = (.*)", Path(name).read_text(encoding="utf-8"), re.MULTILINE)[1],
         )
         runs[name] = (words, sorted(set(meant) & broken(run_json("run", *words)[1])))
-    return [{"file": name, "run": words, "breaks": invariants} for name, (words, invariants) in runs.items()]
+    return [
+        {"file": name, "run": words, "breaks": invariants}
+        for name, (words, invariants) in runs.items()
+    ]
 
 
 def broken(printed: dict[str, Any]) -> set[str]:
@@ -127,7 +152,9 @@ def broken(printed: dict[str, Any]) -> set[str]:
 
 
 def write_traces() -> list[dict[str, Any]]:
-    """Traces of the simulator and of two endpoints. Returns what `kvpoll validate` reports for them."""
+    """Traces of the simulator and of two endpoints. Returns what `kvpoll validate` reports for
+    them.
+    """
     run_json("run", "./brief.toml", "--record", "simulator-holds.jsonl")
     run_json("run", "./counterexample-setup.toml", "--record", "simulator-breaks.jsonl")
     run_json("run", "./brief.toml", "--adapter", "sglang", "--record", "simulator-adapter.jsonl")
@@ -139,20 +166,33 @@ def write_traces() -> list[dict[str, Any]]:
     for files in (*simulated, sides[:1], sides[1:], sides):
         printed = run_json("validate", *files)[1]
         assert printed["unexplained"] == 0, printed
-        counts = {"lines": printed["lines"], "steps": printed["steps"], "notes": len(printed["notes"])}
+        counts = {
+            "lines": printed["lines"],
+            "steps": printed["steps"],
+            "notes": len(printed["notes"]),
+        }
         found.append({"files": files, **counts, "breaks": sorted(broken(printed))})
     return found
 
 
 def record_endpoints() -> None:
     """One transfer that succeeds and one that decode aborts."""
-    from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+    from kvpoll.runtime import (
+        BootstrapServer,
+        DecodeEndpoint,
+        KVPoll,
+        Layout,
+        PrefillEndpoint,
+        Settings,
+    )
     from kvpoll.spec.protocol import load
 
     layout = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2)
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
-        PrefillEndpoint(Settings(layout, bootstrap=server.address, trace="endpoint-prefill.jsonl")) as prefill,
+        PrefillEndpoint(
+            Settings(layout, bootstrap=server.address, trace="endpoint-prefill.jsonl")
+        ) as prefill,
         DecodeEndpoint(Settings(layout, name="decode0", trace="endpoint-decode.jsonl")) as decode,
     ):
         prefill.wait_registered(LIMIT_S)
@@ -171,7 +211,9 @@ def record_endpoints() -> None:
 
 
 def write_stores() -> list[dict[str, Any]]:
-    """Seed stores of a user's scenario and of a shipped one. Returns the command that wrote each."""
+    """Seed stores of a user's scenario and of a shipped one. Returns the command that
+    wrote each.
+    """
     stores = {
         "seeds-holds.jsonl": ["./brief.toml"],
         "seeds-breaks.jsonl": ["sglang-24772", "--profile", "before-sglang-24772"],
@@ -182,17 +224,28 @@ def write_stores() -> list[dict[str, Any]]:
 
 
 def copy_findings() -> list[dict[str, Any]]:
-    """Files of `kvpoll fuzz`. Returns the steps of each, and what `kvpoll validate` reports for it."""
+    """Files of `kvpoll fuzz`. Returns the steps of each, and what `kvpoll validate` reports
+    for it.
+    """
     from kvpoll.testing.fuzzing.finding import read_case
 
     from kvpoll.testing.fuzzing.case import describe
 
     found = []
     for name in FINDINGS:
-        path = Path(shutil.copy(SOURCE / "reports" / f"{name}.jsonl", f"finding-{Path(name).name}.jsonl"))
+        path = Path(
+            shutil.copy(SOURCE / "reports" / f"{name}.jsonl", f"finding-{Path(name).name}.jsonl")
+        )
         printed = run_json("validate", path.name)[1]
         steps = len(describe(read_case(path))) - 1
-        found.append({"file": path.name, "steps": steps, "lines": printed["lines"], "breaks": sorted(broken(printed))})
+        found.append(
+            {
+                "file": path.name,
+                "steps": steps,
+                "lines": printed["lines"],
+                "breaks": sorted(broken(printed)),
+            }
+        )
     return found
 
 
@@ -200,29 +253,45 @@ def list_known() -> list[dict[str, Any]]:
     """Files of known findings. Returns how many causes the release reads from each."""
     from kvpoll.testing.fuzzing.causes import read_known
 
-    return [{"file": path.name, "causes": len(read_known(path))} for path in sorted(Path().glob("known-*.json"))]
+    return [
+        {"file": path.name, "causes": len(read_known(path))}
+        for path in sorted(Path().glob("known-*.json"))
+    ]
 
 
 def list_corpora() -> list[dict[str, Any]]:
     """Corpora of the fuzzer. Returns how many cases the release reads from each."""
     from kvpoll.testing.fuzzing.guidance.corpus_file import load_corpus
 
-    return [{"file": path.name, "cases": len(load_corpus(path).cases)} for path in sorted(Path().glob("corpus-*.json"))]
+    return [
+        {"file": path.name, "cases": len(load_corpus(path).cases)}
+        for path in sorted(Path().glob("corpus-*.json"))
+    ]
 
 
 def pin(release: Path) -> None:
     copy_programs(release / "programs")
     (release / "files").mkdir(exist_ok=True)
     with contextlib.chdir(release / "files"):
-        manifest = {"scenarios": write_scenarios(), "traces": write_traces(), "stores": write_stores()}
+        manifest = {
+            "scenarios": write_scenarios(),
+            "traces": write_traces(),
+            "stores": write_stores(),
+        }
         manifest |= {"findings": copy_findings(), "known": list_known(), "corpora": list_corpora()}
     with tempfile.TemporaryDirectory() as scratch, contextlib.chdir(scratch):
         interface = snapshot.take()
-    assert {route["status"] for route in interface["http_routes"].values()} == {200}, interface["http_routes"]
-    assert interface["failure_causes"] == sorted(snapshot.CAUSES.split()), interface["failure_causes"]
+    assert {route["status"] for route in interface["http_routes"].values()} == {200}, interface[
+        "http_routes"
+    ]
+    assert interface["failure_causes"] == sorted(snapshot.CAUSES.split()), interface[
+        "failure_causes"
+    ]
     for name, content in {"manifest.json": manifest, "interface.json": interface}.items():
         text = json.dumps(content, indent=1)
-        one_line_lists = re.sub(r'\[(\s+"[^\n]*)+\s+\]', lambda found: json.dumps(json.loads(found[0])), text)
+        one_line_lists = re.sub(
+            r'\[(\s+"[^\n]*)+\s+\]', lambda found: json.dumps(json.loads(found[0])), text
+        )
         (release / name).write_text(one_line_lists + "\n", encoding="utf-8")
 
 

@@ -1,9 +1,11 @@
-"""Pins the first release, whose command line differs from what `pin.py` drives. Its own code writes every file.
+"""Pins the first release, whose command line differs from what `pin.py` drives. Its own code writes
+every file.
 
     mkdir /tmp/release && git archive 324105f | tar -x -C /tmp/release && pip install joblib
     PYTHONPATH=/tmp/release/src .venv/bin/python tests/compat/pin_324105f.py tests/compat/324105f
 
-`recorded.json` has the flags of each subcommand, the exported names, and what the release made of each file.
+`recorded.json` has the flags of each subcommand, the exported names, and what the release made of
+each file.
 """
 
 import contextlib
@@ -20,7 +22,14 @@ import kvpoll
 
 SOURCE = Path(kvpoll.__file__).resolve().parents[2]
 VERBS = "list reproduce run campaign replay shrink explore check matrix mutants report demo diagram up serve doctor validate bench"
-FACES = ("kvpoll", "kvpoll.sim", "kvpoll.runtime", "kvpoll.statemachine", "kvpoll.reports", "kvpoll.testing")
+FACES = (
+    "kvpoll",
+    "kvpoll.sim",
+    "kvpoll.runtime",
+    "kvpoll.statemachine",
+    "kvpoll.reports",
+    "kvpoll.testing",
+)
 
 BURSTS = """\
 title = "bursts, a labelled expectation with rules, and a trigger on a queue"
@@ -69,9 +78,14 @@ EDITS = (
         'actions = ["ReleasePages"],',
     ),
     ('cause = "transfer_error"', 'cause = "link_down"'),
-    ("[bounds]", '[profile.mine]\ntitle = "mine"\nbase = "reference"\nrules = { success_is_final = "no" }\n\n[bounds]'),
+    (
+        "[bounds]",
+        '[profile.mine]\ntitle = "mine"\nbase = "reference"\nrules = { success_is_final = "no" }\n\n[bounds]',
+    ),
 )
-"""What a user might have changed in a copy of the spec: a number, the condition of a row, a cause, a new profile."""
+"""What a user might have changed in a copy of the spec: a number, the condition of a row, a cause,
+a new profile.
+"""
 
 RUNS = {
     "holds.jsonl": ["./bursts.toml"],
@@ -82,7 +96,9 @@ RUNS = {
 
 
 def old(*words):
-    done = subprocess.run([sys.executable, "-P", "-m", "kvpoll", *words], capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-P", "-m", "kvpoll", *words], capture_output=True, text=True
+    )
     assert done.returncode in (0, 1), (words, done.stderr)
     return json.loads(done.stdout) if "--json" in words else done.stdout
 
@@ -108,7 +124,17 @@ def write_traces():
         if name.endswith(".gz"):
             Path(name).write_bytes(gzip.compress(plain.read_bytes(), mtime=0))
             plain.unlink()
-    old("explore", "one-room-small", "--profile", "before-sglang-24772", "--invariant", "S3", "--first", "--out", ".")
+    old(
+        "explore",
+        "one-room-small",
+        "--profile",
+        "before-sglang-24772",
+        "--invariant",
+        "S3",
+        "--first",
+        "--out",
+        ".",
+    )
     for picture in Path().glob("*.png"):
         picture.unlink()
     for name in (*RUNS, "one-room-small-before-sglang-24772-S3.jsonl"):
@@ -123,7 +149,9 @@ def write_traces():
 
 def write_stores():
     breaking = ["sglang-24772", "--profile", "before-sglang-24772"]
-    campaign = old("campaign", *breaking, "--faults", "scenario", "--seeds", "2", "--workers", "1", "--json")
+    campaign = old(
+        "campaign", *breaking, "--faults", "scenario", "--seeds", "2", "--workers", "1", "--json"
+    )
     old("campaign", "happy", "--seeds", "3", "--workers", "1")
     old("run", *breaking, "--seeds", "2", "--jobs", "1", "--out", "seeds")
     old("shrink", *breaking, "--out", "shrunk.toml")
@@ -132,7 +160,9 @@ def write_stores():
 
 def pin(release):
     shutil.copytree(SOURCE / "examples", release / "programs", dirs_exist_ok=True)
-    readme = re.findall(r"^```python\n(.*?)^```$", (SOURCE / "README.md").read_text(), re.MULTILINE | re.DOTALL)
+    readme = re.findall(
+        r"^```python\n(.*?)^```$", (SOURCE / "README.md").read_text(), re.MULTILINE | re.DOTALL
+    )
     for number in (1, 3):  # the second is a fragment, which needs a transport of the reader's
         (release / "programs" / f"readme_{number}.py").write_text(readme[number - 1])
     (release / "files").mkdir()
@@ -147,10 +177,14 @@ def pin(release):
             "edited": {key: edited[key] for key in ("violations", "failed_by_first_cause")},
         }
     recorded["flags"] = {
-        verb: sorted({*re.findall(r"^  (--[\w-]+)|, (--no-\w+)", old(verb, "--help"), re.MULTILINE)})
+        verb: sorted(
+            {*re.findall(r"^  (--[\w-]+)|, (--no-\w+)", old(verb, "--help"), re.MULTILINE)}
+        )
         for verb in VERBS.split()
     }
-    recorded["flags"] = {verb: ["".join(each) for each in flags] for verb, flags in recorded["flags"].items()}
+    recorded["flags"] = {
+        verb: ["".join(each) for each in flags] for verb, flags in recorded["flags"].items()
+    }
     recorded["names"] = {name: import_module(name).__all__ for name in FACES}
     lines = ",\n".join(f"{json.dumps(key)}: {json.dumps(value)}" for key, value in recorded.items())
     (release / "recorded.json").write_text(f"{{\n{lines}\n}}\n")

@@ -16,7 +16,9 @@ LAST_COMMIT, LAST_VERSION = "2c7cb269", "0.5.0"
 def unpacked(commit: str, folder: Path) -> Path:
     """Unpack a commit into a folder. Skips the test in a checkout that lacks the commit."""
     paths = ["spec", "statemachine", "runtime", "sim", "src"]
-    archive = subprocess.run(["git", "-C", CHECKOUT, "archive", commit, *paths], capture_output=True, check=False)
+    archive = subprocess.run(
+        ["git", "-C", CHECKOUT, "archive", commit, *paths], capture_output=True, check=False
+    )
     if archive.returncode:
         pytest.skip(f"this checkout has no commit {commit}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)

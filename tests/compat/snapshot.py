@@ -1,6 +1,8 @@
-"""Describes the public interface of the importable kvpoll as JSON, and compares two such descriptions.
+"""Describes the public interface of the importable kvpoll as JSON, and compares two such
+descriptions.
 
-`pin.py` stores the description of a release; `test_released_interface.py` checks that today's still contains it.
+`pin.py` stores the description of a release; `test_released_interface.py` checks that today's still
+contains it.
 When something becomes public, add it to the tables below. Never remove an entry.
 """
 
@@ -71,10 +73,14 @@ INTERNAL = {
     "Transfer": "__init__ give_back has_expected_payload move refuse",
     "Protocol": "__init__",
     "Profile": "__init__",
-    **dict.fromkeys(("ExploreResult", "Outcome", "RunResult", "Scenario", "ShrinkResult"), "__init__"),
+    **dict.fromkeys(
+        ("ExploreResult", "Outcome", "RunResult", "Scenario", "ShrinkResult"), "__init__"
+    ),
     **dict.fromkeys(("Hooks", "Job", "Message", "Write"), "__init__"),
 }
-"""Members without an underscore, and constructors, that only kvpoll itself calls; also in subclasses."""
+"""Members without an underscore, and constructors, that only kvpoll itself calls; also in
+subclasses.
+"""
 
 ATTRIBUTES = {
     "endpoint": "callback_errors epoch metrics name node pool settings transfers violations",
@@ -153,7 +159,9 @@ def python_api() -> Json:
 
 
 def trace_events() -> Json:
-    return {name: describe(event) for name, event in import_module("kvpoll.spec.trace").EVENTS.items()}
+    return {
+        name: describe(event) for name, event in import_module("kvpoll.spec.trace").EVENTS.items()
+    }
 
 
 def results() -> Json:
@@ -161,7 +169,10 @@ def results() -> Json:
     from kvpoll import sim
 
     run = sim.run("sglang-24772", profile="before-sglang-24772")
-    explored, shrunk = sim.explore("one-room-small", profile="before-sglang-24772", states=1000), sim.shrink(run)
+    explored, shrunk = (
+        sim.explore("one-room-small", profile="before-sglang-24772", states=1000),
+        sim.shrink(run),
+    )
     found = {
         "run": run, "outcome": run.outcome, "violation": run.violations[0], "explore": explored,
         "counterexample": explored.counterexamples[0], "shrink": shrunk, "size": shrunk.after,
@@ -180,9 +191,15 @@ def pytest_settings() -> Json:
 
 
 def describe(thing: Any) -> Json:
-    """The parameters of a function, or the members of a class; of anything else only its existence."""
+    """The parameters of a function, or the members of a class; of anything else only
+    its existence.
+    """
     if not inspect.isclass(thing):
-        return {"parameters": parameters(thing)} if inspect.isroutine(thing) and callable(thing) else {}
+        return (
+            {"parameters": parameters(thing)}
+            if inspect.isroutine(thing) and callable(thing)
+            else {}
+        )
     if issubclass(thing, enum.Enum):
         return {"values": {member.name: member.value for member in thing}}
     if is_typeddict(thing):
@@ -191,21 +208,34 @@ def describe(thing: Any) -> Json:
         return {"bases": [base.__name__ for base in thing.__mro__[1:]]}
     ours = [base for base in thing.__mro__ if base.__module__.startswith("kvpoll")]
     internal = {name for base in ours for name in INTERNAL.get(base.__name__, "").split()}
-    names = {name for base in ours for name in vars(base) if re.fullmatch(r"[^_].*|__(enter|exit|call|iter)__", name)}
-    members = {name: describe(getattr(thing, name)) for name in sorted(names - internal) if name[:5] != "test_"}
+    names = {
+        name
+        for base in ours
+        for name in vars(base)
+        if re.fullmatch(r"[^_].*|__(enter|exit|call|iter)__", name)
+    }
+    members = {
+        name: describe(getattr(thing, name))
+        for name in sorted(names - internal)
+        if name[:5] != "test_"
+    }
     is_constructed = "__init__" not in internal and not getattr(thing, "_is_protocol", False)
     return {"members": members} | ({"parameters": parameters(thing)} if is_constructed else {})
 
 
 def parameters(function: Any) -> list[str]:
-    """Each parameter as "name", "name=default" or "name=..."; "*" precedes those that are keyword-only."""
+    """Each parameter as "name", "name=default" or "name=..."; "*" precedes those that are
+    keyword-only.
+    """
     found = []
     for each in inspect.signature(function).parameters.values():
         if each.kind is each.KEYWORD_ONLY and not any(name.startswith("*") for name in found):
             found.append("*")
         stars = {each.VAR_POSITIONAL: "*", each.VAR_KEYWORD: "**"}.get(each.kind, "")
         default = (
-            repr(each.default) if type(each.default) in (bool, int, float) or isinstance(each.default, str) else "..."
+            repr(each.default)
+            if type(each.default) in (bool, int, float) or isinstance(each.default, str)
+            else "..."
         )
         found.append(stars + each.name + ("" if each.default is each.empty else f"={default}"))
     return found
@@ -215,7 +245,9 @@ def parameters(function: Any) -> list[str]:
 
 
 def run_json(*words: str) -> tuple[int, Any]:
-    """Run `kvpoll ... --json` in this process. Returns the exit status and the printed object, if any."""
+    """Run `kvpoll ... --json` in this process. Returns the exit status and the printed object, if
+    any.
+    """
     with contextlib.redirect_stdout(io.StringIO()) as out:
         status = main([*words, "--json"])
     return status, json.loads(out.getvalue() or "null")
@@ -240,7 +272,11 @@ def _flags_of(parser: argparse.ArgumentParser) -> Json:
             found[flag] = {"values": str(1 if action.nargs is None else action.nargs)}
             if action.choices:
                 found[flag]["choices"] = sorted(action.choices)
-            if type(action.default) in (int, float, str) and action.dest != "help" and flag not in TUNABLE:
+            if (
+                type(action.default) in (int, float, str)
+                and action.dest != "help"
+                and flag not in TUNABLE
+            ):
                 found[flag]["default"] = action.default
     is_required = [action.required and action.nargs != "*" for action in parser._actions]
     return found | {"required": sum(is_required)}
@@ -250,14 +286,18 @@ def json_keys() -> Json:
     found = {}
     for name, line in COMMANDS.items():
         status, printed = run_json(*line.split())
-        found[name] = {"keys": sorted(set(_paths(printed)))} | ({} if name == "doctor" else {"status": status})
+        found[name] = {"keys": sorted(set(_paths(printed)))} | (
+            {} if name == "doctor" else {"status": status}
+        )
     with processes.Process(processes.kvpoll("serve", "--port", 0, "--json")) as server:
         found["serve"] = {"keys": sorted(_paths(json.loads(server.read_line())))}
     return found
 
 
 def _paths(value: Any, path: str = "") -> Iterator[str]:
-    """Every key of a JSON value, with the type of its value where that is not null: "faults[].fired: boolean"."""
+    """Every key of a JSON value, with the type of its value where that is not null:
+    "faults[].fired: boolean".
+    """
     if isinstance(value, dict):
         is_data = path.rpartition(".")[2] in KEYED_BY_DATA
         for key, inner in value.items():
@@ -267,7 +307,8 @@ def _paths(value: Any, path: str = "") -> Iterator[str]:
     elif isinstance(value, list):
         for inner in value:
             yield from _paths(inner, f"{path}[]") if isinstance(inner, dict) else ()
-    elif value is not None and not path.startswith("findings"):  # which of doctor's values are null depends on the host
+    elif value is not None and not path.startswith("findings"):
+        # which of doctor's values are null depends on the host
         yield f"{path}: " + {bool: "boolean", str: "string"}.get(type(value), "number")
 
 
@@ -275,29 +316,39 @@ def names() -> Json:
     """What flags, settings, scenario files and defect files refer to by name."""
     listed = run_json("list")[1]
     found: Json = {
-        part: [each["name"] for each in listed[part]] for part in ("scenarios", "profiles", "defects", "numbers")
+        part: [each["name"] for each in listed[part]]
+        for part in ("scenarios", "profiles", "defects", "numbers")
     }
     return found | {
         "invariants": [each["id"] for each in listed["invariants"]],
         "decisions": {each["name"]: each["answers"] for each in listed["decisions"]},
-        "faults": {each["kind"]: [given.split("=")[0] for given in each["parameters"]] for each in listed["faults"]},
+        "faults": {
+            each["kind"]: [given.split("=")[0] for given in each["parameters"]]
+            for each in listed["faults"]
+        },
     }
 
 
 def scenario_keys() -> Json:
-    """The keys that each table of a scenario file accepts, as the loader checks them for the bundled scenarios."""
+    """The keys that each table of a scenario file accepts, as the loader checks them for the
+    bundled scenarios.
+    """
     from kvpoll import sim
     from kvpoll.sim.scenario import WORKLOADS
     from kvpoll.spec.protocol import load
     from kvpoll.spec.source import Source
 
     protocol, tables = load(), {f"workload {kind}": set(keys) for kind, keys in WORKLOADS.items()}
-    with mock.patch.object(Source, "require_forms", autospec=True, side_effect=Source.require_forms) as checked:
+    with mock.patch.object(
+        Source, "require_forms", autospec=True, side_effect=Source.require_forms
+    ) as checked:
         for path in sorted(Path(sim.__path__[0], "scenarios").rglob("*.toml")):
             sim.load_scenario(path, protocol)
     for _, place, _, forms, *_ in (call.args for call in checked.call_args_list):
         table = ".".join(part for part in place if isinstance(part, str))
-        tables.setdefault(re.sub(r"^defect\.[^.]+", "defect", table) or "top level", set()).update(forms)
+        tables.setdefault(re.sub(r"^defect\.[^.]+", "defect", table) or "top level", set()).update(
+            forms
+        )
     return {table: sorted(keys) for table, keys in sorted(tables.items())}
 
 
@@ -309,9 +360,13 @@ def integration() -> Json:
     from kvpoll.runtime import transports
 
     package = Path(kvpoll.__file__).parent
-    project = tomllib.loads((package.parents[1] / "pyproject.toml").read_text(encoding="utf-8"))["project"]
+    project = tomllib.loads((package.parents[1] / "pyproject.toml").read_text(encoding="utf-8"))[
+        "project"
+    ]
     source = next(
-        each for each in (package / "engines/vllm.py", package / "engines/vllm/connector.py") if each.exists()
+        each
+        for each in (package / "engines/vllm.py", package / "engines/vllm/connector.py")
+        if each.exists()
     )
     vllm = ast.parse(source.read_text(encoding="utf-8"))  # it cannot be imported without vLLM
     bound = (node for node in ast.walk(vllm) if isinstance(node, ast.ClassDef | ast.alias))
@@ -327,18 +382,29 @@ def integration() -> Json:
 
 
 def failure_causes() -> list[str]:
-    """The known causes that the code or the protocol tables still name. `programs/failures.py` provokes some of them."""
-    tables = (Path(import_module("kvpoll.spec").__path__[0]) / "protocol.toml").read_text(encoding="utf-8")
-    named = {text.partition(":")[0] for text in _strings()} | set(re.findall(r"because (\w+)", tables))
+    """The known causes that the code or the protocol tables still name. `programs/failures.py`
+    provokes some of them.
+    """
+    tables = (Path(import_module("kvpoll.spec").__path__[0]) / "protocol.toml").read_text(
+        encoding="utf-8"
+    )
+    named = {text.partition(":")[0] for text in _strings()} | set(
+        re.findall(r"because (\w+)", tables)
+    )
     return sorted(named & set(CAUSES.split()))
 
 
 @functools.cache
 def _strings() -> set[str]:
     """Every string literal in the package."""
-    folders = [Path(kvpoll.__path__[0], each.name) for each in pkgutil.iter_modules(kvpoll.__path__) if each.ispkg]
+    folders = [
+        Path(kvpoll.__path__[0], each.name)
+        for each in pkgutil.iter_modules(kvpoll.__path__)
+        if each.ispkg
+    ]
     paths = [path for folder in folders for path in folder.rglob("*.py")]
-    # Python has cached the compiled modules, which are much quicker to read than their source is to parse.
+    # Python has cached the compiled modules, which are much quicker to read than their source is to
+    # parse.
     constants = [SourceFileLoader(path.stem, str(path)).get_code(path.stem) for path in paths]
     for constant in constants:
         if isinstance(constant, CodeType):
@@ -376,11 +442,16 @@ def http_routes() -> Json:
     from kvpoll.spec.protocol import load
 
     found: Json = {}
-    with BootstrapServer(load(), load().profile("reference"), port=0, token="t") as server, requests.Session() as http:
+    with (
+        BootstrapServer(load(), load().profile("reference"), port=0, token="t") as server,
+        requests.Session() as http,
+    ):
         http.trust_env, http.headers["Authorization"] = False, "Bearer t"
         for route, query, body in ROUTES:
             method, path = route.split()
-            answer = http.request(method, f"http://{server.address}{path}?{query}", json=body, timeout=LIMIT_S)
+            answer = http.request(
+                method, f"http://{server.address}{path}?{query}", json=body, timeout=LIMIT_S
+            )
             found[f"{route}?{query}".rstrip("?")] = described = {"status": answer.status_code}
             if "json" in answer.headers["Content-Type"]:
                 described["keys"] = sorted(_paths(answer.json()))
@@ -391,7 +462,14 @@ def http_routes() -> Json:
 
 def endpoints() -> Json:
     """Attributes, health keys and metrics of both endpoints after one transfer."""
-    from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+    from kvpoll.runtime import (
+        BootstrapServer,
+        DecodeEndpoint,
+        KVPoll,
+        Layout,
+        PrefillEndpoint,
+        Settings,
+    )
     from kvpoll.spec.protocol import load
 
     layout = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2)
@@ -407,11 +485,16 @@ def endpoints() -> Json:
         source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         source.send([0], last=True)
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
-        found: Json = {"server": _attributes(server, "server"), "metrics_port": _admin_routes(decode)}
+        found: Json = {
+            "server": _attributes(server, "server"),
+            "metrics_port": _admin_routes(decode),
+        }
         for side, endpoint, transfer in (("prefill", prefill, source), ("decode", decode, target)):
             found[side] = {
-                "attributes": _attributes(endpoint, "endpoint") + _attributes(endpoint.metrics, "metrics"),
-                "transfer": _attributes(transfer, "transfer") + _attributes(transfer, f"{side} transfer"),
+                "attributes": _attributes(endpoint, "endpoint")
+                + _attributes(endpoint.metrics, "metrics"),
+                "transfer": _attributes(transfer, "transfer")
+                + _attributes(transfer, f"{side} transfer"),
                 "health": sorted(_paths(endpoint.health())),
                 "metrics": _metrics(endpoint.metrics.text().decode()),
             }
@@ -419,17 +502,31 @@ def endpoints() -> Json:
 
 
 def _admin_routes(endpoint: Any) -> Json:
-    """What the option `metrics_port` serves. No page waits for the peer that is declared dead, hence its 404."""
+    """What the option `metrics_port` serves. No page waits for the peer that is declared dead,
+    hence its 404.
+    """
     from kvpoll.runtime.admin import Admin
 
-    found, bodies = {}, {"GET /metrics": None, "GET /health": None, "POST /declare_dead": {"engine": "e", "epoch": 1}}
+    found, bodies = (
+        {},
+        {
+            "GET /metrics": None,
+            "GET /health": None,
+            "POST /declare_dead": {"engine": "e", "epoch": 1},
+        },
+    )
     with contextlib.closing(Admin([endpoint], "t", 0)) as admin, requests.Session() as http:
         http.trust_env, http.headers["Authorization"] = False, "Bearer t"
         for route, body in bodies.items():
             method, path = route.split()
-            answer = http.request(method, f"http://127.0.0.1:{admin.port}{path}", json=body, timeout=LIMIT_S)
+            answer = http.request(
+                method, f"http://127.0.0.1:{admin.port}{path}", json=body, timeout=LIMIT_S
+            )
             is_json = "json" in answer.headers["Content-Type"]
-            found[route] = {"status": answer.status_code, "keys": sorted(answer.json()) if is_json else []}
+            found[route] = {
+                "status": answer.status_code,
+                "keys": sorted(answer.json()) if is_json else [],
+            }
     return found
 
 
@@ -441,7 +538,10 @@ def _metrics(text: str) -> Json:
     from prometheus_client.parser import text_string_to_metric_families
 
     return {
-        family.name: {"type": family.type, "labels": sorted({key for each in family.samples for key in each.labels})}
+        family.name: {
+            "type": family.type,
+            "labels": sorted({key for each in family.samples for key in each.labels}),
+        }
         for family in text_string_to_metric_families(text)
         if not family.name.endswith("_created")
     }
@@ -492,6 +592,10 @@ def _signature_breaks(released: list[str], today: list[str]) -> Iterator[str]:
 
 def _parsed(signature: list[str]) -> dict[str, tuple[int | None, str]]:
     """Position (None if keyword-only) and default ("" if required) of each parameter."""
-    positional = next((index for index, each in enumerate(signature) if each.startswith("*")), len(signature))
+    positional = next(
+        (index for index, each in enumerate(signature) if each.startswith("*")), len(signature)
+    )
     parts = ((index, *each.partition("=")) for index, each in enumerate(signature) if each != "*")
-    return {name: (index if index < positional else None, default) for index, name, _, default in parts}
+    return {
+        name: (index if index < positional else None, default) for index, name, _, default in parts
+    }

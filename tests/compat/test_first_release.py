@@ -1,4 +1,6 @@
-"""Files and command lines of the first release, 324105f. `pin_324105f.py` had that release write the files."""
+"""Files and command lines of the first release, 324105f. `pin_324105f.py` had that release write
+the files.
+"""
 
 import gzip
 import json
@@ -52,7 +54,9 @@ def broken(printed):
 @pytest.mark.parametrize("name", RECORDED["traces"])
 def test_a_trace_is_validated_to_its_end_with_the_same_verdict(name):
     then, (_, now) = RECORDED["traces"][name], run_json("validate", name)
-    assert (now["lines"], now["steps"], now["unexplained"]) == (then["lines"], then["steps"], 0), now["first"]
+    assert (now["lines"], now["steps"], now["unexplained"]) == (then["lines"], then["steps"], 0), (
+        now["first"]
+    )
     assert set(broken(now)) >= set(then["breaks"]) and bool(broken(now)) == bool(then["breaks"])
 
 
@@ -63,7 +67,9 @@ def test_a_trace_is_read_whole_and_can_be_shrunk():
     remaining = iter((event.t, type(event).__name__) for event in events)
     assert all((each["t"], each["event"]) in remaining for each in stored)
     unable = sum(each.get("able") is False for each in stored)
-    assert sum(getattr(event, "mark", "") == "no request can finish" for event in events) == unable > 0
+    assert (
+        sum(getattr(event, "mark", "") == "no request can finish" for event in events) == unable > 0
+    )
     assert run_json("shrink", "breaks.jsonl")[1]["invariant"] == "S3"
 
 
@@ -104,7 +110,10 @@ def test_a_model_converts_to_a_scenario_that_is_explored(model):
 
 def test_a_counterexample_says_what_replaces_its_moves_and_that_finds_it_again(capsys):
     assert main(["run", f"{SCHEDULE}.toml"]) == 2
-    assert f"`kvpoll explore {SCHEDULE}.toml` finds this counterexample again" in capsys.readouterr().err
+    assert (
+        f"`kvpoll explore {SCHEDULE}.toml` finds this counterexample again"
+        in capsys.readouterr().err
+    )
     found = run_json(
         "explore",
         f"{SCHEDULE}.toml",
@@ -117,7 +126,9 @@ def test_a_counterexample_says_what_replaces_its_moves_and_that_finds_it_again(c
         "--workers",
         "2",
     )[1]
-    assert list(found["broken"]) == ["S3"] and "S3" in broken(run_json("run", found["broken"]["S3"]["scenario"])[1])
+    assert list(found["broken"]) == ["S3"] and "S3" in broken(
+        run_json("run", found["broken"]["S3"]["scenario"])[1]
+    )
 
 
 def test_an_edited_spec_gives_the_releases_result():
@@ -126,11 +137,17 @@ def test_an_edited_spec_gives_the_releases_result():
     assert status == 1 and broken(now) == broken(RECORDED["edited"])
     assert now["failed_by_first_cause"] == RECORDED["edited"]["failed_by_first_cause"]
     options = run_json("convert", "edited.toml")[1]
-    assert broken(run_json("run", "./late.toml", *shlex.split(options["--profile reference"]))[1]) == broken(now)
+    assert broken(
+        run_json("run", "./late.toml", *shlex.split(options["--profile reference"]))[1]
+    ) == broken(now)
     mine = kvpoll.load("edited.toml").profile("mine")
-    assert mine["waiting_timeout_s"] == 77 and "abort-undoes-success" in [each.name for each in mine.defects]
+    assert mine["waiting_timeout_s"] == 77 and "abort-undoes-success" in [
+        each.name for each in mine.defects
+    ]
     Path("edited.toml").write_text(
-        Path("kvpoll.toml").read_text().replace('RivalOpened = ["Absent", "Retired"]', 'RivalOpened = ["Absent"]')
+        Path("kvpoll.toml")
+        .read_text()
+        .replace('RivalOpened = ["Absent", "Retired"]', 'RivalOpened = ["Absent"]')
     )
     with pytest.raises(BadInput, match="cells of 'receiver' were edited, which is not converted"):
         kvpoll.load("edited.toml")
@@ -138,10 +155,16 @@ def test_an_edited_spec_gives_the_releases_result():
 
 def test_a_campaign_store_keeps_and_labels_its_results_and_takes_new_ones():
     def rows():
-        return sqlite3.connect("campaign.sqlite").execute("SELECT * FROM runs ORDER BY campaign, seed").fetchall()
+        return (
+            sqlite3.connect("campaign.sqlite")
+            .execute("SELECT * FROM runs ORDER BY campaign, seed")
+            .fetchall()
+        )
 
     before, status_and_summary = rows(), run_json("campaign", "--summary")
-    for then, now in zip(RECORDED["summary"]["campaigns"], status_and_summary[1]["campaigns"], strict=True):
+    for then, now in zip(
+        RECORDED["summary"]["campaigns"], status_and_summary[1]["campaigns"], strict=True
+    ):
         listed = ("by_fault", "by_first_cause", "by_invariant", "never_drawn", "never_fired")
         assert {key: now[key] for key in then if key not in listed} == {
             key: then[key] for key in then if key not in listed
@@ -149,10 +172,28 @@ def test_a_campaign_store_keeps_and_labels_its_results_and_takes_new_ones():
         assert not now["current"] and {each["invariant"] for each in now["by_invariant"]} == {
             each["invariant"] for each in then["by_invariant"]
         }
-    command = ["campaign", *BREAKING, "--faults", "scenario", "--seeds", "2", "--workers", "1", "--backend", "joblib"]
+    command = [
+        "campaign",
+        *BREAKING,
+        "--faults",
+        "scenario",
+        "--seeds",
+        "2",
+        "--workers",
+        "1",
+        "--backend",
+        "joblib",
+    ]
     status, printed = run_json(*command)
-    assert status == 1 and printed.keys() >= set(RECORDED["campaign_keys"]) and printed["runs"][0]["invariant"] == "S3"
-    assert [(each["seeds"], "simulator" in each["differs_in"]) for each in printed["earlier"]] == [(2, True), (3, True)]
+    assert (
+        status == 1
+        and printed.keys() >= set(RECORDED["campaign_keys"])
+        and printed["runs"][0]["invariant"] == "S3"
+    )
+    assert [(each["seeds"], "simulator" in each["differs_in"]) for each in printed["earlier"]] == [
+        (2, True),
+        (3, True),
+    ]
     assert rows()[:5] == before and len(rows()) == 7
     assert run_json(*command) == (status, printed) and len(rows()) == 7
 
@@ -162,7 +203,11 @@ def test_a_seed_folder_keeps_and_labels_its_results_and_takes_new_ones():
     before = path.read_text()
     for _ in range(2):
         status, printed = run_json("run", *BREAKING, "--seeds", "1", "--out", "seeds")
-        assert (status, printed["broken"], [each["broken"] for each in printed["earlier"]]) == (1, 1, [2])
+        assert (status, printed["broken"], [each["broken"] for each in printed["earlier"]]) == (
+            1,
+            1,
+            [2],
+        )
         assert path.read_text().startswith(before) and path.read_text().count("\n") == 3
     old, _, new = map(json.loads, path.read_text().splitlines())
     assert new.keys() >= old.keys()
@@ -202,8 +247,14 @@ def test_every_flag_of_the_released_help_is_accepted(verb):
     ("line", "shows"),
     [
         ("diagram receiver --profile before-sglang-24772", "poll_Failed --> poll_WaitingForInput"),
-        ("mutants release-undrained", "caught {0} of {0} mutants".format(sum(m.invariant == "S1" for m in MUTANTS))),
-        ("matrix --model shared-room-small --profile sglang-0.5.23 --max-states 200 --workers 1 --out m", "S12@"),
+        (
+            "mutants release-undrained",
+            "caught {0} of {0} mutants".format(sum(m.invariant == "S1" for m in MUTANTS)),
+        ),
+        (
+            "matrix --model shared-room-small --profile sglang-0.5.23 --max-states 200 --workers 1 --out m",
+            "S12@",
+        ),
         ("list models rules", "waiting_timeout_s"),
         ("replay 'kvpoll run happy --seed 3'", "identical"),
         ("validate breaks.jsonl --no-invariants", "no invariant broke"),
@@ -215,7 +266,9 @@ def test_a_released_command_works(line, shows, capsys):
 
 
 def test_validate_stops_after_so_many_findings():
-    assert broken(run_json("validate", "breaks.jsonl", "--max-violations", "1", "--news-only")[1]) == ["S3"]
+    assert broken(
+        run_json("validate", "breaks.jsonl", "--max-violations", "1", "--news-only")[1]
+    ) == ["S3"]
 
 
 @pytest.mark.parametrize(
@@ -231,7 +284,9 @@ def test_what_needed_the_hand_written_models_names_its_replacement(line, replace
 
 
 def test_serve_enforces_the_limits_of_its_flags():
-    command = processes.kvpoll("serve", "--port", 0, "--json", "--max-query-rooms", 2, "--max-body-bytes", 99)
+    command = processes.kvpoll(
+        "serve", "--port", 0, "--json", "--max-query-rooms", 2, "--max-body-bytes", 99
+    )
     statuses = []
     with processes.Process(command, forked=True) as server:
         connection = HTTPConnection("127.0.0.1", json.loads(server.read_line())["port"])
@@ -250,10 +305,19 @@ def test_up_with_the_released_flags_serves_metrics_and_draws_its_table():
         url = up.stderr.splitlines()[0].split()[-1]
 
         def metrics_with_queues():
-            text = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url).read().decode()
+            text = (
+                urllib.request.build_opener(urllib.request.ProxyHandler({}))
+                .open(url)
+                .read()
+                .decode()
+            )
             return text if "sglang:num_decode_transfer_queue_reqs" in text else None
 
         metrics = until(metrics_with_queues, up.describe, limit_s=120)
         printed = json.loads(up.finish(status=None, limit_s=300).stdout)
     assert 'kvpoll_process_up{node="D0/tp1"}' in metrics and "down" in Path("up.svg").read_text()
-    assert (printed["verdict"], printed["requests"], printed["faults"][0]["for_s"]) == ("holds", 8, None)
+    assert (printed["verdict"], printed["requests"], printed["faults"][0]["for_s"]) == (
+        "holds",
+        8,
+        None,
+    )

@@ -18,7 +18,9 @@ CHECKOUT = Path(__file__).resolve().parents[2]
 
 
 def run(*words: str | Path, cwd: Path, status: int = 0) -> str:
-    return processes.run(words, cwd=cwd, status=status, variables={"PYTHONPATH": None}, limit_s=600).stdout
+    return processes.run(
+        words, cwd=cwd, status=status, variables={"PYTHONPATH": None}, limit_s=600
+    ).stdout
 
 
 @pytest.fixture(scope="module")
@@ -29,18 +31,24 @@ def venv(tmp_path_factory: pytest.TempPathFactory) -> Path:
     python = venv / "bin" / "python"
     pip = (sys.executable, "-m", "pip", "--disable-pip-version-check", "--python", python)
     run(*pip, "install", "--no-deps", "--no-index", "--no-compile", wheel(), cwd=tmp_path)
-    # Dependencies come from this environment. Its own .pth files are not processed, so the checkout stays invisible.
+    # Dependencies come from this environment. Its own .pth files are not processed, so the checkout
+    # stays invisible.
     [packages] = venv.glob("lib/*/site-packages")
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"), encoding="utf-8")
 
-    assert run(python, "-c", "import kvpoll.sim; print(kvpoll.sim.__file__)", cwd=tmp_path).startswith(str(packages))
+    assert run(
+        python, "-c", "import kvpoll.sim; print(kvpoll.sim.__file__)", cwd=tmp_path
+    ).startswith(str(packages))
     return venv
 
 
 @pytest.mark.slow
 def test_an_installed_wheel_reproduces_the_races(venv: Path, tmp_path: Path) -> None:
     rows = json.loads(run(venv / "bin" / "kvpoll", "reproduce", "--json", cwd=tmp_path))["rows"]
-    assert {row["verdict"] for row in rows if row["scenario"] == "sglang-24772"} == {"breaks", "holds"}
+    assert {row["verdict"] for row in rows if row["scenario"] == "sglang-24772"} == {
+        "breaks",
+        "holds",
+    }
 
 
 MYPY_CONFIG = """
@@ -60,19 +68,37 @@ disallow_subclassing_any = false
 TYPED = re.compile(
     r"kvpoll\.(runtime|sim)\.(\w*Endpoint|\w*Transfer|\w+Result|Outcome|Violation|Counterexample|run|explore|shrink)"
 )
-INSTANCES = {"endpoint": "runtime.DecodeEndpoint", "transfer": "runtime.DecodeTransfer", "outcome": "sim.Outcome"}
+INSTANCES = {
+    "endpoint": "runtime.DecodeEndpoint",
+    "transfer": "runtime.DecodeTransfer",
+    "outcome": "sim.Outcome",
+}
 
 
 def released_names() -> str:
-    """A program that reveals the type of every released name, and of each member of an endpoint, transfer or result."""
-    pinned = [json.loads(path.read_text(encoding="utf-8")) for path in Path(__file__).parent.glob("*/interface.json")]
+    """A program that reveals the type of every released name, and of each member of an endpoint,
+    transfer or result.
+    """
+    pinned = [
+        json.loads(path.read_text(encoding="utf-8"))
+        for path in Path(__file__).parent.glob("*/interface.json")
+    ]
     names = {name: found for each in pinned for name, found in each["python_api"].items()}
     lines = []
     for number, (name, found) in enumerate(sorted(names.items())):
         module, _, last = name.rpartition(".")
-        lines += [f"from {module} import {last} as name_{number}", f"reveal_type(name_{number})  # {name}"]
+        lines += [
+            f"from {module} import {last} as name_{number}",
+            f"reveal_type(name_{number})  # {name}",
+        ]
         members = {*found.get("members", ())} if TYPED.fullmatch(name) else set()
-        members.update(*(ATTRIBUTES[kind].split() for kind, own in INSTANCES.items() if name == f"kvpoll.{own}"))
+        members.update(
+            *(
+                ATTRIBUTES[kind].split()
+                for kind, own in INSTANCES.items()
+                if name == f"kvpoll.{own}"
+            )
+        )
         if members:
             lines.append(f"def members_{number}(own: name_{number}) -> None:")
             lines += [f"    reveal_type(own.{member})  # {name}" for member in sorted(members)]
@@ -80,20 +106,40 @@ def released_names() -> str:
 
 
 @pytest.mark.slow
-def test_mypy_accepts_the_examples_rejects_mistakes_and_knows_every_released_name(venv: Path, tmp_path: Path) -> None:
+def test_mypy_accepts_the_examples_rejects_mistakes_and_knows_every_released_name(
+    venv: Path, tmp_path: Path
+) -> None:
     examples = [shutil.copy(path, tmp_path) for path in (CHECKOUT / "examples").rglob("*.py")]
-    mistakes = Path(shutil.copy(Path(__file__).with_name("typed_use.py"), tmp_path)).read_text(encoding="utf-8")
+    mistakes = Path(shutil.copy(Path(__file__).with_name("typed_use.py"), tmp_path)).read_text(
+        encoding="utf-8"
+    )
     (tmp_path / "released.py").write_text(released := released_names(), encoding="utf-8")
     (tmp_path / "mypy.ini").write_text(MYPY_CONFIG, encoding="utf-8")
     report = run(
-        venv / "bin" / "python", "-m", "mypy", *examples, "typed_use.py", "released.py", cwd=tmp_path, status=1
+        venv / "bin" / "python",
+        "-m",
+        "mypy",
+        *examples,
+        "typed_use.py",
+        "released.py",
+        cwd=tmp_path,
+        status=1,
     )
 
     planted = enumerate((line.partition("  # ")[2] for line in mistakes.splitlines()), 1)
     errors = set(re.findall(r"^(\S+:\d+): error: .*\[(.*)\]$", report, re.MULTILINE))
     expected = {(f"typed_use.py:{number}", code) for number, code in planted if code}
     assert errors == expected, "\n".join(line for line in report.splitlines() if ": error" in line)
-    revealed = re.findall(r'^released.py:(\d+): note: Revealed type is "(.*)"$', report, re.MULTILINE)
-    untyped = [released.splitlines()[int(at) - 1] for at, found in revealed if re.search(r"(^|-> )Any$", found)]
+    revealed = re.findall(
+        r'^released.py:(\d+): note: Revealed type is "(.*)"$', report, re.MULTILINE
+    )
+    untyped = [
+        released.splitlines()[int(at) - 1]
+        for at, found in revealed
+        if re.search(r"(^|-> )Any$", found)
+    ]
     # A tensor, because torch is skipped, and an event of any class.
-    assert len(revealed) > 200 and [line.rpartition(".")[2] for line in untyped] == ["as_tensor", "decode"]
+    assert len(revealed) > 200 and [line.rpartition(".")[2] for line in untyped] == [
+        "as_tensor",
+        "decode",
+    ]

@@ -12,21 +12,38 @@ from support import processes
 
 from kvpoll.moved import MODULES
 
-LINES = (Path(__file__).with_name("released") / "module-names.txt").read_text(encoding="utf-8").splitlines()
+LINES = (
+    (Path(__file__).with_name("released") / "module-names.txt")
+    .read_text(encoding="utf-8")
+    .splitlines()
+)
 RELEASED_PATHS = {line.split()[0] for line in LINES} | {"kvpoll.compat.runtime", *MODULES}
 
 PUBLIC_NAMES = {
     "kvpoll.engines.sglang_plugin": ("register",),
-    "kvpoll.runtime.bootstrap": ("BootstrapClient", "BootstrapServer", "Limits", "RankInfo", "Topology"),
+    "kvpoll.runtime.bootstrap": (
+        "BootstrapClient",
+        "BootstrapServer",
+        "Limits",
+        "RankInfo",
+        "Topology",
+    ),
     "kvpoll.runtime.transports.memory": ("Fabric", "Fault", "MemoryTransport"),
 }
-"""The public names of modules that have moved or load lazily. Other names may change (docs/compatibility.md)."""
+"""The public names of modules that have moved or load lazily. Other names may change
+(docs/compatibility.md).
+"""
 
-NEED_AN_ENGINE = {f"kvpoll.engines.servers.{name}" for name in ("cpu_stubs", "model", "sglang", "vllm")}
-NEED_AN_ENGINE |= {
-    f"kvpoll.engines.sglang_{name}" for name in ("caches", "recompute", "stages", "timeouts", "transfers")
+NEED_AN_ENGINE = {
+    f"kvpoll.engines.servers.{name}" for name in ("cpu_stubs", "model", "sglang", "vllm")
 }
-NEED_AN_ENGINE |= {f"kvpoll.engines.vllm_{name}" for name in ("caches", "internals", "metrics", "workers")}
+NEED_AN_ENGINE |= {
+    f"kvpoll.engines.sglang_{name}"
+    for name in ("caches", "recompute", "stages", "timeouts", "transfers")
+}
+NEED_AN_ENGINE |= {
+    f"kvpoll.engines.vllm_{name}" for name in ("caches", "internals", "metrics", "workers")
+}
 NEED_AN_ENGINE |= {"kvpoll.testing.fuzzing.backend_rank"}
 
 
@@ -60,7 +77,8 @@ print(Staging is staging.Staging, incident.Result.__module__)
 
 
 @pytest.mark.parametrize(
-    "old", ["runtime.cluster.child", "engines.servers.server", "commands.incident", "commands.staging"]
+    "old",
+    ["runtime.cluster.child", "engines.servers.server", "commands.incident", "commands.staging"],
 )
 def test_python_m_runs_an_old_path(old: str) -> None:
     done = processes.run(processes.python("-m", f"kvpoll.{old}"), forked=True)

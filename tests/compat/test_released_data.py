@@ -1,7 +1,8 @@
 """Files that a release wrote open whole, and mean what they meant.
 
-A later simulator need not repeat an old run byte for byte. It must read the whole file, check it, leave it intact,
-and say that it comes from another version. `manifest.json` records what the release itself made of each file.
+A later simulator need not repeat an old run byte for byte. It must read the whole file, check it,
+leave it intact, and say that it comes from another version. `manifest.json` records what the
+release itself made of each file.
 """
 
 from __future__ import annotations
@@ -29,18 +30,22 @@ MANIFESTS = sorted(Path(__file__).parent.glob("*/manifest.json"))
 def each(kind: str, prefix: str = "", is_slow: bool = False) -> pytest.MarkDecorator:
     """Parametrize `case` with the manifests' entries of one kind, whose file name has this prefix.
 
-    An entry that several releases share, with the same files, is one case. With ``is_slow``, only the last release's
-    cases are quick ones.
+    An entry that several releases share, with the same files, is one case. With ``is_slow``, only
+    the last release's cases are quick ones.
     """
     cases = {}
     for release in (path.parent for path in MANIFESTS):
-        for entry in json.loads((release / "manifest.json").read_text(encoding="utf-8")).get(kind, ()):
+        for entry in json.loads((release / "manifest.json").read_text(encoding="utf-8")).get(
+            kind, ()
+        ):
             names = entry.get("files") or [entry["file"]]
             if names[0].startswith(prefix):
                 contents = [(release / "files" / name).read_bytes() for name in names]
                 marks = [pytest.mark.slow] if is_slow and release.name != LAST_COMMIT else []
                 label = f"{release.name}/{'+'.join(names)}"
-                cases.setdefault(repr((entry, contents)), pytest.param((release, entry), id=label, marks=marks))
+                cases.setdefault(
+                    repr((entry, contents)), pytest.param((release, entry), id=label, marks=marks)
+                )
     assert cases
     return pytest.mark.parametrize("case", list(cases.values()), indirect=True)
 
@@ -82,7 +87,9 @@ def test_no_event_or_field_of_a_trace_is_lost_in_reading(case: Json) -> None:
             found, events = read_trace(file, name)
             read = [json.loads(encode(event)) for event in events]
         assert found.items() >= header.items()
-        assert [{key: new.get(key) for key in old} for old, new in zip(stored, read, strict=True)] == stored
+        assert [
+            {key: new.get(key) for key in old} for old, new in zip(stored, read, strict=True)
+        ] == stored
 
 
 @each("traces")
@@ -92,7 +99,9 @@ def test_a_trace_is_validated_to_its_end_with_the_same_violations(case: Json) ->
     assert (printed["lines"], printed["steps"]) == (case["lines"], case["steps"])
     assert broken(printed) >= set(case["breaks"]) and bool(broken(printed)) == bool(case["breaks"])
     if is_from_another_protocol(case["files"][0]):
-        assert len(printed["notes"]) > case["notes"], "a note must say that another protocol recorded the trace"
+        assert len(printed["notes"]) > case["notes"], (
+            "a note must say that another protocol recorded the trace"
+        )
     else:
         assert (printed["unexplained"], status) == (0, 1 if case["breaks"] else 0)
 
@@ -105,13 +114,18 @@ def test_replay_repeats_a_trace_or_shows_where_it_differs(case: Json) -> None:
     assert status in (0, 1) and printed["identical"] == (status == 0)
     if not printed["identical"]:
         difference = printed["difference"]
-        assert difference["recorded"] == [*before.splitlines(keepends=True), None][difference["number"] - 1]
+        assert (
+            difference["recorded"]
+            == [*before.splitlines(keepends=True), None][difference["number"] - 1]
+        )
     assert Path(name).read_text(encoding="utf-8") == before
 
 
 @each("traces", "simulator-breaks", is_slow=True)
 def test_a_trace_with_a_violation_can_be_shrunk(case: Json) -> None:
-    status, printed = run_json("shrink", *case["files"], "--invariant", "S3", "--out", "smaller.toml")
+    status, printed = run_json(
+        "shrink", *case["files"], "--invariant", "S3", "--out", "smaller.toml"
+    )
     assert status in (0, 1) and printed["invariant"] == "S3"
     assert "S3" in broken(run_json("run", "./smaller.toml")[1])
 
@@ -120,7 +134,9 @@ def test_a_trace_with_a_violation_can_be_shrunk(case: Json) -> None:
 def test_a_finding_of_the_fuzzer_keeps_its_steps_and_its_violations(case: Json) -> None:
     assert len(read_case(Path(case["file"])).steps) == case["steps"]
     status, printed = run_json("validate", case["file"])
-    assert (status, printed["lines"]) == (1, case["lines"]) and broken(printed) >= set(case["breaks"])
+    assert (status, printed["lines"]) == (1, case["lines"]) and broken(printed) >= set(
+        case["breaks"]
+    )
     assert run_json("view", case["file"], "--out", "page.html")[0] == 0
 
 
@@ -160,14 +176,27 @@ def test_a_corpus_is_read_whole_and_survives_being_saved(case: Json) -> None:
 
 
 @each("stores")
-@pytest.mark.parametrize("simulator", ["as released", pytest.param("unknown", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "simulator", ["as released", pytest.param("unknown", marks=pytest.mark.slow)]
+)
 def test_a_seed_store_resumes_and_keeps_every_result(case: Json, simulator: str) -> None:
-    """Old results are either reused, or listed under `earlier` with their header while their seeds run again."""
+    """Old results are either reused, or listed under `earlier` with their header while their seeds
+    run again.
+    """
     store, (header, *stored) = Path(case["file"]), records(case["file"])
     if simulator == "unknown":
         store.write_bytes(store.read_bytes().replace(header["simulator"].encode(), b"0" * 12, 1))
     before, written_by = store.read_bytes(), records(case["file"])[0]["simulator"]
-    command = ["run", *case["run"], "--seeds", str(len(stored) + 1), "--jobs", "1", "--store", case["file"]]
+    command = [
+        "run",
+        *case["run"],
+        "--seeds",
+        str(len(stored) + 1),
+        "--jobs",
+        "1",
+        "--store",
+        case["file"],
+    ]
 
     status, printed = run_json(*command)
     assert status == (1 if any(result["violations"] for result in stored) else 0)

@@ -1,4 +1,6 @@
-"""Files that releases wrote still open whole, although the protocol and the simulator have changed."""
+"""Files that releases wrote still open whole, although the protocol and the simulator
+have changed.
+"""
 
 from __future__ import annotations
 
@@ -23,16 +25,23 @@ def store(tmp_path: Path) -> Path:
     return Path(shutil.copy(RELEASED / "decode-aborts-seeds.jsonl", tmp_path))
 
 
-def test_replay_of_a_released_trace_blames_the_protocol_and_not_the_title(capsys: pytest.CaptureFixture[str]) -> None:
+def test_replay_of_a_released_trace_blames_the_protocol_and_not_the_title(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert load_scenario(find("decode-aborts"), load()).title != TITLES["decode-aborts"]
     assert main(["replay", str(RELEASED / "decode-aborts.jsonl")]) == 1
-    reason = "  since the recording: the profile's state machines, decisions or timeouts have changed"
+    reason = (
+        "  since the recording: the profile's state machines, decisions or timeouts have changed"
+    )
     assert reason in capsys.readouterr().out.splitlines()
 
 
 def test_a_released_trace_is_validated_to_its_end(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["validate", str(RELEASED / "decode-aborts.jsonl")]) == 0
-    assert "explained by reference; no invariant broke (270 lines, 75 steps checked)" in capsys.readouterr().out
+    assert (
+        "explained by reference; no invariant broke (270 lines, 75 steps checked)"
+        in capsys.readouterr().out
+    )
 
 
 def test_only_the_recorded_digest_brings_the_old_title_back() -> None:
@@ -48,7 +57,9 @@ def test_a_released_store_keeps_its_results_and_its_seeds_run_again(
     first = capsys.readouterr().out.splitlines()[0]
     assert "keeps 2 seeds from another" in first and "simulator" in first
     after = store.read_bytes()
-    assert after.startswith(before) and after.count(b"\n") == 3 + 4, "a second header, and three new results"
+    assert after.startswith(before) and after.count(b"\n") == 3 + 4, (
+        "a second header, and three new results"
+    )
     assert main([*RESUME, str(store), "--json"]) == 0
     (earlier,) = json.loads(capsys.readouterr().out)["earlier"]
     assert earlier["runs"] == [json.loads(line) for line in before.splitlines()[1:]]
@@ -63,15 +74,27 @@ def test_a_store_of_other_runs_is_kept_but_not_counted(
     assert main([*RESUME, str(store)]) == 0
     header, *results = store.read_text().splitlines(keepends=True)
     identity = json.loads(header)
-    store.write_text(changed := "".join([json.dumps(identity | {key: identity[key] + "0"}), "\n", *results]))
+    store.write_text(
+        changed := "".join([json.dumps(identity | {key: identity[key] + "0"}), "\n", *results])
+    )
     capsys.readouterr()
     assert main([*RESUME, str(store)]) == 0
-    assert f"keeps 3 seeds from another {key} (" in capsys.readouterr().out and store.read_text().startswith(changed)
+    assert (
+        f"keeps 3 seeds from another {key} (" in capsys.readouterr().out
+        and store.read_text().startswith(changed)
+    )
 
 
-@pytest.mark.parametrize("path", sorted((RELEASED / "counterexamples").glob("*.toml")), ids=lambda path: path.stem)
+@pytest.mark.parametrize(
+    "path", sorted((RELEASED / "counterexamples").glob("*.toml")), ids=lambda path: path.stem
+)
 def test_a_released_counterexample_still_violates_its_invariant(path):
-    """Release 0.4.0 wrote those with a reused room by `kvpoll explore --adapter sglang`, so the ranks count attempts."""
+    """Release 0.4.0 wrote those with a reused room by `kvpoll explore --adapter sglang`, so the
+    ranks count attempts.
+    """
     protocol = load()
     scenario = load_scenario(path, protocol)
-    assert path.stem.rpartition("-")[2] in Run(protocol, scenario, protocol.profile(scenario.profile))().violations
+    assert (
+        path.stem.rpartition("-")[2]
+        in Run(protocol, scenario, protocol.profile(scenario.profile))().violations
+    )

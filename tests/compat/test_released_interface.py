@@ -19,7 +19,9 @@ def test_the_pinned_releases_are_found() -> None:
 
 
 @pytest.mark.parametrize("part", quick(PARTS, *PARTS.keys() - {"json_keys"}))
-def test_nothing_released_is_gone_or_changed(part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nothing_released_is_gone_or_changed(
+    part: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     today, found = PARTS[part](), []
     for release in RELEASES:

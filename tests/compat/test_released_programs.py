@@ -1,4 +1,6 @@
-"""Programs written against a release still run. Most of them check their own results with `assert`."""
+"""Programs written against a release still run. Most of them check their own results
+with `assert`.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +21,13 @@ CONFORMANCE = [path for path in ALL if "TransportConformance" in path.read_text(
 README_ADDRESS = "127.0.0.1:8998"
 
 RACES = {
-    f"{release}/programs/toy_engine.py": ("GIVEN_UP = 104", "GIVEN_UP = None") for release in ("324105f", "fe572e7")
+    f"{release}/programs/toy_engine.py": ("GIVEN_UP = 104", "GIVEN_UP = None")
+    for release in ("324105f", "fe572e7")
 }
 """Edits that avoid a race which a program already had in its release.
 
-The toy engine fails if decode's abort reaches prefill before prefill has admitted the request. `failures.py` covers aborts.
+The toy engine fails if decode's abort reaches prefill before prefill has admitted the request.
+`failures.py` covers aborts.
 """
 
 PRINTS = {
@@ -72,12 +76,15 @@ def hooks_of(scenario: Path) -> Path:
 
 
 HOOKS = {
-    (path.read_bytes(), hooks_of(path).read_bytes()): path for path in sorted(HERE.glob("*/programs/hooks/*.toml"))
+    (path.read_bytes(), hooks_of(path).read_bytes()): path
+    for path in sorted(HERE.glob("*/programs/hooks/*.toml"))
 }.values()
 
 
 def python(*words: str | Path, cwd: Path, **environment: str) -> str:
-    return processes.run(processes.python(*words), cwd=cwd, variables=environment, limit_s=600, forked=True).stdout
+    return processes.run(
+        processes.python(*words), cwd=cwd, variables=environment, limit_s=600, forked=True
+    ).stdout
 
 
 @pytest.mark.parametrize(
@@ -114,7 +121,9 @@ def test_a_project_that_uses_the_pytest_plugin_passes(project: Path, tmp_path: P
 
 @pytest.mark.slow
 @pytest.mark.parametrize("program", CONFORMANCE, ids=name_of)
-def test_a_transport_written_against_a_release_passes_the_conformance_suite(program: Path, tmp_path: Path) -> None:
+def test_a_transport_written_against_a_release_passes_the_conformance_suite(
+    program: Path, tmp_path: Path
+) -> None:
     text = "from own_transport import MyTransport\n" + program.read_text(encoding="utf-8")
     (tmp_path / "test_mine.py").write_text(text, encoding="utf-8")
     path = os.pathsep.join(filter(None, [str(program.parent), os.environ.get("PYTHONPATH")]))

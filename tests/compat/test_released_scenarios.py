@@ -1,4 +1,6 @@
-"""Every scenario that came with a release from 64d13b9 on still does what it says, and the scenario formats are told apart."""
+"""Every scenario that came with a release from 64d13b9 on still does what it says, and the scenario
+formats are told apart.
+"""
 
 from __future__ import annotations
 
@@ -29,19 +31,30 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def surprises(path: Path) -> list[str]:
     scenario = load_scenario(path, PROTOCOL)
     found = [
-        (said, Run(PROTOCOL, scenario, said.profile, faults=scenario.schedule(0))()) for said in scenario.expectations
+        (said, Run(PROTOCOL, scenario, said.profile, faults=scenario.schedule(0))())
+        for said in scenario.expectations
     ]
     return [
-        f"{path.stem}, {said.profile.name}: {each}" for said, outcome in found for each in deviations(outcome, said)
+        f"{path.stem}, {said.profile.name}: {each}"
+        for said, outcome in found
+        for each in deviations(outcome, said)
     ]
 
 
 @pytest.mark.slow
-def test_every_bundled_scenario_of_a_release_meets_its_expectations(tmp_path_factory: pytest.TempPathFactory) -> None:
-    """A file that several releases share runs once, and one that is still bundled runs in ``quality/``."""
+def test_every_bundled_scenario_of_a_release_meets_its_expectations(
+    tmp_path_factory: pytest.TempPathFactory,
+) -> None:
+    """A file that several releases share runs once, and one that is still bundled runs in
+    ``quality/``.
+    """
     distinct = {}
     for commit in ("64d13b9", "5966bdc", "8503b66d", "69f41d4e", "2c7cb269"):
-        paths = sorted((unpacked(commit, tmp_path_factory.mktemp("release")) / "sim" / "scenarios").rglob("*.toml"))
+        paths = sorted(
+            (unpacked(commit, tmp_path_factory.mktemp("release")) / "sim" / "scenarios").rglob(
+                "*.toml"
+            )
+        )
         assert len(paths) > 120
         distinct |= {path.read_bytes(): path for path in paths}
     for name in (*names_available(), *names_available("engines"), *names_available("field")):
@@ -51,7 +64,9 @@ def test_every_bundled_scenario_of_a_release_meets_its_expectations(tmp_path_fac
 
 
 @pytest.mark.parametrize("name", CHANGED)
-def test_a_race_that_needs_an_unnoticed_loss_reproduces_unless_the_file_has_format_3(released: Path, name: str) -> None:
+def test_a_race_that_needs_an_unnoticed_loss_reproduces_unless_the_file_has_format_3(
+    released: Path, name: str
+) -> None:
     path, today = released / f"{name}.toml", released.parent / "today.toml"
     assert surprises(path) == []
     today.write_text("format = 3\n" + path.read_text())
@@ -72,4 +87,6 @@ def test_another_format_is_refused(number: object) -> None:
 
 
 def test_todays_scenarios_name_their_format() -> None:
-    assert [path.name for path in SCENARIOS.rglob("*.toml") if "format = 3\n" not in path.read_text()] == []
+    assert [
+        path.name for path in SCENARIOS.rglob("*.toml") if "format = 3\n" not in path.read_text()
+    ] == []

@@ -1,4 +1,6 @@
-"""Only for mypy: each line with a comment is a mistake that it must report with that code, and no other line is."""
+"""Only for mypy: each line with a comment is a mistake that it must report with that code, and no
+other line is.
+"""
 
 import kvpoll
 from kvpoll import sim, testing
@@ -16,7 +18,8 @@ async def engine(settings: Settings, any_transfer: Transfer) -> None:
         prefill.health()["okay"]  # typeddict-item
     with DecodeEndpoint(settings) as decode:
         decode.admit(1)  # call-arg
-        async with decode.admit(1, "host:1", on_poll=lambda own, poll: own.send([1])) as target:  # attr-defined
+        # attr-defined
+        async with decode.admit(1, "host:1", on_poll=lambda own, poll: own.send([1])) as target:
             print(target.aux().first_token)  # union-attr
         for event in RankGroup(decode, lambda mine: [mine]).step():
             event.transfer.publish([1])

@@ -1,11 +1,13 @@
-"""Plays generated scenarios in the simulator and on real endpoints, and compares what became of each request.
+"""Plays generated scenarios in the simulator and on real endpoints, and compares what became of
+each request.
 
     make differential SEEDS="FIRST LAST" ARGS="[reference] [vllm] [sglang]"
 
-A scenario is a random cluster and a few episodes, each some requests and at most one fault. The simulator plays it
-with several timings, from much quicker than real processes to much slower. An outcome that is the same in all of them
-does not depend on timing, and real endpoints must have it too. A real run that differs is repeated with a slower
-clock, because a process may have waited for a core; only what differs again is reported.
+A scenario is a random cluster and a few episodes, each some requests and at most one fault. The
+simulator plays it with several timings, from much quicker than real processes to much slower. An
+outcome that is the same in all of them does not depend on timing, and real endpoints must have it
+too. A real run that differs is repeated with a slower clock, because a process may have waited for
+a core; only what differs again is reported.
 """
 
 from __future__ import annotations
@@ -34,7 +36,9 @@ TIMINGS: Final = 8
 START_S, EPISODE_S = 10.0, 16.0
 PAGE_TOKENS, KV_PAGES, TOKENS_PER_S = 256, 32, 1000
 LONG: Final = 6000
-"""Tokens of a prompt that is computed for six seconds, in three chunks. Faults strike in the middle of that."""
+"""Tokens of a prompt that is computed for six seconds, in three chunks. Faults strike in the middle
+of that.
+"""
 
 FAULTS: Final[dict[str, Document]] = {
     "client_abort": {"share": 1.0, "after_s": 3.0, "random": False},
@@ -60,7 +64,8 @@ Outcomes = dict[str, Any]
 
 
 class Comparison(NamedTuple):
-    """compared: the simulator's outcomes that do not depend on timing. skipped: how many do. differences: a line each.
+    """compared: the simulator's outcomes that do not depend on timing. skipped: how many do.
+        differences: a line each.
     first_differences: those of the first real run, if it had to be repeated.
     """
 
@@ -76,15 +81,30 @@ class Comparison(NamedTuple):
 def generate(seed: int, episodes: Iterable[str] | None = None) -> Document:
     """A scenario. Its rooms come from a small set, so most are used again."""
     rng = Random(seed)
-    prefill = {"tp": rng.choice((1, 1, 2)), "pp": rng.choice((1, 1, 2)), "dp": rng.choice((1, 1, 2))}
-    decode = {"count": rng.choice((1, 1, 2)), "tp": rng.choice((1, 1, 2)), "dp": rng.choice((1, 1, 2))}
+    prefill = {
+        "tp": rng.choice((1, 1, 2)),
+        "pp": rng.choice((1, 1, 2)),
+        "dp": rng.choice((1, 1, 2)),
+    }
+    decode = {
+        "count": rng.choice((1, 1, 2)),
+        "tp": rng.choice((1, 1, 2)),
+        "dp": rng.choice((1, 1, 2)),
+    }
     topology = {
-        "prefill": {**prefill, "kv_pages": KV_PAGES, "rows": rng.choice((2, 8)), "tokens_per_s": TOKENS_PER_S},
+        "prefill": {
+            **prefill,
+            "kv_pages": KV_PAGES,
+            "rows": rng.choice((2, 8)),
+            "tokens_per_s": TOKENS_PER_S,
+        },
         "decode": {**decode, "kv_pages": KV_PAGES, "rows": rng.choice((2, 8))},
         "page_tokens": PAGE_TOKENS,
         "chunk_tokens": 2048,
         "mla": rng.random() < 0.25,
-        "load_balance": rng.choice(("follow_bootstrap_room", "follow_bootstrap_room", "total_requests")),
+        "load_balance": rng.choice(
+            ("follow_bootstrap_room", "follow_bootstrap_room", "total_requests")
+        ),
     }
     possible = [each for each in EPISODES if each != "dp_override" or prefill["dp"] > 1]
     chosen = list(episodes or rng.choices(possible, k=4))
@@ -93,7 +113,12 @@ def generate(seed: int, episodes: Iterable[str] | None = None) -> Document:
         at_s, rooms = START_S + number * EPISODE_S, rng.sample(range(1, 5), 4)
         asked, done = _episode(episode, rng, prefill["pp"])
         requests += [
-            {"at_s": at_s + after_s, "input_tokens": tokens, "output_tokens": 4, "room": rooms[room]}
+            {
+                "at_s": at_s + after_s,
+                "input_tokens": tokens,
+                "output_tokens": 4,
+                "room": rooms[room],
+            }
             for after_s, tokens, room in asked
         ]
         faults += [fault | {"at_s": at_s + fault["at_s"]} for fault in done]
@@ -102,12 +127,21 @@ def generate(seed: int, episodes: Iterable[str] | None = None) -> Document:
         "topology": topology,
         "workload": {"kind": "requests", "requests": requests},
         "fault": faults,
-        "timing": {"hostile_s": START_S + len(chosen) * EPISODE_S, "grace_s": 5, "probes": 1, "quiet_s": 50},
+        "timing": {
+            "hostile_s": START_S + len(chosen) * EPISODE_S,
+            "grace_s": 5,
+            "probes": 1,
+            "quiet_s": 50,
+        },
     }
 
 
-def _episode(name: str, rng: Random, stages: int) -> tuple[list[tuple[float, int, int]], list[Document]]:
-    """Its requests as (time, tokens, which of its rooms), and its faults. Times count from its start."""
+def _episode(
+    name: str, rng: Random, stages: int
+) -> tuple[list[tuple[float, int, int]], list[Document]]:
+    """Its requests as (time, tokens, which of its rooms), and its faults. Times count from its
+    start.
+    """
     if name == "burst":
         return [(0.1 * room, rng.randint(1, 3000), room) for room in range(rng.randint(1, 4))], []
     if name == "too_long":
@@ -118,7 +152,9 @@ def _episode(name: str, rng: Random, stages: int) -> tuple[list[tuple[float, int
         kind, target = rng.choice(OUTAGES)
         return [(0.0, LONG, 0)], [{"kind": kind, "target": target, "at_s": 3.0, "for_s": 2.0}]
     stage = {"stage": rng.randrange(stages)} if name == "pp_abort" else {}
-    return [(0.0, LONG, 0)], [{"kind": name, "at_s": -2.0, "for_s": EPISODE_S - 2.0, **FAULTS[name], **stage}]
+    return [(0.0, LONG, 0)], [
+        {"kind": name, "at_s": -2.0, "for_s": EPISODE_S - 2.0, **FAULTS[name], **stage}
+    ]
 
 
 def scenario_of(document: Document, settings: str) -> Scenario:
@@ -128,30 +164,42 @@ def scenario_of(document: Document, settings: str) -> Scenario:
 
 
 def retimed(scenario: Scenario, number: int) -> Scenario:
-    """The same scenario, with other delays of messages, HTTP, scheduler loops and restarts. Number 0 changes nothing."""
+    """The same scenario, with other delays of messages, HTTP, scheduler loops and restarts. Number
+    0 changes nothing.
+    """
     rng, topology = Random(number), scenario.topology
     if not number:
         return scenario
     prefill, decode = (
-        replace(each, idle_s=rng.choice((0.001, 0.03, 0.2))) for each in (topology.prefill, topology.decode)
+        replace(each, idle_s=rng.choice((0.001, 0.03, 0.2)))
+        for each in (topology.prefill, topology.decode)
     )
     delays = {name: rng.choice((0.0002, 0.02, 0.2)) for name in ("latency_s", "http_latency_s")}
     start_s = rng.choice((0.0, 1.0, 4.0))
     faults = [
-        replace(each, for_s=each.for_s + start_s * (each.kind.effect == "process_down")) for each in scenario.faults
+        replace(each, for_s=each.for_s + start_s * (each.kind.effect == "process_down"))
+        for each in scenario.faults
     ]
-    return replace(scenario, topology=replace(topology, prefill=prefill, decode=decode, **delays), faults=tuple(faults))
+    return replace(
+        scenario,
+        topology=replace(topology, prefill=prefill, decode=decode, **delays),
+        faults=tuple(faults),
+    )
 
 
 # -- outcomes
 
 
 def outcomes_of(events: list[Any], outcome: Outcome) -> Outcomes:
-    """For each request its result and the pools that still hold pages for it; and the broken invariants.
+    """For each request its result and the pools that still hold pages for it; and the broken
+    invariants.
 
     R1 is left out, since a run ends before its tombstones do.
     """
-    found: Outcomes = {"violations": sorted(outcome.violations.keys() - {"R1"}), "unfired faults": outcome.unfired}
+    found: Outcomes = {
+        "violations": sorted(outcome.violations.keys() - {"R1"}),
+        "unfired faults": outcome.unfired,
+    }
     rids, requests, held = {}, {}, {}
     for event in events:
         if isinstance(event, Admitted):
@@ -169,32 +217,47 @@ def outcomes_of(events: list[Any], outcome: Outcome) -> Outcomes:
         elif isinstance(event, NodeStopped):
             held = {key: rid for key, rid in held.items() if key[0] != event.node}
     for rid in rids.values():
-        found[f"{rid} pages kept"] = sorted(f"{node} {pool}" for (node, _, pool), its in held.items() if its == rid)
+        found[f"{rid} pages kept"] = sorted(
+            f"{node} {pool}" for (node, _, pool), its in held.items() if its == rid
+        )
     return found
 
 
 def _play(kind: type[Run], scenario: Scenario, seed: int = 0, **more: Any) -> Outcomes:
     events: list[Any] = []
-    return outcomes_of(events, kind(PROTOCOL, scenario, PROTOCOL.profile("reference"), seed, collect=events, **more)())
+    return outcomes_of(
+        events,
+        kind(PROTOCOL, scenario, PROTOCOL.profile("reference"), seed, collect=events, **more)(),
+    )
 
 
 def compare(document: Document, settings: str) -> Comparison:
     """Play a scenario on both."""
     scenario = scenario_of(document, settings)
     first, *others = (_play(Run, retimed(scenario, number), number) for number in range(TIMINGS))
-    fixed = {key: value for key, value in first.items() if all(each[key] == value for each in others)}
+    fixed = {
+        key: value for key, value in first.items() if all(each[key] == value for each in others)
+    }
     transport = ADAPTERS[settings].transport if settings in ADAPTERS else "shm"
     runs: list[list[str]] = []
     for speed in SPEEDS:
         real = _play(Staging, scenario, speed=speed, transport=transport)
-        runs.append([f"{key}: {fixed[key]} simulated, {real[key]} real" for key in fixed if real[key] != fixed[key]])
+        runs.append(
+            [
+                f"{key}: {fixed[key]} simulated, {real[key]} real"
+                for key in fixed
+                if real[key] != fixed[key]
+            ]
+        )
         if not runs[-1]:
             break
     return Comparison(fixed, len(first) - len(fixed), runs[-1], runs[0])
 
 
 def main(first: str, last: str, *chosen: str) -> int:
-    """Compare seeds from ``first`` up to ``last``. Saves each scenario that differs in out/, and returns 1 if there is one."""
+    """Compare seeds from ``first`` up to ``last``. Saves each scenario that differs in out/, and
+    returns 1 if there is one.
+    """
     totals, results = Counter[str](), Counter[str]()
     for seed in range(int(first), int(last)):
         for settings in chosen or SETTINGS:

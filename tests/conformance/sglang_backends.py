@@ -1,8 +1,10 @@
-"""The backend conformance suite on kvpoll's backend and on SGLang's own. As a program, it writes the published table.
+"""The backend conformance suite on kvpoll's backend and on SGLang's own. As a program, it writes
+the published table.
 
     make backends
 
-Mooncake and NIXL listen on all interfaces, so all of this runs in a network namespace that has only loopback.
+Mooncake and NIXL listen on all interfaces, so all of this runs in a network namespace that has only
+loopback.
 """
 
 import json
@@ -47,7 +49,9 @@ PYTEST = ["-o", f"python_classes={' '.join(BACKENDS)}", "--tb=short", "-p", "no:
 
 @pytest.fixture(autouse=True)
 def only_loopback():
-    assert [name for _, name in socket.if_nameindex()] == ["lo"], "run this in a network namespace: make backends"
+    assert [name for _, name in socket.if_nameindex()] == ["lo"], (
+        "run this in a network namespace: make backends"
+    )
 
 
 class Kvpoll(BUILT_IN["kvpoll"]):
@@ -100,12 +104,19 @@ def page(results):
     }
 
     def cell(failure):
-        return f"**fails** [{messages.setdefault(failure, len(messages) + 1)}]" if failure else "passes"
+        return (
+            f"**fails** [{messages.setdefault(failure, len(messages) + 1)}]"
+            if failure
+            else "passes"
+        )
 
     rows = [
         ["Check, by backend and SGLang release", *columns],
         ["---"] * (1 + len(columns)),
-        *([named(title), *(cell(each.get(name)) for each in columns.values())] for name, title in checks.items()),
+        *(
+            [named(title), *(cell(each.get(name)) for each in columns.values())]
+            for name, title in checks.items()
+        ),
         [f"Passed, of {len(checks)}", *(str(len(checks) - len(each)) for each in columns.values())],
     ]
     table = "".join(f"| {' | '.join(row)} |\n" for row in rows)
@@ -125,7 +136,11 @@ class Collector:
         parameters = item.callspec.params if hasattr(item, "callspec") else {}
         self.checks[item.name] = item.function.__doc__.format(**parameters).rstrip(".")
         failures = self.failures.setdefault(item.cls.__name__, {})
-        if call.excinfo is not None and call.when == "call" and call.excinfo.errisinstance(AssertionError):
+        if (
+            call.excinfo is not None
+            and call.when == "call"
+            and call.excinfo.errisinstance(AssertionError)
+        ):
             failures[item.name] = str(call.excinfo.value).partition("\n")[0]
         elif call.excinfo is not None:
             self.errors.append(item.nodeid)
@@ -134,7 +149,9 @@ class Collector:
 def main(backends):
     """Run the suite on these backends of the imported release, and keep all other results."""
     collector = Collector()
-    pytest.main([*(f"{__file__}::{name}" for name in backends or BACKENDS), *PYTEST], plugins=[collector])
+    pytest.main(
+        [*(f"{__file__}::{name}" for name in backends or BACKENDS), *PYTEST], plugins=[collector]
+    )
     if collector.errors or not collector.checks:
         sys.exit(f"nothing was written, because these checks could not run: {collector.errors}")
     packages = {"mooncake": "mooncake-transfer-engine-non-cuda", "nixl": "nixl-cu12"}

@@ -1,4 +1,6 @@
-"""The simulator and real endpoints agree on generated scenarios. `make differential` plays many more."""
+"""The simulator and real endpoints agree on generated scenarios. `make differential` plays many
+more.
+"""
 
 from __future__ import annotations
 
@@ -21,10 +23,12 @@ EPISODES = {
 
 
 @pytest.mark.parametrize(
-    "settings", [pytest.param(each, marks=[pytest.mark.slow] * (each != "reference")) for each in SETTINGS]
+    "settings",
+    [pytest.param(each, marks=[pytest.mark.slow] * (each != "reference")) for each in SETTINGS],
 )
 def test_requests_end_as_in_the_simulator(settings: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(real_run, "REST_SPEED", real_run.SPEED_MAX)  # it applies once every request has ended
+    # it applies once every request has ended
+    monkeypatch.setattr(real_run, "REST_SPEED", real_run.SPEED_MAX)
     found = compare(generate(SETTINGS.index(settings), EPISODES[settings]), settings)
     assert found.differences == []
     results = {value for key, value in found.compared.items() if key.endswith("result")}
@@ -38,7 +42,9 @@ def test_a_seed_decides_its_scenario() -> None:
 
 def keep_pages_of_failed_requests() -> None:
     give_back = Transfer.give_back
-    Transfer.give_back = lambda own, count: give_back(own, count * (own.pending.poll == KVPoll.Success))
+    Transfer.give_back = lambda own, count: give_back(
+        own, count * (own.pending.poll == KVPoll.Success)
+    )
 
 
 def lose_the_cause() -> None:

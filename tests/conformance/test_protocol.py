@@ -1,6 +1,8 @@
-"""The protocol itself, on every driver that runs it: the simulator, and real processes over each transport.
+"""The protocol itself, on every driver that runs it: the simulator, and real processes over each
+transport.
 
-A story is a scenario under a profile, with what its file expects of it. No story asks which driver plays it.
+A story is a scenario under a profile, with what its file expects of it. No story asks which driver
+plays it.
 """
 
 from __future__ import annotations
@@ -36,7 +38,9 @@ def simulated(scenario: Scenario, profile: str, events: list[Any]) -> Outcome:
 def staged(transport: str) -> Play:
     def play(scenario: Scenario, profile: str, events: list[Any]) -> Outcome:
         chosen = PROTOCOL.profile(profile).with_values(PATIENT)
-        return Staging(PROTOCOL, scenario, chosen, speed=SPEED, transport=transport, collect=events)()
+        return Staging(
+            PROTOCOL, scenario, chosen, speed=SPEED, transport=transport, collect=events
+        )()
 
     return play
 
@@ -55,9 +59,13 @@ def play(request: pytest.FixtureRequest) -> Play:
 
 
 def scenario(name: str) -> Scenario:
-    """A scenario with one probe, and a quiet time that lasts a little longer than the tombstones of `reference`."""
+    """A scenario with one probe, and a quiet time that lasts a little longer than the tombstones of
+    `reference`.
+    """
     found = load_scenario(find(name), PROTOCOL)
-    return dataclasses.replace(found, timing=dataclasses.replace(found.timing, probes=1, quiet_s=200.0))
+    return dataclasses.replace(
+        found, timing=dataclasses.replace(found.timing, probes=1, quiet_s=200.0)
+    )
 
 
 STORIES = [
@@ -71,10 +79,14 @@ STORIES = [
 def test_a_story_ends_as_its_file_says(play: Play, name: str, profile: str) -> None:
     story, events = scenario(name), []
     expected = story.expectation(profile)
-    violates, shows, marks = ((), (), ()) if expected is None else (expected.violates, expected.shows, expected.marks)
+    violates, shows, marks = (
+        ((), (), ()) if expected is None else (expected.violates, expected.shows, expected.marks)
+    )
     outcome = play(story, profile, events)
     assert set(shows) <= set(outcome.violations)
-    assert violates or not outcome.violations, "between real processes a defect may break more than its file says"
+    assert violates or not outcome.violations, (
+        "between real processes a defect may break more than its file says"
+    )
     assert set(marks) <= set(outcome.marks)
     assert outcome.unfired == []
     committed = [event for event in events if isinstance(event, Committed)]

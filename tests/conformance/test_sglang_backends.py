@@ -1,4 +1,6 @@
-"""A sample of the backend conformance suite agrees with reports/backends.md. `make backends` runs all of it."""
+"""A sample of the backend conformance suite agrees with reports/backends.md. `make backends` runs
+all of it.
+"""
 
 import pytest
 import sglang_backends

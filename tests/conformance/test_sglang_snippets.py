@@ -1,4 +1,6 @@
-"""The snippets of the manual that need SGLang, with its Mooncake backend in the place of the reader's."""
+"""The snippets of the manual that need SGLang, with its Mooncake backend in the place of the
+reader's.
+"""
 
 import pytest
 from support import processes

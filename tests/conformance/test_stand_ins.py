@@ -1,7 +1,8 @@
 """The fuzzer's stand-ins for NIXL and Mooncake do only what the real libraries do.
 
-Each story runs on the stand-in in virtual processes, and on the real library over TCP in real ones, and must give the
-same results. The stand-in's faults are compared with what a stalled or broken link does to the real library.
+Each story runs on the stand-in in virtual processes, and on the real library over TCP in real ones,
+and must give the same results. The stand-in's faults are compared with what a stalled or broken
+link does to the real library.
 """
 
 import contextlib
@@ -60,7 +61,9 @@ class Nixl:
         return eventually(self.agent.get_new_notifs, {})
 
     def descriptors(self, address, pages, size=PAGE):
-        return self.agent.get_xfer_descs([(address + page * PAGE, size, 0) for page in pages], "DRAM")
+        return self.agent.get_xfer_descs(
+            [(address + page * PAGE, size, 0) for page in pages], "DRAM"
+        )
 
     def handle(self, pages, operation="WRITE", notification=b""):
         sides = [self.descriptors(address, pages) for address in (self.address, self.remote)]
@@ -79,7 +82,10 @@ class Nixl:
 
 class Mooncake:
     def __init__(self, name, pool):
-        self.engine, self.address = import_module("mooncake.engine").TransferEngine(), pool.ctypes.data
+        self.engine, self.address = (
+            import_module("mooncake.engine").TransferEngine(),
+            pool.ctypes.data,
+        )
         assert self.engine.initialize("127.0.0.1", "P2PHANDSHAKE", "tcp", "") == 0
         assert self.engine.register_memory(self.address, pool.nbytes) == 0
 
@@ -104,10 +110,14 @@ class Mooncake:
 
 
 class Pair:
-    """``own`` is in the story's process, and its pool holds ones. The peer's holds zeros, and the story can read it."""
+    """``own`` is in the story's process, and its pool holds ones. The peer's holds zeros, and the
+    story can read it.
+    """
 
     def __init__(self, library):
-        self.ours, self.theirs = (np.frombuffer(mmap.mmap(-1, PAGES * PAGE), np.uint8).reshape(PAGES, -1) for _ in "ab")
+        self.ours, self.theirs = (
+            np.frombuffer(mmap.mmap(-1, PAGES * PAGE), np.uint8).reshape(PAGES, -1) for _ in "ab"
+        )
         self.ours[:] = 1
         self.start_peer(partial(library, "peer", self.theirs))
         self.own = library("own", self.ours)
@@ -120,7 +130,9 @@ class Pair:
 
 class RealPair(Pair):
     def start_peer(self, make):
-        self.child = Child(lambda names: (getattr(peer, name)() for peer in [make()] for name in names))
+        self.child = Child(
+            lambda names: (getattr(peer, name)() for peer in [make()] for name in names)
+        )
 
     def ask(self, name):
         self.child.send(name)
@@ -133,9 +145,11 @@ class RealPair(Pair):
     def link(self, kind, for_s):
         """Drop all packets, or reset all connections, at once or after a megabyte."""
         reset = "meta l4proto tcp tcp flags & rst == 0 reject with tcp reset"
-        rule = {"transfer_slow": "drop", "transfer_fail": reset, "transfer_partial": f"quota over 1 mbytes {reset}"}[
-            kind
-        ]
+        rule = {
+            "transfer_slow": "drop",
+            "transfer_fail": reset,
+            "transfer_partial": f"quota over 1 mbytes {reset}",
+        }[kind]
         table = f"table inet link {{ chain in {{ type filter hook input priority 0; {rule}; }}; }}"
         subprocess.run(["nft", table], check=True)
         yield
@@ -143,7 +157,9 @@ class RealPair(Pair):
 
     @contextlib.contextmanager
     def fails_unread(self, post):
-        """The bytes reach the socket of a paused peer, and then the writer's connection is reset."""
+        """The bytes reach the socket of a paused peer, and then the writer's connection
+        is reset.
+        """
         os.kill(self.child.pid, signal.SIGSTOP)
         os.waitpid(self.child.pid, os.WUNTRACED)
         handle = post()
@@ -184,17 +200,39 @@ class VirtualPair(Pair):
 def nixl_calls(pair):
     own, agent = pair.own, pair.own.agent
     yield own.peer, agent.check_remote_metadata("peer"), outcome(agent.send_notif, "nobody", b"x")
-    yield own.result(own.post([1, 3], "WRITE", b"written")), pair.ask("notifications"), pair.landed()
-    yield own.result(own.post([5], "READ", b"read")), pair.ask("notifications"), bool(pair.ours[5].any())
+    yield (
+        own.result(own.post([1, 3], "WRITE", b"written")),
+        pair.ask("notifications"),
+        pair.landed(),
+    )
+    yield (
+        own.result(own.post([5], "READ", b"read")),
+        pair.ask("notifications"),
+        bool(pair.ours[5].any()),
+    )
     yield agent.send_notif("peer", b"alone"), pair.ask("notifications")
-    yield [outcome(own.handle, pages) for pages in ([PAGES], [])], outcome(agent.check_xfer_state, own.handle([1]))
+    yield (
+        [outcome(own.handle, pages) for pages in ([PAGES], [])],
+        outcome(agent.check_xfer_state, own.handle([1])),
+    )
     local = agent.prep_xfer_dlist("NIXL_INIT_AGENT", own.descriptors(own.address, range(4)))
-    strided = agent.prep_xfer_dlist("peer", np.array([[own.remote, PAGE, 0, 8 * PAGE, 4]], np.uint64), "DRAM")
+    strided = agent.prep_xfer_dlist(
+        "peer", np.array([[own.remote, PAGE, 0, 8 * PAGE, 4]], np.uint64), "DRAM"
+    )
     short = agent.prep_xfer_dlist("peer", own.descriptors(own.remote, range(4), 8))
-    for ours, remote, theirs in (([0], strided, [4]), ([], strided, []), ([0, 1], strided, [0]), ([0], short, [0])):
+    for ours, remote, theirs in (
+        ([0], strided, [4]),
+        ([], strided, []),
+        ([0, 1], strided, [0]),
+        ([0], short, [0]),
+    ):
         yield outcome(agent.make_prepped_xfer, "WRITE", local, ours, remote, theirs)
     agent.transfer(handle := agent.make_prepped_xfer("WRITE", local, [0], strided, [2]))
-    yield own.result(handle), pair.landed(), outcome(agent.prep_xfer_dlist, "peer", own.descriptors(8, [0]))
+    yield (
+        own.result(handle),
+        pair.landed(),
+        outcome(agent.prep_xfer_dlist, "peer", own.descriptors(8, [0])),
+    )
     yield [outcome(agent.remove_remote_agent, "peer") for _ in "ab"], outcome(own.handle, [1])
     yield outcome(agent.make_prepped_xfer, "WRITE", local, [0], strided, [2])
 
@@ -205,8 +243,14 @@ def mooncake_calls(pair):
     yield engine.batch_transfer_sync_read(*own.batch([5])), bool(pair.ours[5].any())
     yield engine.send_probe(own.peer), engine.send_probe("127.0.0.1:1") < 0
     yield engine.batch_transfer_sync_write("127.0.0.1:1", *own.batch([1])[1:])
-    yield engine.batch_transfer_sync_write(*own.batch([])), engine.batch_transfer_sync_write(*own.batch([1])[:3], [])
-    yield engine.register_memory(own.address, PAGE), engine.batch_register_memory([own.address], [PAGE])
+    yield (
+        engine.batch_transfer_sync_write(*own.batch([])),
+        engine.batch_transfer_sync_write(*own.batch([1])[:3], []),
+    )
+    yield (
+        engine.register_memory(own.address, PAGE),
+        engine.batch_register_memory([own.address], [PAGE]),
+    )
     yield engine.transfer_sync_write(own.peer, own.address, own.remote + PAGES * PAGE, PAGE)
 
 
@@ -215,7 +259,11 @@ def a_released_handle_still_lands(pair):
     with pair.link("transfer_slow", 1):
         handle = pair.own.post([1])
         time.sleep(0.2)
-        yield agent.check_xfer_state(handle), outcome(agent.transfer, handle), agent.release_xfer_handle(handle)
+        yield (
+            agent.check_xfer_state(handle),
+            outcome(agent.transfer, handle),
+            agent.release_xfer_handle(handle),
+        )
         yield pair.landed()
     yield eventually(pair.landed, [])
 
@@ -255,14 +303,21 @@ def a_dead_peer_is_a_disconnect(pair):
     with pair.link("transfer_slow", 1):
         handle = pair.own.post([1])
         pair.kill()
-    yield pair.own.result(handle), agent.check_remote_metadata("peer"), outcome(agent.send_notif, "peer", b"x")
+    yield (
+        pair.own.result(handle),
+        agent.check_remote_metadata("peer"),
+        outcome(agent.send_notif, "peer", b"x"),
+    )
 
 
 def a_broken_link_is_a_disconnect(pair):
     with pair.link("transfer_fail", 0.1):
         yield pair.own.result(pair.own.post([1])), pair.own.agent.check_remote_metadata("peer")
     pair.own.meet(pair.ask("card"))
-    yield outcome(pair.own.agent.transfer, pair.own.handle([2])), pair.own.agent.remove_remote_agent("peer")
+    yield (
+        outcome(pair.own.agent.transfer, pair.own.handle([2])),
+        pair.own.agent.remove_remote_agent("peer"),
+    )
     pair.own.meet(pair.ask("card"))
     yield pair.own.result(pair.own.post([3])), pair.landed()
 
@@ -283,9 +338,9 @@ def on_stand_in(library, story):
     modules.install()
     patches.install()
     kernel, results = Kernel(), []
-    VirtualPair.cluster = type("Bare", (EngineCluster,), dict.fromkeys(EngineCluster.__abstractmethods__))(
-        Case(), kernel
-    )
+    VirtualPair.cluster = type(
+        "Bare", (EngineCluster,), dict.fromkeys(EngineCluster.__abstractmethods__)
+    )(Case(), kernel)
     kernel.start("P0", lambda: results.extend(story(VirtualPair(library))))
     while not kernel["P0"].main.is_done:
         kernel.advance(0.01)
@@ -310,16 +365,27 @@ STORIES = {
 
 
 @pytest.mark.engines
-@pytest.mark.parametrize(("library", "story"), [(library, each) for library in STORIES for each in STORIES[library]])
+@pytest.mark.parametrize(
+    ("library", "story"), [(library, each) for library in STORIES for each in STORIES[library]]
+)
 def test_the_stand_in_gives_the_results_of_the_real_library(library, story, monkeypatch):
-    monkeypatch.setenv("MC_TRANSFER_TIMEOUT", "5" if story is a_call_blocks_fails_and_lands_later else "30")
-    virtual, real = (list(isolated(partial(run, library, story))) for run in (on_stand_in, on_real_library))
+    monkeypatch.setenv(
+        "MC_TRANSFER_TIMEOUT", "5" if story is a_call_blocks_fails_and_lands_later else "30"
+    )
+    virtual, real = (
+        list(isolated(partial(run, library, story))) for run in (on_stand_in, on_real_library)
+    )
     assert virtual == real != []
 
 
 def store_calls(_):
-    """Puts and gets in parts: of new, existing and missing keys, with other sizes, and after a reset."""
-    store, pool = import_module("mooncake.store").MooncakeDistributedStore(), np.zeros(1 << 26, np.uint8)
+    """Puts and gets in parts: of new, existing and missing keys, with other sizes, and after a
+    reset.
+    """
+    store, pool = (
+        import_module("mooncake.store").MooncakeDistributedStore(),
+        np.zeros(1 << 26, np.uint8),
+    )
     pool[:256], at = np.arange(256), pool.ctypes.data
     put, get = store.batch_put_from_multi_buffers, store.batch_get_into_multi_buffers
     yield store.setup("127.0.0.1", "P2PHANDSHAKE", 1 << 24, 1 << 24, "tcp", "", "127.0.0.1:50051")
@@ -343,7 +409,12 @@ def test_the_stand_in_for_the_store_gives_the_results_of_a_real_master():
         program = Path(import_module("mooncake").__file__).with_name("mooncake_master")
         with subprocess.Popen([program, "--rpc_address=127.0.0.1", "--rpc_port=50051"]) as master:
             try:
-                eventually(lambda: outcome(lambda: socket.create_connection(("127.0.0.1", 50051)).close()) is None)
+                eventually(
+                    lambda: (
+                        outcome(lambda: socket.create_connection(("127.0.0.1", 50051)).close())
+                        is None
+                    )
+                )
                 return list(store_calls(None))
             finally:
                 master.kill()

@@ -1,7 +1,8 @@
-"""Our transports against the suite that we give to others, and the suite against transports that lie.
+"""Our transports against the suite that we give to others, and the suite against transports that
+lie.
 
-A check that has never refused anything may be asleep: each mutant below breaks one promise, and the check named
-beside it must say so.
+A check that has never refused anything may be asleep: each mutant below breaks one promise, and the
+check named beside it must say so.
 """
 
 from __future__ import annotations
@@ -15,7 +16,16 @@ import pytest
 from support.memory_transport import Fabric, MemoryTransport, Peer
 from support.slow_transports import SlowShm, SlowTcp
 
-from kvpoll.runtime.transports.interface import DONE, Copies, Death, Progress, Region, Tag, Transport, Wake
+from kvpoll.runtime.transports.interface import (
+    DONE,
+    Copies,
+    Death,
+    Progress,
+    Region,
+    Tag,
+    Transport,
+    Wake,
+)
 from kvpoll.runtime.transports.shm import ShmTransport
 from kvpoll.runtime.transports.shm.memory import address_of
 from kvpoll.runtime.transports.tcp import TcpTransport
@@ -81,7 +91,9 @@ class TestMemoryPlacedByItsOwner(OnFabric):
 
 
 class AbortComesLate(MemoryTransport):
-    """Honest: its first write is over just before it is aborted, as when who aborts had to wait for a core."""
+    """Honest: its first write is over just before it is aborted, as when who aborts had to wait for
+    a core.
+    """
 
     def abort(self, handle: int) -> None:
         if handle == 1:
@@ -241,24 +253,50 @@ LIARS = [
     (FencesNobody, "test_a_fenced_writer_places_nothing", "fence reported"),
     (DrainedTooSoon, "test_an_aborted_write_drains_and_is_quiet", "no byte may change after"),
     (DoneTooSoon, "test_pages_arrive_byte_by_byte_and_nothing_else_changes", "wrong or missing"),
-    (FenceInWordsOnly, "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so", "revoke reported"),
-    (FenceInWordsOnly, "test_a_write_for_revoked_pages_places_nothing", "a write to revoked pages must fail"),
-    (FenceOfAnotherPower, "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so", "cannot fence"),
+    (
+        FenceInWordsOnly,
+        "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so",
+        "revoke reported",
+    ),
+    (
+        FenceInWordsOnly,
+        "test_a_write_for_revoked_pages_places_nothing",
+        "a write to revoked pages must fail",
+    ),
+    (
+        FenceOfAnotherPower,
+        "test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so",
+        "cannot fence",
+    ),
     (OneTooFar, "test_pages_arrive_byte_by_byte_and_nothing_else_changes", "outside them"),
     (Clipper, "test_a_range_outside_the_regions_is_refused", "rejected with a reason"),
     (Sloppy, "test_ranges_of_any_length_arrive", "wrong or missing"),
     (Silent, "test_wake_is_called_when_a_write_ends", "wake must be called"),
-    (TimelessPeer, "test_a_write_for_an_older_life_never_enters_a_newer_one", "a write to an old epoch"),
+    (
+        TimelessPeer,
+        "test_a_write_for_an_older_life_never_enters_a_newer_one",
+        "a write to an old epoch",
+    ),
     (Forgiving, "test_the_end_of_one_attempt_says_nothing_of_another", "must stay failed"),
-    (NeverDrains, "test_an_aborted_write_drains_and_is_quiet", "must drain while both sides are running"),
+    (
+        NeverDrains,
+        "test_an_aborted_write_drains_and_is_quiet",
+        "must drain while both sides are running",
+    ),
     (AnyDescriptor, "test_a_descriptor_of_something_else_is_refused", "TransportError"),
-    (ClosesUnseen, "test_a_closed_writer_is_reported_as_over", "the node and epoch of a closed writer"),
+    (
+        ClosesUnseen,
+        "test_a_closed_writer_is_reported_as_over",
+        "the node and epoch of a closed writer",
+    ),
     (StaysPending, "test_close_while_a_write_is_under_way", "close must end all pending writes"),
 ]
 
 
 @pytest.mark.parametrize(("liar", "check", "words"), LIARS)
-def test_a_transport_that_lies_is_caught(liar: type[MemoryTransport], check: str, words: str) -> None:
+def test_a_transport_that_lies_is_caught(
+    liar: type[MemoryTransport], check: str, words: str
+) -> None:
     suite = type("Suite", (OnFabric,), {"kind": liar, "limit_s": 0.5})()
     with pytest.raises(AssertionError, match=words):
         getattr(suite, check)()

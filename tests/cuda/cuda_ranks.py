@@ -15,7 +15,15 @@ from support.emulated_cuda import driver
 from support.endpoint_stage import PROTOCOL, REFERENCE
 from support.waiting import until
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPool, Layout, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPool,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+    Sizes,
+)
 from kvpoll.staging.cluster import child
 from kvpoll.staging.harness.engine import FREE, Ended, Engine, Pages, Script
 from kvpoll.staging.harness.worker import Place, Worker
@@ -27,11 +35,14 @@ NEIGHBOUR = {"rack": 1, "node": 9}
 
 
 class GpuPages(Pages):
-    """Pages with one allocation for each plane. A word names its request, plane, position and head."""
+    """Pages with one allocation for each plane. A word names its request, plane, position
+    and head.
+    """
 
     def __init__(self, layout, planes):
         self.planes = [
-            each.view(np.int64).reshape(layout.pages, layout.page_tokens, layout.local_heads, -1) for each in planes
+            each.view(np.int64).reshape(layout.pages, layout.page_tokens, layout.local_heads, -1)
+            for each in planes
         ]
         self.heads = (layout.tp_rank * layout.local_heads + np.arange(layout.local_heads))[:, None]
         self.free = deque()
@@ -50,7 +61,10 @@ class GpuPages(Pages):
             plane[pages] = self._words(pair, number, len(pages))
 
     def intact(self, pages, pair):
-        equal = [plane[pages] == self._words(pair, number, len(pages)) for number, plane in enumerate(self.planes)]
+        equal = [
+            plane[pages] == self._words(pair, number, len(pages))
+            for number, plane in enumerate(self.planes)
+        ]
         return np.all(equal, axis=(0, 2, 3, 4)).tolist()
 
     def written(self, pages):
@@ -71,18 +85,23 @@ class GpuEngine(Engine):
         layout = replace(LAYOUT, tp_rank=tp[0], tp_size=tp[1])
         torch.cuda.set_device(1 if is_prefill else 2)
         tensors = [
-            torch.empty((layout.pages, layout.page_bytes), dtype=torch.uint8, device="cuda") for _ in layout.planes
+            torch.empty((layout.pages, layout.page_bytes), dtype=torch.uint8, device="cuda")
+            for _ in layout.planes
         ]
         self.driver.allocates_fabric = False  # as in the engines, only the cache is special
         pool = KVPool.adopt(layout, dict(zip(layout.planes, tensors, strict=True)))
         self.prepared = prepare()
-        given = Settings(pool.layout, pool=pool, numbers=NUMBERS, sizes=Sizes(tp=tp[1]), tp=tp[0], **settings)
+        given = Settings(
+            pool.layout, pool=pool, numbers=NUMBERS, sizes=Sizes(tp=tp[1]), tp=tp[0], **settings
+        )
         engine.Pages = lambda *_: GpuPages(layout, [backing(each).numpy() for each in tensors])
         super().__init__((PrefillEndpoint if is_prefill else DecodeEndpoint)(given), self._note)
 
     def _note(self, event):
         if isinstance(event, Ended):
-            self.ended[event.pair[0]] = event.failure or ("ok" if all(event.intact) else "wrong bytes")
+            self.ended[event.pair[0]] = event.failure or (
+                "ok" if all(event.intact) else "wrong bytes"
+            )
 
     def outcome(self, room):
         return self.ended.get(room)
@@ -108,7 +127,12 @@ class GpuEngine(Engine):
     def die_at_first_byte(self):
         def watch():
             while not self.pages.written(
-                [page for each in list(self.requests.values()) if not each.has_ended for page in each.pages[:1]]
+                [
+                    page
+                    for each in list(self.requests.values())
+                    if not each.has_ended
+                    for page in each.pages[:1]
+                ]
             ):
                 time.sleep(0.0002)
             os.kill(os.getpid(), signal.SIGKILL)
@@ -130,7 +154,12 @@ class Cluster(ExitStack):
 
     def __init__(self, folder, transport, variables):
         super().__init__()
-        self.folder, self.transport, self.variables, self.numbers = folder, transport, variables, itertools.count(1)
+        self.folder, self.transport, self.variables, self.numbers = (
+            folder,
+            transport,
+            variables,
+            itertools.count(1),
+        )
         child.PRELOAD.append("torch")
 
     def bootstrap(self):
@@ -163,7 +192,9 @@ class Cluster(ExitStack):
 
 
 def with_nvlink_between_nodes():
-    """Mooncake's x86 wheel lacks it, and moves the bytes over TCP. So only kvpoll's choice is tested."""
+    """Mooncake's x86 wheel lacks it, and moves the bytes over TCP. So only kvpoll's choice is
+    tested.
+    """
     import mooncake.engine
 
     mooncake.engine.SUPPORT_MNNVL = True

@@ -6,7 +6,16 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from cuda_ranks import FABRIC, LAYOUT, NEIGHBOUR, NUMBERS, Cluster, outcome, paths, with_nvlink_between_nodes
+from cuda_ranks import (
+    FABRIC,
+    LAYOUT,
+    NEIGHBOUR,
+    NUMBERS,
+    Cluster,
+    outcome,
+    paths,
+    with_nvlink_between_nodes,
+)
 from support.emulated_cuda import driver
 from support.waiting import until
 
@@ -30,7 +39,10 @@ def stall_in_a_read(cluster, prefill, decode):
     """Begin a request, and stop decode's GPU while copies of it are queued."""
     decode.call("set", "copies_left", 3)
     room = cluster.begin(prefill, decode, chunks=1)
-    until(lambda: decode.call("count", "copies_left") == 0 and decode.call("count", "queued"), "queued copies")
+    until(
+        lambda: decode.call("count", "copies_left") == 0 and decode.call("count", "queued"),
+        "queued copies",
+    )
     return room
 
 
@@ -44,9 +56,15 @@ def stall_in_a_read(cluster, prefill, decode):
     ],
     ids=["cudaMalloc", "two-racks", "no-ipc", "mooncake-two-nodes"],
 )
-def test_what_cannot_be_mapped_is_sent_and_prefill_outlives_its_decode(tmp_path, recipe, here, there):
+def test_what_cannot_be_mapped_is_sent_and_prefill_outlives_its_decode(
+    tmp_path, recipe, here, there
+):
     with Cluster(tmp_path, *recipe) as cluster:
-        prefill, decode, successor = cluster.prefill(**here), cluster.decode(**there), cluster.decode(**there)
+        prefill, decode, successor = (
+            cluster.prefill(**here),
+            cluster.decode(**there),
+            cluster.decode(**there),
+        )
         assert cluster.serve(prefill, decode) == {"ok"}
         assert paths(decode) == ["tcp"] and decode.call("count", "peer_bytes") == 0
         assert "WARNING:kvpoll.runtime:event=data_path" in decode.place.log.read_text()
@@ -72,9 +90,14 @@ def test_a_prefill_sends_its_kv_only_until_its_ucx_answers(tmp_path):
     with Cluster(tmp_path, *ONE_NODE) as cluster:
         prepare = partial(with_late_handshakes, tmp_path / "answers")
         prefill, decode = cluster.prefill(prepare=prepare), cluster.decode(prepare=prepare)
-        assert cluster.serve(prefill, decode) == cluster.serve(prefill, decode) == {"ok"} and paths(decode) == ["tcp"]
+        assert cluster.serve(prefill, decode) == cluster.serve(prefill, decode) == {"ok"} and paths(
+            decode
+        ) == ["tcp"]
         (tmp_path / "answers").touch()
-        until(lambda: cluster.serve(prefill, decode) == {"ok"} and paths(decode) == ["reads"], "the proof")
+        until(
+            lambda: cluster.serve(prefill, decode) == {"ok"} and paths(decode) == ["reads"],
+            "the proof",
+        )
 
 
 def test_mooncakes_nvlink_refuses_to_be_written_to(tmp_path):
@@ -86,10 +109,15 @@ def test_mooncakes_nvlink_refuses_to_be_written_to(tmp_path):
 
 @pytest.mark.parametrize(
     ("recipe", "prepare"),
-    [(("nixl", {"UCX_CUDA_IPC_CACHE": "y"}), int), (("mooncake", {"MC_FORCE_MNNVL": "1"}), with_nvlink_between_nodes)],
+    [
+        (("nixl", {"UCX_CUDA_IPC_CACHE": "y"}), int),
+        (("mooncake", {"MC_FORCE_MNNVL": "1"}), with_nvlink_between_nodes),
+    ],
     ids=["cached", "mooncake-gb200"],
 )
-def test_memory_that_could_not_be_unmapped_is_not_mapped_if_keep_mappings_is_false(tmp_path, recipe, prepare):
+def test_memory_that_could_not_be_unmapped_is_not_mapped_if_keep_mappings_is_false(
+    tmp_path, recipe, prepare
+):
     with Cluster(tmp_path, *recipe) as cluster:
         prefill = cluster.prefill(prepare=prepare)
         decode = cluster.decode(prepare=prepare, settings={"options": {"keep_mappings": False}})
@@ -107,7 +135,11 @@ def test_the_death_of_one_prefill_costs_another_no_mapping(tmp_path):
         until(lambda: decode.call("reading_threads") == 1, "the end of its connection")
         time.sleep(2 * NUMBERS["drain_timeout_s"])  # after which a fence would have begun
         assert cluster.serve(other, decode) == {"ok"}
-        assert (decode.call("count", "imports"), decode.call("generations"), paths(decode)) == (imports, [0], ["reads"])
+        assert (decode.call("count", "imports"), decode.call("generations"), paths(decode)) == (
+            imports,
+            [0],
+            ["reads"],
+        )
 
 
 def with_a_nic():
@@ -174,22 +206,33 @@ def test_prefill_does_not_write_through_a_mapping_that_may_be_another_decodes(tm
         prefill = cluster.prefill(prepare=looking_alike)
         first, second = (cluster.decode(settings={"options": {"reads": False}}) for _ in range(2))
         assert cluster.serve(prefill, first) == {"ok"}
-        assert "leave out the transport options reads=false" in " ".join(cluster.serve(prefill, second))
+        assert "leave out the transport options reads=false" in " ".join(
+            cluster.serve(prefill, second)
+        )
         first.kill()
         until(lambda: cluster.serve(prefill, second) == {"ok"}, "the end of the first one's claim")
 
 
 @MAPPED
-def test_a_prefill_that_dies_under_a_read_is_unmapped_after_the_last_copy(tmp_path, recipe, here, there):
+def test_a_prefill_that_dies_under_a_read_is_unmapped_after_the_last_copy(
+    tmp_path, recipe, here, there
+):
     with Cluster(tmp_path, *recipe) as cluster:
-        prefill, other, decode = cluster.prefill(**here), cluster.prefill(**here), cluster.decode(**there)
+        prefill, other, decode = (
+            cluster.prefill(**here),
+            cluster.prefill(**here),
+            cluster.decode(**there),
+        )
         room = stall_in_a_read(cluster, prefill, decode)
         prefill.kill()
         assert outcome(decode, room) != "ok"
         until(lambda: 1 in decode.call("generations"), "the start of the fence")
         assert decode.call("held") == 12
         decode.call("set", "copies_left", -1)
-        until(lambda: decode.call("held") == decode.call("count", "imported_bytes") == 0, "pages and mappings")
+        until(
+            lambda: decode.call("held") == decode.call("count", "imported_bytes") == 0,
+            "pages and mappings",
+        )
         assert cluster.serve(other, decode) == {"ok"} and decode.call("overwritten") == 0
 
 
@@ -220,7 +263,9 @@ def test_pages_of_a_failed_read_come_back_after_its_last_copy(tmp_path, recipe, 
         decode.call("set", "failing_copy", 9)
         assert outcome(decode, stall_in_a_read(cluster, prefill, decode)) != "ok"
         until(lambda: decode.call("count", "device_waits") or not decode.call("held"), "the fence")
-        assert decode.call("count", "queued") and decode.call("held") == (12 if prepare is int else 0)
+        assert decode.call("count", "queued") and decode.call("held") == (
+            12 if prepare is int else 0
+        )
         if prepare is int:
             decode.call("set", "copies_left", -1)
             until(lambda: decode.call("held") == 0, "decode's pages")
@@ -233,8 +278,17 @@ def test_pages_of_a_failed_read_come_back_after_its_last_copy(tmp_path, recipe, 
 def test_at_unequal_tp_whole_pages_are_read_and_not_slices_of_tokens(tmp_path, recipe, sizes):
     with Cluster(tmp_path, *recipe) as cluster:
         bootstrap = cluster.bootstrap()
-        prefills = [cluster.prefill(bootstrap, {"epoch": 1}, tp=(at, sizes[0])) for at in range(sizes[0])]
-        decodes = [cluster.decode((at, sizes[1]), settings={"epoch": 1, "name": "D"}) for at in range(sizes[1])]
+        prefills = [
+            cluster.prefill(bootstrap, {"epoch": 1}, tp=(at, sizes[0])) for at in range(sizes[0])
+        ]
+        decodes = [
+            cluster.decode((at, sizes[1]), settings={"epoch": 1, "name": "D"})
+            for at in range(sizes[1])
+        ]
         decodes[0].call("set", "copies_left", 10_000)
         assert cluster.serve(*prefills, *decodes) == {"ok"}
-        assert 0 < 10_000 - decodes[0].call("count", "copies_left") <= sizes[0] * 12 * len(LAYOUT.planes)
+        assert (
+            0
+            < 10_000 - decodes[0].call("count", "copies_left")
+            <= sizes[0] * 12 * len(LAYOUT.planes)
+        )

@@ -1,6 +1,8 @@
-"""The path and the number of mappings for each recipe of docs/recipes.md, on the oldest and the newest NIXL.
+"""The path and the number of mappings for each recipe of docs/recipes.md, on the oldest and the
+newest NIXL.
 
-The mock has no NIC, so the library's own TCP stands in for InfiniBand. The recipe for EFA is not run.
+The mock has no NIC, so the library's own TCP stands in for InfiniBand. The recipe for EFA is not
+run.
 """
 
 from collections.abc import Callable
@@ -34,7 +36,9 @@ def start_ucx_after_the_plugin():
 
 
 class Recipe(NamedTuple):
-    """maps: the KV goes through a mapping. keeps: even the newest library cannot unmap. options: decode's."""
+    """maps: the KV goes through a mapping. keeps: even the newest library cannot unmap. options:
+    decode's.
+    """
 
     transport: str
     variables: dict
@@ -57,23 +61,36 @@ RECIPES = {
     "mooncake-one-node": Recipe("mooncake", {"MC_INTRANODE_NVLINK": "1"}),
     "mooncake-infiniband": Recipe("mooncake", {"MC_FORCE_TCP": "1"}, NODES, "writes", maps=False),
     "mooncake-gb200": Recipe(
-        "mooncake", {"MC_FORCE_MNNVL": "1"}, RACK, maps=False, keeps=True, prepare=with_nvlink_between_nodes
+        "mooncake",
+        {"MC_FORCE_MNNVL": "1"},
+        RACK,
+        maps=False,
+        keeps=True,
+        prepare=with_nvlink_between_nodes,
     ),
 }
-CASES = [(name, "newest") for name in RECIPES] + [(name, "oldest") for name in RECIPES if "mooncake" not in name]
+CASES = [(name, "newest") for name in RECIPES] + [
+    (name, "oldest") for name in RECIPES if "mooncake" not in name
+]
 
 
 @pytest.mark.parametrize(("name", "release"), CASES)
 def test_a_recipe_takes_the_librarys_link_and_maps_the_pool_once(tmp_path, name, release):
     recipe = RECIPES[name]
-    library, keeps = library_of(recipe.transport), recipe.keeps or (release == "oldest" and recipe.maps)
+    library, keeps = (
+        library_of(recipe.transport),
+        recipe.keeps or (release == "oldest" and recipe.maps),
+    )
     with Cluster(tmp_path, recipe.transport, recipe.variables | {"MOCK_NIXL": release}) as cluster:
         prefill = cluster.prefill(prepare=recipe.prepare, **recipe.machines[0])
         settings = {"options": dict(recipe.options)}
         decode = cluster.decode(prepare=recipe.prepare, settings=settings, **recipe.machines[1])
         mapper, owner = (decode, prefill) if recipe.way == "reads" else (prefill, decode)
-        assert decode.call("library") == (library.sound_from if release == "oldest" else library.tested[-1])
-        # The first contact maps one allocation more: a tensor that no cache or view holds yet, or decode's scratch.
+        assert decode.call("library") == (
+            library.sound_from if release == "oldest" else library.tested[-1]
+        )
+        # The first contact maps one allocation more: a tensor that no cache or view holds yet, or
+        # decode's scratch.
         extra = recipe.transport == "nixl" and (recipe.way == "writes" or not keeps)
         for served in (1, 2, 3):
             assert cluster.serve(prefill, decode) == {"ok"} and paths(decode) == [recipe.way]
@@ -82,7 +99,11 @@ def test_a_recipe_takes_the_librarys_link_and_maps_the_pool_once(tmp_path, name,
         assert owner.call("count", "imports") == 0
         assert [each.call("count", "calls_without_context") for each in (prefill, decode)] == [0, 0]
         log = decode.place.log.read_text()
-        assert ("mappings_kept" in log) == keeps and f"way={recipe.way}" in log and "mappings_repeated" not in log
+        assert (
+            ("mappings_kept" in log) == keeps
+            and f"way={recipe.way}" in log
+            and "mappings_repeated" not in log
+        )
         if recipe.maps and not keeps:
             owner.kill()
             until(lambda: mapper.call("count", "imported_bytes") == 0, "the end of the mappings")

@@ -43,5 +43,7 @@ OUTCOMES = {
 @pytest.mark.parametrize("assignments", OUTCOMES)
 def test_an_endpoint_that_starts_can_serve(assignments):
     variables = dict(each.split("=") for each in assignments.split())
-    ended = processes.run(processes.python("-c", PROGRAM), variables=processes.WITH_SUPPORT | variables)
+    ended = processes.run(
+        processes.python("-c", PROGRAM), variables=processes.WITH_SUPPORT | variables
+    )
     assert OUTCOMES[assignments] in ended.stdout

@@ -36,18 +36,24 @@ def is_free(server: Server, limit_s: float = 60.0) -> bool:
 
 
 def settled_transfers(server: Server) -> Counter[str]:
-    """Return a server's transfers so far. Its /metrics lag by one interval, and do not show whether more is to come."""
+    """Return a server's transfers so far. Its /metrics lag by one interval, and do not show whether
+    more is to come.
+    """
     time.sleep(1.5 * INTERVAL_S)
     return server.transfers()
 
 
 @contextmanager
 def counting(server: Server, expected: dict[str, int], limit_s: float = 20.0) -> Iterator[None]:
-    """Assert that exactly these transfers end on a server meanwhile, by cause. Right tokens can come from recomputation."""
+    """Assert that exactly these transfers end on a server meanwhile, by cause. Right tokens can
+    come from recomputation.
+    """
     before = settled_transfers(server)
     yield
 
     def ended() -> dict[str, int]:
         return dict(server.transfers() - before)
 
-    until(lambda: ended() == expected, lambda: f"the transfers {expected}, and not {ended()}", limit_s)
+    until(
+        lambda: ended() == expected, lambda: f"the transfers {expected}, and not {ended()}", limit_s
+    )

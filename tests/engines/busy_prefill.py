@@ -1,9 +1,11 @@
-"""The hand-over of two vLLM servers with asynchronous scheduling, while prefill always has another forward pass queued.
+"""The hand-over of two vLLM servers with asynchronous scheduling, while prefill always has another
+forward pass queued.
 
     PYTHONPATH=tests python tests/engines/busy_prefill.py ROUNDS
 
-It prints JSON: connector -> the seconds from prefill's response to decode's first token, of each request. NixlConnector
-listens on all interfaces, so this belongs into a network namespace that has only loopback.
+It prints JSON: connector -> the seconds from prefill's response to decode's first token, of each
+request. NixlConnector listens on all interfaces, so this belongs into a network namespace that has
+only loopback.
 """
 
 from __future__ import annotations
@@ -54,7 +56,8 @@ def main(rounds: int) -> None:
     found, flags = {}, dict.fromkeys(("prefill", "decode"), ("--async-scheduling",))
     with tempfile.TemporaryDirectory() as folder:
         make(model := Path(folder, "model"))
-        for name in VLLMPair.CONNECTORS:  # one pair at a time, because a busy prefill would disturb the other
+        # one pair at a time, because a busy prefill would disturb the other
+        for name in VLLMPair.CONNECTORS:
             (logs := Path(folder, name)).mkdir()
             with closing(VLLMPair(model, logs, name, {"trace": None}, "fail", flags)) as pair:
                 pair.wait_ready()

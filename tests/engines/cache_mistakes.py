@@ -1,11 +1,18 @@
-"""Mistakes that are planted in vLLM's cache connectors, each through the `prepare` of a declaration."""
+"""Mistakes that are planted in vLLM's cache connectors, each through the `prepare` of a
+declaration.
+"""
 
 import contextlib
 from importlib import import_module
 
 from kvpoll.testing.fuzzing.libraries import device, mooncake_store
 from kvpoll.testing.fuzzing.system.rebinding import around
-from kvpoll.testing.fuzzing.vllm.cache_connectors import MooncakeStore, Offloading, SharedStorage, SimpleOffload
+from kvpoll.testing.fuzzing.vllm.cache_connectors import (
+    MooncakeStore,
+    Offloading,
+    SharedStorage,
+    SimpleOffload,
+)
 
 
 def connector(name):
@@ -44,7 +51,9 @@ class LoadsTooSoon(SimpleOffload):
 
 class StoresBeforeThePass(MooncakeStore):
     def prepare(self):
-        import_module("torch").cuda.Event = type("Unrecorded", (device.Event,), {"record": lambda *_: None})
+        import_module("torch").cuda.Event = type(
+            "Unrecorded", (device.Event,), {"record": lambda *_: None}
+        )
 
 
 def hide_load_errors(name):
@@ -83,7 +92,9 @@ class BlindAfterReset(Offloading):
     def prepare(self):
         super().prepare()
         kind = connector("OffloadingConnector")
-        around(kind, "reset_cache", lambda reset, own: vars(own).update(is_blind=True) or reset(own))
+        around(
+            kind, "reset_cache", lambda reset, own: vars(own).update(is_blind=True) or reset(own)
+        )
         around(kind, "get_num_new_matched_tokens", self.match)
 
     @staticmethod

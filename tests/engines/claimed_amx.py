@@ -1,6 +1,7 @@
 """Starts one server in processes whose torch reports a CPU with AMX, whichever CPU this is.
 
-The harness runs in a new interpreter, because the fork server of the tests has imported its engine already.
+The harness runs in a new interpreter, because the fork server of the tests has imported its engine
+already.
 """
 
 import asyncio
@@ -39,7 +40,9 @@ def main(engine, model, folder, prompt):
         server = SGLang("single", Path(model), Path(folder), [], {})
     with running(server):
         answer = asyncio.run(server.complete(json.loads(prompt), COUNT))
-    print(json.dumps(answer["choices"][0]["token_ids"] if engine == "vllm" else answer["output_ids"]))
+    print(
+        json.dumps(answer["choices"][0]["token_ids"] if engine == "vllm" else answer["output_ids"])
+    )
 
 
 if __name__ == "__main__":

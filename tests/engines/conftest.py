@@ -17,16 +17,22 @@ collect_ignore_glob += (
     else []
 )
 collect_ignore = (
-    ["day", "combinations/test_first_row.py"] if find_spec("vllm") is None and find_spec("sglang") is None else []
+    ["day", "combinations/test_first_row.py"]
+    if find_spec("vllm") is None and find_spec("sglang") is None
+    else []
 )
 collect_ignore += ["test_example_search.py"] if find_spec("transformers") is None else []
-if find_spec("sglang") is not None:  # before transformers, which remembers a missing torchvision that SGLang 1.0 needs
+# before transformers, which remembers a missing torchvision that SGLang 1.0 needs
+if find_spec("sglang") is not None:
     import kvpoll.staging.servers.cpu_stubs
 if find_spec("vllm") is not None:  # for the tests that run its scheduler in this process
     import kvpoll.staging.servers.plain_cpu  # noqa: F401
-# Servers import their injected faults from here, and kvpoll and ``support`` from where the tests do.
+# Servers import their injected faults from here, and kvpoll and ``support`` from where the tests
+# do.
 HERE = Path(__file__).parent
-os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(HERE), str(HERE.parent), os.environ.get("PYTHONPATH")]))
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [str(HERE), str(HERE.parent), os.environ.get("PYTHONPATH")])
+)
 
 
 @pytest.fixture(scope="session")
@@ -42,7 +48,8 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
     """The pair of the installed engine that all files share. It has served one request.
 
-    A test must leave it as it found it. One that kills a server, or needs other flags, starts a pair of its own.
+    A test must leave it as it found it. One that kills a server, or needs other flags, starts a
+    pair of its own.
     """
     from asking import answered
 
@@ -68,7 +75,9 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]
 
 @pytest.fixture
 def other_decode(pair: Any) -> Iterator[Callable[..., None]]:
-    """Replaces decode for a test by one with these arguments, and a name of its own: the usual one lives on."""
+    """Replaces decode for a test by one with these arguments, and a name of its own: the usual one
+    lives on.
+    """
     usual, options = pair.decode, pair.options
 
     def start(*arguments: str) -> None:

@@ -1,4 +1,6 @@
-"""Lets a test stop and start the bootstrap server of SGLang's prefill, through ``Remote`` in the folder of the trace."""
+"""Lets a test stop and start the bootstrap server of SGLang's prefill, through ``Remote`` in the
+folder of the trace.
+"""
 
 import json
 import os
@@ -8,4 +10,6 @@ from pathlib import Path
 from kvpoll.engines.sglang.backend import CLASSES
 from kvpoll.staging.servers.bootstrap import Controlled
 
-CLASSES["bootstrap_server"] = partial(Controlled, Path(json.loads(os.environ["KVPOLL_OPTIONS"])["trace"]).parent)
+CLASSES["bootstrap_server"] = partial(
+    Controlled, Path(json.loads(os.environ["KVPOLL_OPTIONS"])["trace"]).parent
+)

@@ -1,7 +1,9 @@
-"""vLLM's connector in a process that records its pages, with controls that are files beside the trace.
+"""vLLM's connector in a process that records its pages, with controls that are files beside the
+trace.
 
-``unsent``: prefill leaves out the layer whose id it holds. ``hold``: prefill posts one more write and blocks before the
-next, which creates ``held``. ``digest.<n>``: each decode rank writes a digest of all its KV memory to ``<n>.tp<rank>``.
+``unsent``: prefill leaves out the layer whose id it holds. ``hold``: prefill posts one more write
+and blocks before the next, which creates ``held``. ``digest.<n>``: each decode rank writes a digest
+of all its KV memory to ``<n>.tp<rank>``.
 """
 
 from __future__ import annotations
@@ -41,7 +43,9 @@ class KvpollConnector(vllm.KvpollConnector):
         if self.sender is not None:
             hold_second_write(self.sender.endpoint.transport)
         if self.receiver is not None:
-            threading.Thread(target=write_digests, args=(self.receiver.endpoint.pool,), daemon=True).start()
+            threading.Thread(
+                target=write_digests, args=(self.receiver.endpoint.pool,), daemon=True
+            ).start()
 
 
 def hold_second_write(transport: Any) -> None:
@@ -61,7 +65,9 @@ def write_digests(pool: Any) -> None:
     while True:
         for asked in FOLDER.glob("digest.*"):
             if not (answer := FOLDER / f"{asked.suffix[1:]}.tp{pool.layout.tp_rank}").exists():
-                digests = [hashlib.sha1(bytes_of(region)).hexdigest() for region in pool.regions()[:-1]]
+                digests = [
+                    hashlib.sha1(bytes_of(region)).hexdigest() for region in pool.regions()[:-1]
+                ]
                 (partial := FOLDER / f"partial.{os.getpid()}").write_text(str(digests))
                 partial.rename(answer)
         time.sleep(0.1)

@@ -1,4 +1,6 @@
-"""What the deployment tests of both engines share: the models, a single server's answers, and the comparison."""
+"""What the deployment tests of both engines share: the models, a single server's answers, and the
+comparison.
+"""
 
 from __future__ import annotations
 
@@ -49,9 +51,13 @@ ROOMS = count(1001)
 
 
 class Models:
-    """Makes each model once, and asks a single server about it once. single(model, name) starts that server."""
+    """Makes each model once, and asks a single server about it once. single(model, name) starts
+    that server.
+    """
 
-    def __init__(self, folder: Path, single: Callable[[Path, str], Server], tokens: Callable[[Any], Tokens]) -> None:
+    def __init__(
+        self, folder: Path, single: Callable[[Path, str], Server], tokens: Callable[[Any], Tokens]
+    ) -> None:
         self.folder, self._single, self._tokens = folder, single, tokens
         self._answers: dict[str, list[Tokens]] = {}
 
@@ -64,18 +70,30 @@ class Models:
         """A single server's answers to PROMPTS."""
         if name not in self._answers:
             with running(self._single(self.path(name), name)) as server:
-                self._answers[name] = [self._tokens(asyncio.run(server.complete(each, COUNT))) for each in PROMPTS]
-            assert all(len(set(each)) > 2 for each in self._answers[name]), "a model that repeats itself proves nothing"
+                self._answers[name] = [
+                    self._tokens(asyncio.run(server.complete(each, COUNT))) for each in PROMPTS
+                ]
+            assert all(len(set(each)) > 2 for each in self._answers[name]), (
+                "a model that repeats itself proves nothing"
+            )
         return self._answers[name]
 
 
 def served(pair: Pair, **more: Any) -> list[Tokens | str]:
-    """The answers to all prompts at once. They must be the same with warm caches, and both sides must have the same bytes."""
+    """The answers to all prompts at once. They must be the same with warm caches, and both sides
+    must have the same bytes.
+    """
     rounds = []
     for is_cold in (True, False):
         rooms = [next(ROOMS) for _ in PROMPTS]
         with ThreadPoolExecutor(len(PROMPTS)) as pool:
-            got = list(pool.map(lambda each, room: answered(pair, each, COUNT, room=room, **more), PROMPTS, rooms))
+            got = list(
+                pool.map(
+                    lambda each, room: answered(pair, each, COUNT, room=room, **more),
+                    PROMPTS,
+                    rooms,
+                )
+            )
         if any(isinstance(each, str) for each in got):
             return got
         rounds.append(got)

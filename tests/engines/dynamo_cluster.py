@@ -1,6 +1,8 @@
-"""Runs the commands of docs/dynamo.md: the frontend, and two workers of the engine that is installed.
+"""Runs the commands of docs/dynamo.md: the frontend, and two workers of the engine that is
+installed.
 
-Only the model's path is replaced. The flags that a small CPU needs are added, and options with which tests observe kvpoll.
+Only the model's path is replaced. The flags that a small CPU needs are added, and options with
+which tests observe kvpoll.
 """
 
 from __future__ import annotations
@@ -42,14 +44,19 @@ VLLM_CPU = [
 ]
 
 LOOPBACK = dict.fromkeys(
-    ("DYN_SYSTEM_HOST", "DYN_TCP_RPC_HOST", "DYN_TCP_RESPONSE_STREAM_HOST", "DYN_EVENT_PLANE_HOST"), "127.0.0.1"
+    ("DYN_SYSTEM_HOST", "DYN_TCP_RPC_HOST", "DYN_TCP_RESPONSE_STREAM_HOST", "DYN_EVENT_PLANE_HOST"),
+    "127.0.0.1",
 )
 """Dynamo looks for a network interface, and the tests' namespace has none."""
 
 
 def single_answers(model: Path, folder: Path, prompts: list[Tokens]) -> list[Tokens]:
     """What one server of the engine generates, without Dynamo and kvpoll."""
-    with running(VLLM("single", model, folder, {}, []) if IS_VLLM else SGLang("single", model, folder, [], {})) as one:
+    with running(
+        VLLM("single", model, folder, {}, [])
+        if IS_VLLM
+        else SGLang("single", model, folder, [], {})
+    ) as one:
         answers = [asyncio.run(one.complete(each, COUNT)) for each in prompts]
     return [each["choices"][0]["token_ids"] if IS_VLLM else each["output_ids"] for each in answers]
 
@@ -60,9 +67,14 @@ def words(tokens: Tokens) -> list[str]:
 
 
 def environment(folder: Path) -> dict[str, str | None]:
-    """The variables that the guide exports, and those that keep Dynamo on loopback and its files in a folder."""
+    """The variables that the guide exports, and those that keep Dynamo on loopback and its files in
+    a folder.
+    """
     text = (Path(__file__).parents[2] / "docs" / PAGE).read_text()
-    exported = dict(shlex.split(each)[0].split("=", 1) for each in re.findall(r"^export (.*)", text, re.MULTILINE))
+    exported = dict(
+        shlex.split(each)[0].split("=", 1)
+        for each in re.findall(r"^export (.*)", text, re.MULTILINE)
+    )
     own = {"DYN_FILE_KV": str(folder / "discovery"), "XDG_CACHE_HOME": str(folder / "cache")}
     unset = {"SGLANG_HOST_IP": None}  # the harness sets it, and the guide does not
     return LOOPBACK | exported | own | unset
@@ -85,7 +97,9 @@ class Worker(Server):
         given = [str(model) if each == MODEL else each for each in given]
         if IS_VLLM:
             transfer = json.loads(given.pop())
-            transfer["kv_connector_extra_config"] = transfer.get("kv_connector_extra_config", {}) | options
+            transfer["kv_connector_extra_config"] = (
+                transfer.get("kv_connector_extra_config", {}) | options
+            )
             given += [json.dumps(transfer), *VLLM_CPU]
         else:
             variables |= {"KVPOLL_OPTIONS": json.dumps(options), "SGLANG_MODEL_ON_CPU": str(model)}
@@ -97,9 +111,15 @@ class Worker(Server):
         return metric(self.kvpoll_url, f'kvpoll_transfers_total{{cause="{cause}"')
 
     def cache_usage(self) -> float | None:
-        """The share of its KV cache that requests hold. None before the engine's first periodic report."""
+        """The share of its KV cache that requests hold. None before the engine's first periodic
+        report.
+        """
         name = "vllm:kv_cache_usage_perc{" if IS_VLLM else "sglang:token_usage{"
-        return metric(self.url, name) if name in requests.get(f"{self.url}/metrics", timeout=30).text else None
+        return (
+            metric(self.url, name)
+            if name in requests.get(f"{self.url}/metrics", timeout=30).text
+            else None
+        )
 
 
 class Frontend(Server):
@@ -115,7 +135,15 @@ class Frontend(Server):
         sampling = {"temperature": 0, "max_tokens": COUNT, "ignore_eos": True}
         body = {"model": self.model, "messages": [message], "stream": True, **sampling}
         answer = requests.post(f"{self.url}/v1/chat/completions", json=body, timeout=60)
-        events: list[Any] = [json.loads(line[5:]) for line in answer.text.split("\n") if line.startswith("data: {")]
-        if not answer.ok or "event: error" in answer.text or any("error" in each for each in events):
+        events: list[Any] = [
+            json.loads(line[5:]) for line in answer.text.split("\n") if line.startswith("data: {")
+        ]
+        if (
+            not answer.ok
+            or "event: error" in answer.text
+            or any("error" in each for each in events)
+        ):
             return f"{answer.status_code}: {answer.text}"
-        return "".join(choice["delta"].get("content") or "" for each in events for choice in each["choices"]).split()
+        return "".join(
+            choice["delta"].get("content") or "" for each in events for choice in each["choices"]
+        ).split()

@@ -1,5 +1,6 @@
-"""vLLM's connector with exceptions injected: a function of ``TARGETS`` raises once if the file ``SIDE.NAME`` exists
-beside the server's log. It removes the file, which shows that the fault has fired.
+"""vLLM's connector with exceptions injected: a function of ``TARGETS`` raises once if the file
+``SIDE.NAME`` exists beside the server's log. It removes the file, which shows that the fault has
+fired.
 """
 
 from __future__ import annotations

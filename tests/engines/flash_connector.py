@@ -1,4 +1,6 @@
-"""vLLM's connector, in a server that reports FlashAttention as its backend. A CPU has only one real backend."""
+"""vLLM's connector, in a server that reports FlashAttention as its backend. A CPU has only one real
+backend.
+"""
 
 from types import SimpleNamespace
 
@@ -7,4 +9,6 @@ from kvpoll.engines.vllm.connector import KvpollConnector
 
 __all__ = ["KvpollConnector"]
 
-vllm.get_current_attn_backends = lambda config, layers: [SimpleNamespace(get_name=lambda: "FLASH_ATTN")]
+vllm.get_current_attn_backends = lambda config, layers: [
+    SimpleNamespace(get_name=lambda: "FLASH_ATTN")
+]

@@ -1,8 +1,8 @@
 """vLLM's connector with faults that a test turns on by creating files beside the trace.
 
-``slow.prefill`` and ``slow.decode``: every forward pass of that server takes STEP_S longer. ``unfenced.tp<rank>``: that
-decode rank cannot refuse late writes, as with a one-sided transport. Each worker writes the location of its kvpoll to
-``source.<side>``.
+``slow.prefill`` and ``slow.decode``: every forward pass of that server takes STEP_S longer.
+``unfenced.tp<rank>``: that decode rank cannot refuse late writes, as with a one-sided transport.
+Each worker writes the location of its kvpoll to ``source.<side>``.
 """
 
 from __future__ import annotations

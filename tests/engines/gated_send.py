@@ -1,7 +1,9 @@
-"""Fault for prefill in either engine: while the file ``gate`` exists, a transfer stops halfway through its last pages.
+"""Fault for prefill in either engine: while the file ``gate`` exists, a transfer stops halfway
+through its last pages.
 
-``gate.ROOM`` does the same to one request, and ``held`` appears when a transfer has stopped. The first half is written
-as usual, and the endpoint's thread goes on. The files are in the folder of the trace.
+``gate.ROOM`` does the same to one request, and ``held`` appears when a transfer has stopped. The
+first half is written as usual, and the endpoint's thread goes on. The files are in the folder of
+the trace.
 """
 
 from __future__ import annotations

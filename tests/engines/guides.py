@@ -1,6 +1,8 @@
-"""Runs the commands of a guide: two prefill and two decode servers with a real model, behind the engine's real router.
+"""Runs the commands of a guide: two prefill and two decode servers with a real model, behind the
+engine's real router.
 
-The commands are taken from the page. Only their ports are replaced, and the flags that a small CPU needs are added.
+The commands are taken from the page. Only their ports are replaced, and the flags that a small CPU
+needs are added.
 """
 
 from __future__ import annotations
@@ -29,17 +31,24 @@ QUESTIONS = [
 
 
 def download() -> None:
-    """In another process, because this one is offline. Like the engines, it fetches only a part of the repository."""
+    """In another process, because this one is offline. Like the engines, it fetches only a part of
+    the repository.
+    """
     if not isinstance(try_to_load_from_cache(MODEL, "model.safetensors"), str):
         code = f"import huggingface_hub as h; h.snapshot_download({MODEL!r}, allow_patterns=['*.json', '*.safetensors', '*.txt'])"
-        subprocess.run([sys.executable, "-c", code], env=os.environ | {"HF_HUB_OFFLINE": "0"}, check=True)
+        subprocess.run(
+            [sys.executable, "-c", code], env=os.environ | {"HF_HUB_OFFLINE": "0"}, check=True
+        )
 
 
 def commands(page: str, begin: str, ports: dict[int, int]) -> list[list[str]]:
     """The arguments of the commands in a guide that begin so, with these ports replaced."""
     text = (Path(__file__).parents[2] / "docs" / page).read_text().replace("MODEL", MODEL)
     text = re.sub(r"\b\d{4,5}\b", lambda found: str(ports.get(int(found[0]), found[0])), text)
-    return [shlex.split(each) for each in re.findall(rf"^{begin} ((?:[^'\n]|'[^']*')*)", text, re.MULTILINE)]
+    return [
+        shlex.split(each)
+        for each in re.findall(rf"^{begin} ((?:[^'\n]|'[^']*')*)", text, re.MULTILINE)
+    ]
 
 
 def equal_transfers(folder: Path) -> int:
@@ -49,7 +58,12 @@ def equal_transfers(folder: Path) -> int:
 
 
 def chat(server: Server, question: str, **more: Any) -> requests.Response:
-    body = {"model": MODEL, "messages": [{"role": "user", "content": question}], "temperature": 0, "max_tokens": 12}
+    body = {
+        "model": MODEL,
+        "messages": [{"role": "user", "content": question}],
+        "temperature": 0,
+        "max_tokens": 12,
+    }
     return requests.post(f"{server.url}/v1/chat/completions", json=body | more, timeout=120)
 
 
@@ -59,8 +73,14 @@ def answers(server: Server) -> list[str]:
     def streamed(question: str) -> str:
         answer = chat(server, question, stream=True)
         assert answer.ok, answer.text
-        events = [json.loads(line[5:]) for line in answer.content.decode().split("\n") if line.startswith("data: {")]
-        return "".join(choice["delta"].get("content") or "" for each in events for choice in each["choices"])
+        events = [
+            json.loads(line[5:])
+            for line in answer.content.decode().split("\n")
+            if line.startswith("data: {")
+        ]
+        return "".join(
+            choice["delta"].get("content") or "" for each in events for choice in each["choices"]
+        )
 
     with ThreadPoolExecutor(4) as pool:
         return list(pool.map(streamed, QUESTIONS))

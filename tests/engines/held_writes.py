@@ -1,7 +1,8 @@
-"""Fault for SGLang's prefill: one TP rank blocks just before it posts a write, for as long as a file exists.
+"""Fault for SGLang's prefill: one TP rank blocks just before it posts a write, for as long as a
+file exists.
 
-Only the endpoint's thread blocks. The scheduler and the other ranks continue, and the write lands late. Decode
-cannot refuse it, as with a one-sided transport.
+Only the endpoint's thread blocks. The scheduler and the other ranks continue, and the write lands
+late. Decode cannot refuse it, as with a one-sided transport.
 """
 
 from __future__ import annotations
@@ -17,7 +18,8 @@ start = Manager.__init__
 
 
 def start_with_gate(self: Manager, *arguments: Any) -> None:
-    """The file is ``hold.tp<rank>`` beside the trace. ``held.tp<rank>`` appears when a write is blocked.
+    """The file is ``hold.tp<rank>`` beside the trace. ``held.tp<rank>`` appears when a write is
+    blocked.
 
     While ``fail.tp<rank>`` exists, the rank's writes fail.
     """

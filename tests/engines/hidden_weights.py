@@ -1,4 +1,6 @@
-"""Makes kvpoll find no weight files, as for a model that the engine streams from an object store."""
+"""Makes kvpoll find no weight files, as for a model that the engine streams from an
+object store.
+"""
 
 from kvpoll.engines import checkpoints
 

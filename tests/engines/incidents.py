@@ -1,10 +1,12 @@
-"""Plays every incident of ``sim/scenarios/engines`` on two servers of an engine, and keeps what came of it.
+"""Plays every incident of ``sim/scenarios/engines`` on two servers of an engine, and keeps what
+came of it.
 
     python tests/engines/incidents.py ENGINE CONNECTOR FILE.json [NAME ...]
 
-``make incidents`` does it for both engines, with kvpoll and with what they have built in; ``kvpoll.reports.pages.engines`` makes the
-page and the picture of the file. An incident that is in the file already is measured anew. Servers that one has harmed
-are not used for the next. The servers' logs are kept in ``out/incidents``.
+``make incidents`` does it for both engines, with kvpoll and with what they have built in;
+``kvpoll.reports.pages.engines`` makes the page and the picture of the file. An incident that is in
+the file already is measured anew. Servers that one has harmed are not used for the next. The
+servers' logs are kept in ``out/incidents``.
 """
 
 from __future__ import annotations
@@ -29,7 +31,9 @@ from kvpoll.staging.incident import Result
 
 
 def measure(engine: str, connector: str, names: list[str], keep: Any) -> None:
-    """One pair after the other, until each of the names has been played. keep(name, result, why not)."""
+    """One pair after the other, until each of the names has been played. keep(name, result, why
+    not).
+    """
     left = list(names)
     while left:
         folder = Path("out", "incidents", f"{engine}-{connector}-{left[0]}").resolve()
@@ -48,7 +52,10 @@ def measure(engine: str, connector: str, names: list[str], keep: Any) -> None:
                 keep(name, result, None)
                 is_sound = not result.problems
                 told = ", ".join(sorted({answer.told for answer in result.answers}))
-                print(f"{name} on {engine} with {connector}: {told} ({time.monotonic() - begun:.0f} s)", flush=True)
+                print(
+                    f"{name} on {engine} with {connector}: {told} ({time.monotonic() - begun:.0f} s)",
+                    flush=True,
+                )
 
 
 def main(engine: str, connector: str, path: Path, names: list[str]) -> None:
@@ -56,12 +63,25 @@ def main(engine: str, connector: str, path: Path, names: list[str]) -> None:
 
     def keep(name: str, result: Result | None, why: str | None) -> None:
         place = {"scenario": name, "engine": engine, "connector": connector}
-        cell = {**place, "why_not": why} if result is None else {**asdict(result), "problems": result.problems}
-        machine = {"python": platform.python_version(), "cores": len(os.sched_getaffinity(0)), "kvpoll": RELEASE}
+        cell = (
+            {**place, "why_not": why}
+            if result is None
+            else {**asdict(result), "problems": result.problems}
+        )
+        machine = {
+            "python": platform.python_version(),
+            "cores": len(os.sched_getaffinity(0)),
+            "kvpoll": RELEASE,
+        }
         with path.open("a") as file:
             fcntl.flock(file, fcntl.LOCK_EX)  # the other engine may be writing
             known = json.loads(path.read_text() or '{"cells": []}')["cells"]
-            lines = ",\n".join(map(json.dumps, [*(each for each in known if not place.items() <= each.items()), cell]))
+            lines = ",\n".join(
+                map(
+                    json.dumps,
+                    [*(each for each in known if not place.items() <= each.items()), cell],
+                )
+            )
             path.write_text(f'{{"machine": {json.dumps(machine)}, "cells": [\n{lines}\n]}}\n')
 
     measure(engine, connector, names or names_available("engines"), keep)

@@ -1,4 +1,6 @@
-"""Faults of one pipeline stage of SGLang's prefill, by room number: stage 1 admits late, or its writes fail."""
+"""Faults of one pipeline stage of SGLang's prefill, by room number: stage 1 admits late, or its
+writes fail.
+"""
 
 from typing import Any
 
@@ -12,7 +14,9 @@ admit, post = RankClient._begin, Writes.post
 
 
 def admit_late(self: RankClient, transfer: Any, *rest: Any) -> None:
-    """The whole admission is late, because a rank chooses the attempt and opens the room in one step."""
+    """The whole admission is late, because a rank chooses the attempt and opens the room in one
+    step.
+    """
     if self.rank.role == "sender" and self.rank.config.pp and transfer.pair[0] in LATE:
         self.rank.host.after(0.5, admit, self, transfer, *rest)
     else:

@@ -1,4 +1,6 @@
-"""Writes the tiny model in the files of each load format. Each function returns the further flags that load them."""
+"""Writes the tiny model in the files of each load format. Each function returns the further flags
+that load them.
+"""
 
 import json
 import re
@@ -14,7 +16,10 @@ MISTRAL = {
     "embed_tokens": "tok_embeddings",
     "lm_head": "output",
     **{f"self_attn.{each}_proj": f"attention.w{each}" for each in "qkvo"},
-    **{f"mlp.{each}_proj": f"feed_forward.w{at}" for at, each in enumerate(("gate", "down", "up"), 1)},
+    **{
+        f"mlp.{each}_proj": f"feed_forward.w{at}"
+        for at, each in enumerate(("gate", "down", "up"), 1)
+    },
 }
 
 
@@ -22,18 +27,25 @@ def plain(tensors, folder, file="model.safetensors", architecture=None):
     (save_file if file.endswith(".safetensors") else torch.save)(tensors, folder / file)
     if architecture:
         config = folder / "config.json"
-        config.write_text(json.dumps(json.loads(config.read_text()) | {"architectures": [architecture]}))
+        config.write_text(
+            json.dumps(json.loads(config.read_text()) | {"architectures": [architecture]})
+        )
     return []
 
 
 def padded(tensors):
     """The engines round the vocabulary up."""
     rows = {name: each for name, each in tensors.items() if re.search("embed|head", name)}
-    return tensors | {name: torch.nn.functional.pad(each, (0, 0, 0, -len(each) % 64)) for name, each in rows.items()}
+    return tensors | {
+        name: torch.nn.functional.pad(each, (0, 0, 0, -len(each) % 64))
+        for name, each in rows.items()
+    }
 
 
 def state(tensors, rank=0, size=1, has_scales=False):
-    """The parameters of one TP rank, as an engine saves them on a GPU. On a CPU, vLLM would leave out the matrices."""
+    """The parameters of one TP rank, as an engine saves them on a GPU. On a CPU, vLLM would leave
+    out the matrices.
+    """
     found = {}
     for name, each in padded(tensors).items():
         axis = int(bool(re.search("o_proj|down_proj", name)))
@@ -49,12 +61,16 @@ def state(tensors, rank=0, size=1, has_scales=False):
 
 def sharded(tensors, folder, size=1, has_scales=False):
     for rank in range(size):
-        save_file(state(tensors, rank, size, has_scales), folder / f"model-rank-{rank}-part-0.safetensors")
+        save_file(
+            state(tensors, rank, size, has_scales), folder / f"model-rank-{rank}-part-0.safetensors"
+        )
     return ["--tensor-parallel-size" if has_scales else "--tp-size", str(size)]
 
 
 def mistral(tensors, folder, is_vllm):
-    """Mistral has its own names, and another order of the rows of q and k, which only vLLM undoes."""
+    """Mistral has its own names, and another order of the rows of q and k, which only
+    vLLM undoes.
+    """
     found = {}
     for name, each in tensors.items():
         if is_vllm and re.search("[qk]_proj", name):
@@ -62,4 +78,9 @@ def mistral(tensors, folder, is_vllm):
         for ours, theirs in MISTRAL.items():
             name = name.replace(ours, theirs)
         found[name] = each
-    return plain(found, folder, "consolidated.safetensors", "MistralForCausalLM" + "MistralFormat" * (not is_vllm))
+    return plain(
+        found,
+        folder,
+        "consolidated.safetensors",
+        "MistralForCausalLM" + "MistralFormat" * (not is_vllm),
+    )

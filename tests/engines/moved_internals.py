@@ -1,4 +1,6 @@
-"""Makes vLLM look to kvpoll like a build that has moved some internals. vLLM itself still finds them."""
+"""Makes vLLM look to kvpoll like a build that has moved some internals. vLLM itself still finds
+them.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,15 @@ from kvpoll.engines.internals import Feature
 
 
 def move(features: Iterable[Feature], monkeypatch: pytest.MonkeyPatch) -> None:
-    """The start-up check no longer finds the members of these features, and the adapter raises if it reads one."""
-    listed = [name for each in features for members in (each.members, *each.if_present.values()) for name in members]
+    """The start-up check no longer finds the members of these features, and the adapter raises if
+    it reads one.
+    """
+    listed = [
+        name
+        for each in features
+        for members in (each.members, *each.if_present.values())
+        for name in members
+    ]
     names = {each for name in listed for each in name.split("|")}
     find = internals._find
 
@@ -34,7 +43,9 @@ def move(features: Iterable[Feature], monkeypatch: pytest.MonkeyPatch) -> None:
         except (ImportError, AttributeError):  # of another release
             continue
         if inspect.isclass(found):
-            monkeypatch.setattr(found, "__getattribute__", _hiding(found.__getattribute__, attribute), raising=False)
+            monkeypatch.setattr(
+                found, "__getattribute__", _hiding(found.__getattribute__, attribute), raising=False
+            )
 
 
 def _hiding(read: Any, hidden: str) -> Any:

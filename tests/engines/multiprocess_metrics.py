@@ -1,4 +1,5 @@
-"""Puts prometheus_client into the mode in which a spawned SGLang scheduler imports it. Forked ones have it already.
+"""Puts prometheus_client into the mode in which a spawned SGLang scheduler imports it. Forked ones
+have it already.
 
 Also records the pages of the server.
 """

@@ -1,4 +1,6 @@
-"""vLLM's connector, in a process that records its pages, and whose vLLM has moved the internals of every feature."""
+"""vLLM's connector, in a process that records its pages, and whose vLLM has moved the internals of
+every feature.
+"""
 
 import importlib
 

@@ -1,4 +1,6 @@
-"""Makes SGLang look like a nightly build in which internals have moved that only some of kvpoll's features need."""
+"""Makes SGLang look like a nightly build in which internals have moved that only some of kvpoll's
+features need.
+"""
 
 import sglang
 from sglang.srt.disaggregation.base.conn import KVArgs
@@ -14,9 +16,17 @@ sglang.__version__ = "9.9.9"
 del LoRAManager.load_lora_adapter_from_tensors, Req.build_rebootstrap_payload
 del SchedulerPPMixin.process_decode_transfer_queue
 
-record, launch, source = Scheduler.record_weight_version_change, Engine._launch_scheduler_processes, internals._source
-Scheduler.record_weight_version_change = lambda self, *version, **named: record(self, *version, **named)
-Engine._launch_scheduler_processes = classmethod(lambda cls, *arguments, **more: launch(*arguments, **more))
+record, launch, source = (
+    Scheduler.record_weight_version_change,
+    Engine._launch_scheduler_processes,
+    internals._source,
+)
+Scheduler.record_weight_version_change = lambda self, *version, **named: record(
+    self, *version, **named
+)
+Engine._launch_scheduler_processes = classmethod(
+    lambda cls, *arguments, **more: launch(*arguments, **more)
+)
 internals._source = lambda kind: (
     source(kind).replace("state_dim_per_tensor", "dims") if kind is KVArgs else source(kind)
 )

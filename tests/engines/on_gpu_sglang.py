@@ -1,4 +1,5 @@
-"""SGLang's own pools on emulated GPUs, under the backend's managers, senders and receivers. There is no scheduler.
+"""SGLang's own pools on emulated GPUs, under the backend's managers, senders and receivers. There
+is no scheduler.
 
 ``test_sglang_gpu.py`` runs this file in a process of its own. Prefill has GPU 1 and decode GPU 2.
 """
@@ -38,7 +39,9 @@ def views(addresses, item_bytes, count, *shape):
 
 
 class OnGpu(Kvpoll):
-    """Gives one rank a pool. pages: the bytes of each of its buffers, as [pages, tokens, heads, content]."""
+    """Gives one rank a pool. pages: the bytes of each of its buffers, as [pages, tokens, heads,
+    content].
+    """
 
     states = ()
 
@@ -48,18 +51,32 @@ class OnGpu(Kvpoll):
     def make_manager(self, args, mode, server_args):
         CONTEXT.get_device()._set("device", "cuda")
         CONTEXT.get_device()._set("gpu_id", self.index)
-        kind, width = (MLATokenToKVPool, 64) if self.kind == "mla" else (MHATokenToKVPool, self.heads)
+        kind, width = (
+            (MLATokenToKVPool, 64) if self.kind == "mla" else (MHATokenToKVPool, self.heads)
+        )
         tokens, device = (PAGES - 1) * PAGE_TOKENS, f"cuda:{self.index}"
-        pool = args.kvpoll_pool = kind(tokens, PAGE_TOKENS, torch.float16, width, HEAD_DIM, LAYERS, device, False)
+        pool = args.kvpoll_pool = kind(
+            tokens, PAGE_TOKENS, torch.float16, width, HEAD_DIM, LAYERS, device, False
+        )
         torch.cuda.synchronize(device)
         buffers = pool.kv_buffer if self.kind == "mla" else [*pool.k_buffer, *pool.v_buffer]
-        self.pages = [backing(each).view(torch.uint8).view(PAGES, PAGE_TOKENS, self.heads, -1) for each in buffers]
+        self.pages = [
+            backing(each).view(torch.uint8).view(PAGES, PAGE_TOKENS, self.heads, -1)
+            for each in buffers
+        ]
         args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens = pool.get_contiguous_buf_infos()
         args.page_size, args.kv_data_mem_kinds = PAGE_TOKENS, ["VRAM"] * len(buffers)
         if self.kind == "hybrid":
-            describe(args, hybrid(linear_states(HEADS // self.heads, device=device), [1, 3], HEADS // self.heads))
+            describe(
+                args,
+                hybrid(
+                    linear_states(HEADS // self.heads, device=device), [1, 3], HEADS // self.heads
+                ),
+            )
             args.kv_data_mem_kinds = ["VRAM"] * len(args.kv_data_ptrs)
-            self.pages = [*views(args.kv_data_ptrs, args.kv_item_lens, PAGES, PAGE_TOKENS, self.heads)]
+            self.pages = [
+                *views(args.kv_data_ptrs, args.kv_item_lens, PAGES, PAGE_TOKENS, self.heads)
+            ]
             self.states = [*views(args.state_data_ptrs[0], args.state_item_lens[0], SLOTS)]
             torch.cuda.synchronize(device)
         manager = backend.Manager(args, mode, server_args, self.kind == "mla")
@@ -74,12 +91,16 @@ def start(tmp_path, monkeypatch):
 
     def engine(side, kind, index, size):
         first = {}
-        monkeypatch.setattr(backend, "_of_first_rank", lambda given: first.setdefault("", of_first_rank(given)))
+        monkeypatch.setattr(
+            backend, "_of_first_rank", lambda given: first.setdefault("", of_first_rank(given))
+        )
         for tp in range(size):
             if torch.distributed.is_initialized():
                 torch.distributed.destroy_process_group()
             with torch.cuda.device(index):
-                rank = sglang_rank.Rank(OnGpu(kind, index, size), side, server.port, tmp_path, Place(tp, size))
+                rank = sglang_rank.Rank(
+                    OnGpu(kind, index, size), side, server.port, tmp_path, Place(tp, size)
+                )
             stack.callback(rank.manager.endpoint.close)
             yield rank
 
@@ -108,7 +129,9 @@ def reached(rank, poll):
 
 
 def send_early(rank):
-    """As the scheduler does: neither the page numbers nor the KV are there yet, and each has an event."""
+    """As the scheduler does: neither the page numbers nor the KV are there yet, and each has an
+    event.
+    """
     sender, stream = reached(rank, KVPoll.WaitingForInput), torch.cuda.current_stream(1)
     numbers = torch.zeros(len(SENT), dtype=torch.int32)
     stream.launch(partial(numbers.copy_, torch.tensor(SENT)))
@@ -120,7 +143,9 @@ def send_early(rank):
     setattr(sender, hooks.WAIT_EVENTS[0], stream.record_event())
     rank.metadata.output_ids[0][0].fill_(7)
     sender.init(len(SENT), 0)
-    sender.send(numbers, [[np.array(SENT_SLOT)]] if rank.suite.states else None, indices_event=copied)
+    sender.send(
+        numbers, [[np.array(SENT_SLOT)]] if rank.suite.states else None, indices_event=copied
+    )
 
 
 def hand_over(prefill, decode):
@@ -130,7 +155,9 @@ def hand_over(prefill, decode):
             rank.open(0, 5)
         for rank in decode:
             states = [[np.array(PUBLISHED_SLOT)]] if rank.suite.states else None
-            reached(rank, KVPoll.WaitingForInput).send_metadata(np.array(PUBLISHED, np.int32), 0, states, 0)
+            reached(rank, KVPoll.WaitingForInput).send_metadata(
+                np.array(PUBLISHED, np.int32), 0, states, 0
+            )
         for rank in prefill:
             send_early(rank)
         for rank in (*decode, *prefill):
@@ -150,7 +177,14 @@ def has_arrived(rank):
 
 @pytest.mark.parametrize(
     ("kind", "sizes"),
-    [("mha", (1, 1)), ("mha", (1, 4)), ("mha", (2, 1)), ("mla", (1, 2)), ("hybrid", (1, 2)), ("hybrid", (2, 1))],
+    [
+        ("mha", (1, 1)),
+        ("mha", (1, 4)),
+        ("mha", (2, 1)),
+        ("mla", (1, 2)),
+        ("hybrid", (1, 2)),
+        ("hybrid", (2, 1)),
+    ],
 )
 def test_kv_arrives_without_a_wait_for_the_model(start, kind, sizes):
     assert hand_over(*start(kind, sizes))

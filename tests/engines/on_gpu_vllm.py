@@ -1,4 +1,5 @@
-"""vLLM's scheduler and allocator with caches on emulated GPUs, in the layouts that it chooses for GPU backends.
+"""vLLM's scheduler and allocator with caches on emulated GPUs, in the layouts that it chooses for
+GPU backends.
 
 ``test_vllm_gpu.py`` runs this file in a process of its own. Prefill has GPU 1 and decode GPU 2.
 """
@@ -40,14 +41,18 @@ class GpuRank(harness.Rank):
         return [each.name for each in get_supported_kv_cache_layouts(on_gpu)]
 
     def allocate(self, caches, layout):
-        self.device = torch.device("cuda", 1 if self.config.kv_transfer_config.kv_role == "kv_producer" else 2)
+        self.device = torch.device(
+            "cuda", 1 if self.config.kv_transfer_config.kv_role == "kv_producer" else 2
+        )
         found = harness.allocate_kv_cache(caches, self.device, layout)
         torch.cuda.synchronize(self.device)
         self.tensors = {name: backing(each) for name, each in found.items()}
         return found
 
     def compute(self, page, content):
-        """The step's output is released before its kernels have run, as it is before a draft model's."""
+        """The step's output is released before its kernels have run, as it is before a draft
+        model's.
+        """
         torch.cuda.current_stream(self.device).launch(partial(page.copy_, content))
 
 
@@ -61,9 +66,13 @@ def layers_with(*heads, known_to="config"):
         config.cache_config.block_size = 64
         for layer, count in zip(sets._layers(config), heads, strict=False):
             name = f"{layer}.self_attn.attn"
-            sets._attention(config, name, count) if count else sets._latent(config, name, sets.TritonMLABackend)
+            sets._attention(config, name, count) if count else sets._latent(
+                config, name, sets.TritonMLABackend
+            )
         if config.speculative_config is not None:
-            config.speculative_config.draft_model_config.model_arch_config.total_num_kv_heads = heads[4]
+            config.speculative_config.draft_model_config.model_arch_config.total_num_kv_heads = (
+                heads[4]
+            )
         if known_to == "config" and len(set(heads[:4])) > 1:
             overrides = [{"total_num_kv_heads": count} for count in heads[:4]]
             config.model_config.model_arch_config.per_layer_overrides = overrides
@@ -75,28 +84,42 @@ def layers_with(*heads, known_to="config"):
 def start(folder, monkeypatch):  # noqa: F811
     monkeypatch.setattr(harness, "Rank", GpuRank)
     monkeypatch.setattr(harness, "CACHE_BYTES", 24 << 20)
-    monkeypatch.setattr(registry, "_run_in_subprocess", lambda inspect: inspect())  # saves an import of vLLM per model
+    # saves an import of vLLM per model
+    monkeypatch.setattr(registry, "_run_in_subprocess", lambda inspect: inspect())
 
     def engine(case, side, options):
-        flags = {"": [], "mtp": vllm_models.speculation("mtp"), "eagle": vllm_models.eagle(folder / "eagle")}
+        flags = {
+            "": [],
+            "mtp": vllm_models.speculation("mtp"),
+            "eagle": vllm_models.eagle(folder / "eagle"),
+        }
         speculation = next(map(json.loads, flags[case.drafts[side]][1:]), None)
         arguments = {"tensor_parallel_size": case.tp[side], "speculative_config": speculation}
         role = ("kv_producer", "kv_consumer")[side]
-        made = harness.Engine(folder / case.model, case.caches, "kvpoll", role, options, **arguments)
+        made = harness.Engine(
+            folder / case.model, case.caches, "kvpoll", role, options, **arguments
+        )
         engines.callback(made.close)
         return made
 
     with gpu_0_unused(), torch.inference_mode(), ExitStack() as engines:
-        yield lambda case, **options: harness.Pair(*(engine(case, side, options) for side in (0, 1)))
+        yield lambda case, **options: harness.Pair(
+            *(engine(case, side, options) for side in (0, 1))
+        )
 
 
 def wrong_after_a_request(pair):
     with model_running():
-        assert pair.hand_over("r", prompt(300)), mismatch(layout_of(pair.prefill), layout_of(pair.decode))
+        assert pair.hand_over("r", prompt(300)), mismatch(
+            layout_of(pair.prefill), layout_of(pair.decode)
+        )
     return wrong_layers(pair, "r")
 
 
-ON_GPU = {name: CASES[name] for name in ("dsa-mtp-tp2-to-tp1", "deepseek-v4-tp1-to-tp2", "qwen3.5-tp1-to-tp2")} | {
+ON_GPU = {
+    name: CASES[name]
+    for name in ("dsa-mtp-tp2-to-tp1", "deepseek-v4-tp1-to-tp2", "qwen3.5-tp1-to-tp2")
+} | {
     "draft-on-decode": Case(layers_with(2, 2, 2, 2, 2), "llama", (1, 2), ("", "eagle")),
     "one-draft-head-on-decode": Case(layers_with(0, 0, 0, 0, 2), "mla-mtp", (1, 2), EAGLE),
     "more-heads-in-the-draft": Case(layers_with(0, 0, 0, 0, 4), "mla-mtp", (4, 1), EAGLE),
@@ -130,7 +153,8 @@ def test_layers_that_differ_only_in_their_heads_are_resharded(start, known_to, m
 
     if known_to == "module":
         monkeypatch.setattr(GpuRank, "get_model", get_model, raising=False)
-        monkeypatch.setattr("kvpoll.engines.tensors.Loaded.join", lambda *_: None)  # these ranks share one thread
+        # these ranks share one thread
+        monkeypatch.setattr("kvpoll.engines.tensors.Loaded.join", lambda *_: None)
     case = Case(layers_with(2, 2, 2, 1, known_to=known_to), "llama", (1, 2))
     assert not wrong_after_a_request(start(case, group_by_heads=True))
 

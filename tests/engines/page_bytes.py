@@ -1,8 +1,9 @@
-"""What bytes a hand-over moves, page by page, and mistakes that a room number asks for. Servers import this.
+"""What bytes a hand-over moves, page by page, and mistakes that a room number asks for. Servers
+import this.
 
-Tokens alone prove little: attention sums over pages in any order, so that only a partly filled last page gives a wrong
-order away. Here prefill writes down in which order the engine has its pages, and what each of them holds as it is sent;
-decode writes down what the pages hold that it goes on with.
+Tokens alone prove little: attention sums over pages in any order, so that only a partly filled last
+page gives a wrong order away. Here prefill writes down in which order the engine has its pages, and
+what each of them holds as it is sent; decode writes down what the pages hold that it goes on with.
 """
 
 from __future__ import annotations
@@ -49,12 +50,20 @@ def digests(transfer: Any, pages: Sequence[int]) -> list[str]:
     """One for each page, with all of its planes."""
     pool = transfer.endpoint.pool
     planes = pool.layout.planes
-    return [hashlib.sha256(b"".join(bytes(pool.get(*plane, page)) for plane in planes)).hexdigest() for page in pages]
+    return [
+        hashlib.sha256(b"".join(bytes(pool.get(*plane, page)) for plane in planes)).hexdigest()
+        for page in pages
+    ]
 
 
 def noted_send(self: PrefillTransfer, pages: Any, *rest: Any, **more: Any) -> bool:
     found = tuple(page_list(pages))
-    note(self.endpoint.settings.trace, self.pair[0], "held", dict(zip(found, digests(self, found), strict=True)))
+    note(
+        self.endpoint.settings.trace,
+        self.pair[0],
+        "held",
+        dict(zip(found, digests(self, found), strict=True)),
+    )
     return send(self, pages, *rest, **more)
 
 

@@ -1,6 +1,8 @@
-"""Records what every rank sends and receives, head by head, so that any two deployments can be compared by bytes.
+"""Records what every rank sends and receives, head by head, so that any two deployments can be
+compared by bytes.
 
-Servers import this. A piece is one head of one plane of one page, and pages count from the end of the prompt.
+Servers import this. A piece is one head of one plane of one page, and pages count from the end of
+the prompt.
 """
 
 from __future__ import annotations
@@ -23,7 +25,9 @@ send, publish, commit = PrefillTransfer.send, DecodeTransfer.publish, DecodeTran
 
 
 def heads(group: Any, page: Any) -> list[tuple[Any, Any]]:
-    """The pieces of a page, by names that do not depend on the TP size. A segment has a piece for each of four ranks."""
+    """The pieces of a page, by names that do not depend on the TP size. A segment has a piece for
+    each of four ranks.
+    """
     if not group.segments:
         data = page.reshape(*group.page_shape[:2], -1)
         return [*enumerate(data if group.order == "HND" else data.swapaxes(0, 1), group.first_head)]
@@ -42,10 +46,14 @@ def record(transfer: Any, side: str) -> None:
         pages = [page - first for page in transfer.probed if first <= page < first + group.pages]
         for place, page in enumerate(reversed(pages)):
             for layer, part in (
-                each for each in group.planes if each.layer not in getattr(transfer, "absent_layers", ())
+                each
+                for each in group.planes
+                if each.layer not in getattr(transfer, "absent_layers", ())
             ):
                 for head, each in heads(group, np.array(settings.pool.get(layer, part, page))):
-                    pieces[f"{layer}/{part}/{head}/{place}"] = hashlib.sha1(each.tobytes()).hexdigest()
+                    pieces[f"{layer}/{part}/{head}/{place}"] = hashlib.sha1(
+                        each.tobytes()
+                    ).hexdigest()
     with Path(os.environ[DELAY]).with_name(f"{os.getpid()}.pieces").open("a") as file:
         file.write(json.dumps([transfer.pair[0], side, pieces]) + "\n")
 
@@ -74,13 +82,21 @@ def install() -> None:
 
 def rooms_in(folder: Path) -> set[int]:
     """The rooms of which something was recorded."""
-    return {json.loads(line)[0] for file in folder.glob("*.pieces") for line in file.read_text().splitlines()}
+    return {
+        json.loads(line)[0]
+        for file in folder.glob("*.pieces")
+        for line in file.read_text().splitlines()
+    }
 
 
 def recorded(folder: Path, room: int) -> tuple[dict[str, set[str]], dict[str, set[str]]]:
-    """The digests of each piece on the ranks of prefill that had to send it, and on the ranks of decode."""
+    """The digests of each piece on the ranks of prefill that had to send it, and on the ranks of
+    decode.
+    """
     found: dict[str, Any] = {"prefill": defaultdict(set), "decode": defaultdict(set)}
-    for line in (line for file in folder.glob("*.pieces") for line in file.read_text().splitlines()):
+    for line in (
+        line for file in folder.glob("*.pieces") for line in file.read_text().splitlines()
+    ):
         number, side, pieces = json.loads(line)
         for piece, digest in pieces.items() if number == room else ():
             found[side][piece].add(digest)

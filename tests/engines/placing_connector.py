@@ -1,4 +1,6 @@
-"""vLLM's connector, in a server whose BLIP-2 has M-RoPE. vLLM's own models with M-RoPE need torchvision."""
+"""vLLM's connector, in a server whose BLIP-2 has M-RoPE. vLLM's own models with M-RoPE need
+torchvision.
+"""
 
 import torch
 from vllm.model_executor.models.blip2 import Blip2ForConditionalGeneration
@@ -15,7 +17,9 @@ def positions(model, input_tokens, mm_features, **more):
     found = torch.arange(len(input_tokens)).repeat(3, 1)
     for place in (each.mm_position for each in mm_features):
         cells, end = torch.arange(place.length), place.offset + place.length
-        found[:, place.offset : end] = found[0, place.offset] + torch.stack([cells * 0, cells // SIDE, cells % SIDE])
+        found[:, place.offset : end] = found[0, place.offset] + torch.stack(
+            [cells * 0, cells // SIDE, cells % SIDE]
+        )
         found[:, end:] -= place.length - SIDE
     return found, int(found.max()) + 1 - len(input_tokens)
 

@@ -1,9 +1,11 @@
-"""Fault for SGLang's servers: a function that the adapter calls raises, on one rank, for as long as a file exists.
+"""Fault for SGLang's servers: a function that the adapter calls raises, on one rank, for as long as
+a file exists.
 
-The file is ``raise.SIDE.RANK.NAME`` beside the logs, where RANK counts TP ranks and stages. ``raised.NAME`` appears when
-it has happened. The endpoint's own thread is never affected.
+The file is ``raise.SIDE.RANK.NAME`` beside the logs, where RANK counts TP ranks and stages.
+``raised.NAME`` appears when it has happened. The endpoint's own thread is never affected.
 
-A rank removes the file ``export.SIDE.RANK.metrics`` once /metrics has all that it had counted when the file appeared.
+A rank removes the file ``export.SIDE.RANK.metrics`` once /metrics has all that it had counted when
+the file appeared.
 """
 
 from __future__ import annotations
@@ -33,7 +35,9 @@ THREADS = ("MainThread", "kvpoll metrics", "kvpoll recompute")
 def own_file(verb: str, name: str) -> Path:
     parallel = get_parallel()
     rank = parallel.pp_rank * parallel.tp_size + parallel.tp_rank
-    return Path(os.environ[DELAY]).with_name(f"{verb}.{get_disagg().disaggregation_mode}.{rank}.{name}")
+    return Path(os.environ[DELAY]).with_name(
+        f"{verb}.{get_disagg().disaggregation_mode}.{rank}.{name}"
+    )
 
 
 def confirmed_snapshot(*arguments: Any, take: Any = sglang.snapshot) -> Iterator[Any]:
@@ -50,7 +54,8 @@ def raising(name: str, function: Any) -> Any:
         if threading.current_thread().name.startswith(THREADS):
             file = own_file("raise", name)
             if file.exists():
-                if name == "report":  # only once: while a stage can report nothing, only a timeout ends the request
+                # only once: while a stage can report nothing, only a timeout ends the request
+                if name == "report":
                     file.unlink()
                 file.with_name(f"raised.{name}").touch()
                 raise RuntimeError(f"injected into {name}")

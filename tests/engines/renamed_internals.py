@@ -1,4 +1,6 @@
-"""Renames the internals of the installed engine one at a time, in its loaded objects and in the source that is read."""
+"""Renames the internals of the installed engine one at a time, in its loaded objects and in the
+source that is read.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ from kvpoll.spec.source import BadInput
 
 
 def declared_names(table: Internals, version: str) -> set[str]:
-    """Return the names in an adapter's table that the installed release has, as "module:Class.member"."""
+    """Return the names in an adapter's table that the installed release has, as
+    "module:Class.member".
+    """
     listed = set(table.imports())
     for part in (table, *table.features):
         listed.update(part.members)
@@ -45,7 +49,9 @@ def complaints(check: Callable[[], None], log: logging.Logger) -> str:
 
 
 def unnoticed(names: set[str], check: Callable[[], None], log: logging.Logger) -> list[str]:
-    """Return the internals whose renaming the check does not report. It must report nothing without a renaming."""
+    """Return the internals whose renaming the check does not report. It must report nothing without
+    a renaming.
+    """
     assert len(names) > 250, "the table was not read"
     silent = []
     with _parsing_once():
@@ -69,13 +75,17 @@ def _exists(alternatives: str) -> bool:
 def _parsing_once() -> Iterator[None]:
     """Keep the unchanged sources between checks, of which there are hundreds."""
     find_imports = Internals.imports
-    imports_of = functools.cache(lambda package: list(find_imports(Internals(package, package, ()))))
+    imports_of = functools.cache(
+        lambda package: list(find_imports(Internals(package, package, ())))
+    )
     with (
         mock.patch.object(inspect, "getsource", functools.cache(inspect.getsource)),
         mock.patch.object(Internals, "imports", lambda self: imports_of(self.package)),
         mock.patch.object(internals, "forget_sources"),
         mock.patch.object(
-            internals, "re", mock.Mock(wraps=re, MULTILINE=re.MULTILINE, search=functools.cache(re.search))
+            internals,
+            "re",
+            mock.Mock(wraps=re, MULTILINE=re.MULTILINE, search=functools.cache(re.search)),
         ),
     ):
         yield
@@ -111,7 +121,9 @@ def _renamed(module: str, owners: list[str], attribute: str) -> Iterator[None]:
 
 
 def _holders(owner: Any) -> list[Any]:
-    """Return the objects from which this one can get an attribute. A module that is not loaded has none."""
+    """Return the objects from which this one can get an attribute. A module that is not loaded has
+    none.
+    """
     if owner is None:
         return []
     return list(owner.__mro__) if inspect.isclass(owner) else [owner, type(owner)]

@@ -1,4 +1,6 @@
-"""Makes SGLang on a CPU copy KV heads to surplus TP ranks, as it does on a GPU. By itself it adds empty heads."""
+"""Makes SGLang on a CPU copy KV heads to surplus TP ranks, as it does on a GPU. By itself it adds
+empty heads.
+"""
 
 import probed_sender  # noqa: F401
 from sglang.srt.model_executor import model_runner

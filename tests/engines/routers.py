@@ -23,7 +23,9 @@ class Router(Server):
         self.start(run_python, ["-c", code, *arguments, *own], {})
 
     def workers(self):
-        """Return what the router reports of each server, by URL. That of a DP rank ends with "@" and its number."""
+        """Return what the router reports of each server, by URL. That of a DP rank ends with "@"
+        and its number.
+        """
         workers = requests.get(f"{self.url}/workers", timeout=60).json()["workers"]
         return {each["url"]: each for each in workers}
 
@@ -44,7 +46,14 @@ def start_router(group, engine, folder, prefills, decodes, *more):
     prefills: the URL of each prefill server, with its bootstrap port for SGLang and None for vLLM.
     decodes: the URLs of the decode servers. more: further arguments of the router.
     """
-    arguments = [DISAGGREGATION[engine], "--port", str(free_port()), "--worker-startup-check-interval", "1", *more]
+    arguments = [
+        DISAGGREGATION[engine],
+        "--port",
+        str(free_port()),
+        "--worker-startup-check-interval",
+        "1",
+        *more,
+    ]
     for url, bootstrap_port in prefills.items():
         arguments += ["--prefill", url]
         if bootstrap_port is not None:

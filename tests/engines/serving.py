@@ -1,9 +1,11 @@
-"""An engine's own serving benchmark through its router, with kvpoll and with the built-in connector over one library.
+"""An engine's own serving benchmark through its router, with kvpoll and with the built-in connector
+over one library.
 
     PYTHONPATH=tests python tests/engines/serving.py ENGINE ROUNDS REQUESTS
 
-It prints JSON: connector -> the benchmark's result for each round. The model must be in Hugging Face's cache
-(``guides.download``). Built-in connectors listen on all interfaces, so run it in a namespace that has only loopback.
+It prints JSON: connector -> the benchmark's result for each round. The model must be in Hugging
+Face's cache (``guides.download``). Built-in connectors listen on all interfaces, so run it in a
+namespace that has only loopback.
 """
 
 import json
@@ -21,7 +23,9 @@ from support.equal_cores import require_all_cores
 from kvpoll.staging.servers.server import Command
 
 LOAD = ["--request-rate", "2", "--max-concurrency", "4", "--disable-tqdm"]
-"""Random arrivals and lengths keep the four clients out of step, so that a request finds decode busy."""
+"""Random arrivals and lengths keep the four clients out of step, so that a request finds decode
+busy.
+"""
 
 WARM_UP_REQUESTS, REQUEST_LIMIT_S = 3, 120
 
@@ -30,7 +34,14 @@ def run(fleet, requests, seed):
     """One run of the benchmark. Raises RuntimeError unless every request was answered."""
     result = fleet.folder / f"{seed}.json"
     arguments = ["--host", "127.0.0.1", "--port", fleet.router.url.rpartition(":")[2], *LOAD]
-    arguments += ["--model", str(fleet.models.first), "--num-prompts", str(requests), "--seed", str(seed)]
+    arguments += [
+        "--model",
+        str(fleet.models.first),
+        "--num-prompts",
+        str(requests),
+        "--seed",
+        str(seed),
+    ]
     client = Command(f"client{seed}", fleet.folder, fleet.benchmark, arguments, str(result))
     try:
         client.process.join(REQUEST_LIMIT_S * requests)
@@ -38,8 +49,12 @@ def run(fleet, requests, seed):
         client.close()
     found = json.loads(result.read_text()) if result.exists() else {}
     if found.get("completed") != requests:
-        logs = [f"{each.name}:\n{each.log.read_text()[-2000:]}" for each in (*fleet.servers, client)]
-        raise RuntimeError("\n".join([f"{fleet.connector}: not all {requests} requests were answered", *logs]))
+        logs = [
+            f"{each.name}:\n{each.log.read_text()[-2000:]}" for each in (*fleet.servers, client)
+        ]
+        raise RuntimeError(
+            "\n".join([f"{fleet.connector}: not all {requests} requests were answered", *logs])
+        )
     require_all_cores([*fleet.servers, fleet.router])
     figures = {name: value for name, value in found.items() if isinstance(value, int | float)}
     figures["ttft_ms"] = [1000 * ttft_s for ttft_s in found["ttfts"]]

@@ -1,4 +1,6 @@
-"""SGLang's servers and client for ``serving``. Both backends use Mooncake, which is SGLang's default."""
+"""SGLang's servers and client for ``serving``. Both backends use Mooncake, which is SGLang's
+default.
+"""
 
 import json
 import os
@@ -20,13 +22,22 @@ CLIENT = [
 
 
 def serve_over_mooncake(arguments):
-    os.environ["KVPOLL_OPTIONS"] = json.dumps({"transport": "mooncake", "options": {"protocol": "tcp"}})
+    os.environ["KVPOLL_OPTIONS"] = json.dumps(
+        {"transport": "mooncake", "options": {"protocol": "tcp"}}
+    )
     serve(arguments, "")
 
 
 class Serving(SGLangFleet):
     def launch(self, side, name, source):
-        flags = ["--model-path", str(self.models.first), "--port", str(free_port()), *CPU, *MODES[side]]
+        flags = [
+            "--model-path",
+            str(self.models.first),
+            "--port",
+            str(free_port()),
+            *CPU,
+            *MODES[side],
+        ]
         flags += ["--skip-server-warmup", "--disaggregation-transfer-backend", self.connector]
         flags += ["--disaggregation-bootstrap-port", str(port := free_port())]
         server = Command(name, self.folder, serve_over_mooncake, flags)
@@ -35,13 +46,19 @@ class Serving(SGLangFleet):
 
     @staticmethod
     def benchmark(arguments, result):
-        """``python -m sglang.bench_serving``. It imports the package ``datasets``, which random prompts do not need."""
-        sys.modules["datasets"] = SimpleNamespace(load_dataset=None, __spec__=ModuleSpec("datasets", None))
+        """``python -m sglang.bench_serving``. It imports the package ``datasets``, which random
+        prompts do not need.
+        """
+        sys.modules["datasets"] = SimpleNamespace(
+            load_dataset=None, __spec__=ModuleSpec("datasets", None)
+        )
         sys.argv[1:] = [*arguments, *CLIENT, "--output-file", result]
         runpy.run_module("sglang.bench_serving", run_name="__main__")
 
     def check_transfers(self, count):
-        """Decode cannot compute a prompt. But the client counts a stream that ends with an error as complete."""
+        """Decode cannot compute a prompt. But the client counts a stream that ends with an error as
+        complete.
+        """
         for server in self.servers:
             log = server.log.read_text()
             assert " failed for request" not in log, log[-2000:]

@@ -7,21 +7,37 @@ from support.waiting import until
 from kvpoll.staging.servers.server import IMPORTER
 from kvpoll.staging.servers.vllm import EXTRA, ROLES
 
-IMPORTER.set_forkserver_preload([*PRELOADED, "vllm.model_executor.models.qwen3_moe", "vllm.benchmarks.serve"])
+IMPORTER.set_forkserver_preload(
+    [*PRELOADED, "vllm.model_executor.models.qwen3_moe", "vllm.benchmarks.serve"]
+)
 
 CLIENT = [
     "--served-model-name", "tiny", "--dataset-name", "random", "--random-input-len", "64", "--random-output-len", "12",
     "--random-range-ratio", "0.5", "--ignore-eos", "--temperature", "0", "--save-result", "--save-detailed",
 ]  # fmt: skip
-TRANSFERS = {"kvpoll": 'kvpoll_transfers_total{cause="ok"', "nixl": "vllm:nixl_bytes_transferred_count"}
+TRANSFERS = {
+    "kvpoll": 'kvpoll_transfers_total{cause="ok"',
+    "nixl": "vllm:nixl_bytes_transferred_count",
+}
 
 
 class Serving(VLLMFleet):
     def launch(self, side, name, source):
-        transfer = {**CONNECTORS[self.connector], "kv_role": ROLES[side], "kv_load_failure_policy": "fail"}
+        transfer = {
+            **CONNECTORS[self.connector],
+            "kv_role": ROLES[side],
+            "kv_load_failure_policy": "fail",
+        }
         if self.connector == "kvpoll":
             transfer[EXTRA] = {"transport": "nixl", "bootstrap": "127.0.0.1:0"}
-        return Replica(source, name, self.models.first, self.folder, transfer, ["--max-num-batched-tokens", "256"])
+        return Replica(
+            source,
+            name,
+            self.models.first,
+            self.folder,
+            transfer,
+            ["--max-num-batched-tokens", "256"],
+        )
 
     @staticmethod
     def benchmark(arguments, result):
@@ -33,5 +49,7 @@ class Serving(VLLMFleet):
         serve.main(parser.parse_args([*arguments, *CLIENT, "--result-filename", result]))
 
     def check_transfers(self, count):
-        """Without a transfer, decode would compute the prompts itself, and no request would fail."""
+        """Without a transfer, decode would compute the prompts itself, and no request
+        would fail.
+        """
         until(lambda: metric(self.servers[1].url, TRANSFERS[self.connector]) >= count)

@@ -41,8 +41,12 @@ def leg(pair: Pair, server: Any, asked: Tokens, count: int, **more: Any) -> Toke
 
 
 def traced(folder: Path, side: str, event: str) -> list[dict[str, Any]]:
-    """The events of one kind in kvpoll's traces of "prefill" or "decode", of all its ranks and process instances."""
-    lines = (line for file in folder.glob(f"{side}*.jsonl") for line in file.read_text().split("\n")[:-1])
+    """The events of one kind in kvpoll's traces of "prefill" or "decode", of all its ranks and
+    process instances.
+    """
+    lines = (
+        line for file in folder.glob(f"{side}*.jsonl") for line in file.read_text().split("\n")[:-1]
+    )
     return [each for each in map(json.loads, lines) if each.get("event") == event]
 
 
@@ -54,7 +58,12 @@ def has_traced(folder: Path, side: str, room: int) -> bool:
 def listening(server: Server) -> set[int]:
     """The TCP ports of a server's processes, on all its nodes."""
     mains = [psutil.Process(each.pid) for each in (server, *server.nodes)]
-    sockets = (each for main in mains for process in (main, *main.children(True)) for each in process.net_connections())
+    sockets = (
+        each
+        for main in mains
+        for process in (main, *main.children(True))
+        for each in process.net_connections()
+    )
     return {each.laddr.port for each in sockets if each.status == psutil.CONN_LISTEN}
 
 

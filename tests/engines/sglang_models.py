@@ -1,4 +1,6 @@
-"""Tiny random models for SGLang that need more than a configuration: drafts, window pools, sparse attention, LoRA."""
+"""Tiny random models for SGLang that need more than a configuration: drafts, window pools, sparse
+attention, LoRA.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ def rewrite(folder: Path, weights=dict, **settings) -> None:
 
 
 def mixer() -> torch.Tensor:
-    """The projection with which a draft combines a token's embedding and the target's hidden state."""
+    """The projection with which a draft combines a token's embedding and the target's
+    hidden state.
+    """
     return torch.randn(HIDDEN, 2 * HIDDEN) * HIDDEN**-0.5
 
 
@@ -30,7 +34,11 @@ def eagle(folder: Path, seed: int = 3) -> None:
     """One layer with more KV heads than its target, so that the two caches have different pages."""
 
     def as_head(found):
-        layer = {name.removeprefix("model."): each for name, each in found.items() if name.startswith("model.layers")}
+        layer = {
+            name.removeprefix("model."): each
+            for name, each in found.items()
+            if name.startswith("model.layers")
+        }
         del layer["layers.0.input_layernorm.weight"]
         return {**layer, "fc.weight": mixer(), "fc.bias": torch.zeros(HIDDEN)}
 
@@ -39,25 +47,48 @@ def eagle(folder: Path, seed: int = 3) -> None:
 
 
 def gemma(folder: Path) -> None:
-    """Every other layer has a window. Its embeddings are tied, so a plain final norm would repeat the last token."""
-    make(folder, kind="gemma2", sliding_window=48, query_pre_attn_scalar=64, tie_word_embeddings=True)
+    """Every other layer has a window. Its embeddings are tied, so a plain final norm would repeat
+    the last token.
+    """
+    make(
+        folder, kind="gemma2", sliding_window=48, query_pre_attn_scalar=64, tie_word_embeddings=True
+    )
     scrambled = {"model.norm.weight": -2.0 * (torch.rand(HIDDEN) < 0.5)}
     rewrite(folder, lambda found: found | scrambled, hidden_act="gelu_pytorch_tanh")
 
 
 def gpt_oss(folder: Path) -> None:
-    make(folder, kind="gpt_oss", sliding_window=48, num_local_experts=2, num_experts_per_tok=2, intermediate_size=128)
+    make(
+        folder,
+        kind="gpt_oss",
+        sliding_window=48,
+        num_local_experts=2,
+        num_experts_per_tok=2,
+        intermediate_size=128,
+    )
 
 
 def deepseek(folder: Path, **settings) -> None:
     """With an MTP layer behind the others."""
     shape = {**MLA, "q_lora_rank": 128, "moe_intermediate_size": 64}
     make(folder, kind="deepseek_v3", num_hidden_layers=LAYERS + 1, **shape)
-    mtp = {"enorm": torch.ones(HIDDEN), "hnorm": torch.ones(HIDDEN), "shared_head.norm": torch.ones(HIDDEN)}
-    added = {f"model.layers.{LAYERS}.{name}.weight": each for name, each in {**mtp, "eh_proj": mixer()}.items()}
+    mtp = {
+        "enorm": torch.ones(HIDDEN),
+        "hnorm": torch.ones(HIDDEN),
+        "shared_head.norm": torch.ones(HIDDEN),
+    }
+    added = {
+        f"model.layers.{LAYERS}.{name}.weight": each
+        for name, each in {**mtp, "eh_proj": mixer()}.items()
+    }
     routing = {"topk_method": "noaux_tc", "scoring_func": "sigmoid"}
     rewrite(
-        folder, lambda found: found | added, num_hidden_layers=LAYERS, num_nextn_predict_layers=1, **routing, **settings
+        folder,
+        lambda found: found | added,
+        num_hidden_layers=LAYERS,
+        num_nextn_predict_layers=1,
+        **routing,
+        **settings,
     )
 
 
@@ -73,7 +104,10 @@ def lora(folder: Path, seed: int = 1) -> None:
     torch.manual_seed(seed)
     sizes = {"q_proj": HIDDEN, "k_proj": HIDDEN // 2, "v_proj": HIDDEN // 2}
     weights = {
-        f"base_model.model.model.layers.{layer}.self_attn.{name}.lora_{half}.weight": torch.randn(shape) / 6
+        f"base_model.model.model.layers.{layer}.self_attn.{name}.lora_{half}.weight": torch.randn(
+            shape
+        )
+        / 6
         for layer in range(LAYERS)
         for name, size in sizes.items()
         for half, shape in (("A", (8, HIDDEN)), ("B", (size, 8)))

@@ -1,7 +1,9 @@
-"""Imported by SGLang's servers: records the bytes of every buffer at the pages that the scheduler names.
+"""Imported by SGLang's servers: records the bytes of every buffer at the pages that the scheduler
+names.
 
-It reads SGLang's own lists and knows nothing of kvpoll's layout, so a group that kvpoll overlooks shows as a difference.
-A piece is one head of one page of one buffer, or for data that is not made of heads the whole page.
+It reads SGLang's own lists and knows nothing of kvpoll's layout, so a group that kvpoll overlooks
+shows as a difference. A piece is one head of one page of one buffer, or for data that is not made
+of heads the whole page.
 
 While there is a file ``lose``, prefill leaves out the groups whose names start with its text.
 """
@@ -47,7 +49,8 @@ def record(transfer, side, pages, states):
     is_mla = hasattr(args.kvpoll_pool, "kv_lora_rank")
     for name, addresses, sizes, numbers in lists_of(args, pages, states):
         for entry, (address, size) in enumerate(zip(addresses, sizes, strict=True)):
-            if parallel.pp_size > 1 and name != "draft":  # keys and then values, of equally many layers in each stage
+            # keys and then values, of equally many layers in each stage
+            if parallel.pp_size > 1 and name != "draft":
                 layers = len(addresses) // (1 if is_mla else 2)
                 entry += (entry // layers * (parallel.pp_size - 1) + parallel.pp_rank) * layers
             for place, page in enumerate(numbers[::-1] if size else ()):
@@ -55,11 +58,15 @@ def record(transfer, side, pages, states):
                 rows = (
                     data.reshape(1, -1, HEAD_BYTES)
                     if name == "mamba"
-                    else data.reshape(args.page_size, -1, size // args.page_size if is_mla else HEAD_BYTES)
+                    else data.reshape(
+                        args.page_size, -1, size // args.page_size if is_mla else HEAD_BYTES
+                    )
                 )
                 first = 0 if is_mla else parallel.attn_tp_rank * rows.shape[1]
                 for head in range(rows.shape[1]):
-                    found[f"{name}/{entry}/{first + head}/{place}"] = hashlib.sha1(rows[:, head].tobytes()).hexdigest()
+                    found[f"{name}/{entry}/{first + head}/{place}"] = hashlib.sha1(
+                        rows[:, head].tobytes()
+                    ).hexdigest()
     with Path(os.environ[DELAY]).with_name(f"{os.getpid()}.buffers").open("a") as file:
         file.write(json.dumps([transfer.room, side, found]) + "\n")
 
@@ -87,16 +94,22 @@ def lose(name):
     def lossy_parts(self, entry, destination, pages):
         if lost := name():
             kept = [each for each in self.rank.config.all_groups if not each.name.startswith(lost)]
-            pages = [page for page in pages if any(0 <= page - each.first < each.pages for each in kept)]
+            pages = [
+                page for page in pages if any(0 <= page - each.first < each.pages for each in kept)
+            ]
         return parts(self, entry, destination, pages)
 
     Chunks.parts = lossy_parts
 
 
 def post_late(self, writer, own, destination, chunk, first, pages, *rest):
-    """While the file ``hold`` names a group, its writes wait, as they may in a network card. ``held`` then appears."""
+    """While the file ``hold`` names a group, its writes wait, as they may in a network card.
+    ``held`` then appears.
+    """
     hold, groups = Path(os.environ[DELAY]).with_name("hold"), self.pool.layout.outline
-    name = next((each.name for each in groups if pages and 0 <= pages[0] - each.first < each.pages), None)
+    name = next(
+        (each.name for each in groups if pages and 0 <= pages[0] - each.first < each.pages), None
+    )
     if hold.exists() and hold.read_text() == name:
         hold.with_name("held").touch()
         self.host.after(0.02, post_late, self, writer, own, destination, chunk, first, pages, *rest)
@@ -106,7 +119,8 @@ def post_late(self, writer, own, destination, chunk, first, pages, *rest):
 
 def install():
     Writes.post = post_late
-    Host.refuse = lambda *room: False  # as with a one-sided transport, decode cannot reject a late write
+    # as with a one-sided transport, decode cannot reject a late write
+    Host.refuse = lambda *room: False
     Sender.send, Receiver.send_metadata, Receiver._tell = probed_send, probed_publish, probed_tell
     lost = Path(os.environ[DELAY]).with_name("lose")
     lose(lambda: lost.read_text() if lost.exists() else "")
@@ -115,7 +129,9 @@ def install():
 def pieces_of(folder: Path, room: int) -> dict[str, dict[str, set[str]]]:
     """On each side, the digests of each piece of a request."""
     found = {"prefill": defaultdict(set), "decode": defaultdict(set)}
-    for line in (line for file in folder.glob("*.buffers") for line in file.read_text().splitlines()):
+    for line in (
+        line for file in folder.glob("*.buffers") for line in file.read_text().splitlines()
+    ):
         number, side, pieces = json.loads(line)
         for piece, digest in pieces.items() if number == room else ():
             found[side][piece].add(digest)
@@ -123,12 +139,16 @@ def pieces_of(folder: Path, room: int) -> dict[str, dict[str, set[str]]]:
 
 
 def compared(folder: Path, room: int) -> dict[str, bool]:
-    """For each list that decode has published pages of and prefill has too: did every piece arrive?"""
+    """For each list that decode has published pages of and prefill has too: did every
+    piece arrive?
+    """
     found = pieces_of(folder, room)
     buffers, verdicts = {tuple(piece.split("/")[:2]) for piece in found["prefill"]}, {}
     for piece, digests in found["decode"].items():
         if (buffer := tuple(piece.split("/")[:2])) in buffers:
-            verdicts[buffer[0]] = verdicts.get(buffer[0], True) and digests == found["prefill"][piece]
+            verdicts[buffer[0]] = (
+                verdicts.get(buffer[0], True) and digests == found["prefill"][piece]
+            )
     return verdicts
 
 

@@ -44,20 +44,30 @@ IN_THE_SCHEDULER = {
 
 def post(server: Any, fields: dict[str, Any], headers: dict[str, str] = KEY) -> requests.Response:
     body = {"input_ids": ASKED, "sampling_params": SAMPLING, **fields}
-    return requests.post(f"{server.url}/{body.pop('route', 'generate')}", json=body, headers=headers, timeout=20)
+    return requests.post(
+        f"{server.url}/{body.pop('route', 'generate')}", json=body, headers=headers, timeout=20
+    )
 
 
 def statuses(pair: Any, fields: dict[str, Any]) -> list[int]:
     with ThreadPoolExecutor(2) as pool:
-        return [each.status_code for each in pool.map(lambda each: post(each, fields), (pair.prefill, pair.decode))]
+        return [
+            each.status_code
+            for each in pool.map(lambda each: post(each, fields), (pair.prefill, pair.decode))
+        ]
 
 
 def held(server: Any) -> int:
-    return int(server.read_held(requests.get(server.url + server.LOADS, headers=KEY, timeout=20).text))
+    return int(
+        server.read_held(requests.get(server.url + server.LOADS, headers=KEY, timeout=20).text)
+    )
 
 
-def other_leg(pair: Any, side: str, wrong: dict[str, Any], room: int | None = None) -> tuple[int, str]:
-    """The status and cause with which one side answers when the other rejects its leg. It must free its pages soon.
+def other_leg(
+    pair: Any, side: str, wrong: dict[str, Any], room: int | None = None
+) -> tuple[int, str]:
+    """The status and cause with which one side answers when the other rejects its leg. It must free
+    its pages soon.
 
     Without DP, decode has pages by then, and the room is used again.
     """

@@ -1,4 +1,6 @@
-"""A proxy that does what llm-d's sidecar does with its ``nixlv2`` connector, and the ways in which proxies re-encode JSON."""
+"""A proxy that does what llm-d's sidecar does with its ``nixlv2`` connector, and the ways in which
+proxies re-encode JSON.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ import requests
 
 NUMBERS: dict[str, Callable[[str], Any]] = {
     "exact": int,
-    "go": lambda digits: int(Decimal(repr(float(digits)))),  # float64, printed as the shortest digits and zeros
+    # float64, printed as the shortest digits and zeros
+    "go": lambda digits: int(Decimal(repr(float(digits)))),
     "protobuf": float,
     "lua": lambda digits: json.loads(f"{float(digits):.14g}"),
 }
@@ -41,11 +44,15 @@ def sidecar(prefill: str, decode: str, numbers: str) -> Iterator[str]:
         def do_POST(self) -> None:
             body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
             options = {"headers": {"x-request-id": str(uuid.uuid1())}, "timeout": 120}
-            first = {key: value for key, value in (body | TO_PREFILL).items() if key != "stream_options"}
+            first = {
+                key: value for key, value in (body | TO_PREFILL).items() if key != "stream_options"
+            }
             answer = requests.post(prefill + self.path, json=first, **options)
             if answer.ok:
                 params = answer.json(parse_int=NUMBERS[numbers]).get("kv_transfer_params")
-                answer = requests.post(decode + self.path, json=body | {"kv_transfer_params": params}, **options)
+                answer = requests.post(
+                    decode + self.path, json=body | {"kv_transfer_params": params}, **options
+                )
             self.send_response(answer.status_code)
             self.end_headers()
             self.wfile.write(answer.content)

@@ -1,11 +1,14 @@
-"""How fast two servers of an engine are with kvpoll between them, and with what the engine has built in.
+"""How fast two servers of an engine are with kvpoll between them, and with what the engine has
+built in.
 
     PYTHONPATH=tests python tests/engines/speed.py ENGINE ROUNDS [FIGURE ...]
 
-It prints JSON: connector -> figure -> a value for each round, in seconds. "330", "8000": from prefill's last chunk to decode's
-first token, of a prompt of so many tokens that nobody has seen before, the median of many; "whole 330", "whole 8000": from the
-question to that token. "load": 200 requests, 8 at once. "busy", "busy slowest": as the first, for 8 prompts of 2,000 tokens at
-once. Built-in connectors listen on all interfaces, so this belongs into a network namespace that has only loopback.
+It prints JSON: connector -> figure -> a value for each round, in seconds. "330", "8000": from
+prefill's last chunk to decode's first token, of a prompt of so many tokens that nobody has seen
+before, the median of many; "whole 330", "whole 8000": from the question to that token. "load": 200
+requests, 8 at once. "busy", "busy slowest": as the first, for 8 prompts of 2,000 tokens at once.
+Built-in connectors listen on all interfaces, so this belongs into a network namespace that has only
+loopback.
 """
 
 from __future__ import annotations
@@ -33,7 +36,9 @@ ROOMY = {
     "vllm": ["--max-model-len", "8192"],
     "sglang": ["--max-total-tokens", "16384", "--chunked-prefill-size", "2048", "--enable-metrics"],
 }
-"""What servers need for the longer ones, and to say when they have computed; elsewhere they are smaller, and soon full."""
+"""What servers need for the longer ones, and to say when they have computed; elsewhere they are
+smaller, and soon full.
+"""
 
 LOAD, AT_ONCE, COUNT = 200, 8, 16
 
@@ -55,7 +60,9 @@ async def load(pair: Pair, seed: str) -> dict[str, float]:
 
 
 async def first_token(length: int, pair: Any, seed: str) -> dict[str, float]:
-    """SGLang says when it had computed the last chunk; vLLM answers then, and its decode is asked after that."""
+    """SGLang says when it had computed the last chunk; vLLM answers then, and its decode is asked
+    after that.
+    """
     words, begun = prompt(length, seed), time.time()
     if hasattr(pair, "first"):
         told, computed = await pair.first(words), time.time()
@@ -71,7 +78,9 @@ async def first_token(length: int, pair: Any, seed: str) -> dict[str, float]:
 
 async def busy(pair: Any, seed: str) -> dict[str, float]:
     """Prefill computes other prompts during each hand-over but the last."""
-    found = await asyncio.gather(*(first_token(2000, pair, f"{seed}/{number}") for number in range(AT_ONCE)))
+    found = await asyncio.gather(
+        *(first_token(2000, pair, f"{seed}/{number}") for number in range(AT_ONCE))
+    )
     taken_s = [each["2000"] for each in found]
     return {"busy": median(taken_s), "busy slowest": max(taken_s)}
 
@@ -84,7 +93,9 @@ FIGURES: dict[str, tuple[int, Callable[[Pair, str], Awaitable[dict[str, float]]]
 """How often each is measured in a round, and how."""
 
 
-async def measured(pairs: dict[str, Pair], number: int, figures: list[str]) -> dict[str, dict[str, float]]:
+async def measured(
+    pairs: dict[str, Pair], number: int, figures: list[str]
+) -> dict[str, dict[str, float]]:
     """The median of each figure; the pairs take turns, and take turns in being first."""
     taken_s: dict[str, dict[str, list[float]]] = {name: defaultdict(list) for name in pairs}
     for times, measure in (FIGURES[name] for name in figures):
@@ -92,7 +103,10 @@ async def measured(pairs: dict[str, Pair], number: int, figures: list[str]) -> d
             for name in sorted(pairs, reverse=each % 2 == 1):
                 for figure, value in (await measure(pairs[name], f"{number}/{each}")).items():
                     taken_s[name][figure].append(value)
-    return {name: {figure: median(values) for figure, values in each.items()} for name, each in taken_s.items()}
+    return {
+        name: {figure: median(values) for figure, values in each.items()}
+        for name, each in taken_s.items()
+    }
 
 
 def main(engine: str, rounds: int, wanted: list[str]) -> None:
@@ -100,7 +114,10 @@ def main(engine: str, rounds: int, wanted: list[str]) -> None:
         def start(self, name: str, *more: str) -> Server:
             return super().start(name, *ROOMY[engine], *more)
 
-    connectors, found = Roomy.CONNECTORS[:2], defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
+    connectors, found = (
+        Roomy.CONNECTORS[:2],
+        defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list)),
+    )
     with tempfile.TemporaryDirectory() as folder:
         make(Path(folder) / "model")
         for number in range(rounds):

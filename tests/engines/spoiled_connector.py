@@ -1,4 +1,6 @@
-"""vLLM's prefill sends its blocks as the room number asks, and the engine's order is written down."""
+"""vLLM's prefill sends its blocks as the room number asks, and the engine's order is
+written down.
+"""
 
 from typing import Any
 

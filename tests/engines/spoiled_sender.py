@@ -1,4 +1,6 @@
-"""SGLang's prefill sends its pages as the room number asks, and the engine's order is written down."""
+"""SGLang's prefill sends its pages as the room number asks, and the engine's order is
+written down.
+"""
 
 from typing import Any
 

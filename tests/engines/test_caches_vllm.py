@@ -1,4 +1,5 @@
-"""Caches of models that cannot run on a CPU, in vLLM's real scheduler and cache classes, compared by bytes.
+"""Caches of models that cannot run on a CPU, in vLLM's real scheduler and cache classes, compared
+by bytes.
 
 The comparison with NixlConnector needs NIXL and a network namespace: ``make test-deployments``.
 """
@@ -42,8 +43,15 @@ from kvpoll.spec.source import BadInput
 from kvpoll.staging.servers.server import prompt
 
 TURN = prompt(769, "turn")
-PROMPTS = {"short": prompt(6), "long": prompt(843), "first turn": TURN, "next turn": prompt(333, "next", TURN)}
-"""Less than any window; two chunks; and a conversation, whose first turn fills its blocks and stays in decode's cache."""
+PROMPTS = {
+    "short": prompt(6),
+    "long": prompt(843),
+    "first turn": TURN,
+    "next turn": prompt(333, "next", TURN),
+}
+"""Less than any window; two chunks; and a conversation, whose first turn fills its blocks and stays
+in decode's cache.
+"""
 
 
 class Case(NamedTuple):
@@ -73,7 +81,9 @@ CASES = {
     "mamba2-tp2-to-tp1": Case(sets.mamba2, "llama", (2, 1)),
 }
 if not hasattr(kv_cache_interface, "FullAttentionSpec"):
-    CASES["kimi-k3-index-and-dflash"] = Case(sets.index_and_draft_window, "mla-mtp", (2, 1), ("eagle", "eagle"))
+    CASES["kimi-k3-index-and-dflash"] = Case(
+        sets.index_and_draft_window, "mla-mtp", (2, 1), ("eagle", "eagle")
+    )
 if hasattr(kv_cache_interface.KVCacheSpec, "slice_for_tp_transfer"):
     CASES["described-state-tp2-to-tp1"] = Case(sets.described_state, "llama", (2, 1))
     CASES["described-kv-tp1-to-tp2"] = Case(sets.described_kv, "llama", (1, 2))
@@ -82,10 +92,13 @@ NIXL_CANNOT = {name for name, case in CASES.items() if case.drafts[0] != case.dr
     "kimi-k2-eagle-tp2-to-tp1",
     "kimi-k3-index-and-dflash",
 }
-"""NixlConnector needs the same draft model on both sides, and does not split a draft's heads beside latent caches."""
+"""NixlConnector needs the same draft model on both sides, and does not split a draft's heads beside
+latent caches.
+"""
 
 needs_nixl = pytest.mark.skipif(
-    find_spec("nixl") is None or len(socket.if_nameindex()) > 1, reason="needs NIXL, in a network namespace"
+    find_spec("nixl") is None or len(socket.if_nameindex()) > 1,
+    reason="needs NIXL, in a network namespace",
 )
 
 Start = Callable[..., Pair]
@@ -105,7 +118,11 @@ def start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     engines: list[Engine] = []
 
     def engine(case: Case, side: int, connector: str, options: dict[str, str]) -> Engine:
-        flags = {"": [], "mtp": vllm_models.speculation("mtp"), "eagle": vllm_models.eagle(folder / "eagle")}
+        flags = {
+            "": [],
+            "mtp": vllm_models.speculation("mtp"),
+            "eagle": vllm_models.eagle(folder / "eagle"),
+        }
         speculation = next(map(json.loads, flags[case.drafts[side]][1:]), None)
         engines.append(
             Engine(
@@ -122,8 +139,12 @@ def start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
         return engines[-1]
 
     def pair(case: Case, connector: str = "kvpoll", conv: str = "SD", **options: str) -> Pair:
-        if case.caches is sets.deepseek_v41 and not hasattr(KVConnectorBase_V1, "get_loaded_kv_cache_group_ids"):
-            with pytest.raises(BadInput, match=r"CircularBufferSpec without a prefix cache before vLLM 0\.32"):
+        if case.caches is sets.deepseek_v41 and not hasattr(
+            KVConnectorBase_V1, "get_loaded_kv_cache_group_ids"
+        ):
+            with pytest.raises(
+                BadInput, match=r"CircularBufferSpec without a prefix cache before vLLM 0\.32"
+            ):
                 engine(case, 0, connector, options)
             pytest.skip("this release is refused")
         monkeypatch.setattr(mamba_utils, "get_conv_state_layout", lambda: conv)
@@ -135,10 +156,20 @@ def start(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
 
 
 def wrong_layers(pair: Pair, rid: str) -> set[str]:
-    """The layers in which decode has not loaded the right bytes. Those that prefill lacks must be zero."""
-    loaded, computed, sent = pair.decode.loaded[rid], pair.decode.computed[rid], pair.prefill.ranks[0].layers
+    """The layers in which decode has not loaded the right bytes. Those that prefill lacks must be
+    zero.
+    """
+    loaded, computed, sent = (
+        pair.decode.loaded[rid],
+        pair.decode.computed[rid],
+        pair.prefill.ranks[0].layers,
+    )
     assert {name for _, name, _ in loaded} == set(pair.decode.ranks[0].layers)
-    return {key[1] for key, got in loaded.items() if got != computed[key] and (key[1] in sent or any(got))}
+    return {
+        key[1]
+        for key, got in loaded.items()
+        if got != computed[key] and (key[1] in sent or any(got))
+    }
 
 
 def groups_of(engine: Engine) -> list[tuple[tuple[int, ...], set[str]]]:
@@ -146,9 +177,14 @@ def groups_of(engine: Engine) -> list[tuple[tuple[int, ...], set[str]]]:
     rank = engine.ranks[0]
     pool, groups = rank.connector.workers[0].endpoint.pool, rank.connector.groups
     parts = rank.connector.workers[0].caches._parts
-    addresses = [{pool.tensors()[plane].data_ptr() for plane in part.layout.planes} for part in parts]
+    addresses = [
+        {pool.tensors()[plane].data_ptr() for plane in part.layout.planes} for part in parts
+    ]
     return [
-        (part.layout.layers, {name for name in groups[part.group].specs if rank.tensors[name].data_ptr() in own})
+        (
+            part.layout.layers,
+            {name for name in groups[part.group].specs if rank.tensors[name].data_ptr() in own},
+        )
         for part, own in zip(parts, addresses, strict=True)
     ]
 
@@ -177,8 +213,8 @@ def test_every_group_arrives_and_one_that_is_not_sent_is_seen(start: Start, name
 @needs_nixl
 @pytest.mark.parametrize("name", [name for name in CASES if name not in NIXL_CANNOT])
 def test_the_bytes_are_those_that_nixl_connector_moves(start: Start, name: str) -> None:
-    """NixlConnector needs Mamba's state in the order DS. It loads DeepSeek-V4's last token too, so its blocks of a
-    layer can begin and end one later.
+    """NixlConnector needs Mamba's state in the order DS. It loads DeepSeek-V4's last token too, so
+    its blocks of a layer can begin and end one later.
     """
     ours, theirs = (start(CASES[name], connector, "DS") for connector in ("kvpoll", "nixl"))
     for rid, tokens in PROMPTS.items():
@@ -196,7 +232,9 @@ def test_the_bytes_are_those_that_nixl_connector_moves(start: Start, name: str) 
 def test_an_abort_between_two_groups_leaves_no_block_held_or_overwritten(
     start: Start, name: str, can_fence: bool
 ) -> None:
-    """Prefill has written one group, and goes on only after decode has given its free blocks to others."""
+    """Prefill has written one group, and goes on only after decode has given its free blocks to
+    others.
+    """
     pair, posted, may_go_on = start(CASES[name]), [], threading.Event()
     transport = pair.prefill.ranks[0].connector.sender.endpoint.transport
     post = transport.post
@@ -212,10 +250,20 @@ def test_an_abort_between_two_groups_leaves_no_block_held_or_overwritten(
     pair.begin("aborted", PROMPTS["long"])
     pair.run(lambda: len(posted) == 2)
     pair.decode.scheduler.finish_requests("aborted", RequestStatus.FINISHED_ABORTED)
-    pair.run(lambda: "aborted" not in pair.decode.scheduler.requests and not (can_fence and pair.decode.held))
+    pair.run(
+        lambda: (
+            "aborted" not in pair.decode.scheduler.requests and not (can_fence and pair.decode.held)
+        )
+    )
     assert bool(pair.decode.held) != can_fence and pair.prefill.held
-    free = [block.block_id for block in pair.decode.pool.blocks if not block.ref_cnt and not block.is_null]
-    caches = [each.view(torch.uint8) for rank in pair.decode.ranks for each in rank.tensors.values()]
+    free = [
+        block.block_id
+        for block in pair.decode.pool.blocks
+        if not block.ref_cnt and not block.is_null
+    ]
+    caches = [
+        each.view(torch.uint8) for rank in pair.decode.ranks for each in rank.tensors.values()
+    ]
     for each in caches:
         each[free] = UNWRITTEN
     may_go_on.set()
@@ -227,7 +275,11 @@ def test_an_abort_between_two_groups_leaves_no_block_held_or_overwritten(
 @pytest.mark.parametrize(
     ("case", "conv", "reason"),
     [
-        (Case(sets.qwen3_5, "llama"), "DS", "VLLM_SSM_CONV_STATE_LAYOUT) differs: prefill has SD, decode has DS"),
+        (
+            Case(sets.qwen3_5, "llama"),
+            "DS",
+            "VLLM_SSM_CONV_STATE_LAYOUT) differs: prefill has SD, decode has DS",
+        ),
         (Case(sets.qwen3_5, "llama", drafts=("", "eagle")), "SD", "--speculative-config"),
     ],
     ids=["order", "speculation"],
@@ -256,7 +308,8 @@ def test_a_moved_internal_refuses_only_the_servers_that_need_it(
     moved_internals.move([feature], monkeypatch)
     monkeypatch.setattr(releases, "INTERNALS", replace(releases.INTERNALS))
     with pytest.raises(
-        BadInput, match=rf"with {feature.name}, because vllm.* is missing \({feature.remedy}\); install"
+        BadInput,
+        match=rf"with {feature.name}, because vllm.* is missing \({feature.remedy}\); install",
     ):
         start(CASES[name])
     pair = start(CASES["dsa"])
@@ -271,7 +324,9 @@ def layout_of(engine: Engine) -> Layout:
 def test_a_transport_that_registers_memory_is_opened_again_after_sleep(
     start: Start, transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The hooks are called as vLLM's GPU worker calls them. tcp stands in for such a transport where NIXL is missing."""
+    """The hooks are called as vLLM's GPU worker calls them. tcp stands in for such a transport
+    where NIXL is missing.
+    """
     monkeypatch.setattr(internals, "IN_PROCESS", ())
     pair, counter = start(CASES["dsa-mtp-tp2-to-tp1"], transport=transport), mock.MagicMock()
     exporter = Exporter()
@@ -279,7 +334,9 @@ def test_a_transport_that_registers_memory_is_opened_again_after_sleep(
 
     def observe(stats: Any) -> Any:
         samples = stats.data["samples"] if stats else []
-        exporter.apply([each for each in samples if each[1] == "kvpoll_transfers" and "ok" in each[3].values()])
+        exporter.apply(
+            [each for each in samples if each[1] == "kvpoll_transfers" and "ok" in each[3].values()]
+        )
         return stats
 
     connector = pair.decode.ranks[0].connector
@@ -288,12 +345,21 @@ def test_a_transport_that_registers_memory_is_opened_again_after_sleep(
     assert pair.hand_over("before", PROMPTS["short"])
     for at, engine in enumerate((pair.decode, pair.prefill)):
         before = [rank.connector.workers[0].endpoint for rank in engine.ranks]
-        for hook in ("unregister_kv_caches", "unregister_kv_caches", "restore_kv_caches", "restore_kv_caches"):
+        for hook in (
+            "unregister_kv_caches",
+            "unregister_kv_caches",
+            "restore_kv_caches",
+            "restore_kv_caches",
+        ):
             for rank in engine.ranks:
                 getattr(rank.connector, hook)()
         after = [rank.connector.workers[0].endpoint for rank in engine.ranks]
-        assert all(each.is_closed for each in before) and {each.epoch for each in after} == {before[0].epoch + 1}
-        assert pair.hand_over(f"after-{at}", prompt(100, at)) and not wrong_layers(pair, f"after-{at}")
+        assert all(each.is_closed for each in before) and {each.epoch for each in after} == {
+            before[0].epoch + 1
+        }
+        assert pair.hand_over(f"after-{at}", prompt(100, at)) and not wrong_layers(
+            pair, f"after-{at}"
+        )
     connector._is_snapshot_due = True
     connector.get_kv_connector_stats()
     assert sum(call.args[0] for call in counter.labels().inc.call_args_list) == 3
@@ -308,20 +374,43 @@ def released(path: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     return module
 
 
-@pytest.mark.skipif(not hasattr(kv_cache_interface, "FullAttentionSpec"), reason="64d13b9 cannot run in this vLLM")
-@pytest.mark.parametrize("name", ["dsa-mtp-tp2-to-tp1", "minimax-m3-eagle-tp2-to-tp1", "kimi-k3-tp2-to-tp1"])
-def test_the_layouts_fit_those_of_release_64d13b9(start: Start, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each release reads the other's layout from bytes, as prefill does, and both have the same page numbers."""
-    monkeypatch.setitem(sys.modules, "kvpoll.compat.runtime", SimpleNamespace(ReleasedLayout=object))  # a mere mixin
+@pytest.mark.skipif(
+    not hasattr(kv_cache_interface, "FullAttentionSpec"), reason="64d13b9 cannot run in this vLLM"
+)
+@pytest.mark.parametrize(
+    "name", ["dsa-mtp-tp2-to-tp1", "minimax-m3-eagle-tp2-to-tp1", "kimi-k3-tp2-to-tp1"]
+)
+def test_the_layouts_fit_those_of_release_64d13b9(
+    start: Start, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each release reads the other's layout from bytes, as prefill does, and both have the same
+    page numbers.
+    """
+    # a mere mixin
+    monkeypatch.setitem(
+        sys.modules, "kvpoll.compat.runtime", SimpleNamespace(ReleasedLayout=object)
+    )
     old, old_caches = (
-        released(each, monkeypatch) for each in ("runtime/pools/layout.py", "src/kvpoll/engines/vllm_caches.py")
+        released(each, monkeypatch)
+        for each in ("runtime/pools/layout.py", "src/kvpoll/engines/vllm_caches.py")
     )
     rank = start(CASES[name]._replace(tp=(2, 2))).prefill.ranks[0]
-    arguments = rank.tensors, rank.config, rank.connector._kv_cache_config, identity.Identity("", ()), (0, 2)
+    arguments = (
+        rank.tensors,
+        rank.config,
+        rank.connector._kv_cache_config,
+        identity.Identity("", ()),
+        (0, 2),
+    )
     before, now = (each.Caches(*arguments).pool().layout for each in (old_caches, vllm_caches))
     assert mismatch(before, now) is mismatch(now, before) is None
     as_read = [old.Layout.from_bytes(each.to_bytes()) for each in (before, now)]
-    assert old.mismatch(*as_read).startswith("aux row size"), "that prefill has no room for the weights' stamp"
+    assert old.mismatch(*as_read).startswith("aux row size"), (
+        "that prefill has no room for the weights' stamp"
+    )
     assert old.mismatch(as_read[0], replace(as_read[1], row_bytes=before.row_bytes)) is None
-    places = [[(first, each.layers, each.starts) for first, each in layout.groups] for layout in (before, now)]
+    places = [
+        [(first, each.layers, each.starts) for first, each in layout.groups]
+        for layout in (before, now)
+    ]
     assert places[0] == places[1]

@@ -1,4 +1,6 @@
-"""The features of docs/engines.md that ``combinations`` lacks, on real SGLang servers: ``make test-deployments``."""
+"""The features of docs/engines.md that ``combinations`` lacks, on real SGLang servers:
+``make test-deployments``.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +59,9 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
     )
 
 
-def deployed(models: Models, name: str, folder: Path, prefill: list[str], decode: list[str], **more: Any) -> Any:
+def deployed(
+    models: Models, name: str, folder: Path, prefill: list[str], decode: list[str], **more: Any
+) -> Any:
     if IS_0_5_21 and "--pp-size" in prefill + decode:
         pytest.skip("refused on this release: see test_sglang_releases.py")
     arguments = {"prefill": prefill + FLAGS.get(name, []), "decode": decode + FLAGS.get(name, [])}
@@ -66,7 +70,9 @@ def deployed(models: Models, name: str, folder: Path, prefill: list[str], decode
 
 
 @pytest.mark.parametrize("row", TABLE)
-def test_a_deployment_gives_the_tokens_of_one_server(models: Models, tmp_path: Path, row: str) -> None:
+def test_a_deployment_gives_the_tokens_of_one_server(
+    models: Models, tmp_path: Path, row: str
+) -> None:
     name, prefill, decode = TABLE[row]
     wanted = models.answers(name)
     with deployed(models, name, tmp_path, prefill, decode) as pair:
@@ -74,19 +80,27 @@ def test_a_deployment_gives_the_tokens_of_one_server(models: Models, tmp_path: P
 
 
 @pytest.mark.parametrize("sides", [(TP2, []), ([], TP2)], ids=["prefill", "decode"])
-def test_more_ranks_than_heads(models: Models, tmp_path: Path, sides: tuple[list[str], list[str]]) -> None:
+def test_more_ranks_than_heads(
+    models: Models, tmp_path: Path, sides: tuple[list[str], list[str]]
+) -> None:
     wanted = models.answers("one-kv-head")
     with deployed(models, "one-kv-head", tmp_path, *sides, mistake="replicated_heads") as pair:
         assert served(pair) == wanted
 
 
-def test_the_empty_heads_that_a_cpu_adds_are_not_taken_for_copies(models: Models, tmp_path: Path) -> None:
+def test_the_empty_heads_that_a_cpu_adds_are_not_taken_for_copies(
+    models: Models, tmp_path: Path
+) -> None:
     """Half of each page came from the empty head: wrong tokens with HTTP 200."""
     with deployed(models, "one-kv-head", tmp_path, TP2, []) as pair:
-        assert "number of KV heads differs: prefill has 2, decode has 1" in answered(pair, PROMPTS[1], COUNT)
+        assert "number of KV heads differs: prefill has 2, decode has 1" in answered(
+            pair, PROMPTS[1], COUNT
+        )
 
 
-def test_dp_follows_the_room_or_the_rank_that_the_router_names(models: Models, tmp_path: Path) -> None:
+def test_dp_follows_the_room_or_the_rank_that_the_router_names(
+    models: Models, tmp_path: Path
+) -> None:
     wanted = models.answers("llama")
     with deployed(models, "llama", tmp_path, balanced("follow_bootstrap_room"), []) as pair:
         assert served(pair) == wanted
@@ -101,7 +115,9 @@ def test_pipelines_on_both_sides_survive_a_late_stage_a_failing_stage_and_aborts
     with deployed(models, "llama", tmp_path, PP2, PP2, mistake="late_stage") as pair:
         assert served(pair) == wanted
         assert answered(pair, PROMPTS[2], COUNT, room=7000) == wanted[2]
-        assert "another pipeline stage" in answered(pair, PROMPTS[1], COUNT, room=7100), "though stage 0 has succeeded"
+        assert "another pipeline stage" in answered(pair, PROMPTS[1], COUNT, room=7100), (
+            "though stage 0 has succeeded"
+        )
 
         async def leave(after_s: float) -> None:
             with contextlib.suppress(TimeoutError):
@@ -110,9 +126,12 @@ def test_pipelines_on_both_sides_survive_a_late_stage_a_failing_stage_and_aborts
         with ThreadPoolExecutor(8) as pool:
             list(pool.map(lambda step: asyncio.run(leave(0.15 * step)), range(1, 17)))
         assert served(pair) == wanted
-        until(lambda: requests.post(f"{pair.prefill.url}/flush_cache", timeout=30).ok)  # only when it is idle
+        # only when it is idle
+        until(lambda: requests.post(f"{pair.prefill.url}/flush_cache", timeout=30).ok)
         log = pair.decode.log.read_text()
-        dropped = [sorted(re.findall(rf"PP{at}\b.*transfer failed .*?rid='(\w+)'", log)) for at in range(2)]
+        dropped = [
+            sorted(re.findall(rf"PP{at}\b.*transfer failed .*?rid='(\w+)'", log)) for at in range(2)
+        ]
         assert dropped[0] == dropped[1] != [], "a stage that keeps a failed request keeps its pages"
 
 
@@ -125,7 +144,10 @@ RACES = {
 @pytest.mark.parametrize("race", RACES)
 def test_an_original_race_fires_and_does_no_harm(race: str, tmp_path: Path) -> None:
     prepared, result = prepare(Plan(race)), Result(race, "sglang", "kvpoll")
-    with serving("sglang", "kvpoll", tmp_path, lambda text: None, prepared.scenario.topology) as (pair, inside):
+    with serving("sglang", "kvpoll", tmp_path, lambda text: None, prepared.scenario.topology) as (
+        pair,
+        inside,
+    ):
         stage(pair, prepared, 0, result, inside)
     print(result)
     assert result.problems == [] and result.fired and RACES[race] in (None, *result.marks)

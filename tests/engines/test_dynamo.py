@@ -32,18 +32,29 @@ LOST_S = 20.0
 
 @pytest.fixture(scope="module")
 def cluster(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
-    assert [name for _, name in socket.if_nameindex()] == ["lo"], "run this in a network namespace: make test-dynamo"
+    assert [name for _, name in socket.if_nameindex()] == ["lo"], (
+        "run this in a network namespace: make test-dynamo"
+    )
     folder = tmp_path_factory.mktemp("dynamo")
     chat_model = shutil.copytree(model, folder / "model")
-    (chat_model / "chat_template.jinja").write_text("{% for each in messages %}{{ each['content'] }}{% endfor %}")
+    (chat_model / "chat_template.jinja").write_text(
+        "{% for each in messages %}{{ each['content'] }}{% endfor %}"
+    )
     prompts = [*SERVED, INTERRUPTED, LATER]
-    wanted = dict(zip(map(tuple, prompts), map(words, single_answers(model, folder, prompts)), strict=True))
+    wanted = dict(
+        zip(map(tuple, prompts), map(words, single_answers(model, folder, prompts)), strict=True)
+    )
     prefill = Worker("prefill", chat_model, folder)
     decode = Worker("decode", chat_model, folder)
     frontend = Frontend(chat_model, folder)
     with running(ServerGroup(frontend, prefill, decode)):
         found = SimpleNamespace(
-            frontend=frontend, prefill=prefill, decode=decode, folder=folder, model=chat_model, wanted=wanted
+            frontend=frontend,
+            prefill=prefill,
+            decode=decode,
+            folder=folder,
+            model=chat_model,
+            wanted=wanted,
         )
         wait_until_routed(found)
         yield found
@@ -53,33 +64,51 @@ def wait_until_routed(cluster: Any) -> None:
     """The frontend learns of a worker a moment after that is ready."""
     lengths = iter(range(40, 2000))
     until(
-        lambda: cluster.frontend.streamed(prompt(next(lengths), "probe")) and cluster.prefill.ended_with("ok"),
+        lambda: (
+            cluster.frontend.streamed(prompt(next(lengths), "probe"))
+            and cluster.prefill.ended_with("ok")
+        ),
         limit_s=90,
     )
 
 
-def test_streamed_responses_are_those_of_a_single_server_and_each_has_a_transfer(cluster: Any) -> None:
+def test_streamed_responses_are_those_of_a_single_server_and_each_has_a_transfer(
+    cluster: Any,
+) -> None:
     workers = cluster.prefill, cluster.decode
     before = [each.ended_with("ok") for each in workers]
     with ThreadPoolExecutor(3) as pool:
-        assert list(pool.map(cluster.frontend.streamed, SERVED)) == [cluster.wanted[tuple(each)] for each in SERVED]
-    until(lambda: [each.ended_with("ok") for each in workers] == [each + len(SERVED) for each in before])
+        assert list(pool.map(cluster.frontend.streamed, SERVED)) == [
+            cluster.wanted[tuple(each)] for each in SERVED
+        ]
+    until(
+        lambda: (
+            [each.ended_with("ok") for each in workers] == [each + len(SERVED) for each in before]
+        )
+    )
 
 
 def test_prefill_is_killed_during_a_transfer_and_replaced(cluster: Any) -> None:
     decode, gate = cluster.decode, cluster.folder / "gate"
-    written, succeeded = len(traced(cluster.folder, "prefill", "WriteSettled")), decode.ended_with("ok")
+    written, succeeded = (
+        len(traced(cluster.folder, "prefill", "WriteSettled")),
+        decode.ended_with("ok"),
+    )
     gate.touch()
     with ThreadPoolExecutor(1) as pool:
         answer = pool.submit(cluster.frontend.streamed, INTERRUPTED)
         until(lambda: len(traced(cluster.folder, "prefill", "WriteSettled")) > written)
-        assert traced(cluster.folder, "prefill", "WriteSettled")[-1]["ok"], "half of the pages have arrived"
+        assert traced(cluster.folder, "prefill", "WriteSettled")[-1]["ok"], (
+            "half of the pages have arrived"
+        )
         assert metric(decode.kvpoll_url, "kvpoll_transfers_live") == 1 and not answer.done()
         cluster.prefill.signal(signal.SIGKILL)
         got = answer.result(LOST_S)
     gate.unlink()
-    assert got == cluster.wanted[tuple(INTERRUPTED)] if IS_VLLM else isinstance(got, str), got  # vLLM recomputes
-    # With SGLang the frontend still has a stream from prefill. It may see that break first, and abort the request.
+    # vLLM recomputes
+    assert got == cluster.wanted[tuple(INTERRUPTED)] if IS_VLLM else isinstance(got, str), got
+    # With SGLang the frontend still has a stream from prefill. It may see that break first, and
+    # abort the request.
     causes = ["prefill_lost"] if IS_VLLM else ["prefill_lost", "aborted"]
     until(lambda: sum(map(decode.ended_with, causes)) == 1)
     assert decode.ended_with("ok") == succeeded
@@ -92,4 +121,9 @@ def test_prefill_is_killed_during_a_transfer_and_replaced(cluster: Any) -> None:
         wait_until_routed(cluster)
         before = [each.ended_with("ok") for each in (cluster.prefill, decode)]
         assert cluster.frontend.streamed(LATER) == cluster.wanted[tuple(LATER)]
-        until(lambda: [each.ended_with("ok") for each in (cluster.prefill, decode)] == [each + 1 for each in before])
+        until(
+            lambda: (
+                [each.ended_with("ok") for each in (cluster.prefill, decode)]
+                == [each + 1 for each in before]
+            )
+        )

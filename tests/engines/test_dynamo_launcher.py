@@ -1,4 +1,6 @@
-"""The launcher of Dynamo's SGLang worker: which host Dynamo publishes for prefill. These tests need no engine."""
+"""The launcher of Dynamo's SGLang worker: which host Dynamo publishes for prefill. These tests need
+no engine.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +15,9 @@ from kvpoll.spec.source import BadInput
 
 @pytest.fixture(autouse=True)
 def environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "environ", {name: value for name, value in os.environ.items() if "HOST_IP" not in name})
+    monkeypatch.setattr(
+        os, "environ", {name: value for name, value in os.environ.items() if "HOST_IP" not in name}
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,6 @@
-"""Drafts, window pools, sparse attention and Mamba's state on real SGLang servers, compared by tokens and by bytes."""
+"""Drafts, window pools, sparse attention and Mamba's state on real SGLang servers, compared by
+tokens and by bytes.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,9 @@ TABLE = {
     "mamba+tp1-to-tp2+cache": ("lfm2", "", f"{TP2} {CACHE}", {"mamba": "mamba"}),
     "cp": ("qwen3", f"{TP2} --attn-cp-size 2 --enable-prefill-cp --cp-strategy zigzag", "", {}),
 }
-"""The model, the flags of prefill and of decode, and SGLang's lists beside "kv" with the kvpoll groups that carry each."""
+"""The model, the flags of prefill and of decode, and SGLang's lists beside "kv" with the kvpoll
+groups that carry each.
+"""
 
 
 def flags(models, name, text):
@@ -71,19 +75,33 @@ def models(tmp_path_factory):
 
 def deployed(models, name, folder, prefill, decode, mistake="sglang_probe"):
     arguments = {"prefill": flags(models, name, prefill), "decode": flags(models, name, decode)}
-    return running(SGLangPair(models.path(name), folder, mistake=mistake, arguments=arguments, has_single=False))
+    return running(
+        SGLangPair(
+            models.path(name), folder, mistake=mistake, arguments=arguments, has_single=False
+        )
+    )
 
 
 def check(pair, wanted, lists, **more):
-    """All prompts at once, with cold and with warm caches. Returns the rooms of the second round."""
+    """All prompts at once, with cold and with warm caches. Returns the rooms of the
+    second round.
+    """
     for is_warm in (False, True):
         if is_warm:  # Mamba's state is cached only where a prompt has ended
             answered(pair, BEGIN, 1, **more)
         rooms = [next(ROOMS) for _ in PROMPTS]
         with ThreadPoolExecutor(len(PROMPTS)) as pool:
-            got = list(pool.map(lambda each, room: answered(pair, each, COUNT, room=room, **more), PROMPTS, rooms))
+            got = list(
+                pool.map(
+                    lambda each, room: answered(pair, each, COUNT, room=room, **more),
+                    PROMPTS,
+                    rooms,
+                )
+            )
         assert got == wanted
-        assert [compared(pair.folder, room) for room in rooms] == [dict.fromkeys(["kv", *lists], True)] * len(rooms)
+        assert [compared(pair.folder, room) for room in rooms] == [
+            dict.fromkeys(["kv", *lists], True)
+        ] * len(rooms)
     assert is_free(pair.prefill, 20) and is_free(pair.decode, 20)
     return rooms
 
@@ -96,32 +114,51 @@ def test_every_group_arrives(models, tmp_path, row):
     wanted = models.answers(name)
     with deployed(models, name, tmp_path, prefill, decode) as pair:
         pieces = [pieces_of(tmp_path, room) for room in check(pair, wanted, lists)]
-        assert re.search("#cached-token: [1-9]", pair.prefill.log.read_text()), "prefill's prefix cache was never hit"
+        assert re.search("#cached-token: [1-9]", pair.prefill.log.read_text()), (
+            "prefill's prefix cache was never hit"
+        )
         if CACHE in decode:
             counts = [
-                [sum(name[:3] == "kv/" for name in each[side]) for side in ("decode", "prefill")] for each in pieces
+                [sum(name[:3] == "kv/" for name in each[side]) for side in ("decode", "prefill")]
+                for each in pieces
             ]
-            assert any(received < computed for received, computed in counts), "decode's prefix cache was never hit"
+            assert any(received < computed for received, computed in counts), (
+                "decode's prefix cache was never hit"
+            )
         for listed, group in lists.items():  # the control
             (tmp_path / "lose").write_text(group)
             room = next(ROOMS)
             answered(pair, prompt(200, room), COUNT, room=room)
-            assert (compared(tmp_path, room)["kv"], compared(tmp_path, room)[listed]) == (True, False)
+            assert (compared(tmp_path, room)["kv"], compared(tmp_path, room)[listed]) == (
+                True,
+                False,
+            )
 
 
 def test_another_draft_model_fails_the_request(models, tmp_path):
-    with deployed(models, "llama", tmp_path, EAGLE, EAGLE.replace("@eagle", "@other-eagle")) as pair:
-        assert "cache group 'draft': weights of the model differs" in answered(pair, PROMPTS[1], COUNT)
+    with deployed(
+        models, "llama", tmp_path, EAGLE, EAGLE.replace("@eagle", "@other-eagle")
+    ) as pair:
+        assert "cache group 'draft': weights of the model differs" in answered(
+            pair, PROMPTS[1], COUNT
+        )
 
 
 def test_a_lora_adapter_gives_the_right_tokens_and_another_one_fails(models, tmp_path):
     def served_with(second):
         return f"--enable-lora --lora-backend torch_native --lora-paths a={models.path('lora')} b={models.path(second)}"
 
-    with running(SGLang("single", models.path("llama"), tmp_path, served_with("other-lora").split(), {})) as single:
-        wanted = [asyncio.run(single.complete(each, COUNT, lora_path="a"))["output_ids"] for each in PROMPTS]
+    with running(
+        SGLang("single", models.path("llama"), tmp_path, served_with("other-lora").split(), {})
+    ) as single:
+        wanted = [
+            asyncio.run(single.complete(each, COUNT, lora_path="a"))["output_ids"]
+            for each in PROMPTS
+        ]
     assert wanted != models.answers("llama")
-    with deployed(models, "llama", tmp_path, served_with("other-lora"), served_with("lora")) as pair:
+    with deployed(
+        models, "llama", tmp_path, served_with("other-lora"), served_with("lora")
+    ) as pair:
         check(pair, wanted, {}, lora_path="a")
         assert "the LoRA adapter differs" in answered(pair, PROMPTS[1], COUNT, lora_path="b")
 
@@ -132,11 +169,15 @@ FAULTS = {
     "dsa+mtp": ("dsa", f"{MTP} {SMALL}", ["index"], ["dsa", "draft"]),
     "mamba": ("lfm2", SMALL, ["mamba 1"], ["mamba"]),
 }
-"""The model, the flags of both sides, the groups whose writes are held back, and SGLang's lists beside "kv"."""
+"""The model, the flags of both sides, the groups whose writes are held back, and SGLang's lists
+beside "kv".
+"""
 
 
 @pytest.mark.parametrize("row", FAULTS)
-def test_an_abort_and_a_dead_prefill_in_mid_transfer_leave_no_page_held_or_overwritten(models, tmp_path, row):
+def test_an_abort_and_a_dead_prefill_in_mid_transfer_leave_no_page_held_or_overwritten(
+    models, tmp_path, row
+):
     """Decode has room for one long prompt, so the next one gets the pages of the failed one."""
     name, both, groups, lists = FAULTS[row]
     wanted, hold, held = models.answers(name)[2], tmp_path / "hold", tmp_path / "held"
@@ -145,7 +186,10 @@ def test_an_abort_and_a_dead_prefill_in_mid_transfer_leave_no_page_held_or_overw
         held.unlink(missing_ok=True)
         hold.write_text(group)
         more = {"rid": f"late {next(ROOMS)}", **pair.meeting()}
-        legs = [pool.submit(leg, pair, side, prompt(300, group), COUNT, **more) for side in (pair.prefill, pair.decode)]
+        legs = [
+            pool.submit(leg, pair, side, prompt(300, group), COUNT, **more)
+            for side in (pair.prefill, pair.decode)
+        ]
         until(held.exists)
         return more["rid"], legs[1]
 
@@ -155,7 +199,9 @@ def test_an_abort_and_a_dead_prefill_in_mid_transfer_leave_no_page_held_or_overw
         return has_tokens and compared(tmp_path, room) == dict.fromkeys(["kv", *lists], True)
 
     def is_idle(server):
-        """SGLang flushes only when no request holds anything, and exits when it is idle and any pool has leaked."""
+        """SGLang flushes only when no request holds anything, and exits when it is idle and any
+        pool has leaked.
+        """
         return is_free(server, 30) and requests.post(f"{server.url}/flush_cache", timeout=30).ok
 
     with deployed(models, name, tmp_path, both, both) as pair, ThreadPoolExecutor(4) as pool:

@@ -22,10 +22,24 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
     pairs = [{port: free_port() for port in (30000, 30001, 30002, 8998)} for _ in range(2)]
     servers = []
     for ports in pairs:
-        for side, given in zip(("prefill", "decode"), commands("sglang.md", "sglang serve", ports), strict=True):
-            more = [*CPU, *MODES[side][2:], "--enable-metrics", "--disaggregation-bootstrap-port", str(ports[8998])]
-            servers.append(Command(f"{side}{ports[8998]}", tmp_path, serve, given + more, "multiprocess_metrics"))
-    first, second = (commands("sglang.md", f"python -m {MODULES['sglang']}", ports)[0] for ports in pairs)
+        for side, given in zip(
+            ("prefill", "decode"), commands("sglang.md", "sglang serve", ports), strict=True
+        ):
+            more = [
+                *CPU,
+                *MODES[side][2:],
+                "--enable-metrics",
+                "--disaggregation-bootstrap-port",
+                str(ports[8998]),
+            ]
+            servers.append(
+                Command(
+                    f"{side}{ports[8998]}", tmp_path, serve, given + more, "multiprocess_metrics"
+                )
+            )
+    first, second = (
+        commands("sglang.md", f"python -m {MODULES['sglang']}", ports)[0] for ports in pairs
+    )
     arguments = first + second[second.index("--prefill") : second.index("--port")]
     with running(ServerGroup(*servers)), running(Router("sglang", tmp_path, arguments)) as router:
         until(lambda: chat(router, "Hello").ok, limit_s=60)
@@ -38,7 +52,8 @@ def test_the_guide_serves_streamed_chat_through_the_router(tmp_path: Path) -> No
         until(lambda: sum(metric(each.url, ok) for each in servers) == 2 * served)
         assert equal_transfers(tmp_path) == served
         assert all(metric(each.url, ok) for each in servers), "every server had a part"
-        assert sum(metric(each.url, "sglang:kv_transfer_latency_ms_count") for each in servers) == served, (
-            "and not twice"
-        )
+        assert (
+            sum(metric(each.url, "sglang:kv_transfer_latency_ms_count") for each in servers)
+            == served
+        ), "and not twice"
         assert [metric(each.url, "kvpoll_healthy") for each in servers] == [1] * 4

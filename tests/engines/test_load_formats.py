@@ -1,4 +1,5 @@
-"""With each load format, decode serves a prefill of equal weights and refuses one in which a single matrix differs.
+"""With each load format, decode serves a prefill of equal weights and refuses one in which a single
+matrix differs.
 
 It runs in the environment of either engine: make test-load-formats.
 """
@@ -32,20 +33,27 @@ FORMATS = {
 if IS_VLLM:
     from kvpoll.staging.servers.vllm import VLLMPair
 
-    make_pair = partial(VLLMPair, policy="fail", arguments={"prefill": ["--pipeline-parallel-size", "2"]})
+    make_pair = partial(
+        VLLMPair, policy="fail", arguments={"prefill": ["--pipeline-parallel-size", "2"]}
+    )
     FORMATS |= {"hf": plain, "runai_streamer_sharded": FORMATS["sharded_state"]}
 else:
     from kvpoll.staging.servers.sglang import SGLangPair
 
     make_pair = partial(
-        SGLangPair, mistake="further_models", has_single=False, arguments={"prefill": ["--pp-size", "2"]}
+        SGLangPair,
+        mistake="further_models",
+        has_single=False,
+        arguments={"prefill": ["--pp-size", "2"]},
     )
     FORMATS |= {"presharded": plain}
 
 
 @pytest.fixture(scope="module")
 def pairs(model, tmp_path_factory):
-    """A pair with the model, whose prefill is a pipeline, and a pair with a fine-tune. Tests replace their decodes."""
+    """A pair with the model, whose prefill is a pipeline, and a pair with a fine-tune. Tests
+    replace their decodes.
+    """
     tuned, tensors = tmp_path_factory.mktemp("tuned"), load_file(model / "model.safetensors")
     tensors["model.layers.2.self_attn.k_proj.weight"] *= 1.5
     plain(tensors, shutil.copytree(model, tuned, dirs_exist_ok=True))
@@ -61,9 +69,12 @@ def pairs(model, tmp_path_factory):
 @pytest.mark.parametrize("name", FORMATS)
 def test_equal_weights_are_served_and_others_are_refused(pairs, model, name, tmp_path):
     equal, other = pairs
-    equal.model = equal.folder = shutil.copytree(model, tmp_path / "model", ignore=shutil.ignore_patterns("model.*"))
+    equal.model = equal.folder = shutil.copytree(
+        model, tmp_path / "model", ignore=shutil.ignore_patterns("model.*")
+    )
     flags = FORMATS[name](load_file(model / "model.safetensors"), equal.model)
-    for _ in range(2 if name == "presharded" else 1):  # its first start writes the files that later ones load
+    # its first start writes the files that later ones load
+    for _ in range(2 if name == "presharded" else 1):
         with closing(equal.start("decode", "--load-format", name.split()[0], *flags)) as decode:
             equal.decode = other.decode = decode
             decode.wait_ready()

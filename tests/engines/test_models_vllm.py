@@ -1,6 +1,8 @@
-"""Drafts, windows and recurrent state on real vLLM servers, with a single server's tokens and every layer's bytes.
+"""Drafts, windows and recurrent state on real vLLM servers, with a single server's tokens and every
+layer's bytes.
 
-A lost draft cache changes no token, so each test also leaves out every layer in turn, which the bytes must show.
+A lost draft cache changes no token, so each test also leaves out every layer in turn, which the
+bytes must show.
 """
 
 from __future__ import annotations
@@ -34,12 +36,27 @@ BFLOAT16_TIE = 0.15
 
 
 def deployed(
-    name: str, folder: Path, prefill: Sequence[str], decode: Sequence[str], pair: Any = VLLMPair, **more: Any
+    name: str,
+    folder: Path,
+    prefill: Sequence[str],
+    decode: Sequence[str],
+    pair: Any = VLLMPair,
+    **more: Any,
 ) -> Any:
     """With the policy "fail", decode cannot hide a failed transfer by computing the prompt."""
-    model, arguments = vllm_models.build(folder / "model", name), {"prefill": prefill, "decode": decode}
+    model, arguments = (
+        vllm_models.build(folder / "model", name),
+        {"prefill": prefill, "decode": decode},
+    )
     return running(
-        pair(model, folder, "controlled_connector:KvpollConnector", policy="fail", arguments=arguments, **more)
+        pair(
+            model,
+            folder,
+            "controlled_connector:KvpollConnector",
+            policy="fail",
+            arguments=arguments,
+            **more,
+        )
     )
 
 
@@ -57,9 +74,9 @@ def assert_every_layer_is_compared(pair: Any, count: int) -> None:
         answered(pair, prompt(70, f"without {layer}"), 1, room=(room := next(ROOMS)))
         (pair.folder / "unsent").unlink()
         sent, received = recorded(pair.folder, room)
-        assert received.keys() == sent.keys() and layers_of(key for key in sent if sent[key] != received[key]) == {
-            layer
-        }
+        assert received.keys() == sent.keys() and layers_of(
+            key for key in sent if sent[key] != received[key]
+        ) == {layer}
 
 
 def assert_serves(pair: Any, layers: int) -> None:
@@ -71,7 +88,9 @@ def assert_serves(pair: Any, layers: int) -> None:
 
 def metric(server: Any, name: str) -> float:
     lines = requests.get(f"{server.url}/metrics", timeout=30).text.splitlines()
-    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"vllm:{name}_total"))
+    return sum(
+        float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"vllm:{name}_total")
+    )
 
 
 @pytest.fixture(scope="class")
@@ -88,10 +107,14 @@ class TestGptOssFromTp1ToTp2WithEagleOnDecode:
 
     def test_tokens_and_bytes(self, gpt_oss: Any) -> None:
         assert_serves(gpt_oss, 6)
-        assert metric(gpt_oss.decode, "spec_decode_num_drafts") and metric(gpt_oss.decode, "prefix_cache_hits")
+        assert metric(gpt_oss.decode, "spec_decode_num_drafts") and metric(
+            gpt_oss.decode, "prefix_cache_hits"
+        )
 
     def between_two_groups(self, pair: Any, tokens: list[int], fault: Callable[[Any], Any]) -> Any:
-        """What a request gets, or raises, if the fault comes when prefill has written one group of one rank."""
+        """What a request gets, or raises, if the fault comes when prefill has written one group of
+        one rank.
+        """
 
         async def interrupted() -> Any:
             request = asyncio.create_task(pair.answer(tokens, COUNT))
@@ -123,7 +146,9 @@ class TestGptOssFromTp1ToTp2WithEagleOnDecode:
     def test_a_killed_prefill_leaves_no_block_held_or_cached(self, gpt_oss: Any) -> None:
         asked = prompt(300, "killed")
         wanted = alone(gpt_oss, asked, COUNT)
-        got = self.between_two_groups(gpt_oss, asked, lambda request: gpt_oss.prefill.signal(signal.SIGKILL))
+        got = self.between_two_groups(
+            gpt_oss, asked, lambda request: gpt_oss.prefill.signal(signal.SIGKILL)
+        )
         assert isinstance(got, Refused) and is_free(gpt_oss.decode)
         assert gpt_oss.tokens(asyncio.run(gpt_oss.decode.complete(asked, COUNT))) == wanted
 
@@ -132,11 +157,15 @@ def test_eagle_on_both_sides_from_tp2_to_tp1(tmp_path: Path) -> None:
     draft = eagle(tmp_path / "eagle")
     with deployed("llama", tmp_path, [*TP2, *draft], draft) as pair:
         assert_serves(pair, 5)
-        assert metric(pair.decode, "spec_decode_num_drafts") and metric(pair.decode, "prefix_cache_hits")
+        assert metric(pair.decode, "spec_decode_num_drafts") and metric(
+            pair.decode, "prefix_cache_hits"
+        )
 
 
 def test_mtp_on_both_sides_and_then_on_decode_only(tmp_path: Path) -> None:
-    """DeepSeek-V3's architecture, which is Kimi-K2's too. Decode keeps running while prefill is replaced."""
+    """DeepSeek-V3's architecture, which is Kimi-K2's too. Decode keeps running while prefill is
+    replaced.
+    """
     with deployed("mla-mtp", tmp_path, speculation("mtp"), speculation("mtp")) as pair:
         assert_serves(pair, 5)
         pair.prefill.close()
@@ -149,7 +178,9 @@ def test_mtp_on_both_sides_and_then_on_decode_only(tmp_path: Path) -> None:
 
 
 def assert_qwen_serves(pair: Any, prompts: list[list[int]], layers: int) -> None:
-    """Its kernels need bfloat16, in which TP sizes and chunks break ties differently, so float64 decides."""
+    """Its kernels need bfloat16, in which TP sizes and chunks break ties differently, so float64
+    decides.
+    """
     for each in prompts:
         got = answered(pair, each, COUNT, room=(room := next(ROOMS)))
         sent, received = recorded(pair.folder, room)
@@ -159,11 +190,18 @@ def assert_qwen_serves(pair: Any, prompts: list[list[int]], layers: int) -> None
 
 
 def test_qwen3_5_with_prefix_caching_from_tp1_to_tp2(tmp_path: Path) -> None:
-    """The first turn of a conversation fills its blocks, so both servers cache its state for the next ones."""
+    """The first turn of a conversation fills its blocks, so both servers cache its state for the
+    next ones.
+    """
     flags, turn = [*BFLOAT16, "--block-size", "128"], prompt(257, "turn")
     with deployed("qwen3.5", tmp_path, flags, [*flags, *TP2]) as pair:
-        assert_qwen_serves(pair, [PROMPTS[0], turn, prompt(40, "next", turn), prompt(300, "longer", turn)], 4)
-        assert metric(pair.prefill, "prefix_cache_hits") and metric(pair.decode, "prefix_cache_hits") == 2 * 256
+        assert_qwen_serves(
+            pair, [PROMPTS[0], turn, prompt(40, "next", turn), prompt(300, "longer", turn)], 4
+        )
+        assert (
+            metric(pair.prefill, "prefix_cache_hits")
+            and metric(pair.decode, "prefix_cache_hits") == 2 * 256
+        )
         (tmp_path / "unsent").write_text("0")
         assert shortfall(pair.model, PROMPTS[1], answered(pair, PROMPTS[1], COUNT)) > BFLOAT16_TIE
 
@@ -181,13 +219,19 @@ def test_mamba2_from_tp2_to_tp1(tmp_path: Path) -> None:
         assert_serves(pair, 4)
 
 
-def test_a_pipeline_whose_stages_have_different_kinds_of_layer_and_eagle_on_decode(tmp_path: Path) -> None:
-    with deployed("windows-first", tmp_path, ["--pipeline-parallel-size", "2"], eagle(tmp_path / "eagle")) as pair:
+def test_a_pipeline_whose_stages_have_different_kinds_of_layer_and_eagle_on_decode(
+    tmp_path: Path,
+) -> None:
+    with deployed(
+        "windows-first", tmp_path, ["--pipeline-parallel-size", "2"], eagle(tmp_path / "eagle")
+    ) as pair:
         assert_serves(pair, 6)
 
 
 def assert_tokens_depend_on_the_transfer(pair: Any) -> None:
-    """Decode does not compute the prompt itself: without the KV of one layer, it answers otherwise."""
+    """Decode does not compute the prompt itself: without the KV of one layer, it
+    answers otherwise.
+    """
     asked = prompt(301, "control")
     (pair.folder / "unsent").write_text("0")
     got = answered(pair, asked, COUNT)
@@ -196,20 +240,26 @@ def assert_tokens_depend_on_the_transfer(pair: Any) -> None:
 
 
 def test_moe_with_data_and_expert_parallelism_on_both_sides(tmp_path: Path) -> None:
-    """Each DP rank has half of the experts, so all step together. float64 is the reference that has no ranks."""
+    """Each DP rank has half of the experts, so all step together. float64 is the reference that has
+    no ranks.
+    """
     flags = ["--data-parallel-size", "2", "--enable-expert-parallel"]
     with deployed("moe", tmp_path, flags, flags, role="kv_both") as pair:
         for each, got in zip(PROMPTS, served(pair), strict=True):
             assert len(set(got)) > 2 and shortfall(pair.model, each, got) < ROUNDING
         for server in (pair.prefill, pair.decode):
             text = requests.get(f"{server.url}/metrics", timeout=30).text
-            served_by = re.findall(r'^vllm:request_success_total\{engine="(\d)".* [1-9]\S*$', text, re.MULTILINE)
+            served_by = re.findall(
+                r'^vllm:request_success_total\{engine="(\d)".* [1-9]\S*$', text, re.MULTILINE
+            )
             assert set(served_by) == {"0", "1"}
         assert_every_layer_is_compared(pair, 4)
         assert_tokens_depend_on_the_transfer(pair)
 
 
-@pytest.mark.skipif(not torch.cpu._is_avx512_supported(), reason="vLLM has an FP8 cache only on a CPU with AVX-512")
+@pytest.mark.skipif(
+    not torch.cpu._is_avx512_supported(), reason="vLLM has an FP8 cache only on a CPU with AVX-512"
+)
 def test_an_fp8_kv_cache(tmp_path: Path) -> None:
     flags = [*BFLOAT16, "--kv-cache-dtype", "fp8"]
     with deployed("llama", tmp_path, flags, flags) as pair:
@@ -223,7 +273,11 @@ class InMultiConnector(VLLMPair):
 
     def transfer_config(self, name: str) -> dict[str, Any]:
         store = {"shared_storage_path": str(self.folder / f"{name}-store")}
-        other = {"kv_connector": "ExampleConnector", "kv_role": "kv_both", "kv_connector_extra_config": store}
+        other = {
+            "kv_connector": "ExampleConnector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": store,
+        }
         return {
             "kv_connector": "MultiConnector",
             "kv_role": "kv_both",
@@ -235,16 +289,22 @@ class InMultiConnector(VLLMPair):
 def sleep_and_wake(server: VLLM) -> None:
     for route, is_sleeping in (("sleep", True), ("wake_up", False)):
         requests.post(f"{server.url}/{route}", timeout=120).raise_for_status()
-        assert requests.get(f"{server.url}/is_sleeping", timeout=30).json() == {"is_sleeping": is_sleeping}
+        assert requests.get(f"{server.url}/is_sleeping", timeout=30).json() == {
+            "is_sleeping": is_sleeping
+        }
 
 
 def test_multi_connector_with_asynchronous_scheduling_and_sleep(tmp_path: Path) -> None:
-    """Prefill is told to sleep while it holds a prompt, and must not before decode has fetched that."""
+    """Prefill is told to sleep while it holds a prompt, and must not before decode has fetched
+    that.
+    """
     flags = ["--async-scheduling", "--enable-sleep-mode"]
     with deployed("llama", tmp_path, flags, flags, InMultiConnector) as pair:
         assert all("scheduled by AsyncScheduler" in each.log.read_text() for each in pair.servers)
         assert_serves(pair, 4)
-        assert list((tmp_path / "prefill-store").iterdir()), "the other connector has stored nothing"
+        assert list((tmp_path / "prefill-store").iterdir()), (
+            "the other connector has stored nothing"
+        )
         asked = prompt(200, "before sleep")
         wanted, told = alone(pair, asked, COUNT), asyncio.run(pair.first(asked))
 

@@ -1,4 +1,6 @@
-"""A plain model on whichever SGLang is importable. ``make check-newest`` runs this on the newest wheel."""
+"""A plain model on whichever SGLang is importable. ``make check-newest`` runs this on the newest
+wheel.
+"""
 
 from __future__ import annotations
 

@@ -9,7 +9,8 @@ from kvpoll.testing import fuzz, replay
 
 
 @pytest.mark.parametrize(
-    "name", ["NeverFlushes", "IgnoresFileErrors", "LoadsTooSoon", "StoresBeforeThePass", "HidesLoadErrors"]
+    "name",
+    ["NeverFlushes", "IgnoresFileErrors", "LoadsTooSoon", "StoresBeforeThePass", "HidesLoadErrors"],
 )
 def test_a_planted_mistake_gives_wrong_kv_in_a_case_that_the_connector_passes(name):
     mistaken = getattr(cache_mistakes, name)

@@ -1,4 +1,5 @@
-"""SGLang's real pools for models that do not run on a CPU: decode must hold the bytes that SGLang's Mooncake backend moves.
+"""SGLang's real pools for models that do not run on a CPU: decode must hold the bytes that SGLang's
+Mooncake backend moves.
 
 Mooncake listens on all interfaces, so this needs a network namespace that has only loopback.
 """
@@ -73,7 +74,9 @@ def deepseek_v4():
 
 
 def linear_states(tp_size, blocks=(64, 64, 128), device="cpu"):
-    """The pool of a gated delta net, or without blocks of Mamba-2, whose convolution state SGLang does not describe."""
+    """The pool of a gated delta net, or without blocks of Mamba-2, whose convolution state SGLang
+    does not describe.
+    """
     shape = Mamba2StateShape.create(
         tp_world_size=tp_size,
         intermediate_size=128,
@@ -85,9 +88,13 @@ def linear_states(tp_size, blocks=(64, 64, 128), device="cpu"):
         conv_shard_groups=blocks and list(blocks),
     )
     params = Mamba2CacheParams(
-        shape=shape, layers=[0, 2], dtype=Mamba2StateDType(conv=torch.float16, temporal=torch.float32)
+        shape=shape,
+        layers=[0, 2],
+        dtype=Mamba2StateDType(conv=torch.float16, temporal=torch.float32),
     )
-    return MambaPool(size=4, spec_state_size=4, cache_params=params, mamba_layer_ids=[0, 2], device=device)
+    return MambaPool(
+        size=4, spec_state_size=4, cache_params=params, mamba_layer_ids=[0, 2], device=device
+    )
 
 
 def hybrid(states, layers, tp_size=1):
@@ -102,15 +109,25 @@ def qwen3_5():
 
 def describe(args, pool, draft=None):
     """Fill ``KVArgs`` from these pools, as the scheduler's queues do."""
-    own, drafts = pool.get_contiguous_buf_infos(), draft.get_contiguous_buf_infos() if draft else ([], [], [])
-    args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens = ([*a, *b] for a, b in zip(own, drafts, strict=True))
+    own, drafts = (
+        pool.get_contiguous_buf_infos(),
+        draft.get_contiguous_buf_infos() if draft else ([], [], []),
+    )
+    args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens = (
+        [*a, *b] for a, b in zip(own, drafts, strict=True)
+    )
     args.num_draft_entries, args.page_size = len(drafts[0]), pool.page_size
     args.kv_data_mem_kinds, args.prefill_end_layer = ["DRAM"] * len(args.kv_data_ptrs), 4
     given = pool
     if find_spec("sglang.srt.mem_cache.static_kv_storage"):
         storage = import_module("sglang.srt.mem_cache.static_kv_storage").StaticKVStorage
         allocator = SimpleNamespace(get_kvcache=lambda: pool, state=None)
-        given = storage(SimpleNamespace(state_pool=None), allocator, draft_token_to_kv_pool=draft, num_hidden_layers=4)
+        given = storage(
+            SimpleNamespace(state_pool=None),
+            allocator,
+            draft_token_to_kv_pool=draft,
+            num_hidden_layers=4,
+        )
     utils.setup_state_kv_args(args, given, draft, 4)
     args.kvpoll_pool, args.kvpoll_draft_pool = pool, draft
     return args
@@ -119,7 +136,11 @@ def describe(args, pool, draft=None):
 def memories(args):
     """Every buffer, by the name of its list."""
     names = ["kv", *(f"{kind.value} {at}" for at, kind in enumerate(args.state_types))]
-    lists = zip([args.kv_data_ptrs, *args.state_data_ptrs], [args.kv_data_lens, *args.state_data_lens], strict=True)
+    lists = zip(
+        [args.kv_data_ptrs, *args.state_data_ptrs],
+        [args.kv_data_lens, *args.state_data_lens],
+        strict=True,
+    )
     return {
         name: [caches.memory(*each, "cpu").numpy() for each in zip(*columns, strict=True)]
         for name, columns in zip(names, lists, strict=True)
@@ -127,7 +148,9 @@ def memories(args):
 
 
 class Pools(BackendConformance):
-    """Ranks with the pools of a model in place of the suite's. lost: the group that kvpoll's prefill leaves out."""
+    """Ranks with the pools of a model in place of the suite's. lost: the group that kvpoll's
+    prefill leaves out.
+    """
 
     limit_s = 120.0
 
@@ -152,7 +175,9 @@ class Pools(BackendConformance):
             import_module("sglang_probe").lose(lambda: self.lost)
         else:
             os.environ["MC_FORCE_TCP"] = "1"
-            engine = import_module("sglang.srt.distributed.device_communicators.mooncake_transfer_engine")
+            engine = import_module(
+                "sglang.srt.distributed.device_communicators.mooncake_transfer_engine"
+            )
             engine.init_mooncake_transfer_engine("127.0.0.1", 0, None)
         manager = self.classes().manager(args, mode, server_args, bool(args.mla_compression_ratios))
         manager.rows = caches.Rows(args, "cpu")
@@ -160,11 +185,16 @@ class Pools(BackendConformance):
 
 
 def hand_over(rank, number, tokens):
-    """In a rank's process: publish or send a request with the page lists that the scheduler would give."""
+    """In a rank's process: publish or send a request with the page lists that the scheduler would
+    give.
+    """
     request, args, slot = rank.requests[number], rank.manager.kv_args, SLOTS[rank.side]
     lists = {"swa": lambda: np.array([slot], np.int32), "mamba": lambda: [np.array(slot)]}
     lists["c128_state"] = lambda: args.kvpoll_pool.request_state_transfer_indices(slot, tokens)
-    pages, states = np.array(PAGES[rank.side], np.int32), [lists[kind.value]() for kind in args.state_types]
+    pages, states = (
+        np.array(PAGES[rank.side], np.int32),
+        [lists[kind.value]() for kind in args.state_types],
+    )
     request.transfer.prompt = bytes(identity.DIGEST_BYTES)
     if rank.side == "decode":
         request.transfer.send_metadata(pages, request.row, states, decode_prefix_len=0)
@@ -177,7 +207,10 @@ def hand_over(rank, number, tokens):
 def contents(rank, number):
     """In a rank's process: of each buffer a digest, or None if it is still zero."""
     found = memories(rank.manager.kv_args)
-    return {name: [hashlib.sha1(each).hexdigest() if each.any() else None for each in found[name]] for name in found}
+    return {
+        name: [hashlib.sha1(each).hexdigest() if each.any() else None for each in found[name]]
+        for name in found
+    }
 
 
 @pytest.fixture
@@ -214,7 +247,9 @@ def moved(tmp_path, monkeypatch):
 )
 def test_decode_holds_what_mooncake_moves_also_of_the_mtp_layer(moved, pools, tokens, lost):
     wanted = moved(Pools("mooncake", pools), tokens)
-    assert all(all(each) or (name.startswith("c128") and tokens == 768) for name, each in wanted.items())
+    assert all(
+        all(each) or (name.startswith("c128") and tokens == 768) for name, each in wanted.items()
+    )
     assert moved(Pools("kvpoll", pools), tokens) == wanted
     assert moved(Pools("kvpoll", pools, lost), tokens) != wanted
 
@@ -250,14 +285,18 @@ class Slices:
 
 
 def slices(rank, sizes, blocks):
-    """For each pair of ranks and each tensor: kvpoll's copies of slot 0, or its refusal, and the built-in backend's."""
+    """For each pair of ranks and each tensor: kvpoll's copies of slot 0, or its refusal, and the
+    built-in backend's.
+    """
     sides = [describe(KVArgs(), hybrid(linear_states(size, blocks), [1, 3])) for size in sizes]
     found = []
     for source, target in itertools.product(*map(range, sizes)):
         if source * sizes[1] // sizes[0] != target and target * sizes[0] // sizes[1] != source:
             continue
         ranks = zip(sides, (source, target), sizes, strict=True)
-        groups = [[*sglang_groups.segmented("mamba", args, 0, (tp, size))] for args, tp, size in ranks]
+        groups = [
+            [*sglang_groups.segmented("mamba", args, 0, (tp, size))] for args, tp, size in ranks
+        ]
         for ours, theirs, entry in zip(*groups, (0, 2), strict=True):
             if problem := mismatch(ours.layout, theirs.layout):
                 return problem
@@ -274,12 +313,16 @@ def slices(rank, sizes, blocks):
                 local_tp_rank_in_group=source,
                 conv_shard_groups=sides[0].state_conv_shard_groups[0][entry],
             )
-            first_layer = [tuple(map(int, each)) for each in copies if each[0] < ours.layout.plane_bytes]
+            first_layer = [
+                tuple(map(int, each)) for each in copies if each[0] < ours.layout.plane_bytes
+            ]
             found.append((sorted(first_layer), built_in))
     return found
 
 
-def test_a_linear_attention_is_resharded_as_by_the_built_in_backend_and_mamba_2_is_not(tmp_path, monkeypatch):
+def test_a_linear_attention_is_resharded_as_by_the_built_in_backend_and_mamba_2_is_not(
+    tmp_path, monkeypatch
+):
     monkeypatch.setattr(sglang_rank.Rank, "slices", slices, raising=False)
     process = Process(Slices(), "prefill", 0, tmp_path)
     try:

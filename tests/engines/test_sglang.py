@@ -1,4 +1,6 @@
-"""SGLang serves through kvpoll: real servers, real hand-overs, the tokens of a single server. Needs ``make test-sglang``."""
+"""SGLang serves through kvpoll: real servers, real hand-overs, the tokens of a single server. Needs
+``make test-sglang``.
+"""
 
 from __future__ import annotations
 
@@ -47,14 +49,22 @@ def test_the_tokens_are_those_of_a_single_server(pair: Pair, length: int) -> Non
 def test_only_the_answer_of_a_single_server_is_within_rounding_of_the_best(pair: Pair) -> None:
     asked = prompt(100)
     right = alone(pair, asked, COUNT)
-    assert shortfall(pair.model, asked, right) < ROUNDING < shortfall(pair.model, asked, [*right[:-1], right[-1] ^ 1])
+    assert (
+        shortfall(pair.model, asked, right)
+        < ROUNDING
+        < shortfall(pair.model, asked, [*right[:-1], right[-1] ^ 1])
+    )
     assert shortfall(pair.model, [*asked[:48], *prompt(16, 1), *asked[64:]], right) > ROUNDING, (
         "one page of another prompt"
     )
 
 
-def test_every_page_arrives_with_its_bytes_and_one_in_a_wrong_place_is_seen(model: Path, tmp_path: Path) -> None:
-    """The controls: some mistakes change the tokens, and whole pages that change places only the bytes."""
+def test_every_page_arrives_with_its_bytes_and_one_in_a_wrong_place_is_seen(
+    model: Path, tmp_path: Path
+) -> None:
+    """The controls: some mistakes change the tokens, and whole pages that change places only the
+    bytes.
+    """
     with running(Pair(model, tmp_path, mistake="spoiled_sender")) as spoiled:
         assert compare_pages(spoiled) == SEEN
 
@@ -69,13 +79,22 @@ def test_requests_at_once_share_the_beginning_of_their_prompts(pair: Pair) -> No
 
 
 def test_what_prefill_says_beside_the_kv_arrives(pair: Pair) -> None:
-    """The first token's log probabilities are in SGLang's metadata buffers, which kvpoll does not look into."""
+    """The first token's log probabilities are in SGLang's metadata buffers, which kvpoll does not
+    look into.
+    """
     more = {"return_logprob": True, "top_logprobs_num": 3}
     asked = prompt(50, 2)
-    got, wanted = asyncio.run(pair.answer(asked, 4, **more)), asyncio.run(pair.third.complete(asked, 4, **more))
+    got, wanted = (
+        asyncio.run(pair.answer(asked, 4, **more)),
+        asyncio.run(pair.third.complete(asked, 4, **more)),
+    )
     for name in ("output_token_logprobs", "output_top_logprobs"):
-        flat, right = (re.findall(r"[-\d.]+", str(each["meta_info"][name])) for each in (got, wanted))
-        assert [float(each) for each in flat] == pytest.approx([float(each) for each in right], abs=1e-4)
+        flat, right = (
+            re.findall(r"[-\d.]+", str(each["meta_info"][name])) for each in (got, wanted)
+        )
+        assert [float(each) for each in flat] == pytest.approx(
+            [float(each) for each in right], abs=1e-4
+        )
 
 
 def test_a_room_comes_back_and_is_one_request_at_a_time(pair: Pair) -> None:
@@ -91,12 +110,16 @@ def test_a_room_comes_back_and_is_one_request_at_a_time(pair: Pair) -> None:
 
 @pytest.mark.ci
 def test_kv_of_another_prompt_is_not_used(pair: Pair) -> None:
-    """Two requests had one room, and each side took another one of them; both prompts have as many pages."""
+    """Two requests had one room, and each side took another one of them; both prompts have as many
+    pages.
+    """
     meeting = pair.meeting()
 
     async def ask() -> Any:
         sides = ((pair.prefill, 16), (pair.decode, 17))
-        return await asyncio.gather(*(side.complete(prompt(60, seed), COUNT, **meeting) for side, seed in sides))
+        return await asyncio.gather(
+            *(side.complete(prompt(60, seed), COUNT, **meeting) for side, seed in sides)
+        )
 
     with pytest.raises(Rejected, match="prefill has computed another prompt"):
         asyncio.run(ask())
@@ -114,8 +137,12 @@ def test_decode_aborts_and_holds_nothing(pair: Pair) -> None:
 
 @pytest.mark.ci
 @pytest.mark.parametrize("tp", in_ci([1, 2], 1), ids=["tp1", "tp2"])
-def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_decode: Any, tp: int) -> None:
-    """As in a weight update: decode drops the KV of what it runs, and asks prefill itself for it."""
+def test_requests_that_decode_retracts_are_computed_again(
+    pair: Pair, other_decode: Any, tp: int
+) -> None:
+    """As in a weight update: decode drops the KV of what it runs, and asks prefill itself
+    for it.
+    """
     if tp > 1:
         other_decode("--tp-size", str(tp))
     asked, count = [prompt(length, 21) for length in (40, 200)], 48
@@ -137,7 +164,9 @@ def test_requests_that_decode_retracts_are_computed_again(pair: Pair, other_deco
 
 @pytest.mark.parametrize("api", ["not registered", "closed", "refuses"])
 def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair, api: str) -> None:
-    """Real endpoints. The API that refuses is that of the real prefill, which gets a request without a prompt."""
+    """Real endpoints. The API that refuses is that of the real prefill, which gets a request
+    without a prompt.
+    """
     from kvpoll.engines.sglang.backend import Receiver
     from kvpoll.engines.sglang.recompute import recompute
 
@@ -155,7 +184,11 @@ def test_a_retracted_request_fails_at_once_if_prefill_cannot_be_asked(pair: Pair
         prefill.wait_registered(30)
         receiver = Receiver(mock.Mock(endpoint=decode, prefill_dp=None), server.address, 4711)
         recompute(receiver, {"rid": "retracted"}, decode.host.profile)
-        assert receiver.poll() == 0 and receiver.cause.startswith("recompute_failed") and says in receiver.cause
+        assert (
+            receiver.poll() == 0
+            and receiver.cause.startswith("recompute_failed")
+            and says in receiver.cause
+        )
         assert receiver.transfer.wait_pages_free(30)
 
 
@@ -166,7 +199,9 @@ def test_decode_gets_only_what_it_has_not_in_its_cache(pair: Pair, other_decode:
         assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
 
 
-def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(pair: Pair, other_decode: Any) -> None:
+def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(
+    pair: Pair, other_decode: Any
+) -> None:
     """Each gets its heads of every page."""
     other_decode("--tp-size", "2")
     with ThreadPoolExecutor(4) as pool:
@@ -178,7 +213,9 @@ def test_decode_has_two_tensor_parallel_ranks_and_prefill_one(pair: Pair, other_
 
 
 @pytest.mark.ci
-def test_prefill_is_killed_the_client_hears_soon_and_the_next_request_succeeds(model: Path, tmp_path: Path) -> None:
+def test_prefill_is_killed_the_client_hears_soon_and_the_next_request_succeeds(
+    model: Path, tmp_path: Path
+) -> None:
     result = Result("prefill-killed", "sglang", "kvpoll")
     with running(Pair(model, tmp_path)) as pair:
         stage(pair, prepare(Plan("prefill-killed")), 0, result)
@@ -189,7 +226,9 @@ def test_prefill_is_killed_the_client_hears_soon_and_the_next_request_succeeds(m
 def test_a_second_prefill_at_the_same_bootstrap_port_says_so_and_ends(pair: Pair) -> None:
     second = pair.start("prefill")
     try:
-        with pytest.raises(RuntimeError, match=r"Address already in use.*--disaggregation-bootstrap-port"):
+        with pytest.raises(
+            RuntimeError, match=r"Address already in use.*--disaggregation-bootstrap-port"
+        ):
             second.wait_ready()
     finally:
         second.close()
@@ -203,16 +242,37 @@ def test_what_is_not_supported_is_refused_by_name(monkeypatch: pytest.MonkeyPatc
     from kvpoll.engines.sglang import backend as sglang
     from kvpoll.spec.source import BadInput
 
-    parallel = SimpleNamespace(attn_cp_size=2, dcp_size=2, pp_size=1, enable_dsa_cache_layer_split=True)
-    disagg = SimpleNamespace(enable_pd_role_switch=True, disaggregation_decode_allocation_policy="early")
+    parallel = SimpleNamespace(
+        attn_cp_size=2, dcp_size=2, pp_size=1, enable_dsa_cache_layer_split=True
+    )
+    disagg = SimpleNamespace(
+        enable_pd_role_switch=True, disaggregation_decode_allocation_policy="early"
+    )
     monkeypatch.setattr(sglang, "get_disagg", lambda: disagg)
     monkeypatch.setattr(sglang, "get_parallel", lambda: parallel)
     monkeypatch.setattr(sglang, "get_memory", lambda: SimpleNamespace(enable_hisparse=True))
-    monkeypatch.setattr(sglang, "get_exec", lambda: SimpleNamespace(features=SimpleNamespace(enable_memory_saver=True)))
-    states = [StateType.SWA, StateType.MAMBA, StateType.BLOCK_SCALE, SimpleNamespace(value="of_tomorrow")]
-    buffers = {"kv_data_ptrs": [1, 2], "num_draft_entries": 2, "state_data_ptrs": [[3]] * len(states)}
+    monkeypatch.setattr(
+        sglang,
+        "get_exec",
+        lambda: SimpleNamespace(features=SimpleNamespace(enable_memory_saver=True)),
+    )
+    states = [
+        StateType.SWA,
+        StateType.MAMBA,
+        StateType.BLOCK_SCALE,
+        SimpleNamespace(value="of_tomorrow"),
+    ]
+    buffers = {
+        "kv_data_ptrs": [1, 2],
+        "num_draft_entries": 2,
+        "state_data_ptrs": [[3]] * len(states),
+    }
     with pytest.raises(BadInput) as told:
-        sglang._check(SimpleNamespace(state_types=states, mla_compression_ratios=None, kvpoll_pool=None, **buffers))
+        sglang._check(
+            SimpleNamespace(
+                state_types=states, mla_compression_ratios=None, kvpoll_pool=None, **buffers
+            )
+        )
     for name in (
         "--dcp-size 2",
         "Mamba state (use --attn-cp-size 1)",
@@ -231,11 +291,17 @@ def test_the_digest_of_a_prompt_covers_its_adapter_and_images() -> None:
     from kvpoll.engines.sglang.backend import prompt_digest
 
     def digest(lora: str | None = None, known_as: str = "id", image: int | None = None) -> bytes:
-        loras = SimpleNamespace(lora_refs={known_as: SimpleNamespace(lora_name=lora, lora_path="nowhere")})
-        scheduler = SimpleNamespace(tp_worker=SimpleNamespace(model_runner=SimpleNamespace(lora_manager=loras)))
+        loras = SimpleNamespace(
+            lora_refs={known_as: SimpleNamespace(lora_name=lora, lora_path="nowhere")}
+        )
+        scheduler = SimpleNamespace(
+            tp_worker=SimpleNamespace(model_runner=SimpleNamespace(lora_manager=loras))
+        )
         media = image and SimpleNamespace(mm_items=[SimpleNamespace(hash=image)])
         fields = {"lora_id": lora and known_as, "multimodal_inputs": media, "input_embeds": None}
-        return prompt_digest(SimpleNamespace(origin_input_ids_unpadded=[4, 5], output_ids=[], **fields), scheduler)
+        return prompt_digest(
+            SimpleNamespace(origin_input_ids_unpadded=[4, 5], output_ids=[], **fields), scheduler
+        )
 
     assert digest("a") == digest("a", known_as="the other server's id")
     assert len({digest(), digest("a"), digest("b"), digest(image=1), digest(image=2)}) == 5
@@ -243,7 +309,9 @@ def test_the_digest_of_a_prompt_covers_its_adapter_and_images() -> None:
 
 @pytest.mark.ci
 def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler() -> None:
-    """The device is a double whose copy finishes late. After an abort, what is still waiting is never sent."""
+    """The device is a double whose copy finishes late. After an abort, what is still waiting is
+    never sent.
+    """
     import torch
 
     from kvpoll.engines.sglang.backend import Sender
@@ -257,7 +325,9 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
         SimpleNamespace(start_reading=lambda row: lambda: (bytes(row), b"")),
     )
     with ThreadPoolExecutor(1) as copies:
-        manager = SimpleNamespace(endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, causes=mock.Mock())
+        manager = SimpleNamespace(
+            endpoint=endpoint, prefill_dp=None, copies=copies, rows=rows, causes=mock.Mock()
+        )
         manager.pages = Pages(Layout((0,), 9, 1, 1, 1), [Source(None)])
         manager.weights = SimpleNamespace(stamp=lambda mark, adapter: "stamp")
         manager.openings = mock.Mock()
@@ -271,7 +341,13 @@ def test_page_numbers_that_are_still_on_the_gpu_are_awaited_beside_the_scheduler
         pages[:] = torch.tensor([7, 8])
         assert kept.supports_host_tensor_indices and sent == []
         copied.set()
-    assert sent == [([7, 8], True, {"payload": bytes(3), "optional_payload": b"", "stamp": "stamp", "after": forward})]
+    assert sent == [
+        (
+            [7, 8],
+            True,
+            {"payload": bytes(3), "optional_payload": b"", "stamp": "stamp", "after": forward},
+        )
+    ]
 
 
 @pytest.mark.ci
@@ -289,7 +365,10 @@ def test_a_mistake_of_the_client_is_http_400(pair: Pair) -> None:
 
 
 def test_decode_with_other_rope_settings_is_told_so(pair: Pair, other_decode: Any) -> None:
-    other_decode("--json-model-override-args", '{"rope_parameters": {"rope_type": "default", "rope_theta": 500.0}}')
+    other_decode(
+        "--json-model-override-args",
+        '{"rope_parameters": {"rope_type": "default", "rope_theta": 500.0}}',
+    )
     assert "RoPE configuration differs" in answered(pair, prompt(60, 12), COUNT)
 
 
@@ -303,7 +382,9 @@ def test_a_hook_that_sglang_skips_is_refused(monkeypatch: pytest.MonkeyPatch) ->
 
     monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
     monkeypatch.setattr(HookRegistry, "_patched", {f"sglang.srt.{hooks.RELEASE_KV}"})
-    with pytest.raises(BadInput, match=r"did not apply kvpoll's hooks to mem_cache\.common\.release_kv_cache"):
+    with pytest.raises(
+        BadInput, match=r"did not apply kvpoll's hooks to mem_cache\.common\.release_kv_cache"
+    ):
         hooks.install({hooks.RELEASE_KV: print})
 
 
@@ -316,7 +397,9 @@ def test_a_defect_of_kvpoll_costs_one_request_and_no_server() -> None:
     def admit(*where: Any, **more: Any) -> None:
         raise RuntimeError("a defect")
 
-    manager = SimpleNamespace(endpoint=SimpleNamespace(admit=admit), causes=Causes(), group=None, prefill_dp=None)
+    manager = SimpleNamespace(
+        endpoint=SimpleNamespace(admit=admit), causes=Causes(), group=None, prefill_dp=None
+    )
     receiver = Receiver(manager, "127.0.0.1:8998", 4711)  # type: ignore[arg-type]
     assert receiver.poll() == 0
     receiver.abort()
@@ -326,8 +409,10 @@ def test_a_defect_of_kvpoll_costs_one_request_and_no_server() -> None:
 
 NOT_ASKED_OF_US = {
     "_ensure_prefill_recompute_executor", "try_ensure_parallel_info",  # several DP ranks
-    "_staging_handler", "require_staging", "set_kv_buffer_tensors", "transfer_infos",  # staging buffers
-    "abort_notified", "bootstrap_infos", "clear_deferred_abort_state", "ensure_abort_notified",  # deferred release
+    # staging buffers
+    "_staging_handler", "require_staging", "set_kv_buffer_tensors", "transfer_infos",
+    # deferred release
+    "abort_notified", "bootstrap_infos", "clear_deferred_abort_state", "ensure_abort_notified",
     "attn_cp_rank", "attn_cp_size",  # context parallelism
     "deregister_buffer_to_engine", "register_buffer_to_engine",  # asked for with hasattr
     "conclude_state",  # allocation policy "prefill_complete", which SGLang refuses
@@ -360,21 +445,40 @@ def test_sglang_is_as_the_adapter_knows_it() -> None:
         name: number for name, number in vars(conn.KVPoll).items() if name[0] != "_"
     }
     assert {each.value for each in utils.KVClassType} == {"kvargs", *CLASSES}
-    assert list(inspect.signature(utils.get_kv_class).parameters) == ["transfer_backend", "class_type"]
+    assert list(inspect.signature(utils.get_kv_class).parameters) == [
+        "transfer_backend",
+        "class_type",
+    ]
     assert "kv_bootstrap_server_class(\n            host=" in inspect.getsource(disagg_service)
     bases = (conn.BaseKVManager, conn.BaseKVSender, conn.BaseKVReceiver, conn.BaseKVBootstrapServer)
     releases.check()
     for loop in ("normal", "overlap"):  # the quarantine is checked there, once per step
         for side in ("prefill", "decode"):
-            step = inspect.getsource(getattr(scheduler.Scheduler, f"event_loop_{loop}_disagg_{side}"))
+            step = inspect.getsource(
+                getattr(scheduler.Scheduler, f"event_loop_{loop}_disagg_{side}")
+            )
             assert step.count("self.ingest_requests(") == 1
     for theirs, ours in zip(bases, CLASSES.values(), strict=True):
         for name in theirs.__abstractmethods__:
-            wanted, found = (list(inspect.signature(getattr(each, name)).parameters) for each in (theirs, ours))
+            wanted, found = (
+                list(inspect.signature(getattr(each, name)).parameters) for each in (theirs, ours)
+            )
             wanted = [each for each in wanted if each not in UNUSED_PARAMETERS]
             assert wanted == found[: len(wanted)], f"{ours.__name__}.{name}"
     modules = "".join(inspect.getsource(module) for module in (decode, prefill, utils, scheduler))
-    asked = set(re.findall(r"\b(?:disagg_kv_sender|kv_receiver|kv_manager|kv_mgr|sender)\.(?=(\w+))", modules))
-    own = "".join(inspect.getsource(inspect.getmodule(CLASSES[each])) for each in ("manager", "sender"))
-    has = {name for name in asked if f"self.{name}" in own or any(hasattr(each, name) for each in CLASSES.values())}
-    assert asked - has - {*hooks.WAIT_EVENTS} == NOT_ASKED_OF_US ^ DIFFERING.get(version.__version__, set())
+    asked = set(
+        re.findall(
+            r"\b(?:disagg_kv_sender|kv_receiver|kv_manager|kv_mgr|sender)\.(?=(\w+))", modules
+        )
+    )
+    own = "".join(
+        inspect.getsource(inspect.getmodule(CLASSES[each])) for each in ("manager", "sender")
+    )
+    has = {
+        name
+        for name in asked
+        if f"self.{name}" in own or any(hasattr(each, name) for each in CLASSES.values())
+    }
+    assert asked - has - {*hooks.WAIT_EVENTS} == NOT_ASKED_OF_US ^ DIFFERING.get(
+        version.__version__, set()
+    )

@@ -11,4 +11,6 @@ pytestmark = pytest.mark.ci
 
 @pytest.mark.skipif(find_spec("sglang") is None, reason="needs SGLang: make test-sglang")
 def test_the_backend_works_on_emulated_gpus():
-    assert "skipped" not in launch.run(Path(__file__).with_name("on_gpu_sglang.py"), at_startup=False)
+    assert "skipped" not in launch.run(
+        Path(__file__).with_name("on_gpu_sglang.py"), at_startup=False
+    )

@@ -1,6 +1,8 @@
-"""One failure stays one failure, on real SGLang servers: two prefills and two decodes, whose pools are nearly full.
+"""One failure stays one failure, on real SGLang servers: two prefills and two decodes, whose pools
+are nearly full.
 
-NIXL and Mooncake listen on all interfaces, so they run only in a network namespace that has nothing but loopback.
+NIXL and Mooncake listen on all interfaces, so they run only in a network namespace that has nothing
+but loopback.
 """
 
 from __future__ import annotations
@@ -37,7 +39,13 @@ SEEDS = count()
 POOL_TOKENS, LONG = 512, 384
 """A long prompt takes three quarters of a pool."""
 
-SMALL = ["--max-total-tokens", str(POOL_TOKENS), "--num-reserved-decode-tokens", "8", "--enable-metrics"]
+SMALL = [
+    "--max-total-tokens",
+    str(POOL_TOKENS),
+    "--num-reserved-decode-tokens",
+    "8",
+    "--enable-metrics",
+]
 DATA_PORTS = range(4000, 6000)
 VARIABLES = {
     "UCX_TCP_PORT_RANGE": f"{DATA_PORTS[0]}-{DATA_PORTS[-1]}",
@@ -47,19 +55,30 @@ VARIABLES = {
 
 
 class Fleet:
-    """Two pairs, whose servers are combined freely. ``sick`` has the prefill that can be gated, and the faults."""
+    """Two pairs, whose servers are combined freely. ``sick`` has the prefill that can be gated, and
+    the faults.
+    """
 
-    def __init__(self, model: Path, healthy: SGLangPair, sick: SGLangPair, pool: ThreadPoolExecutor) -> None:
+    def __init__(
+        self, model: Path, healthy: SGLangPair, sick: SGLangPair, pool: ThreadPoolExecutor
+    ) -> None:
         self.model, self.healthy, self.sick, self.pool = model, healthy, sick, pool
 
-    def send(self, source: SGLangPair, target: SGLangPair, length: int, **more: Any) -> list[Future[Any]]:
+    def send(
+        self, source: SGLangPair, target: SGLangPair, length: int, **more: Any
+    ) -> list[Future[Any]]:
         """The legs of a request to the prefill of one pair and the decode of the other."""
         asked, more = prompt(length, next(SEEDS)), source.meeting() | more
         tokens = more.pop("tokens", COUNT)
-        return [self.pool.submit(leg, source, each, asked, tokens, **more) for each in (source.prefill, target.decode)]
+        return [
+            self.pool.submit(leg, source, each, asked, tokens, **more)
+            for each in (source.prefill, target.decode)
+        ]
 
     def serves(self, source: SGLangPair, target: SGLangPair, length: int = 40) -> None:
-        """Assert that three requests get the right tokens, and that both servers call themselves healthy."""
+        """Assert that three requests get the right tokens, and that both servers call themselves
+        healthy.
+        """
         for _ in range(3):
             asked, meeting = prompt(length, next(SEEDS)), source.meeting()
             self.pool.submit(leg, source, source.prefill, asked, COUNT, **meeting)
@@ -69,7 +88,9 @@ class Fleet:
 
     @contextmanager
     def halfway(self, source: SGLangPair, target: SGLangPair) -> Iterator[list[Future[Any]]]:
-        """A long request whose last pages are not written during the block. Later requests are not held."""
+        """A long request whose last pages are not written during the block. Later requests are not
+        held.
+        """
         held = source.folder / "held"
         held.unlink(missing_ok=True)
         meeting = source.meeting()
@@ -97,9 +118,17 @@ def started(model: Path, folder: Path, transport: str) -> Iterator[Fleet]:
         pool = stack.enter_context(ThreadPoolExecutor(16))
         for name in ("healthy", "sick"):
             (folder / name).mkdir()
-            more = {"arguments": {"prefill": SMALL, "decode": SMALL}, "variables": VARIABLES, "has_single": False}
+            more = {
+                "arguments": {"prefill": SMALL, "decode": SMALL},
+                "variables": VARIABLES,
+                "has_single": False,
+            }
             options = {"transport": transport, "name": name}
-            pairs.append(SGLangPair(model, folder / name, options=options, mistake="gated_with_metrics", **more))
+            pairs.append(
+                SGLangPair(
+                    model, folder / name, options=options, mistake="gated_with_metrics", **more
+                )
+            )
             stack.callback(pairs[-1].close)
         for each in pairs:
             each.wait_ready()
@@ -107,7 +136,9 @@ def started(model: Path, folder: Path, transport: str) -> Iterator[Fleet]:
 
 
 @pytest.fixture(scope="module", params=["tcp", "nixl", "mooncake"])
-def fleet(request: pytest.FixtureRequest, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+def fleet(
+    request: pytest.FixtureRequest, model: Path, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Fleet]:
     with started(model, tmp_path_factory.mktemp("fleet"), request.param) as found:
         yield found
 
@@ -117,7 +148,9 @@ def test_nixl_and_mooncake_listen_in_the_range_of_their_variables(fleet: Fleet) 
     assert len(listening(fleet.healthy.decode) & set(DATA_PORTS)) == wanted
 
 
-def test_a_prefill_that_stops_and_dies_in_mid_transfer_does_not_hold_up_another(fleet: Fleet) -> None:
+def test_a_prefill_that_stops_and_dies_in_mid_transfer_does_not_hold_up_another(
+    fleet: Fleet,
+) -> None:
     healthy, sick = fleet.healthy, fleet.sick
     with fleet.halfway(sick, healthy) as (_, answer):
         sick.prefill.signal(signal.SIGSTOP)
@@ -130,7 +163,9 @@ def test_a_prefill_that_stops_and_dies_in_mid_transfer_does_not_hold_up_another(
     fleet.serves(sick, healthy)
 
 
-def test_a_decode_that_stops_and_dies_in_mid_transfer_does_not_hold_up_another(fleet: Fleet) -> None:
+def test_a_decode_that_stops_and_dies_in_mid_transfer_does_not_hold_up_another(
+    fleet: Fleet,
+) -> None:
     healthy, sick = fleet.healthy, fleet.sick
     with fleet.halfway(healthy, sick) as (on_prefill, _):
         sick.decode.signal(signal.SIGSTOP)
@@ -144,7 +179,9 @@ def test_a_decode_that_stops_and_dies_in_mid_transfer_does_not_hold_up_another(f
 
 
 def test_an_abort_on_prefill_ends_a_request_that_waits_for_decodes_memory(fleet: Fleet) -> None:
-    """Decode's memory stays full until the request has ended, and decode's timeout is longer than the client's."""
+    """Decode's memory stays full until the request has ended, and decode's timeout is longer than
+    the client's.
+    """
     healthy, sick = fleet.healthy, fleet.sick
     with fleet.halfway(sick, healthy) as (_, occupant):
         meeting = healthy.meeting()
@@ -162,7 +199,9 @@ def test_an_abort_on_decode_is_no_server_error_on_prefill(fleet: Fleet) -> None:
     meeting, before = pair.meeting(), metric(pair.prefill.url, "sglang:num_transfer_failed")
     (gate := pair.folder / f"gate.{meeting['bootstrap_room']}").touch()
     (pair.folder / "held").unlink(missing_ok=True)
-    on_prefill = fleet.pool.submit(asyncio.run, pair.prefill.complete(prompt(100), COUNT, **meeting))
+    on_prefill = fleet.pool.submit(
+        asyncio.run, pair.prefill.complete(prompt(100), COUNT, **meeting)
+    )
     fleet.pool.submit(leg, pair, pair.decode, prompt(100), COUNT, rid="leaves", **meeting)
     until((pair.folder / "held").exists)
     asyncio.run(pair.abort("decode", "leaves"))
@@ -173,7 +212,9 @@ def test_an_abort_on_decode_is_no_server_error_on_prefill(fleet: Fleet) -> None:
 
 
 def test_a_burst_of_aborts_that_prefill_never_saw_fails_no_later_request(fleet: Fleet) -> None:
-    """Decode announces more rooms than prefill keeps for it, and then a request whose prefill leg comes late."""
+    """Decode announces more rooms than prefill keeps for it, and then a request whose prefill leg
+    comes late.
+    """
     pair, size = fleet.healthy, 300
     if pair.options["transport"] != "tcp":
         pytest.skip("no byte of these requests reaches a transport")
@@ -185,7 +226,9 @@ def test_a_burst_of_aborts_that_prefill_never_saw_fails_no_later_request(fleet: 
         rooms = [pair.meeting()["bootstrap_room"] for _ in range(size)]
         body = {"input_ids": [[5]] * size, "sampling_params": {"max_new_tokens": 1}}
         body |= pair.meeting() | {"bootstrap_room": rooms}
-        burst = fleet.pool.submit(requests.post, f"{pair.decode.url}/generate", json=body, timeout=120)
+        burst = fleet.pool.submit(
+            requests.post, f"{pair.decode.url}/generate", json=body, timeout=120
+        )
         until(lambda burst=burst: burst.done() or waiting() == size, limit_s=60)
         assert not burst.done(), burst.result().text[:500]
         asyncio.run(pair.decode.post("/abort_request", {"abort_all": True}))
@@ -193,7 +236,10 @@ def test_a_burst_of_aborts_that_prefill_never_saw_fails_no_later_request(fleet: 
         until(lambda: waiting() == 0, limit_s=60)
     asked, meeting = prompt(40, "late"), pair.meeting()
     answer = fleet.pool.submit(leg, pair, pair.decode, asked, COUNT, **meeting)
-    until(lambda: answer.done() or has_traced(pair.folder, "prefill", meeting["bootstrap_room"]), limit_s=60)
+    until(
+        lambda: answer.done() or has_traced(pair.folder, "prefill", meeting["bootstrap_room"]),
+        limit_s=60,
+    )
     assert not answer.done(), answer.result()
     leg(pair, pair.prefill, asked, COUNT, **meeting)
     assert shortfall(fleet.model, asked, answer.result()) < ROUNDING

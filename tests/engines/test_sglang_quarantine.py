@@ -1,5 +1,6 @@
-"""A failed request on real SGLang servers at TP 2: the client gets its error at once, and no rank reuses the pages
-while any rank can still touch them. Decode cannot reject the late write of a live process (``held_writes``).
+"""A failed request on real SGLang servers at TP 2: the client gets its error at once, and no rank
+reuses the pages while any rank can still touch them. Decode cannot reject the late write of a live
+process (``held_writes``).
 """
 
 from __future__ import annotations
@@ -42,14 +43,20 @@ class TwoRanks(SGLangPair):
 @pytest.fixture(scope="module")
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SGLangPair]:
     options = {"numbers": {"heartbeat_max_failure": 15}}
-    with running(TwoRanks(model, tmp_path_factory.mktemp("pair"), options=options, mistake="held_writes")) as found:
+    with running(
+        TwoRanks(model, tmp_path_factory.mktemp("pair"), options=options, mistake="held_writes")
+    ) as found:
         assert answered(found, prompt(40), COUNT) == alone(found, prompt(40), COUNT)
         yield found
 
 
 @contextmanager
-def blocked_request(pair: SGLangPair, ranks: list[int], asked: Tokens) -> Iterator[dict[str, Future[Any]]]:
-    """Start the request "late", whose writes these prefill ranks hold back. Yields its leg on each side."""
+def blocked_request(
+    pair: SGLangPair, ranks: list[int], asked: Tokens
+) -> Iterator[dict[str, Future[Any]]]:
+    """Start the request "late", whose writes these prefill ranks hold back. Yields its leg on each
+    side.
+    """
     for rank in ranks:
         (pair.folder / f"held.tp{rank}").unlink(missing_ok=True)
         (pair.folder / f"hold.tp{rank}").touch()
@@ -57,7 +64,8 @@ def blocked_request(pair: SGLangPair, ranks: list[int], asked: Tokens) -> Iterat
     with ThreadPoolExecutor(2) as pool:
         try:
             legs = {
-                side.name: pool.submit(leg, pair, side, asked, COUNT, **more) for side in (pair.prefill, pair.decode)
+                side.name: pool.submit(leg, pair, side, asked, COUNT, **more)
+                for side in (pair.prefill, pair.decode)
             }
             until(lambda: all((pair.folder / f"held.tp{rank}").exists() for rank in ranks))
             time.sleep(0.5)  # a rank that is not blocked finishes
@@ -72,8 +80,12 @@ def flushes(server: Server) -> bool:
     return requests.post(f"{server.url}/flush_cache", timeout=30).ok
 
 
-def test_a_page_that_one_rank_quarantines_is_not_given_to_the_next_request(pair: SGLangPair) -> None:
-    """The pool is too small for both requests, so the second must wait for the pages of the first."""
+def test_a_page_that_one_rank_quarantines_is_not_given_to_the_next_request(
+    pair: SGLangPair,
+) -> None:
+    """The pool is too small for both requests, so the second must wait for the pages of
+    the first.
+    """
     with ThreadPoolExecutor(1) as pool:
         with blocked_request(pair, [1], prompt(300, "first")) as legs:
             asyncio.run(pair.abort("decode", "late"))
@@ -100,7 +112,9 @@ def test_the_error_comes_at_once_and_the_pages_when_all_ranks_are_free(
     until(lambda: flushes(server))
 
 
-def test_prefill_keeps_the_chunks_it_has_sent_when_it_aborts_between_two_chunks(pair: SGLangPair) -> None:
+def test_prefill_keeps_the_chunks_it_has_sent_when_it_aborts_between_two_chunks(
+    pair: SGLangPair,
+) -> None:
     """SGLang frees a half-computed prompt without polling its sender."""
     with slow_down(pair.prefill, 2.0), blocked_request(pair, [1], prompt(450, "chunks")) as legs:
         asyncio.run(pair.abort("prefill", "late"))

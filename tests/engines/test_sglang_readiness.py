@@ -1,4 +1,5 @@
-"""Real SGLang servers of several ranks: what their health checks show, their fixed ports, and retraction with DP.
+"""Real SGLang servers of several ranks: what their health checks show, their fixed ports, and
+retraction with DP.
 
 Prefill has two DP replicas, which share no process group. Decode has two TP ranks on two nodes.
 """
@@ -48,14 +49,17 @@ def free_ports(count: int) -> int:
 
 
 class FixedPair(SGLangPair):
-    """Each server has five ports from ``first``: two for control messages, two for KV, and ``ready_port``.
+    """Each server has five ports from ``first``: two for control messages, two for KV, and
+    ``ready_port``.
 
     Decode has the option that puts readiness on /health.
     """
 
     def start(self, name: str, *more: str) -> Any:
         if not hasattr(self, "first"):
-            self.first = dict(zip(("prefill", "decode"), (lowest := free_ports(10), lowest + 5), strict=True))
+            self.first = dict(
+                zip(("prefill", "decode"), (lowest := free_ports(10), lowest + 5), strict=True)
+            )
         first = self.first[name]
         self.options = {"port": first, "options": {"port": first + 2}, "ready_port": first + 4}
         self.options |= {"health": "readiness"} if name == "decode" else {}
@@ -64,7 +68,10 @@ class FixedPair(SGLangPair):
     def probes(self, server: Server) -> list[requests.Response]:
         """The answers of the routes that report readiness."""
         routes = ("health", "health_generate", "ready") if server.name == "decode" else ("ready",)
-        urls = [*(f"{server.url}/{each}" for each in routes), f"http://127.0.0.1:{self.first[server.name] + 4}/ready"]
+        urls = [
+            *(f"{server.url}/{each}" for each in routes),
+            f"http://127.0.0.1:{self.first[server.name] + 4}/ready",
+        ]
         return [requests.get(url, timeout=60) for url in urls]
 
     def statuses(self, server: Server) -> set[int]:
@@ -91,14 +98,19 @@ def test_every_rank_listens_at_its_fixed_ports(pair: FixedPair) -> None:
 
 
 @pytest.mark.parametrize("lasts", [False, True], ids=["briefly", "lasting"])
-def test_a_prefill_that_is_not_registered_is_not_ready_and_its_decode_is(pair: FixedPair, lasts: bool) -> None:
+def test_a_prefill_that_is_not_registered_is_not_ready_and_its_decode_is(
+    pair: FixedPair, lasts: bool
+) -> None:
     """sglang#25125: the router kept sending requests to a prefill that no decode could find."""
     assert pair.statuses(pair.prefill) == {200}
     bootstrap = Remote(pair.folder)
     bootstrap.stop()
     try:
         until(lambda: pair.statuses(pair.prefill) == {503}, limit_s=60)
-        assert all("bootstrap_down" in each.text or "registering" in each.text for each in pair.probes(pair.prefill))
+        assert all(
+            "bootstrap_down" in each.text or "registering" in each.text
+            for each in pair.probes(pair.prefill)
+        )
         assert pair.statuses(pair.decode) == pair.liveness_of_prefill() == {200}
         if lasts:
             until(lambda: pair.liveness_of_prefill() == {503}, limit_s=2 * FATAL_S)
@@ -111,8 +123,12 @@ def test_a_prefill_that_is_not_registered_is_not_ready_and_its_decode_is(pair: F
 @pytest.mark.parametrize("name", ["prefill", "decode"])
 def test_one_stopped_rank_makes_its_server_not_ready(pair: FixedPair, name: str) -> None:
     """It is a second DP replica, or a rank on a second node."""
-    server, other = (pair.prefill, pair.decode) if name == "prefill" else (pair.decode, pair.prefill)
-    processes = (each for node in (server, *server.nodes) for each in psutil.Process(node.pid).children(True))
+    server, other = (
+        (pair.prefill, pair.decode) if name == "prefill" else (pair.decode, pair.prefill)
+    )
+    processes = (
+        each for node in (server, *server.nodes) for each in psutil.Process(node.pid).children(True)
+    )
     (rank,) = (
         each
         for each in processes
@@ -132,7 +148,9 @@ def test_one_stopped_rank_makes_its_server_not_ready(pair: FixedPair, name: str)
 
 
 def test_requests_that_decode_retracts_reach_a_dp_rank_of_prefill(pair: FixedPair) -> None:
-    """Twice, so that a room is also used a third time. Decode would look up a rank that no request has reached yet."""
+    """Twice, so that a room is also used a third time. Decode would look up a rank that no request
+    has reached yet.
+    """
     asked, count = [prompt(20 + number, "retracted") for number in range(4)], 60
 
     def transfers() -> float:
@@ -143,7 +161,10 @@ def test_requests_that_decode_retracts_reach_a_dp_rank_of_prefill(pair: FixedPai
         wanted = list(pool.map(lambda each: answered(pair, each, count), asked))
         assert is_free(pair.decode)
         pair.decode.slow_down(0.5)
-        answers = [pool.submit(answered, pair, each, count, room=room) for room, each in enumerate(asked, 7_000_001)]
+        answers = [
+            pool.submit(answered, pair, each, count, room=room)
+            for room, each in enumerate(asked, 7_000_001)
+        ]
         for done in (1, 2):
             until(lambda done=done: transfers() == 4 * done, limit_s=60)
             administer(pair.decode, "pause_generation", mode="retract")
@@ -154,7 +175,9 @@ def test_requests_that_decode_retracts_reach_a_dp_rank_of_prefill(pair: FixedPai
     until(lambda: transfers() == 12)
 
 
-@pytest.mark.skipif(version("sglang").startswith("0."), reason="earlier releases answer no request without a room")
+@pytest.mark.skipif(
+    version("sglang").startswith("0."), reason="earlier releases answer no request without a room"
+)
 def test_prefill_answers_several_samples_that_need_no_transfer(pair: FixedPair) -> None:
     body = {"input_ids": prompt(20), "sampling_params": {"n": 2, "max_new_tokens": 1}}
     answer = requests.post(f"{pair.prefill.url}/generate", json=body, timeout=60)

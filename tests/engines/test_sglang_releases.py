@@ -1,4 +1,6 @@
-"""The start-up check on SGLang: an untested release gets a warning or a refusal by name, and other backends still work."""
+"""The start-up check on SGLang: an untested release gets a warning or a refusal by name, and other
+backends still work.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +52,12 @@ def own_log(caplog: pytest.LogCaptureFixture) -> list[str]:
 
 
 def kvpoll_prefill(model: Path, folder: Path, *more: str, mistake: str = "") -> closing[SGLang]:
-    flags = ["--disaggregation-transfer-backend", "kvpoll", "--disaggregation-bootstrap-port", str(free_port())]
+    flags = [
+        "--disaggregation-transfer-backend",
+        "kvpoll",
+        "--disaggregation-bootstrap-port",
+        str(free_port()),
+    ]
     return closing(SGLang("prefill", model, folder, [*flags, *more], {}, mistake))
 
 
@@ -66,7 +73,10 @@ def test_only_an_untested_release_gets_a_warning(
     assert own_log(caplog) == [], "a server with another backend"
     assert manager_class().__name__ == "Manager"
     (warning,) = own_log(caplog)
-    assert f"has not been tested with SGLang {next_release}" in warning and "0.5.21, 0.5.23, 1.0.1" in warning
+    assert (
+        f"has not been tested with SGLang {next_release}" in warning
+        and "0.5.21, 0.5.23, 1.0.1" in warning
+    )
 
 
 def test_each_internal_is_named_when_it_is_renamed() -> None:
@@ -79,7 +89,9 @@ def test_each_internal_is_named_when_it_is_renamed() -> None:
     assert renamed_internals.unnoticed(declared, check, releases.logger) == []
 
 
-def test_missing_internals_are_refused_by_name_before_the_adapter_is_imported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_internals_are_refused_by_name_before_the_adapter_is_imported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     from sglang.srt.disaggregation.base import conn
     from sglang.srt.managers.scheduler import Scheduler
     from sglang.srt.mem_cache import common
@@ -108,7 +120,9 @@ def test_missing_internals_are_refused_by_name_before_the_adapter_is_imported(mo
     ],
     ids=["gpu event", "request attribute"],
 )
-def test_a_renamed_attribute_is_refused(monkeypatch: pytest.MonkeyPatch, old: str, new: str, says: str) -> None:
+def test_a_renamed_attribute_is_refused(
+    monkeypatch: pytest.MonkeyPatch, old: str, new: str, says: str
+) -> None:
     source = inspect.getsource
     monkeypatch.setattr(inspect, "getsource", lambda each: source(each).replace(old, new))
     with pytest.raises(BadInput, match=says):
@@ -137,15 +151,22 @@ def test_a_plugin_that_cannot_run_logs_why_and_hooks_nothing(
         monkeypatch.setattr(utils, "TransferBackend", BackendWithMethod)
     plugin.register()
     (error,) = own_log(caplog)
-    assert ("backend_choices is missing" if change == "missing import" else "not a plain Enum") in error
+    assert (
+        "backend_choices is missing" if change == "missing import" else "not a plain Enum"
+    ) in error
     assert HookRegistry._hooks == {}
 
 
 @pytest.mark.parametrize("backend", ["nixl", "kvpoll"])
-def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(monkeypatch, backend: str) -> None:
+def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(
+    monkeypatch, backend: str
+) -> None:
     from sglang.srt.plugins.hook_registry import HookRegistry
 
-    settings, later = SimpleNamespace(disaggregation_transfer_backend=backend, disaggregation_mode="prefill"), {}
+    settings, later = (
+        SimpleNamespace(disaggregation_transfer_backend=backend, disaggregation_mode="prefill"),
+        {},
+    )
     monkeypatch.setattr("sglang.srt.runtime_context.get_disagg", lambda: settings)
     monkeypatch.setattr(HookRegistry, "_hooks", defaultdict(list))
     monkeypatch.setattr(hooks, "install_on_top", later.update)
@@ -154,9 +175,14 @@ def test_only_a_server_that_uses_kvpoll_gets_more_than_the_registration(monkeypa
     monkeypatch.setenv("KVPOLL_OPTIONS", '{"transport": "nixl"}')
     plugin.register()
     plugin.configure(lambda: None)
-    assert choose.call_args_list == [mock.call({}, True, True)] * (backend == "kvpoll"), "before UCX can start"
+    assert choose.call_args_list == [mock.call({}, True, True)] * (backend == "kvpoll"), (
+        "before UCX can start"
+    )
     declared = {
-        f"sglang.srt.{each}" for row in hooks.PATCHES.rows if row.when == "every server" for each in row.targets
+        f"sglang.srt.{each}"
+        for row in hooks.PATCHES.rows
+        if row.when == "every server"
+        for each in row.targets
     }
     assert set(HookRegistry._hooks) == declared and len(later) == (4 if backend == "kvpoll" else 0)
     with pytest.raises(LookupError, match="not in the adapter's table"):
@@ -167,30 +193,54 @@ def test_a_release_gets_only_the_waits_for_the_gpu_that_it_lacks() -> None:
     streams, scheduler, release = Streams(), mock.Mock(), version("sglang")
     streams.begin_step(scheduler)
     events = scheduler.launch_event, scheduler.device_module.Event()
-    assert (streams.before_send, streams.before_publish()) == (events if release < "1" else (None, None))
+    assert (streams.before_send, streams.before_publish()) == (
+        events if release < "1" else (None, None)
+    )
     found = streams.hooks("decode", True) | streams.hooks("prefill", True)
     assert set(found) == ({hooks.RESTORE_KV, hooks.SEND_PREFIX} if release == "0.5.21" else set())
     assert not streams.hooks("prefill", False)
-    assert (hooks.RESET_STATE in streams.hooks("decode", False, has_request_state=True)) == (release < "1")
+    assert (hooks.RESET_STATE in streams.hooks("decode", False, has_request_state=True)) == (
+        release < "1"
+    )
 
 
 @pytest.mark.skipif(version("sglang") >= "1", reason="it orders the reset itself")
 @pytest.mark.parametrize("overlap", [True, False])
-def test_deepseek_v4s_reset_follows_the_pass_in_flight_and_precedes_the_publish(overlap: bool) -> None:
+def test_deepseek_v4s_reset_follows_the_pass_in_flight_and_precedes_the_publish(
+    overlap: bool,
+) -> None:
     streams, scheduler = Streams(), mock.MagicMock(enable_overlap=overlap)
     assert callable(resolve_name(f"sglang.srt.{hooks.RESET_STATE}"))
     streams.begin_step(scheduler)
     streams.before_publish()  # for an earlier request of this step
     scheduler.reset_mock()
-    streams.hooks("decode", False, has_request_state=True)[hooks.RESET_STATE](scheduler.device_module.reset, 3)
+    streams.hooks("decode", False, has_request_state=True)[hooks.RESET_STATE](
+        scheduler.device_module.reset, 3
+    )
     streams.before_publish()
-    ordered = ["stream", "stream().__enter__", "reset", "stream().__exit__", "Event", "Event().record"]
-    assert [name for name, *_ in scheduler.device_module.mock_calls] == (ordered if overlap else ["reset"])
-    assert scheduler.device_module.stream.call_args_list == [mock.call(scheduler.forward_stream)] * overlap
+    ordered = [
+        "stream",
+        "stream().__enter__",
+        "reset",
+        "stream().__exit__",
+        "Event",
+        "Event().record",
+    ]
+    assert [name for name, *_ in scheduler.device_module.mock_calls] == (
+        ordered if overlap else ["reset"]
+    )
+    assert (
+        scheduler.device_module.stream.call_args_list
+        == [mock.call(scheduler.forward_stream)] * overlap
+    )
 
 
-def test_the_hooks_of_the_plugin_only_pass_on_the_calls_of_another_backend(monkeypatch: pytest.MonkeyPatch) -> None:
-    settings = SimpleNamespace(disaggregation_transfer_backend="nixl", disaggregation_mode="prefill")
+def test_the_hooks_of_the_plugin_only_pass_on_the_calls_of_another_backend(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    settings = SimpleNamespace(
+        disaggregation_transfer_backend="nixl", disaggregation_mode="prefill"
+    )
     monkeypatch.setattr("sglang.srt.runtime_context.get_disagg", lambda: settings)
 
     def original(*arguments: Any, **more: Any) -> Any:
@@ -206,25 +256,47 @@ def test_the_hooks_of_the_plugin_only_pass_on_the_calls_of_another_backend(monke
     assert plugin.refuse_samples(original, samples) == ((samples,), {})
 
 
-def test_a_real_server_of_an_unfit_release_refuses_kvpoll_and_serves_without_it(model: Path, tmp_path: Path) -> None:
-    with kvpoll_prefill(model, tmp_path, mistake="untested_sglang") as prefill, pytest.raises(RuntimeError):
+def test_a_real_server_of_an_unfit_release_refuses_kvpoll_and_serves_without_it(
+    model: Path, tmp_path: Path
+) -> None:
+    with (
+        kvpoll_prefill(model, tmp_path, mistake="untested_sglang") as prefill,
+        pytest.raises(RuntimeError),
+    ):
         prefill.wait_ready()
     log = prefill.log.read_text()
-    for part in ("cannot run in SGLang 9.9.9", "KVTransferMetric is missing", "detach_kv is missing"):
+    for part in (
+        "cannot run in SGLang 9.9.9",
+        "KVTransferMetric is missing",
+        "detach_kv is missing",
+    ):
         assert part in log
     with closing(SGLang("single", model, tmp_path, [], {}, "untested_sglang")) as single:
         single.wait_ready()
         assert len(asyncio.run(single.complete(prompt(20), 4))["output_ids"]) == 4
 
 
-def test_a_release_without_the_internals_of_features_serves_a_plain_model(model: Path, tmp_path: Path) -> None:
+def test_a_release_without_the_internals_of_features_serves_a_plain_model(
+    model: Path, tmp_path: Path
+) -> None:
     """Weight updates cannot be followed there, so they need a version."""
-    more = {"mistake": "nightly_sglang", "arguments": {"prefill": ADMIN_KEY, "decode": ADMIN_KEY}, "has_single": False}
+    more = {
+        "mistake": "nightly_sglang",
+        "arguments": {"prefill": ADMIN_KEY, "decode": ADMIN_KEY},
+        "has_single": False,
+    }
     with running(SGLangPair(model, tmp_path, **more)) as pair:
         wanted = answered(pair, prompt(40), 4)
         assert shortfall(model, prompt(40), wanted) < ROUNDING
         off = re.findall("runs without support for (.*) in SGLang", pair.decode.log.read_text())
-        assert {each.split()[0] for each in off} == {"pipeline", "Mamba", "LoRA", "weight", "computing", "reporting"}
+        assert {each.split()[0] for each in off} == {
+            "pipeline",
+            "Mamba",
+            "LoRA",
+            "weight",
+            "computing",
+            "reporting",
+        }
         administer(pair.prefill, "update_weights_from_disk", model_path=str(model))
         assert "prefill has unknown weights" in answered(pair, prompt(40), 4)
         for each in pair.servers:
@@ -239,14 +311,19 @@ def test_a_model_serves_on_a_cpu_that_reports_amx(model: Path, tmp_path: Path) -
     assert shortfall(model, prompt(40), tokens) < ROUNDING
 
 
-def test_a_server_that_uses_a_missing_feature_is_refused_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_that_uses_a_missing_feature_is_refused_with_a_remedy(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     from sglang.srt.lora.lora_manager import LoRAManager
 
     with monkeypatch.context() as nightly:
         nightly.delattr(LoRAManager, "load_lora_adapter_from_tensors")
         releases.check()
     releases.require(["pipeline", "dp", "prefix cache", "mamba", "images"])
-    with pytest.raises(BadInput, match=r"with LoRA adapters, because .*from_tensors is missing \(drop --enable-lora"):
+    with pytest.raises(
+        BadInput,
+        match=r"with LoRA adapters, because .*from_tensors is missing \(drop --enable-lora",
+    ):
         releases.require(["lora"])
     releases.check()
 

@@ -1,4 +1,6 @@
-"""A request loses no step of SGLang's scheduler to the endpoint's thread, and that thread cannot stop the scheduler."""
+"""A request loses no step of SGLang's scheduler to the endpoint's thread, and that thread cannot
+stop the scheduler.
+"""
 
 import sys
 import threading
@@ -16,7 +18,14 @@ from support.waiting import until
 from kvpoll.engines.sglang import openings
 from kvpoll.engines.sglang.causes import Causes
 from kvpoll.engines.sglang.transfers import Receiver, Sender
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.spec.protocol import load
 
 pytestmark = pytest.mark.ci
@@ -26,13 +35,19 @@ LIMIT_S = 30
 
 def manager_of(endpoint):
     return SimpleNamespace(
-        endpoint=endpoint, openings=openings.Openings(endpoint), causes=Causes(), prefill_dp=None, copies=None
+        endpoint=endpoint,
+        openings=openings.Openings(endpoint),
+        causes=Causes(),
+        prefill_dp=None,
+        copies=None,
     )
 
 
 @pytest.fixture
 def sides():
-    """The managers of a prefill and a decode that knows it, and the address. This thread is never preempted."""
+    """The managers of a prefill and a decode that knows it, and the address. This thread is never
+    preempted.
+    """
     layout, switch_s = Layout((0,), 8, 16, 1, 8, rows=8), sys.getswitchinterval()
     with (
         BootstrapServer(load(), load().profile("reference"), port=0) as server,
@@ -58,8 +73,12 @@ def test_both_sides_can_go_on_in_the_step_in_which_their_requests_arrive(sides, 
     senders = [Sender(prefill, address, room) for room in (1, 2, 3, 4)]
     with mock.patch.object(prefill.endpoint, "do_later", wraps=prefill.endpoint.do_later) as waits:
         for _ in range(2):
-            assert [each.poll() for each in senders] == [KVPoll.WaitingForInput] * 2 + [KVPoll.Bootstrapping] * 2
-    assert waits.call_count == 1, "once for the batch, and not for a request that waits for its peer"
+            assert [each.poll() for each in senders] == [KVPoll.WaitingForInput] * 2 + [
+                KVPoll.Bootstrapping
+            ] * 2
+    assert waits.call_count == 1, (
+        "once for the batch, and not for a request that waits for its peer"
+    )
     for each in (*receivers, *senders):
         each.abort()
 

@@ -41,7 +41,9 @@ class SmallCache(SGLangPair):
 
     def start(self, name: str, *more: str) -> Any:
         own = ["--max-total-tokens", "512", "--num-reserved-decode-tokens", "8"]
-        return super().start(name, *more, "--disaggregation-ib-device", "mlx5_0", *(own if name == "decode" else []))
+        return super().start(
+            name, *more, "--disaggregation-ib-device", "mlx5_0", *(own if name == "decode" else [])
+        )
 
 
 @pytest.fixture(scope="module")
@@ -49,7 +51,9 @@ def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SGLa
     variables = {f"{PREFIX}{name}_TIMEOUT": str(TIMEOUT_S) for name in ("BOOTSTRAP", "WAITING")}
     variables[f"{PREFIX}THREAD_POOL_SIZE"] = "4"
     options = {"numbers": {"heartbeat_interval_s": HEARTBEAT_S}}
-    with running(SmallCache(model, tmp_path_factory.mktemp("pair"), options=options, variables=variables)) as found:
+    with running(
+        SmallCache(model, tmp_path_factory.mktemp("pair"), options=options, variables=variables)
+    ) as found:
         assert answered(found, prompt(40), COUNT) == alone(found, prompt(40), COUNT)
         yield found
 
@@ -65,15 +69,22 @@ def served_s(pair: SGLangPair, asked: list[int]) -> float:
 
 def test_the_settings_of_a_recipe_that_have_no_effect_are_named(pair: SGLangPair) -> None:
     for server in (pair.prefill, pair.decode):
-        named = " ".join(line for line in server.log.read_text().splitlines() if "kvpoll does not use" in line)
-        assert [named.count(each) for each in ("--disaggregation-ib-device", "THREAD_POOL_SIZE", "_TIMEOUT")] == [
+        named = " ".join(
+            line for line in server.log.read_text().splitlines() if "kvpoll does not use" in line
+        )
+        assert [
+            named.count(each)
+            for each in ("--disaggregation-ib-device", "THREAD_POOL_SIZE", "_TIMEOUT")
+        ] == [
             1,
             1,
             0,
         ]
 
 
-def test_a_request_arrives_during_a_long_prefill_step(pair: SGLangPair, step_s: float = TIMEOUT_S - 2) -> None:
+def test_a_request_arrives_during_a_long_prefill_step(
+    pair: SGLangPair, step_s: float = TIMEOUT_S - 2
+) -> None:
     """Prefill's scheduler has not read the request, so no keep-alive covers it."""
     with ThreadPoolExecutor(2) as pool:
         with slow_down(pair.prefill, step_s):
@@ -84,7 +95,9 @@ def test_a_request_arrives_during_a_long_prefill_step(pair: SGLangPair, step_s: 
         assert first.result() > step_s and second.result() > step_s - 2
 
 
-def test_a_request_waits_for_decodes_memory(pair: SGLangPair, wait_s: float = 1.5 * TIMEOUT_S) -> None:
+def test_a_request_waits_for_decodes_memory(
+    pair: SGLangPair, wait_s: float = 1.5 * TIMEOUT_S
+) -> None:
     with ThreadPoolExecutor(1) as pool, slow_down(pair.decode, wait_s / 40):
         occupant = pool.submit(answered, pair, prompt(300, "occupant"), 44)
         until(pair.decode.held)
@@ -92,17 +105,25 @@ def test_a_request_waits_for_decodes_memory(pair: SGLangPair, wait_s: float = 1.
         assert occupant.result() == alone(pair, prompt(300, "occupant"), 44)
 
 
-def test_prefill_computes_for_longer_than_the_timeout(pair: SGLangPair, step_s: float = 1.5 * TIMEOUT_S) -> None:
+def test_prefill_computes_for_longer_than_the_timeout(
+    pair: SGLangPair, step_s: float = 1.5 * TIMEOUT_S
+) -> None:
     with slow_down(pair.prefill, step_s):
         assert served_s(pair, prompt(60, "computes")) > step_s
 
 
 @pytest.mark.parametrize("paused", ["decode", "prefill", "prefill's scheduler"])
-def test_a_short_pause_fails_nothing(pair: SGLangPair, paused: str, pause_s: float = 7 * HEARTBEAT_S) -> None:
+def test_a_short_pause_fails_nothing(
+    pair: SGLangPair, paused: str, pause_s: float = 7 * HEARTBEAT_S
+) -> None:
     main = psutil.Process((pair.decode if paused == "decode" else pair.prefill).pid)
     processes = [main, *main.children(recursive=True)]
     if paused.endswith("scheduler"):
-        processes = [each for each in processes if any(file.path.endswith(".jsonl") for file in each.open_files())]
+        processes = [
+            each
+            for each in processes
+            if any(file.path.endswith(".jsonl") for file in each.open_files())
+        ]
     assert processes
     with ThreadPoolExecutor(1) as pool, slow_down(pair.prefill, 2.0):
         took_s = pool.submit(served_s, pair, prompt(60, paused))
@@ -118,8 +139,12 @@ def test_a_short_pause_fails_nothing(pair: SGLangPair, paused: str, pause_s: flo
         assert took_s.result() > pause_s
 
 
-@pytest.mark.parametrize(("side", "cause"), [("decode", "waiting_timeout"), ("prefill", "bootstrap_timeout")])
-def test_sglangs_variables_end_a_request_that_only_one_side_got(pair: SGLangPair, side: str, cause: str) -> None:
+@pytest.mark.parametrize(
+    ("side", "cause"), [("decode", "waiting_timeout"), ("prefill", "bootstrap_timeout")]
+)
+def test_sglangs_variables_end_a_request_that_only_one_side_got(
+    pair: SGLangPair, side: str, cause: str
+) -> None:
     start_s = time.monotonic()
     assert cause in leg(pair, getattr(pair, side), prompt(60, side), COUNT, **pair.meeting())
     assert TIMEOUT_S <= time.monotonic() - start_s < 2 * TIMEOUT_S
@@ -137,7 +162,9 @@ def test_prefill_fails_at_once_a_request_that_decode_has_already_aborted(pair: S
     assert "aborted" in leg(pair, pair.prefill, asked, COUNT, **more)
 
 
-def numbers_with(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], given: dict[str, Any]) -> dict[str, Any]:
+def numbers_with(
+    monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], given: dict[str, Any]
+) -> dict[str, Any]:
     """The adapter's numbers, which must keep the limits of the protocol."""
     from kvpoll.engines.sglang import timeouts
 
@@ -159,21 +186,36 @@ def numbers_with(monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], giv
     ],
 )  # fmt: skip
 def test_timeouts_come_from_the_options_then_from_sglang(
-    monkeypatch: pytest.MonkeyPatch, variables: dict[str, str], given: dict[str, Any], expected: tuple[int, ...]
+    monkeypatch: pytest.MonkeyPatch,
+    variables: dict[str, str],
+    given: dict[str, Any],
+    expected: tuple[int, ...],
 ) -> None:
     names = [f"{name}_timeout_s" for name in ("bootstrap", "admission", "waiting", "announced")]
     timeouts = dict(zip(names, expected, strict=True))
-    assert numbers_with(monkeypatch, variables, given) == pytest.approx({**ADAPTERS["sglang"].numbers, **timeouts})
+    assert numbers_with(monkeypatch, variables, given) == pytest.approx(
+        {**ADAPTERS["sglang"].numbers, **timeouts}
+    )
 
 
 @pytest.mark.parametrize(
     ("interval", "failures", "given", "expected"),
-    [("5", "4", {}, (5, 4)), ("0.1", "0", {}, (2, 1)), ("5", "4", {"heartbeat_interval_s": 1}, (1, 4))],
+    [
+        ("5", "4", {}, (5, 4)),
+        ("0.1", "0", {}, (2, 1)),
+        ("5", "4", {"heartbeat_interval_s": 1}, (1, 4)),
+    ],
 )
 def test_heartbeat_variables_have_sglangs_lower_limits(
-    monkeypatch: pytest.MonkeyPatch, interval: str, failures: str, given: dict[str, Any], expected: tuple[int, int]
+    monkeypatch: pytest.MonkeyPatch,
+    interval: str,
+    failures: str,
+    given: dict[str, Any],
+    expected: tuple[int, int],
 ) -> None:
-    found = numbers_with(monkeypatch, {"HEARTBEAT_INTERVAL": interval, "HEARTBEAT_MAX_FAILURE": failures}, given)
+    found = numbers_with(
+        monkeypatch, {"HEARTBEAT_INTERVAL": interval, "HEARTBEAT_MAX_FAILURE": failures}, given
+    )
     assert (found["heartbeat_interval_s"], found["heartbeat_max_failure"]) == expected
 
 

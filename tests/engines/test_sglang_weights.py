@@ -1,4 +1,5 @@
-"""Weight updates on real SGLang servers. A request gets the tokens of the weights that both have, or an error.
+"""Weight updates on real SGLang servers. A request gets the tokens of the weights that both have,
+or an error.
 
 Prefill has one rank and decode two. The tokens are checked against the model in float64.
 """
@@ -59,11 +60,22 @@ def outcome(pair: SGLangPair, weights: Path, **more: Any) -> str:
     """The word "right" for the tokens of these weights, "wrong" for others, or the error."""
     asked = prompt(70, next(SEEDS))
     got = answered(pair, asked, COUNT, **more)
-    return got if isinstance(got, str) else "right" if shortfall(weights, asked, got) < ROUNDING else "wrong"
+    return (
+        got
+        if isinstance(got, str)
+        else "right"
+        if shortfall(weights, asked, got) < ROUNDING
+        else "wrong"
+    )
 
 
 def from_disk(server: Server, weights: Path, **more: Any) -> None:
-    administer(server, "update_weights_from_disk", model_path=str(weights), **{"flush_cache": False, **more})
+    administer(
+        server,
+        "update_weights_from_disk",
+        model_path=str(weights),
+        **{"flush_cache": False, **more},
+    )
 
 
 def flush(server: Server) -> None:
@@ -80,7 +92,13 @@ def from_tensors(server: Server, tensors: dict[str, torch.Tensor], **more: Any) 
     administer(server, "begin_weight_update", selector=more.get("selector", "all"))
     for part in (list(tensors.items())[::2], list(tensors.items())[1::2]):
         payload = serialized(part, 1 + (server.name == "decode"))
-        administer(server, "update_weights_from_tensor", serialized_named_tensors=payload, flush_cache=False, **more)
+        administer(
+            server,
+            "update_weights_from_tensor",
+            serialized_named_tensors=payload,
+            flush_cache=False,
+            **more,
+        )
     administer(server, "end_weight_update")
     flush(server)
 
@@ -103,7 +121,9 @@ def from_trainer(server: Server, tensors: dict[str, torch.Tensor]) -> None:
         joined.result()
         administer(server, "begin_weight_update")
         more = {"group_name": group["group_name"], "flush_cache": False}
-        updated = pool.submit(administer, server, "update_weights_from_distributed", **described, **more)
+        updated = pool.submit(
+            administer, server, "update_weights_from_distributed", **described, **more
+        )
         for each in tensors.values():
             own.broadcast(each, 0).wait()
         updated.result()
@@ -113,10 +133,17 @@ def from_trainer(server: Server, tensors: dict[str, torch.Tensor]) -> None:
 
 class TestUpdates:
     @pytest.fixture(scope="class")
-    def servers(self, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[SGLangPair]:
-        arguments = {"prefill": [*ADMIN_KEY, *LORA], "decode": [*ADMIN_KEY, *LORA, "--tp-size", "2"]}
+    def servers(
+        self, model: Path, tmp_path_factory: pytest.TempPathFactory
+    ) -> Iterator[SGLangPair]:
+        arguments = {
+            "prefill": [*ADMIN_KEY, *LORA],
+            "decode": [*ADMIN_KEY, *LORA, "--tp-size", "2"],
+        }
         folder = tmp_path_factory.mktemp("pair")
-        with running(SGLangPair(model, folder, mistake="gated_send", arguments=arguments, has_single=False)) as found:
+        with running(
+            SGLangPair(model, folder, mistake="gated_send", arguments=arguments, has_single=False)
+        ) as found:
             yield found
 
     @pytest.fixture
@@ -129,7 +156,9 @@ class TestUpdates:
             flush(each)
         assert outcome(servers, model) == "right"
 
-    def test_weights_from_disk_and_a_restart(self, pair: SGLangPair, model: Path, new: Path) -> None:
+    def test_weights_from_disk_and_a_restart(
+        self, pair: SGLangPair, model: Path, new: Path
+    ) -> None:
         from_disk(pair.decode, new)
         assert f"{DIFFERS}: prefill has" in outcome(pair, new)
         from_disk(pair.prefill, new)
@@ -141,20 +170,27 @@ class TestUpdates:
             assert says in outcome(pair, new)
 
     @pytest.mark.ci
-    def test_weights_from_tensors_and_from_a_trainer_match_their_checkpoint(self, pair: SGLangPair, new: Path) -> None:
+    def test_weights_from_tensors_and_from_a_trainer_match_their_checkpoint(
+        self, pair: SGLangPair, new: Path
+    ) -> None:
         tensors = load_file(new / "model.safetensors")
         from_tensors(pair.decode, tensors)
         assert DIFFERS in outcome(pair, new)
         from_trainer(pair.prefill, tensors)
         assert outcome(pair, new) == "right"
         name = "model.layers.1.mlp.down_proj.weight"
-        from_tensors(pair.prefill, {name: tensors[name] * 2, "model.norm.weight": tensors["model.norm.weight"]})
+        from_tensors(
+            pair.prefill,
+            {name: tensors[name] * 2, "model.norm.weight": tensors["model.norm.weight"]},
+        )
         assert DIFFERS in outcome(pair, new)
         from_disk(pair.prefill, new)
         assert outcome(pair, new) == "right"
 
     @pytest.mark.ci
-    def test_weights_that_kvpoll_cannot_see_need_a_version(self, pair: SGLangPair, model: Path) -> None:
+    def test_weights_that_kvpoll_cannot_see_need_a_version(
+        self, pair: SGLangPair, model: Path
+    ) -> None:
         """A session without tensors is how SGLang takes weights that are written over RDMA."""
         for route in ("begin_weight_update", "end_weight_update"):
             administer(pair.prefill, route)
@@ -169,9 +205,15 @@ class TestUpdates:
         assert "decode has unknown weights" in outcome(pair, model)
 
     @pytest.mark.ci
-    def test_an_update_that_sglang_refuses_changes_nothing(self, pair: SGLangPair, model: Path) -> None:
+    def test_an_update_that_sglang_refuses_changes_nothing(
+        self, pair: SGLangPair, model: Path
+    ) -> None:
         with pytest.raises(requests.HTTPError, match="must run between"):
-            administer(pair.prefill, "update_weights_from_tensor", serialized_named_tensors=serialized([], 1))
+            administer(
+                pair.prefill,
+                "update_weights_from_tensor",
+                serialized_named_tensors=serialized([], 1),
+            )
         assert outcome(pair, model) == "right"
 
     @pytest.mark.ci
@@ -192,7 +234,9 @@ class TestUpdates:
         gate.touch()
         pair.prefill.slow_down(1.0 * (moment == "computing"))
         with ThreadPoolExecutor(2) as pool:
-            _, answer = (pool.submit(leg, pair, each, asked, COUNT, **meeting) for each in pair.servers)
+            _, answer = (
+                pool.submit(leg, pair, each, asked, COUNT, **meeting) for each in pair.servers
+            )
             until(chunks)
             for each in pair.servers:
                 administer(each, "pause_generation", mode="in_place")
@@ -201,25 +245,41 @@ class TestUpdates:
             gate.unlink()
             for each in pair.servers:
                 administer(each, "continue_generation")
-            says = "prefill has" if moment == "in transfer" else "prefill updated them during this request"
+            says = (
+                "prefill has"
+                if moment == "in transfer"
+                else "prefill updated them during this request"
+            )
             assert f"{DIFFERS}: {says}" in answer.result()
         assert outcome(pair, new) == "right"
 
     @pytest.mark.ci
-    def test_lora_adapters_of_one_name_are_told_apart(self, pair: SGLangPair, tmp_path: Path) -> None:
+    def test_lora_adapters_of_one_name_are_told_apart(
+        self, pair: SGLangPair, tmp_path: Path
+    ) -> None:
         for seed in (1, 2):
             lora(tmp_path / str(seed), seed)
         config = json.loads((tmp_path / "1" / "adapter_config.json").read_text())
         for name, seed, alpha in (("equal", 1, 8), ("other", 2, 8), ("scaled", 1, 16)):
-            for ranks, server, its_seed, its_alpha in ((1, pair.prefill, 1, 8), (2, pair.decode, seed, alpha)):
-                tensors = serialized(load_file(tmp_path / str(its_seed) / "adapter_model.safetensors"), ranks)
-                more = {"config_dict": config | {"lora_alpha": its_alpha}, "serialized_named_tensors": tensors}
+            for ranks, server, its_seed, its_alpha in (
+                (1, pair.prefill, 1, 8),
+                (2, pair.decode, seed, alpha),
+            ):
+                tensors = serialized(
+                    load_file(tmp_path / str(its_seed) / "adapter_model.safetensors"), ranks
+                )
+                more = {
+                    "config_dict": config | {"lora_alpha": its_alpha},
+                    "serialized_named_tensors": tensors,
+                }
                 administer(server, "load_lora_adapter_from_tensors", lora_name=name, **more)
             got = answered(pair, prompt(40), COUNT, lora_path=name)
             assert len(got) == COUNT if name == "equal" else "the LoRA adapter differs" in got
 
     @pytest.mark.ci
-    def test_a_lora_adapter_is_what_was_loaded_whatever_its_files(self, pair: SGLangPair, tmp_path: Path) -> None:
+    def test_a_lora_adapter_is_what_was_loaded_whatever_its_files(
+        self, pair: SGLangPair, tmp_path: Path
+    ) -> None:
         lora(tmp_path / "one")
         folder = repackaged(tmp_path / "one", tmp_path / "bin", "bin")
         administer(pair.prefill, "load_lora_adapter", lora_name="mixed", lora_path=str(folder))
@@ -232,7 +292,10 @@ class TestUpdates:
         assert len(got) == COUNT and got != answered(pair, prompt(40), COUNT)
         meeting = pair.meeting() | {"lora_path": "mixed"}
         with ThreadPoolExecutor(2) as pool:
-            _, answer = (pool.submit(leg, pair, each, prompt(40, each.name), COUNT, **meeting) for each in pair.servers)
+            _, answer = (
+                pool.submit(leg, pair, each, prompt(40, each.name), COUNT, **meeting)
+                for each in pair.servers
+            )
         assert "prefill has computed another prompt" in answer.result()
 
 
@@ -251,13 +314,17 @@ def test_an_update_of_the_draft_alone_is_followed(model: Path, tmp_path: Path) -
         from_tensors(pair.prefill, tensors, selector="draft")
         assert outcome(pair, model) == "right"
         from_tensors(
-            pair.prefill, {"fc.weight": tensors["fc.weight"] * 2, "fc.bias": tensors["fc.bias"]}, selector="draft"
+            pair.prefill,
+            {"fc.weight": tensors["fc.weight"] * 2, "fc.bias": tensors["fc.bias"]},
+            selector="draft",
         )
         assert "cache group 'draft': weights of the model differs" in outcome(pair, model)
 
 
 @pytest.mark.skipif(version("sglang") == "0.5.21", reason="it serves no pipelines")
-def test_a_prefill_pipeline_is_updated_like_one_stage(model: Path, new: Path, tmp_path: Path) -> None:
+def test_a_prefill_pipeline_is_updated_like_one_stage(
+    model: Path, new: Path, tmp_path: Path
+) -> None:
     arguments = {"prefill": [*ADMIN_KEY, "--pp-size", "2"], "decode": ADMIN_KEY}
     with running(SGLangPair(model, tmp_path, arguments=arguments, has_single=False)) as pair:
         from_disk(pair.prefill, new)
@@ -272,7 +339,11 @@ def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes
     from kvpoll.engines.sglang.backend import Receiver
 
     weights = Weights({"model": "a"}, Loaded())
-    arrived = {"poll.return_value": 4, "stamp.return_value": weights.stamp().data, "aux.return_value.payload": b""}
+    arrived = {
+        "poll.return_value": 4,
+        "stamp.return_value": weights.stamp().data,
+        "aux.return_value.payload": b"",
+    }
     manager = mock.Mock(weights=weights, **{"rows.problem.return_value": None})
     manager.endpoint.admit.side_effect = [
         mock.Mock(failure=None, is_released=each, **arrived) for each in (False, True)
@@ -285,7 +356,9 @@ def test_kv_that_has_arrived_fails_if_an_update_comes_before_the_scheduler_takes
     assert (waiting.poll(), taken.poll()) == (0, 4) and DIFFERS in str(waiting.cause)
 
 
-def test_weights_that_come_from_no_files_are_compared_too(model: Path, new: Path, tmp_path: Path) -> None:
+def test_weights_that_come_from_no_files_are_compared_too(
+    model: Path, new: Path, tmp_path: Path
+) -> None:
     more = {"mistake": "hidden_weights", "arguments": {"decode": ADMIN_KEY}, "has_single": False}
     with running(SGLangPair(model, tmp_path, **more)) as pair:
         assert outcome(pair, model) == "right"
@@ -293,30 +366,49 @@ def test_weights_that_come_from_no_files_are_compared_too(model: Path, new: Path
         assert "they differ in" in outcome(pair, new)
 
 
-def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging(tmp_path: Path) -> None:
-    """The published checkpoint has a tensor that SGLang ignores and a tied head, and the trainer saves neither."""
+def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging(
+    tmp_path: Path,
+) -> None:
+    """The published checkpoint has a tensor that SGLang ignores and a tied head, and the trainer
+    saves neither.
+    """
     for name, seed in (("first", 1), ("next", 2)):
         make(tmp_path / name, seed, tie_word_embeddings=True)
-    published = repackaged(tmp_path / "first", tmp_path / "published", "shards", "model.layers.4.enorm.weight")
-    with running(SGLangPair(published, tmp_path, arguments={"decode": ADMIN_KEY}, has_single=False)) as pair:
+    published = repackaged(
+        tmp_path / "first", tmp_path / "published", "shards", "model.layers.4.enorm.weight"
+    )
+    with running(
+        SGLangPair(published, tmp_path, arguments={"decode": ADMIN_KEY}, has_single=False)
+    ) as pair:
         from_disk(pair.decode, tmp_path / "next")
-        assert "they differ in: embeddings, attention, other layers;" in outcome(pair, tmp_path / "next")
+        assert "they differ in: embeddings, attention, other layers;" in outcome(
+            pair, tmp_path / "next"
+        )
         pair.prefill.close()
         saved = repackaged(tmp_path / "next", tmp_path / "saved", "bin")
         pair.prefill = pair.start("prefill", "--model-path", str(saved))
         pair.prefill.wait_ready()
-        assert outcome(pair, tmp_path / "next") == "right" and "without comparing" not in pair.decode.log.read_text()
+        assert (
+            outcome(pair, tmp_path / "next") == "right"
+            and "without comparing" not in pair.decode.log.read_text()
+        )
 
 
 @pytest.mark.ci
-def test_images_without_hashes_are_refused_unless_that_check_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_images_without_hashes_are_refused_unless_that_check_is_skipped(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     from kvpoll.engines.sglang import backend
     from kvpoll.spec.source import BadInput
 
     def start(is_multimodal: bool, **given: Any) -> None:
-        backend._check_features(mock.MagicMock(), mock.Mock(), SimpleNamespace(is_multimodal=is_multimodal), given)
+        backend._check_features(
+            mock.MagicMock(), mock.Mock(), SimpleNamespace(is_multimodal=is_multimodal), given
+        )
 
-    monkeypatch.setattr(backend, "get_parallel", lambda: SimpleNamespace(pp_size=1, dp_size=1, attn_dp_size=1))
+    monkeypatch.setattr(
+        backend, "get_parallel", lambda: SimpleNamespace(pp_size=1, dp_size=1, attn_dp_size=1)
+    )
     monkeypatch.setattr(backend, "get_disagg", mock.Mock())
     start(True)
     monkeypatch.setenv("SGLANG_MM_SKIP_COMPUTE_HASH", "1")

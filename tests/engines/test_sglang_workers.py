@@ -1,4 +1,6 @@
-"""With --tokenizer-worker-num, SGLang serves its API from spawned processes, which kvpoll has to reach too."""
+"""With --tokenizer-worker-num, SGLang serves its API from spawned processes, which kvpoll has to
+reach too.
+"""
 
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -19,7 +21,10 @@ from kvpoll.staging.servers.server import prompt, running
 from kvpoll.staging.servers.sglang import SGLangPair
 
 WORKERS = ["--tokenizer-worker-num", "2"]
-VARIABLES = {"SGLANG_HTTP_SERVER_APP_PATH": "stubbed_app:app", "SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": "300"}
+VARIABLES = {
+    "SGLANG_HTTP_SERVER_APP_PATH": "stubbed_app:app",
+    "SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": "300",
+}
 
 pytestmark = pytest.mark.skipif(version("sglang") == "0.5.21", reason="it refuses several workers")
 
@@ -32,7 +37,9 @@ def side(request):
 @pytest.fixture(scope="module")
 def pair(side, model, tmp_path_factory):
     more = {"mistake": "controlled_bootstrap", "variables": VARIABLES, "has_single": False}
-    with running(SGLangPair(model, tmp_path_factory.mktemp("pair"), arguments={side: WORKERS}, **more)) as found:
+    with running(
+        SGLangPair(model, tmp_path_factory.mktemp("pair"), arguments={side: WORKERS}, **more)
+    ) as found:
         assert statuses(found, found.meeting()) == [200, 200]
         yield found
 

@@ -15,7 +15,11 @@ def test_every_room_survives_and_a_drawn_one_also_as_a_number(numbers):
     for room in [1, 2**53 + 1, 2**64 - 1, *drawn]:
         passed = json.loads(json.dumps(for_decode(room, "[::1]:8998")), parse_int=NUMBERS[numbers])
         without_empty = {key: value for key, value in passed.items() if value}
-        assert read(passed, "kv_consumer") == read(without_empty, "kv_both") == Params(False, True, room, "[::1]:8998")
+        assert (
+            read(passed, "kv_consumer")
+            == read(without_empty, "kv_both")
+            == Params(False, True, room, "[::1]:8998")
+        )
         assert passed["room"] == room or room not in drawn
 
 
@@ -25,7 +29,8 @@ def test_a_room_alone_may_be_any_exact_form_of_a_number(room):
 
 
 @pytest.mark.parametrize(
-    "room", [0, -1, 1.5, 2.0**60, 2**64, True, "12a", "١٢", "9" * 5000, [], float("nan"), float("inf")]
+    "room",
+    [0, -1, 1.5, 2.0**60, 2**64, True, "12a", "١٢", "9" * 5000, [], float("nan"), float("inf")],
 )
 def test_any_other_room_is_refused(room):
     with pytest.raises(BadInput, match="room is"):

@@ -1,5 +1,5 @@
-"""Wherever vLLM's decode ends a request, prefill frees its blocks. Prefill has answered by then, so no router can
-cancel it. The list of places is in docs/vllm.md.
+"""Wherever vLLM's decode ends a request, prefill frees its blocks. Prefill has answered by then, so
+no router can cancel it. The list of places is in docs/vllm.md.
 """
 
 from __future__ import annotations
@@ -36,8 +36,16 @@ PLACES = {
 
 
 def post(server: Any, params: Any, fields: dict[str, Any]) -> requests.Response:
-    body = {"model": "tiny", "prompt": ASKED, "max_tokens": 2, "kv_transfer_params": params, **fields}
-    return requests.post(f"{server.url}/{body.pop('route', 'v1/completions')}", json=body, timeout=60)
+    body = {
+        "model": "tiny",
+        "prompt": ASKED,
+        "max_tokens": 2,
+        "kv_transfer_params": params,
+        **fields,
+    }
+    return requests.post(
+        f"{server.url}/{body.pop('route', 'v1/completions')}", json=body, timeout=60
+    )
 
 
 def computed(pair: Any) -> dict[str, Any]:

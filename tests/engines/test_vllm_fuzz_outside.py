@@ -1,4 +1,6 @@
-"""The fuzzer gives a connector from another package what vLLM gives it, and admits what it lacks."""
+"""The fuzzer gives a connector from another package what vLLM gives it, and admits what
+it lacks.
+"""
 
 import inspect
 import re
@@ -59,7 +61,10 @@ def start():
 def declared(tmp_path, monkeypatch):
     def with_methods(methods):
         files = {"__init__": "", "glue/__init__": "", "early": STATE}
-        files["late"] = STATE + "from acme.early import backends as known, workers as first\nknown['late'] = 1\n"
+        files["late"] = (
+            STATE
+            + "from acme.early import backends as known, workers as first\nknown['late'] = 1\n"
+        )
         files["glue/vllm"] = GLUE + textwrap.indent(textwrap.dedent(methods), "    ")
         (tmp_path / "acme/glue").mkdir(parents=True)
         for name, text in files.items():
@@ -95,7 +100,8 @@ def test_each_worker_has_its_own_state_a_whole_group_and_caches_that_fit_the_mod
             assert {each.shape[-1] for each in caches.values()} == {models[0].get_head_size() * (2 - models[0].use_mla)}
     """)
     cases = [
-        Case(TWO, (Fault("crash", "decode", 0.1),), setup=Setup(options=(each,))) for each in ("mla", "speculation")
+        Case(TWO, (Fault("crash", "decode", 0.1),), setup=Setup(options=(each,)))
+        for each in ("mla", "speculation")
     ]
     assert [each.violations for each in replay_all(connector, cases)] == [[], []]
 
@@ -110,7 +116,9 @@ def test_each_worker_has_its_own_state_a_whole_group_and_caches_that_fit_the_mod
     ],
 )
 def test_what_a_stand_in_lacks_is_no_finding(declared, call, gap):
-    with pytest.raises(BadInput, match=re.escape(f"the fuzzer has no stand-in for {gap}; that is no bug")):
+    with pytest.raises(
+        BadInput, match=re.escape(f"the fuzzer has no stand-in for {gap}; that is no bug")
+    ):
         replay(declared(f"def save_kv_layer(self, name, cache, attention): {call}"), Case(ALONE))
 
 
@@ -119,9 +127,17 @@ def test_what_the_engine_lacks_too_is_a_finding_whose_report_has_its_http_calls(
         def request_finished(self, request, blocks):
             return (get_tp_group().brodcast if "ABORTED" in request.status.name else False), None
     """)
-    steps = Fault("flush", "decode", 0), Request(tokens=20, shared=16, answer=30), Wait(3), Abort("decode")
+    steps = (
+        Fault("flush", "decode", 0),
+        Request(tokens=20, shared=16, answer=30),
+        Wait(3),
+        Abort("decode"),
+    )
     text = report(replay(connector, Case(ALONE, steps)), "acme")
-    assert "AttributeError in request_finished (glue/vllm.py) after an abort" in text.partition("\n")[0]
+    assert (
+        "AttributeError in request_finished (glue/vllm.py) after an abort"
+        in text.partition("\n")[0]
+    )
     assert "1. `POST /reset_prefix_cache` to the server" in text and "ACME_MODE='two words'" in text
     assert '`POST /v1/completions {"prompt": [99] * 16 + [100] * 4, "max_tokens": 30, ' in text
     assert "4. close the HTTP connection of the call to the server for room 7001" in text
@@ -131,8 +147,14 @@ def test_what_the_engine_lacks_too_is_a_finding_whose_report_has_its_http_calls(
 @pytest.mark.ci
 def test_the_stand_ins_have_the_parameters_of_the_real_calls():
     real, own = groups.Group.real, {name for name in vars(groups.Group) if name[0] != "_"}
-    pairs = [(getattr(groups.Group, name), getattr(real, name)) for name in own - {"real", "all_gather_object"}]
-    for ours, theirs in [*pairs, *((each, getattr(torch.distributed, each.__name__)) for each in groups.COLLECTIVES)]:
+    pairs = [
+        (getattr(groups.Group, name), getattr(real, name))
+        for name in own - {"real", "all_gather_object"}
+    ]
+    for ours, theirs in [
+        *pairs,
+        *((each, getattr(torch.distributed, each.__name__)) for each in groups.COLLECTIVES),
+    ]:
         names = list(inspect.signature(ours).parameters)
         assert names == list(inspect.signature(theirs).parameters)[: len(names)], ours
     known = {*dir(real), *real.__annotations__, *real.__init__.__code__.co_names}

@@ -1,4 +1,6 @@
-"""The snippet of docs/fuzz.md, with fewer cases, and with kvpoll's connector in the place of the reader's."""
+"""The snippet of docs/fuzz.md, with fewer cases, and with kvpoll's connector in the place of the
+reader's.
+"""
 
 import shutil
 

@@ -1,4 +1,6 @@
-"""Decode gets a prompt's tokens without its image. It uses prefill's KV, and fails where it would have to compute."""
+"""Decode gets a prompt's tokens without its image. It uses prefill's KV, and fails where it would
+have to compute.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,9 @@ def pair(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VLL
     folder = tmp_path_factory.mktemp(request.param)
     make_seeing(folder / "model")
     (folder / "model" / "chat_template.jinja").write_text("w7 w8 w9")
-    with running(VLLMPair(folder / "model", folder, "gated_connector:GatedConnector", policy=request.param)) as found:
+    with running(
+        VLLMPair(folder / "model", folder, "gated_connector:GatedConnector", policy=request.param)
+    ) as found:
         yield found
 
 
@@ -45,8 +49,13 @@ def first(pair: VLLMPair, colour: str, **more: Any) -> tuple[Tokens, dict[str, A
     return answer["prompt_token_ids"], answer["kv_transfer_params"]
 
 
-def second(pair: VLLMPair, asked: Tokens, told: Any, count: int = COUNT, **more: Any) -> list[Tokens]:
-    return [each["token_ids"] for each in asyncio.run(pair.decode.complete(asked, count, told, **more))["choices"]]
+def second(
+    pair: VLLMPair, asked: Tokens, told: Any, count: int = COUNT, **more: Any
+) -> list[Tokens]:
+    return [
+        each["token_ids"]
+        for each in asyncio.run(pair.decode.complete(asked, count, told, **more))["choices"]
+    ]
 
 
 @contextmanager
@@ -66,7 +75,9 @@ def test_each_image_gives_its_own_tokens_although_decode_sees_equal_prompts(pair
 
 
 def test_every_sample_gets_the_kv(pair: VLLMPair) -> None:
-    assert second(pair, *first(pair, "yellow", **SAMPLES), **SAMPLES) == [wanted(pair, "yellow")] * 3
+    assert (
+        second(pair, *first(pair, "yellow", **SAMPLES), **SAMPLES) == [wanted(pair, "yellow")] * 3
+    )
     assert is_free(pair.prefill, 10)
 
 
@@ -75,11 +86,15 @@ def test_a_failed_load_is_not_computed(pair: VLLMPair) -> None:
     mixed_up = told | {"room_id": other["room_id"]}
     with refused(pair) if pair.policy == "recompute" else pytest.raises(Refused):
         second(pair, asked, mixed_up)
-    assert "its KV did not arrive: prefill has computed another prompt" in pair.decode.log.read_text()
+    assert (
+        "its KV did not arrive: prefill has computed another prompt" in pair.decode.log.read_text()
+    )
     assert second(pair, asked, told) == [wanted(pair, "navy")]
 
 
-@pytest.mark.parametrize("why", ["prompt_logprobs", "used twice", "no room", "no parameters", "release 0.2.0"])
+@pytest.mark.parametrize(
+    "why", ["prompt_logprobs", "used twice", "no room", "no parameters", "release 0.2.0"]
+)
 def test_a_request_that_would_get_no_load_is_not_computed(pair: VLLMPair, why: str) -> None:
     (asked, told), more = first(pair, "teal"), {"cache_salt": why}
     changed = {
@@ -94,8 +109,17 @@ def test_a_request_that_would_get_no_load_is_not_computed(pair: VLLMPair, why: s
             second(pair, asked, changed[why], **more)
         return
     with refused(pair):
-        second(pair, asked, changed.get(why, told), **more, prompt_logprobs=1 if why == "prompt_logprobs" else None)
-    assert why != "release 0.2.0" or "needs kvpoll 0.3.0 there (0.2.0 returns less" in pair.decode.log.read_text()
+        second(
+            pair,
+            asked,
+            changed.get(why, told),
+            **more,
+            prompt_logprobs=1 if why == "prompt_logprobs" else None,
+        )
+    assert (
+        why != "release 0.2.0"
+        or "needs kvpoll 0.3.0 there (0.2.0 returns less" in pair.decode.log.read_text()
+    )
 
 
 def test_a_prompt_that_ends_in_the_image_is_not_computed(pair: VLLMPair) -> None:
@@ -127,7 +151,10 @@ def test_a_preempted_request_is_not_computed(pair: VLLMPair) -> None:
 
 def with_embeddings(*values: torch.Tensor) -> Any:
     def feature(at: int, value: torch.Tensor) -> Any:
-        place, data = SimpleNamespace(offset=10 * at, length=4), {"image_embeds": SimpleNamespace(data=value)}
+        place, data = (
+            SimpleNamespace(offset=10 * at, length=4),
+            {"image_embeds": SimpleNamespace(data=value)},
+        )
         return SimpleNamespace(mm_position=place, mm_hash=f"own {at}", data=data)
 
     features = [feature(at, each) for at, each in enumerate(values)]
@@ -136,7 +163,9 @@ def with_embeddings(*values: torch.Tensor) -> Any:
 
 def decode_config(uses_mrope: bool) -> Any:
     transfer = SimpleNamespace(is_kv_consumer=True)
-    return SimpleNamespace(model_config=SimpleNamespace(uses_mrope=uses_mrope), kv_transfer_config=transfer)
+    return SimpleNamespace(
+        model_config=SimpleNamespace(uses_mrope=uses_mrope), kv_transfer_config=transfer
+    )
 
 
 ON_PREFILL = [Item(0, 4, "first"), Item(10, 4, "second")]

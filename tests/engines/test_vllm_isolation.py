@@ -1,6 +1,8 @@
-"""A nearly full decode server with a sick and a healthy prefill: other requests keep moving, and the probes are true.
+"""A nearly full decode server with a sick and a healthy prefill: other requests keep moving, and
+the probes are true.
 
-NIXL and Mooncake listen on all interfaces, so they run only in a network namespace that has nothing but loopback.
+NIXL and Mooncake listen on all interfaces, so they run only in a network namespace that has nothing
+but loopback.
 """
 
 from __future__ import annotations
@@ -50,24 +52,33 @@ class Fleet(VLLMPair):
         return {"kv_connector": "MultiConnector", "kv_role": "kv_consumer", **policy, EXTRA: both}
 
     async def through_healthy(self, asked: Tokens) -> Tokens | str:
-        told = (await self.healthy.complete(asked, 1, {"do_remote_decode": True}))["kv_transfer_params"]
+        told = (await self.healthy.complete(asked, 1, {"do_remote_decode": True}))[
+            "kv_transfer_params"
+        ]
         return await ask_decode(self, asked, told)
 
 
 @pytest.fixture(scope="module", params=["tcp", "shm", "nixl", "mooncake"])
-def fleet(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+def fleet(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Fleet]:
     if request.param in ("nixl", "mooncake") and socket.if_nameindex() != [(1, "lo")]:
         pytest.skip("needs a network namespace: make test-isolation")
     options = {"numbers": NUMBERS, "transport": request.param}
     folder = tmp_path_factory.mktemp("fleet")
     make(folder / "model", **MODELS["some-windows"])
     flags = {"decode": ["--num-gpu-blocks-override", "150"]}
-    found = Fleet(folder / "model", folder, "gated_connector:GatedConnector", options, arguments=flags)
+    found = Fleet(
+        folder / "model", folder, "gated_connector:GatedConnector", options, arguments=flags
+    )
     config = found.transfer_config("prefill")
     config |= {"kv_connector": "KvpollConnector", "kv_connector_module_path": "updating_connector"}
     config[EXTRA] = {"bootstrap": "127.0.0.1:0", **options}
     extension = ["--worker-extension-cls", "updating_connector.Extension"]
-    with running(found), closing(VLLM("healthy", found.model, folder, config, extension)) as found.healthy:
+    with (
+        running(found),
+        closing(VLLM("healthy", found.model, folder, config, extension)) as found.healthy,
+    ):
         found.healthy.wait_ready()
         yield found
 
@@ -77,7 +88,10 @@ def connected(fleet: Fleet) -> None:
     """Decode knows the sick prefill, so it publishes its blocks at once."""
     before = settled_transfers(fleet.decode)["ok"]
     until(
-        lambda: answered(fleet, prompt(40, time.monotonic_ns()), 1) and fleet.decode.transfers()["ok"] > before,
+        lambda: (
+            answered(fleet, prompt(40, time.monotonic_ns()), 1)
+            and fleet.decode.transfers()["ok"] > before
+        ),
         limit_s=60,
     )
     assert is_free(fleet.decode)
@@ -88,7 +102,9 @@ def failed_loads(fleet: Fleet) -> int:
 
 
 def test_failed_loads_that_fill_the_pool_are_all_computed(fleet: Fleet) -> None:
-    """vllm#57841: the longest needs more blocks to compute than to load, and the others hold those."""
+    """vllm#57841: the longest needs more blocks to compute than to load, and the others
+    hold those.
+    """
     lost, other = [prompt(1900), *(prompt(300, at) for at in range(6))], prompt(100, "other")
     wanted, before = [alone(fleet, each, COUNT) for each in (*lost, other)], failed_loads(fleet)
 
@@ -104,7 +120,9 @@ def test_failed_loads_that_fill_the_pool_are_all_computed(fleet: Fleet) -> None:
     assert failed_loads(fleet) == before + len(lost) and is_free(fleet.decode)
 
 
-def test_requests_pass_one_that_waits_for_its_pinned_blocks_and_decode_stays_ready(fleet: Fleet) -> None:
+def test_requests_pass_one_that_waits_for_its_pinned_blocks_and_decode_stays_ready(
+    fleet: Fleet,
+) -> None:
     if fleet.options["transport"] in ("nixl", "mooncake"):
         pytest.skip("their fence frees the blocks before the other requests are through")
     lost, others = prompt(1901), [prompt(200, f"passes {at}") for at in range(3)]
@@ -116,15 +134,24 @@ def test_requests_pass_one_that_waits_for_its_pinned_blocks_and_decode_stays_rea
             waiting = asyncio.create_task(ask_decode(fleet, lost, told))
             await asyncio.to_thread(until, lambda: failed_loads(fleet) > before)
             got = await asyncio.gather(*map(fleet.through_healthy, others))
-            assert not waiting.done() and fleet.decode.held() >= len(lost) and failed_loads(fleet) == before + 1
-            assert fleet.decode.is_ready() and requests.get(f"http://127.0.0.1:{READY_PORT}/ready", timeout=30).ok
+            assert (
+                not waiting.done()
+                and fleet.decode.held() >= len(lost)
+                and failed_loads(fleet) == before + 1
+            )
+            assert (
+                fleet.decode.is_ready()
+                and requests.get(f"http://127.0.0.1:{READY_PORT}/ready", timeout=30).ok
+            )
         return [*got, await waiting]
 
     assert asyncio.run(ask()) == wanted
     assert is_free(fleet.decode)
 
 
-def test_a_client_that_leaves_during_its_load_does_not_end_a_decode_with_a_partner(fleet: Fleet) -> None:
+def test_a_client_that_leaves_during_its_load_does_not_end_a_decode_with_a_partner(
+    fleet: Fleet,
+) -> None:
     """vllm#43226."""
     asked, other = prompt(1000), prompt(101, "other")
 
@@ -162,10 +189,15 @@ def test_a_server_whose_step_hangs_with_a_transfer_open_is_not_ready(fleet: Flee
 
 def test_a_prefill_that_no_decode_can_find_is_not_ready_and_later_not_live(fleet: Fleet) -> None:
     """sglang#25125. This test comes last."""
-    requests.post(f"{fleet.healthy.url}/collective_rpc", json={"method": "close_bootstrap_server"}, timeout=60)
+    requests.post(
+        f"{fleet.healthy.url}/collective_rpc", json={"method": "close_bootstrap_server"}, timeout=60
+    )
     until(lambda: status(fleet.healthy) == 503, limit_s=60)
     assert "bootstrap_down" in fleet.healthy.log.read_text() and status(fleet.decode) == 200
     assert [status(fleet.healthy, "health") for _ in range(5)] == [200] * 5
     time.sleep(FATAL_S)
     until(lambda: status(fleet.healthy, "health") == 503, limit_s=60)
-    assert "kvpoll needs a restart of this server: rank 0: the bootstrap server" in fleet.healthy.log.read_text()
+    assert (
+        "kvpoll needs a restart of this server: rank 0: the bootstrap server"
+        in fleet.healthy.log.read_text()
+    )

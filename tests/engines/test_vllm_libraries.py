@@ -1,4 +1,6 @@
-"""The adapter sets the transfer libraries' variables in time, and only for a server that needs them."""
+"""The adapter sets the transfer libraries' variables in time, and only for a server that needs
+them.
+"""
 
 import os
 from types import SimpleNamespace
@@ -16,7 +18,9 @@ pytestmark = pytest.mark.ci
 
 def config_of(transport, connector="KvpollConnector"):
     return KVTransferConfig(
-        kv_connector=connector, kv_role="kv_both", kv_connector_extra_config={"transport": transport}
+        kv_connector=connector,
+        kv_role="kv_both",
+        kv_connector_extra_config={"transport": transport},
     )
 
 
@@ -27,7 +31,9 @@ def config_of(transport, connector="KvpollConnector"):
 def test_ucxs_cache_is_chosen_before_the_worker_starts(monkeypatch, transport, connector, calls):
     monkeypatch.setattr(ipc_cache, "choose", choose := mock.Mock())
     monkeypatch.setattr(plugin, "_watch_new_models", int)
-    wrapper = SimpleNamespace(vllm_config=SimpleNamespace(kv_transfer_config=config_of(transport, connector)))
+    wrapper = SimpleNamespace(
+        vllm_config=SimpleNamespace(kv_transfer_config=config_of(transport, connector))
+    )
     assert plugin._init_device(lambda wrapper: choose.call_count, wrapper) == calls
 
 
@@ -42,7 +48,9 @@ def test_mooncake_registers_an_extensible_cache_by_dma_buf(is_extensible, given,
         assert os.environ.get("WITH_NVIDIA_PEERMEM") == value
 
 
-@pytest.mark.skipif(not hasattr(kv_transfer, "KVCacheAccess"), reason="this vLLM has no extensible cache")
+@pytest.mark.skipif(
+    not hasattr(kv_transfer, "KVCacheAccess"), reason="this vLLM has no extensible cache"
+)
 @pytest.mark.parametrize(
     ("transport", "variables", "needs"),
     [
@@ -55,7 +63,9 @@ def test_mooncake_registers_an_extensible_cache_by_dma_buf(is_extensible, given,
         ("tcp", "MC_INTRANODE_NVLINK", "IN_PROCESS"),
     ],
 )
-def test_vllm_is_asked_for_a_cache_that_the_chosen_path_can_share(monkeypatch, transport, variables, needs):
+def test_vllm_is_asked_for_a_cache_that_the_chosen_path_can_share(
+    monkeypatch, transport, variables, needs
+):
     for name in variables.split():
         monkeypatch.setenv(name, "1")
     expected = sum(kv_transfer.KVCacheAccess[name] for name in needs.split())

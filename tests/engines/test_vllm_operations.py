@@ -1,4 +1,6 @@
-"""Real vLLM servers behind a proxy, with injected exceptions, and during an update. Needs ``make test-vllm``."""
+"""Real vLLM servers behind a proxy, with injected exceptions, and during an update. Needs
+``make test-vllm``.
+"""
 
 from __future__ import annotations
 
@@ -30,26 +32,48 @@ CHECKOUT = Path(__file__).parents[2]
 def pair(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VLLMPair]:
     options = {"numbers": {"bootstrap_timeout_s": HOLD_S}}
     with running(
-        VLLMPair(model, tmp_path_factory.mktemp("pair"), "faulty_connector:KvpollConnector", options)
+        VLLMPair(
+            model, tmp_path_factory.mktemp("pair"), "faulty_connector:KvpollConnector", options
+        )
     ) as found:
         yield found
 
 
-def through_proxy(prefill: Server, decode: Server, numbers: str, asked: Tokens, stream: bool = False) -> Tokens:
-    body = {"prompt": asked, "max_tokens": COUNT, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
+def through_proxy(
+    prefill: Server, decode: Server, numbers: str, asked: Tokens, stream: bool = False
+) -> Tokens:
+    body = {
+        "prompt": asked,
+        "max_tokens": COUNT,
+        "temperature": 0,
+        "ignore_eos": True,
+        "return_token_ids": True,
+    }
     body |= {"stream": True, "stream_options": {"include_usage": True}} if stream else {}
     with sidecar(prefill.url, decode.url, numbers) as url:
         answer = requests.post(f"{url}/v1/completions", json=body, timeout=120)
     assert answer.ok, answer.text
-    parts = [line[5:] for line in answer.text.splitlines() if line.startswith("data: {")] if stream else [answer.text]
-    return [token for part in parts for choice in json.loads(part)["choices"] for token in choice["token_ids"]]
+    parts = (
+        [line[5:] for line in answer.text.splitlines() if line.startswith("data: {")]
+        if stream
+        else [answer.text]
+    )
+    return [
+        token
+        for part in parts
+        for choice in json.loads(part)["choices"]
+        for token in choice["token_ids"]
+    ]
 
 
 @pytest.mark.parametrize("numbers", NUMBERS)
 def test_every_request_is_transferred_behind_a_proxy(pair: VLLMPair, numbers: str) -> None:
     prompts = [prompt(70, f"{numbers}{at}") for at in range(5)]
     with counting(pair.decode, {"ok": len(prompts)}):
-        got = [through_proxy(pair.prefill, pair.decode, numbers, each, at % 2 == 1) for at, each in enumerate(prompts)]
+        got = [
+            through_proxy(pair.prefill, pair.decode, numbers, each, at % 2 == 1)
+            for at, each in enumerate(prompts)
+        ]
     assert got == [alone(pair, each, COUNT) for each in prompts]
 
 
@@ -68,7 +92,8 @@ def test_an_exception_costs_one_transfer_at_most(pair: VLLMPair, fault: str) -> 
     (pair.folder / fault).touch()
     assert answered(pair, asked, COUNT) == wanted
     assert is_free(pair.decode, 10)
-    is_unclaimed = fault in ("decode.read", "decode.admit")  # prefill learns nothing, and waits for its timeout
+    # prefill learns nothing, and waits for its timeout
+    is_unclaimed = fault in ("decode.read", "decode.admit")
     assert is_free(pair.prefill, HOLD_S + 5 if is_unclaimed else HOLD_S / 2)
     until(lambda: not (pair.folder / fault).exists(), "the fault fires", 10)
     with counting(pair.decode, {"ok": 1}):
@@ -78,8 +103,12 @@ def test_an_exception_costs_one_transfer_at_most(pair: VLLMPair, fault: str) -> 
 
 
 @pytest.mark.parametrize(("commit", "lacks"), [("64d13b9", "room_id"), ("5966bdc", "kv_tokens")])
-def test_a_released_server_works_beside_this_one(pair: VLLMPair, tmp_path: Path, commit: str, lacks: str) -> None:
-    """Except as a prefill of 64d13b9, which refuses aux rows of another size. Decode then computes the prompt."""
+def test_a_released_server_works_beside_this_one(
+    pair: VLLMPair, tmp_path: Path, commit: str, lacks: str
+) -> None:
+    """Except as a prefill of 64d13b9, which refuses aux rows of another size. Decode then computes
+    the prompt.
+    """
     processes.run(["git", "-C", CHECKOUT, "archive", "--output", tmp_path / "release.tar", commit])
     processes.run(["tar", "-x", "-f", "release.tar"], cwd=tmp_path)
     transfer = {
@@ -92,7 +121,10 @@ def test_a_released_server_works_beside_this_one(pair: VLLMPair, tmp_path: Path,
     ) as released:
         first = asyncio.run(released.complete(prompt(20), 1, {"do_remote_decode": True}))
         assert lacks not in first["kv_transfer_params"], "this is not the released code"
-        for prefill, decode, numbers in ((pair.prefill, released, "go"), (released, pair.decode, "exact")):
+        for prefill, decode, numbers in (
+            (pair.prefill, released, "go"),
+            (released, pair.decode, "exact"),
+        ):
             prompts = [prompt(70, f"{commit}{numbers}{at}") for at in range(3)]
             cause = "layout_mismatch" if prefill is released and commit == "64d13b9" else "ok"
             with counting(decode, {cause: len(prompts)}):
@@ -101,7 +133,9 @@ def test_a_released_server_works_beside_this_one(pair: VLLMPair, tmp_path: Path,
 
 
 def test_sigterm_to_prefill_loses_no_admitted_request(model: Path, tmp_path: Path) -> None:
-    """With the guide's flag. Requests are in decode's queue, between the two servers, being computed, and queued."""
+    """With the guide's flag. Requests are in decode's queue, between the two servers, being
+    computed, and queued.
+    """
     [guide] = [each for each in commands("vllm.md", "vllm serve", {}) if "kv_producer" in each[-1]]
     flag = guide[guide.index("--shutdown-timeout") :][:2]
     arguments = {

@@ -1,4 +1,6 @@
-"""The connector in vLLM's real scheduler, without a model: failed loads in a full pool, partners, samples and offers."""
+"""The connector in vLLM's real scheduler, without a model: failed loads in a full pool, partners,
+samples and offers.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ def layers(*windows: int | None) -> Callable[[Any], None]:
         for at, window in enumerate(windows):
             more = {"cache_config": config.cache_config, "per_layer_sliding_window": window}
             heads = 2 // config.parallel_config.tensor_parallel_size
-            Attention(heads, 64, 1.0, heads, prefix=f"model.layers.{at}.self_attn.attn", **more).heads_of_model = 2
+            Attention(
+                heads, 64, 1.0, heads, prefix=f"model.layers.{at}.self_attn.attn", **more
+            ).heads_of_model = 2
 
     return build
 
@@ -54,7 +58,11 @@ def start(model: Path) -> Iterator[Start]:
 
     def engine(side: str, caches: str = "full", options: Any = None, **arguments: Any) -> Engine:
         role = "kv_producer" if side == "prefill" else "kv_consumer"
-        ENGINES.append(Engine(model, CACHES[caches], "kvpoll", role, options or {}, block_size=BLOCK, **arguments))
+        ENGINES.append(
+            Engine(
+                model, CACHES[caches], "kvpoll", role, options or {}, block_size=BLOCK, **arguments
+            )
+        )
         return ENGINES[-1]
 
     yield engine
@@ -93,7 +101,11 @@ def own(rank: Any) -> Any:
 @contextmanager
 def holding_writes(prefill: Engine) -> Iterator[list[Any]]:
     """Prefill's endpoint blocks in its next write. Yields the writes that it has begun."""
-    transport, posted, may_go_on = own(prefill.ranks[0]).sender.endpoint.transport, [], threading.Event()
+    transport, posted, may_go_on = (
+        own(prefill.ranks[0]).sender.endpoint.transport,
+        [],
+        threading.Event(),
+    )
     post = transport.post
 
     def post_late(*write: Any) -> Any:
@@ -119,12 +131,18 @@ def without_fence(decode: Engine) -> None:
 
 
 def is_loading(decode: Engine, *rids: str) -> bool:
-    return all(decode.scheduler.requests[rid].status == RequestStatus.WAITING_FOR_REMOTE_KVS for rid in rids)
+    return all(
+        decode.scheduler.requests[rid].status == RequestStatus.WAITING_FOR_REMOTE_KVS
+        for rid in rids
+    )
 
 
 def is_served(decode: Engine, rid: str) -> bool:
     """Has the request got its token, from the right bytes?"""
-    return decode.ended[rid].finish_reason == FinishReason.LENGTH and decode.loaded[rid] == decode.computed[rid]
+    return (
+        decode.ended[rid].finish_reason == FinishReason.LENGTH
+        and decode.loaded[rid] == decode.computed[rid]
+    )
 
 
 def transfers(engine: Engine) -> dict[str, float]:
@@ -132,7 +150,9 @@ def transfers(engine: Engine) -> dict[str, float]:
     endpoint.status()
     samples = (each for family in endpoint.metrics.registry.collect() for each in family.samples)
     return {
-        each.labels["cause"]: each.value for each in samples if each.name == "kvpoll_transfers_total" and each.value
+        each.labels["cause"]: each.value
+        for each in samples
+        if each.name == "kvpoll_transfers_total" and each.value
     }
 
 
@@ -178,15 +198,27 @@ def test_requests_share_one_snapshot_for_which_an_idle_engine_steps(start, monke
         engine.step()
         assert len(snapshots) == 2 and not engine.scheduler.has_requests()
         last = {name: value for _, name, _, _, value in snapshots[-1]}
-        assert (last["kvpoll_transfers"], last["kvpoll_transfers_live"], last["kvpoll_healthy"]) == (3, 0, 1)
+        assert (
+            last["kvpoll_transfers"],
+            last["kvpoll_transfers_live"],
+            last["kvpoll_healthy"],
+        ) == (3, 0, 1)
         assert (last["kvpoll_bytes_written"] > 0) == (engine is prefill)
 
 
 @pytest.mark.parametrize("order", ["fcfs", "priority"])
-def test_a_failed_load_that_needs_more_blocks_than_are_free_blocks_no_other_load(start: Start, order: str) -> None:
+def test_a_failed_load_that_needs_more_blocks_than_are_free_blocks_no_other_load(
+    start: Start, order: str
+) -> None:
     """vllm#57841. A window takes more blocks to compute than to load."""
     sick, healthy = start("prefill", "windows"), start("prefill", "windows")
-    decode = start("decode", "windows", policy="recompute", num_gpu_blocks_override=100, scheduling_policy=order)
+    decode = start(
+        "decode",
+        "windows",
+        policy="recompute",
+        num_gpu_blocks_override=100,
+        scheduling_policy=order,
+    )
     others = {f"other-{at}": prompt(300, at) for at in range(2)}
     told = {rid: computed(healthy, rid, asked) for rid, asked in others.items()}
     with holding_writes(healthy):
@@ -198,14 +230,20 @@ def test_a_failed_load_that_needs_more_blocks_than_are_free_blocks_no_other_load
             fail_load(decode, "long")
             run(lambda: not is_loading(decode, "long"))
         steps(20)
-        assert not decode.ended and not decode.scheduler.running, "it fits, so this test shows nothing"
+        assert not decode.ended and not decode.scheduler.running, (
+            "it fits, so this test shows nothing"
+        )
     run(lambda: len(decode.ended) == 3 and not decode.held)
-    assert all(is_served(decode, rid) for rid in decode.ended) and next(iter(decode.ended)) != "long"
+    assert (
+        all(is_served(decode, rid) for rid in decode.ended) and next(iter(decode.ended)) != "long"
+    )
 
 
 @pytest.mark.parametrize("caches", ["full", "windows"])
 @pytest.mark.parametrize("policy", ["recompute", "fail"])
-def test_requests_pass_those_that_do_not_fit_beside_pinned_blocks(start: Start, policy: str, caches: str) -> None:
+def test_requests_pass_those_that_do_not_fit_beside_pinned_blocks(
+    start: Start, policy: str, caches: str
+) -> None:
     sick, healthy = start("prefill", caches), start("prefill", caches)
     decode = start("decode", caches, policy=policy, num_gpu_blocks_override=90)
     without_fence(decode)
@@ -222,8 +260,14 @@ def test_requests_pass_those_that_do_not_fit_beside_pinned_blocks(start: Start, 
         assert is_served(decode, "load") and decode.loaded["load"] and is_served(decode, "plain")
         assert decode.held > 50 and not {"long load", "long plain"} & decode.ended.keys()
     run(lambda: len(decode.ended) == 5 and not decode.held)
-    assert is_served(decode, "long load") and decode.loaded["long load"] and is_served(decode, "long plain")
-    assert decode.ended["lost"].finish_reason == (FinishReason.ERROR if policy == "fail" else FinishReason.LENGTH)
+    assert (
+        is_served(decode, "long load")
+        and decode.loaded["long load"]
+        and is_served(decode, "long plain")
+    )
+    assert decode.ended["lost"].finish_reason == (
+        FinishReason.ERROR if policy == "fail" else FinishReason.LENGTH
+    )
 
 
 def test_a_request_fails_if_the_pinned_blocks_that_it_needs_stay_away(start: Start) -> None:
@@ -241,7 +285,9 @@ def test_a_request_fails_if_the_pinned_blocks_that_it_needs_stay_away(start: Sta
 
 @pytest.mark.parametrize("first", ["load", "save"])
 @pytest.mark.parametrize("end", ["client leaves", "load fails"])
-def test_blocks_that_a_partner_keeps_too_are_freed_once_when_both_are_done(start: Start, end: str, first: str) -> None:
+def test_blocks_that_a_partner_keeps_too_are_freed_once_when_both_are_done(
+    start: Start, end: str, first: str
+) -> None:
     """vllm#43226. vLLM frees a request's blocks at the first report, and exits at the second."""
     prefill, decode = start("prefill"), start("decode", partner=PARTNER, tensor_parallel_size=2)
     savers = [rank.connector.sub_connectors[1] for rank in decode.ranks]
@@ -276,7 +322,9 @@ def test_decode_gets_the_kv_without_another_step_of_prefill(start: Start, caches
 
 
 @pytest.mark.parametrize("caches", CACHES)
-def test_a_load_that_no_queued_kernel_can_reach_waits_for_no_event(start: Start, caches: str) -> None:
+def test_a_load_that_no_queued_kernel_can_reach_waits_for_no_event(
+    start: Start, caches: str
+) -> None:
     prefill, decode = start("prefill", caches), start("decode", caches)
     record_event = own(decode.ranks[0]).receiver.event = mock.Mock(return_value=None)
     for rid in "ab":
@@ -290,7 +338,9 @@ def test_a_load_waits_for_the_zeroing_of_its_blocks(start: Start) -> None:
     prefill, decode = start("prefill"), start("decode")
     event = mock.Mock(**{"query.return_value": False})
     own(decode.ranks[0]).receiver.event = lambda: event
-    with mock.patch.object(decode.scheduler, "_get_new_block_ids_to_zero", lambda: range(len(decode.pool.blocks))):
+    with mock.patch.object(
+        decode.scheduler, "_get_new_block_ids_to_zero", lambda: range(len(decode.pool.blocks))
+    ):
         decode.add("aborted", prompt(100), {})
         decode.core.abort_requests(["aborted"])
         decode.step()  # it has no pass, so vLLM does not wait for its kernels
@@ -303,7 +353,11 @@ def test_a_load_waits_for_the_zeroing_of_its_blocks(start: Start) -> None:
 
 
 def test_blocks_are_not_read_before_the_device_has_written_them(start: Start) -> None:
-    prefill, decode, event = start("prefill"), start("decode"), mock.Mock(**{"query.return_value": False})
+    prefill, decode, event = (
+        start("prefill"),
+        start("decode"),
+        mock.Mock(**{"query.return_value": False}),
+    )
     own(prefill.ranks[0]).sender.event = lambda: event
     decode.add("r", prompt(100), computed(prefill, "r", prompt(100)))
     run(lambda: event.query.call_count > 3)
@@ -313,7 +367,9 @@ def test_blocks_are_not_read_before_the_device_has_written_them(start: Start) ->
     assert is_served(decode, "r")
 
 
-def test_a_room_that_the_client_has_named_is_served_only_when_vllm_keeps_the_blocks(start: Start) -> None:
+def test_a_room_that_the_client_has_named_is_served_only_when_vllm_keeps_the_blocks(
+    start: Start,
+) -> None:
     """A decode can ask for such a room while prefill may still preempt the request."""
     prefill = start("prefill")
     prefill.add("r", prompt(100), THERE | {"room": 7})
@@ -326,7 +382,9 @@ def test_a_room_that_the_client_has_named_is_served_only_when_vllm_keeps_the_blo
 
 def test_blocks_that_have_moved_since_their_offer_get_another_room(start: Start) -> None:
     prefill, decode = start("prefill"), start("decode")
-    with mock.patch.object(prefill.scheduler.connector.scheduler, "blocks", lambda rid: ([90, 91, 92, 93],)):
+    with mock.patch.object(
+        prefill.scheduler.connector.scheduler, "blocks", lambda rid: ([90, 91, 92, 93],)
+    ):
         decode.add("r", prompt(100), computed(prefill, "r", prompt(100)))
     run(lambda: "r" in decode.ended and not prefill.held)
     assert is_served(decode, "r") and transfers(prefill) == {"declined": 1, "ok": 1}
@@ -342,15 +400,24 @@ def test_the_id_of_a_request_means_nothing(start: Start, rid: str) -> None:
 
 
 @pytest.mark.parametrize(("caches", "on_prefill", "loads"), [("full", 3, 1), ("full", 1, 1), ("state", 3, 3), ("windows", 3, 3)])  # fmt: skip
-def test_no_sample_computes_the_prompt_on_decode(start: Start, caches: str, on_prefill: int, loads: int) -> None:
+def test_no_sample_computes_the_prompt_on_decode(
+    start: Start, caches: str, on_prefill: int, loads: int
+) -> None:
     prefill, decode, asked = start("prefill", caches), start("decode", caches), prompt(600)
     for at in range(on_prefill):
         prefill.add(f"sample {at}", asked, THERE, arrival_time=1.0)
     run(lambda: len(prefill.ended) == on_prefill)
     for at in range(3):
-        decode.add(f"sample {at}", asked, [*prefill.ended.values()][-1].kv_transfer_params, arrival_time=2.0)
+        decode.add(
+            f"sample {at}",
+            asked,
+            [*prefill.ended.values()][-1].kv_transfer_params,
+            arrival_time=2.0,
+        )
     forward, counts = decode.core.model_executor.forward, []
-    decode.core.model_executor.forward = lambda step: counts.append(step.total_num_scheduled_tokens) or forward(step)
+    decode.core.model_executor.forward = lambda step: (
+        counts.append(step.total_num_scheduled_tokens) or forward(step)
+    )
     run(lambda: len(decode.ended) == 3 and not prefill.held and not decode.held)
     assert sum(counts) < 3 * BLOCK and transfers(decode) == {"ok": loads}
     assert all(is_served(decode, rid) for rid in decode.ended)
@@ -360,7 +427,9 @@ def test_no_sample_computes_the_prompt_on_decode(start: Start, caches: str, on_p
 def test_each_sample_is_compared_with_the_checksums_of_the_room_that_it_loads(
     start: Start, caches: str, loads: int
 ) -> None:
-    """On a GPU, the KV of equal prompts differs in its rounding. Here, a sample's checksums are its request id."""
+    """On a GPU, the KV of equal prompts differs in its rounding. Here, a sample's checksums are its
+    request id.
+    """
     prefill, decode, asked = start("prefill", caches), start("decode", caches), prompt(100)
     if not hasattr(prefill.scheduler, "kv_checksum"):
         pytest.skip("this vLLM has no KV checksums")
@@ -377,7 +446,11 @@ def test_each_sample_is_compared_with_the_checksums_of_the_room_that_it_loads(
     decode.scheduler.kv_checksum = mock.Mock(add_recv=note_expected)
     for rid in "abc":
         prefill.add(rid, asked, THERE, arrival_time=1.0)
-    sent_by_room = {offer.room: rid for rid, offer in prefill.scheduler.connector.offers.offers.items() if offer.room}
+    sent_by_room = {
+        offer.room: rid
+        for rid, offer in prefill.scheduler.connector.offers.offers.items()
+        if offer.room
+    }
     run(lambda: len(prefill.ended) == 3)
     for rid in "xyz":
         decode.add(rid, asked, prefill.ended["c"].kv_transfer_params, arrival_time=2.0)
@@ -387,7 +460,9 @@ def test_each_sample_is_compared_with_the_checksums_of_the_room_that_it_loads(
 
 @pytest.mark.parametrize("caches", CACHES)
 @pytest.mark.parametrize(("length", "more"), [(100, 1), (128, 1), (127, 70)])
-def test_decode_may_have_more_tokens_than_prefill(start: Start, caches: str, length: int, more: int) -> None:
+def test_decode_may_have_more_tokens_than_prefill(
+    start: Start, caches: str, length: int, more: int
+) -> None:
     """vllm#50558: a proxy appends the first token."""
     prefill, decode = start("prefill", caches), start("decode", caches)
     decode.add("r", prompt(length) + [8] * more, computed(prefill, "r", prompt(length)))
@@ -400,12 +475,16 @@ def test_the_token_of_a_shortened_prompt_must_not_be_appended(start: Start) -> N
     told = computed(prefill, "r", prompt(100))
     decode.add("r", prompt(100) + prefill.ended["r"].new_token_ids, told)
     run(lambda: "r" in decode.ended and not prefill.held)
-    assert decode.ended["r"].finish_reason == FinishReason.ERROR and transfers(decode) == {"first_token_appended": 1}
+    assert decode.ended["r"].finish_reason == FinishReason.ERROR and transfers(decode) == {
+        "first_token_appended": 1
+    }
 
 
 def test_every_setting_of_the_built_in_connectors_is_translated_or_named(start: Start) -> None:
     folder = Path(vllm.__file__).parent / "distributed/kv_transfer/kv_connector/v1"
-    source = "".join(path.read_text() for kind in ("nixl", "mooncake") for path in (folder / kind).glob("*.py"))
+    source = "".join(
+        path.read_text() for kind in ("nixl", "mooncake") for path in (folder / kind).glob("*.py")
+    )
     names = set(re.findall(r'extra_config(?:\.get)?\(\s*(?:#.*\s*)?"(\w+)"', source))
     with mock.patch("kvpoll.engines.vllm.connector.logger") as logger:
         connector = start("prefill", options=dict.fromkeys(names, 40)).scheduler.connector
@@ -415,8 +494,12 @@ def test_every_setting_of_the_built_in_connectors_is_translated_or_named(start: 
     assert connector.extra["numbers"]["bootstrap_timeout_s"] == 40
 
 
-def test_the_last_snapshot_has_a_declined_request(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    """vLLM collects metrics only in a step. The endpoint's thread is slower here than all steps of the request."""
+def test_the_last_snapshot_has_a_declined_request(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """vLLM collects metrics only in a step. The endpoint's thread is slower here than all steps of
+    the request.
+    """
     monkeypatch.setattr("kvpoll.engines.vllm.snapshots.INTERVAL_S", 1e6)
     prefill, decode, asked = start("prefill"), start("decode"), prompt(70, 1)
     reported = recorded_snapshots(decode)
@@ -425,12 +508,28 @@ def test_the_last_snapshot_has_a_declined_request(start: Start, monkeypatch: pyt
     run(lambda: not decode.scheduler.has_requests(), decode)
     end_metrics_interval(decode)
     decode.step()
-    assert sum(value for each in reported for *_, labels, value in each if labels.get("cause") == "declined") == 1
+    assert (
+        sum(
+            value
+            for each in reported
+            for *_, labels, value in each
+            if labels.get("cause") == "declined"
+        )
+        == 1
+    )
 
 
-@pytest.mark.parametrize(("cause", "end"), [("room_in_use", FinishReason.LENGTH), ("room_lost", FinishReason.ERROR)])
-def test_only_a_duplicate_is_computed_under_the_policy_fail(start: Start, cause: str, end: FinishReason) -> None:
-    prefill, decode, asked = start("prefill"), start("decode", tensor_parallel_size=2), prompt(70, 2)
+@pytest.mark.parametrize(
+    ("cause", "end"), [("room_in_use", FinishReason.LENGTH), ("room_lost", FinishReason.ERROR)]
+)
+def test_only_a_duplicate_is_computed_under_the_policy_fail(
+    start: Start, cause: str, end: FinishReason
+) -> None:
+    prefill, decode, asked = (
+        start("prefill"),
+        start("decode", tensor_parallel_size=2),
+        prompt(70, 2),
+    )
     with holding_writes(prefill) as posted:
         decode.add("r", asked, computed(prefill, "r", asked))
         run(lambda: posted, decode)
@@ -442,7 +541,9 @@ def test_only_a_duplicate_is_computed_under_the_policy_fail(start: Start, cause:
 
 
 @pytest.mark.parametrize("when", ["during", "after"])
-def test_a_second_decode_engine_computes_a_duplicate_and_leaves_the_transfer_alone(start: Start, when: str) -> None:
+def test_a_second_decode_engine_computes_a_duplicate_and_leaves_the_transfer_alone(
+    start: Start, when: str
+) -> None:
     prefill, owner, other, asked = start("prefill"), start("decode"), start("decode"), prompt(70, 3)
     told = computed(prefill, "r", asked)
     with holding_writes(prefill) as posted:
@@ -461,7 +562,10 @@ def test_a_second_decode_engine_computes_a_duplicate_and_leaves_the_transfer_alo
 
 def test_a_rejection_on_another_decode_engine_spares_a_queued_request(start: Start) -> None:
     prefill, owner, other, asked = start("prefill"), start("decode"), start("decode"), prompt(70, 4)
-    told, waiters = computed(prefill, "r", asked), own(prefill.ranks[0]).sender.endpoint.rank.decodes.waiters
+    told, waiters = (
+        computed(prefill, "r", asked),
+        own(prefill.ranks[0]).sender.endpoint.rank.decodes.waiters,
+    )
     with mock.patch.object(owner.scheduler.kv_cache_manager, "allocate_slots", return_value=None):
         owner.add("r", asked, told)
         run(lambda: waiters)
@@ -484,10 +588,18 @@ def blocked(endpoint: Any) -> Iterator[None]:
         may_go_on.set()
 
 
-def test_a_busy_decode_has_the_first_token_in_its_third_step_and_may_reuse_the_blocks_at_once(start: Start) -> None:
+def test_a_busy_decode_has_the_first_token_in_its_third_step_and_may_reuse_the_blocks_at_once(
+    start: Start,
+) -> None:
     """One step starts the load, one reports it, and one computes, as with NixlConnector."""
-    prefill, decode = start("prefill"), start("decode", num_gpu_blocks_override=9, max_model_len=256)
-    receiver, asked = own(decode.ranks[0]).receiver, {rid: prompt(5 * BLOCK - 1, rid) for rid in "ab"}
+    prefill, decode = (
+        start("prefill"),
+        start("decode", num_gpu_blocks_override=9, max_model_len=256),
+    )
+    receiver, asked = (
+        own(decode.ranks[0]).receiver,
+        {rid: prompt(5 * BLOCK - 1, rid) for rid in "ab"},
+    )
     told = {rid: computed(prefill, rid, asked[rid]) for rid in asked}
     decode.add("busy", [1, 2], {}, max_tokens=BLOCK - 2)
     decode.add("a", asked["a"], told["a"])
@@ -507,7 +619,9 @@ def test_a_busy_decode_has_the_first_token_in_its_third_step_and_may_reuse_the_b
     assert is_served(decode, "b") and transfers(decode) == {"ok": 2}
 
 
-def test_the_requests_of_a_step_share_one_device_event_and_the_next_step_has_its_own(start: Start) -> None:
+def test_the_requests_of_a_step_share_one_device_event_and_the_next_step_has_its_own(
+    start: Start,
+) -> None:
     prefill = start("prefill")
     sender = own(prefill.ranks[0]).sender
     sender.event = mock.Mock
@@ -519,7 +633,9 @@ def test_the_requests_of_a_step_share_one_device_event_and_the_next_step_has_its
 
 
 @pytest.mark.parametrize("caches", ["full", "windows"])
-def test_a_long_prompt_is_hashed_once_before_the_scheduler_gets_it_and_is_compared(start: Start, caches: str) -> None:
+def test_a_long_prompt_is_hashed_once_before_the_scheduler_gets_it_and_is_compared(
+    start: Start, caches: str
+) -> None:
     prefill, decode, callers = start("prefill", caches), start("decode", caches), []
     digest, asked, other = identity.digest, prompt(1100, 1), prompt(1100, 2)
 

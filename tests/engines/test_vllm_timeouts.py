@@ -1,4 +1,5 @@
-"""On real vLLM servers a healthy request does not time out, and a failed one ends promptly. Needs ``make test-vllm``.
+"""On real vLLM servers a healthy request does not time out, and a failed one ends promptly. Needs
+``make test-vllm``.
 
 Most tests use the ``fail`` policy: with ``recompute`` a failed transfer gives the right tokens too.
 """
@@ -36,12 +37,18 @@ ONE_SLOT = ("--max-num-seqs", "1")
 TWO_RANKS = ("--tensor-parallel-size", "2")
 
 
-def serve(model: Path, folder: Path, numbers: dict[str, float], policy: str, **arguments: Any) -> Iterator[Pair]:
+def serve(
+    model: Path, folder: Path, numbers: dict[str, float], policy: str, **arguments: Any
+) -> Iterator[Pair]:
     with closing(
-        Pair(model, folder, "gated_connector:GatedConnector", {"numbers": numbers}, policy, arguments)
+        Pair(
+            model, folder, "gated_connector:GatedConnector", {"numbers": numbers}, policy, arguments
+        )
     ) as pair:
         pair.wait_ready()
-        assert {(folder / f"source.{side}").read_text() for side in ("prefill", "decode")} == {kvpoll.__file__}
+        assert {(folder / f"source.{side}").read_text() for side in ("prefill", "decode")} == {
+            kvpoll.__file__
+        }
         assert isinstance(answered(pair, prompt(40), COUNT), list)
         yield pair
 
@@ -67,11 +74,15 @@ def paused(server: Server) -> Iterator[None]:
 
 @contextmanager
 def not_stepping(server: Server, how: str) -> Iterator[None]:
-    """The scheduler is "paused" as for a weight update, or "hung" in one forward pass. Its other threads run."""
+    """The scheduler is "paused" as for a weight update, or "hung" in one forward pass. Its other
+    threads run.
+    """
     if how == "hung":
         server.slow_down(HANG_S)
     else:
-        requests.post(f"{server.url}/pause?mode=keep&clear_cache=false", timeout=20).raise_for_status()
+        requests.post(
+            f"{server.url}/pause?mode=keep&clear_cache=false", timeout=20
+        ).raise_for_status()
     try:
         yield
     finally:
@@ -103,13 +114,20 @@ async def ask_decode(pair: Pair, asked: Tokens, told: dict[str, Any]) -> Tokens 
 
 
 class TestShortTimeouts:
-    """Decode has two slots and blocks for little more than one longest prompt. Prefill computes 64 tokens a step."""
+    """Decode has two slots and blocks for little more than one longest prompt. Prefill computes 64
+    tokens a step.
+    """
 
     @pytest.fixture(scope="class")
     @classmethod
     def pair(cls, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
-        prefill, decode = ("--max-num-batched-tokens", "64"), ("--max-num-seqs", "2", "--num-gpu-blocks-override", "70")
-        yield from serve(model, tmp_path_factory.mktemp("short"), SHORT, "fail", prefill=prefill, decode=decode)
+        prefill, decode = (
+            ("--max-num-batched-tokens", "64"),
+            ("--max-num-seqs", "2", "--num-gpu-blocks-override", "70"),
+        )
+        yield from serve(
+            model, tmp_path_factory.mktemp("short"), SHORT, "fail", prefill=prefill, decode=decode
+        )
 
     def test_a_prompt_may_take_longer_to_compute_than_any_timeout(self, pair: Pair) -> None:
         asked, begun_s = prompt(900, 1), time.monotonic()
@@ -119,7 +137,9 @@ class TestShortTimeouts:
         assert got == alone(pair, asked, COUNT)
 
     @pytest.mark.parametrize("lacking", ["slot", "blocks"])
-    def test_a_request_may_wait_on_decode_longer_than_any_timeout(self, pair: Pair, lacking: str) -> None:
+    def test_a_request_may_wait_on_decode_longer_than_any_timeout(
+        self, pair: Pair, lacking: str
+    ) -> None:
         asked = prompt(600, lacking)
 
         async def wait_in_queue() -> Tokens | str:
@@ -136,7 +156,9 @@ class TestShortTimeouts:
         assert is_free(pair.prefill, 2) and is_free(pair.decode)
 
     @pytest.mark.parametrize("decode_is", ["paused", "hung"])
-    def test_a_decode_that_takes_no_steps_does_not_hold_prefills_blocks(self, pair: Pair, decode_is: str) -> None:
+    def test_a_decode_that_takes_no_steps_does_not_hold_prefills_blocks(
+        self, pair: Pair, decode_is: str
+    ) -> None:
         asked = prompt(600, decode_is)
 
         async def wait_in_queue() -> Tokens | str:
@@ -148,10 +170,14 @@ class TestShortTimeouts:
                     assert await asyncio.to_thread(is_free, pair.prefill, HANG_S - 1)
             return await waiting
 
-        with counting(pair.decode, {"declined" if decode_is == "paused" else "admission_timeout": 1}):
+        with counting(
+            pair.decode, {"declined" if decode_is == "paused" else "admission_timeout": 1}
+        ):
             got = asyncio.run(wait_in_queue())
         if decode_is == "paused":
-            assert got == alone(pair, asked, COUNT), "decode computes the prompt, under the policy fail too"
+            assert got == alone(pair, asked, COUNT), (
+                "decode computes the prompt, under the policy fail too"
+            )
         else:
             assert isinstance(got, str) and "is paused or hung" in pair.decode.log.read_text()
         assert answered(pair, asked, COUNT) == alone(pair, asked, COUNT)
@@ -163,7 +189,9 @@ class TestShortTimeouts:
         async def wait_in_queue() -> Tokens | str:
             async with busy_decode(pair, 1900):
                 waiting = asyncio.create_task(ask_decode(pair, asked, await pair.first(asked)))
-                pausing = asyncio.create_task(pair.prefill.post("/pause?mode=keep&clear_cache=false", {}))
+                pausing = asyncio.create_task(
+                    pair.prefill.post("/pause?mode=keep&clear_cache=false", {})
+                )
                 await asyncio.sleep(SHORT["engine_stall_s"] + 2 * TIMEOUT_S)
                 assert not pausing.done()
             await pausing
@@ -188,7 +216,9 @@ class TestDefaultTimeouts:
     def pair(cls, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
         yield from serve(model, tmp_path_factory.mktemp("default"), {}, "fail", decode=ONE_SLOT)
 
-    def test_a_client_that_leaves_decodes_queue_frees_prefills_blocks_at_once(self, pair: Pair) -> None:
+    def test_a_client_that_leaves_decodes_queue_frees_prefills_blocks_at_once(
+        self, pair: Pair
+    ) -> None:
         async def leave() -> None:
             asked = prompt(100, 3)
             async with busy_decode(pair):
@@ -238,9 +268,13 @@ class TestDefaultTimeouts:
         assert time.monotonic() - begun_s < 8
         assert is_free(pair.decode, 10)
         begun_s = time.monotonic()
-        assert isinstance(asyncio.run(ask_decode(pair, asked, late)), str), "decode knows by now that prefill is lost"
+        assert isinstance(asyncio.run(ask_decode(pair, asked, late)), str), (
+            "decode knows by now that prefill is lost"
+        )
         assert time.monotonic() - begun_s < 8
-        *_, first, second = re.findall(r"its KV did not arrive: (\w+)", pair.decode.log.read_text(errors="replace"))
+        *_, first, second = re.findall(
+            r"its KV did not arrive: (\w+)", pair.decode.log.read_text(errors="replace")
+        )
         assert first in ("prefill_lost", "topology_refused") and second == "topology_refused"
 
 
@@ -249,13 +283,21 @@ class TestQuarantine:
 
     @pytest.fixture(scope="class", params=["fail", "recompute"])
     @classmethod
-    def pair(cls, request: Any, model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
+    def pair(
+        cls, request: Any, model: Path, tmp_path_factory: pytest.TempPathFactory
+    ) -> Iterator[Pair]:
         numbers = {"heartbeat_interval_s": 0.5, "heartbeat_max_silent": 6}
-        yield from serve(model, tmp_path_factory.mktemp(request.param), numbers, request.param, decode=TWO_RANKS)
+        yield from serve(
+            model, tmp_path_factory.mktemp(request.param), numbers, request.param, decode=TWO_RANKS
+        )
 
     @pytest.mark.parametrize("rank", [0, 1])
-    def test_the_client_is_answered_while_one_rank_keeps_the_blocks(self, pair: Pair, rank: int) -> None:
-        """Decode has the first two blocks cached. With such a prefix vLLM would recompute in the blocks of the load."""
+    def test_the_client_is_answered_while_one_rank_keeps_the_blocks(
+        self, pair: Pair, rank: int
+    ) -> None:
+        """Decode has the first two blocks cached. With such a prefix vLLM would recompute in the
+        blocks of the load.
+        """
         cached = prompt(2 * BLOCK, rank)
         asked = prompt(4 * BLOCK, 7, cached)
         wanted = alone(pair, asked, COUNT)
@@ -268,4 +310,6 @@ class TestQuarantine:
             assert pair.decode.held() == 4 * BLOCK
         assert is_free(pair.decode, 15) and is_free(pair.prefill, 15)
         if pair.policy == "recompute":
-            assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT))) == wanted, "from decode's prefix cache"
+            assert pair.tokens(asyncio.run(pair.decode.complete(asked, COUNT))) == wanted, (
+                "from decode's prefix cache"
+            )

@@ -1,4 +1,6 @@
-"""Real vLLM servers whose weights change in each of vLLM's ways. With the policy "fail", a refusal is an error."""
+"""Real vLLM servers whose weights change in each of vLLM's ways. With the policy "fail", a refusal
+is an error.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,12 @@ from kvpoll.staging.servers.server import Refused, Server, Tokens, prompt, runni
 from kvpoll.staging.servers.vllm import VLLMPair
 
 COUNT = 8
-FLAGS = ["--worker-extension-cls", "updating_connector.Extension", "--weight-transfer-config", '{"backend": "nccl"}']
+FLAGS = [
+    "--worker-extension-cls",
+    "updating_connector.Extension",
+    "--weight-transfer-config",
+    '{"backend": "nccl"}',
+]
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +43,9 @@ def newer(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def servers(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[VLLMPair]:
     flags = {"prefill": [*FLAGS, "--enable-sleep-mode"], "decode": FLAGS}
     folder = tmp_path_factory.mktemp("pair")
-    with running(VLLMPair(model, folder, "updating_connector:KvpollConnector", None, "fail", flags)) as found:
+    with running(
+        VLLMPair(model, folder, "updating_connector:KvpollConnector", None, "fail", flags)
+    ) as found:
         yield found
 
 
@@ -86,11 +95,17 @@ def refusal(pair: VLLMPair, asked: Tokens | None = None, told: Any = None) -> st
     with pytest.raises(Refused):
         asyncio.run(pair.decode.complete(asked, COUNT, told or asyncio.run(pair.first(asked))))
     assert is_free(pair.decode) and is_free(pair.prefill)
-    return pair.decode.log.read_text()[before:].partition("its KV did not arrive: ")[2].partition("\n")[0]
+    return (
+        pair.decode.log.read_text()[before:]
+        .partition("its KV did not arrive: ")[2]
+        .partition("\n")[0]
+    )
 
 
 @pytest.mark.ci
-@pytest.mark.parametrize(("first", "update"), [("prefill", reload), ("decode", transfer), ("prefill", load_tensors)])
+@pytest.mark.parametrize(
+    ("first", "update"), [("prefill", reload), ("decode", transfer), ("prefill", load_tensors)]
+)
 def test_servers_match_when_both_have_the_new_weights_in_whatever_way(
     pair: VLLMPair, newer: Path, first: str, update: Callable[..., None]
 ) -> None:
@@ -111,7 +126,9 @@ def test_half_of_an_update_does_not_match_the_whole(pair: VLLMPair, newer: Path)
 
 
 @pytest.mark.ci
-def test_kv_of_the_old_weights_is_refused_after_both_were_updated(pair: VLLMPair, newer: Path) -> None:
+def test_kv_of_the_old_weights_is_refused_after_both_were_updated(
+    pair: VLLMPair, newer: Path
+) -> None:
     told = asyncio.run(pair.first(asked := fresh()))
     for each in pair.servers:
         reload(each, newer)
@@ -125,7 +142,9 @@ def test_no_kv_is_used_during_an_update(pair: VLLMPair) -> None:
 
 
 @pytest.mark.parametrize("way", ["an RPC", "a backend that hides the tensors"])
-def test_weights_that_were_written_unseen_are_left_to_the_version(pair: VLLMPair, newer: Path, way: str) -> None:
+def test_weights_that_were_written_unseen_are_left_to_the_version(
+    pair: VLLMPair, newer: Path, way: str
+) -> None:
     for each in pair.servers:
         if way == "an RPC":
             rpc(each, "change_one_value")
@@ -134,9 +153,16 @@ def test_weights_that_were_written_unseen_are_left_to_the_version(pair: VLLMPair
             transfer(each, newer)
             rpc(each, "use_backend", name="nccl")
         if each is pair.prefill:
-            assert "prefill has replaced the weights that the other server still has" in refusal(pair)
+            assert "prefill has replaced the weights that the other server still has" in refusal(
+                pair
+            )
     assert is_served(pair) and "serves without comparing the weights" in pair.decode.log.read_text()
-    until(lambda: "kvpoll_uncompared_weights_total{" in requests.get(f"{pair.decode.url}/metrics", timeout=60).text)
+    until(
+        lambda: (
+            "kvpoll_uncompared_weights_total{"
+            in requests.get(f"{pair.decode.url}/metrics", timeout=60).text
+        )
+    )
     post(pair.prefill, "update_weight_version", new_version="v2")
     assert "give both servers the same weight version" in refusal(pair)
     post(pair.decode, "update_weight_version", new_version="v2")
@@ -153,7 +179,9 @@ def test_an_rpc_that_changes_nothing_and_sleep_at_level_1_keep_the_match(pair: V
     assert is_served(pair)
 
 
-def test_sleep_at_level_2_discards_the_weights_until_they_are_loaded(pair: VLLMPair, model: Path) -> None:
+def test_sleep_at_level_2_discards_the_weights_until_they_are_loaded(
+    pair: VLLMPair, model: Path
+) -> None:
     post(pair.prefill, "sleep?level=2")
     post(pair.prefill, "wake_up")
     assert "prefill has unknown weights" in refusal(pair)
@@ -174,13 +202,21 @@ def test_a_restarted_prefill_matches_only_with_the_new_checkpoint(
     assert is_served(pair)
 
 
-def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging(tmp_path: Path) -> None:
-    """The published checkpoint has an MTP tensor and a tied head, and the trainer saves neither. Prefill is a pipeline."""
+def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging(
+    tmp_path: Path,
+) -> None:
+    """The published checkpoint has an MTP tensor and a tied head, and the trainer saves neither.
+    Prefill is a pipeline.
+    """
     for name, seed in (("first", 1), ("next", 2)):
         make(tmp_path / name, seed, "qwen2", tie_word_embeddings=True)
         config = tmp_path / name / "config.json"
-        config.write_text(json.dumps(json.loads(config.read_text()) | {"architectures": ["MiMoForCausalLM"]}))
-    published = repackaged(tmp_path / "first", tmp_path / "published", "shards", "model.mtp_layers.0.norm.weight")
+        config.write_text(
+            json.dumps(json.loads(config.read_text()) | {"architectures": ["MiMoForCausalLM"]})
+        )
+    published = repackaged(
+        tmp_path / "first", tmp_path / "published", "shards", "model.mtp_layers.0.norm.weight"
+    )
     flags = {"prefill": ["--pipeline-parallel-size", "2"], "decode": FLAGS}
     made = VLLMPair(published, tmp_path, "updating_connector:KvpollConnector", None, "fail", flags)
     with running(made) as pair:
@@ -192,9 +228,15 @@ def test_a_replica_from_the_trainers_checkpoint_is_served_whatever_its_packaging
         pair.bootstrap = "127.0.0.1:0"
         pair.prefill = pair.start("prefill")
         pair.prefill.wait_ready()
-        # On a CPU, vLLM's reload keeps the packed copy of a tied head, so only decode itself gives decode's tokens.
-        wanted = pair.tokens(asyncio.run(pair.decode.complete(asked := fresh(), COUNT, cache_salt="alone")))
-        assert answered(pair, asked, COUNT) == wanted and "without comparing" not in pair.decode.log.read_text()
+        # On a CPU, vLLM's reload keeps the packed copy of a tied head, so only decode itself gives
+        # decode's tokens.
+        wanted = pair.tokens(
+            asyncio.run(pair.decode.complete(asked := fresh(), COUNT, cache_salt="alone"))
+        )
+        assert (
+            answered(pair, asked, COUNT) == wanted
+            and "without comparing" not in pair.decode.log.read_text()
+        )
 
 
 def test_a_server_has_the_weights_that_it_loaded_whatever_its_link_names_afterwards(
@@ -203,7 +245,9 @@ def test_a_server_has_the_weights_that_it_loaded_whatever_its_link_names_afterwa
     (tmp_path / "latest").symlink_to(model)
     (tmp_path / "next").symlink_to(newer)
     flags = {"prefill": ["--model", str(tmp_path / "latest")]}
-    with running(VLLMPair(newer, tmp_path, "updating_connector:Overtaken", None, "fail", flags)) as pair:
+    with running(
+        VLLMPair(newer, tmp_path, "updating_connector:Overtaken", None, "fail", flags)
+    ) as pair:
         assert (tmp_path / "latest").resolve() == newer and "they differ in" in refusal(pair)
         reload(pair.decode, model)
         assert is_served(pair)
@@ -215,9 +259,18 @@ def test_ranks_that_read_only_their_own_experts_match_a_server_that_has_all(tmp_
     tensors = load_file(model / "model.safetensors")
     tensors["model.layers.1.mlp.experts.3.up_proj.weight"] *= 2
     save_file(tensors, tuned / "model.safetensors")
-    flags = {"prefill": ["--data-parallel-size", "2", "--enable-expert-parallel", "--enable-ep-weight-filter"]}
+    flags = {
+        "prefill": [
+            "--data-parallel-size",
+            "2",
+            "--enable-expert-parallel",
+            "--enable-ep-weight-filter",
+        ]
+    }
     with running(
-        VLLMPair(model, tmp_path, "updating_connector:KvpollConnector", None, "fail", flags, "kv_both")
+        VLLMPair(
+            model, tmp_path, "updating_connector:KvpollConnector", None, "fail", flags, "kv_both"
+        )
     ) as pair:
         assert is_served(pair) and "without comparing" not in pair.decode.log.read_text()
         reload(pair.decode, tuned)

@@ -1,4 +1,6 @@
-"""Makes SGLang look like an unknown release that lacks two internals: one that the adapter imports, one that it calls."""
+"""Makes SGLang look like an unknown release that lacks two internals: one that the adapter imports,
+one that it calls.
+"""
 
 import sglang
 from sglang.srt.disaggregation.base import conn

@@ -1,4 +1,6 @@
-"""vLLM's connector, in a server whose weights a test can change in each of vLLM's ways, without a GPU."""
+"""vLLM's connector, in a server whose weights a test can change in each of vLLM's ways, without a
+GPU.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,10 @@ from typing import Any
 from safetensors.torch import load_file
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.weight_transfer import base, factory
-from vllm.model_executor.model_loader.reload import finalize_layerwise_reload, initialize_layerwise_reload
+from vllm.model_executor.model_loader.reload import (
+    finalize_layerwise_reload,
+    initialize_layerwise_reload,
+)
 
 from kvpoll.engines.vllm.connector import KvpollConnector
 
@@ -19,7 +24,8 @@ __all__ = ["KvpollConnector"]
 
 os.environ["VLLM_SERVER_DEV_MODE"] = "1"
 if lifecycle := sys.modules.get("vllm.model_executor.model_loader.reload.lifecycle"):
-    lifecycle.reloads_directly = lambda model: False  # vLLM 0.36's default refuses the packed weights of a CPU
+    # vLLM 0.36's default refuses the packed weights of a CPU
+    lifecycle.reloads_directly = lambda model: False
 
 
 class Overtaken(KvpollConnector):
@@ -43,7 +49,9 @@ class Half(base.WeightTransferUpdateInfo):
 
 
 class FromFiles(base.WeightTransferEngine):
-    """Stands in for NCCL. Each call brings the layers of a checkpoint with even or with odd numbers."""
+    """Stands in for NCCL. Each call brings the layers of a checkpoint with even or with odd
+    numbers.
+    """
 
     init_info_cls, update_info_cls = base.WeightTransferInitInfo, Half
 
@@ -58,7 +66,11 @@ class FromFiles(base.WeightTransferEngine):
             return ".layers.1." in name or ".layers.3." in name
 
         self.model.load_weights(
-            [each for each in tensors(update_info["folder"]) if is_odd(each[0]) == update_info["half"]]
+            [
+                each
+                for each in tensors(update_info["folder"])
+                if is_odd(each[0]) == update_info["half"]
+            ]
         )
 
     def ignore(self, *arguments: Any) -> None:
@@ -74,7 +86,8 @@ class Extension:
     """For ``--worker-extension-cls``, as trainers use it."""
 
     def load_tensors(self: Any, folder: str) -> None:
-        initialize_layerwise_reload(model := self.get_model())  # a CPU keeps its weights in a packed form
+        # a CPU keeps its weights in a packed form
+        initialize_layerwise_reload(model := self.get_model())
         model.load_weights(tensors(folder))
         finalize_layerwise_reload(model, self.model_config)
 

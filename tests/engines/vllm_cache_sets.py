@@ -1,7 +1,8 @@
-"""The caches of models that cannot run on a CPU, made of vLLM's own cache classes, with few layers of real size.
+"""The caches of models that cannot run on a CPU, made of vLLM's own cache classes, with few layers
+of real size.
 
-Each function adds one rank's layers to a configuration. A class that holds weights is made without its constructor,
-from the attributes that its cache depends on.
+Each function adds one rank's layers to a configuration. A class that holds weights is made without
+its constructor, from the attributes that its cache depends on.
 """
 
 from __future__ import annotations
@@ -28,7 +29,11 @@ LAYERS = 4
 
 
 def _bare(config: Any, cls: type, name: str, **attributes: Any) -> None:
-    made = type(cls.__name__, (cls,) if issubclass(cls, torch.nn.Module) else (torch.nn.Module, cls), attributes)
+    made = type(
+        cls.__name__,
+        (cls,) if issubclass(cls, torch.nn.Module) else (torch.nn.Module, cls),
+        attributes,
+    )
     made.__abstractmethods__ = frozenset()
     layer = config.compilation_config.static_forward_context[name] = made.__new__(made)
     torch.nn.Module.__init__(layer)
@@ -71,20 +76,28 @@ def _state(config: Any, name: str, kind: str, shapes: Any, projections: tuple[in
         get_state_shape=lambda self: shapes,
         get_state_dtype=lambda self: (torch.bfloat16, torch.float32),
     )
-    if hasattr(mamba_utils, "create_conv_temporal_state_spec"):  # from 0.36 on, as vLLM's own layers do
+    # from 0.36 on, as vLLM's own layers do
+    if hasattr(mamba_utils, "create_conv_temporal_state_spec"):
         layer, size = (
             config.compilation_config.static_forward_context[name],
             config.parallel_config.tensor_parallel_size,
         )
-        whole, parts = layer.get_kv_cache_spec, {str(at): width // size for at, width in enumerate(projections)}
-        layer.get_kv_cache_spec = lambda config: mamba_utils.create_conv_temporal_state_spec(whole(config), parts)
+        whole, parts = (
+            layer.get_kv_cache_spec,
+            {str(at): width // size for at, width in enumerate(projections)},
+        )
+        layer.get_kv_cache_spec = lambda config: mamba_utils.create_conv_temporal_state_spec(
+            whole(config), parts
+        )
 
 
 def _pad_states(config: Any, attention_bytes_per_token: int) -> None:
     """What vLLM's platform does for a hybrid model."""
     cache = config.cache_config
     cache.mamba_page_size_padded = cache.block_size * attention_bytes_per_token
-    cache.mamba_block_size = cache.block_size if cache.enable_prefix_caching else config.model_config.max_model_len
+    cache.mamba_block_size = (
+        cache.block_size if cache.enable_prefix_caching else config.model_config.max_model_len
+    )
     cache.mamba_cache_mode = "align" if cache.enable_prefix_caching else "none"
 
 
@@ -92,12 +105,16 @@ def dsa(config: Any) -> None:
     """DeepSeek-V3.2 and GLM-5: an index beside each latent cache."""
     config.cache_config.cache_dtype, config.cache_config.block_size = "fp8_ds_mla", 64
     for layer in _layers(config):
-        index = DeepseekV32IndexerCache(132, torch.uint8, f"{layer}.self_attn.indexer.k_cache", config.cache_config)
+        index = DeepseekV32IndexerCache(
+            132, torch.uint8, f"{layer}.self_attn.indexer.k_cache", config.cache_config
+        )
         _latent(config, f"{layer}.self_attn.attn", FlashMLASparseBackend, index)
 
 
 def deepseek_v4(config: Any) -> None:
-    """A window in every layer. Compressed layers add their KV and a compressor's state; at ratio 4, also an index."""
+    """A window in every layer. Compressed layers add their KV and a compressor's state; at ratio 4,
+    also an index.
+    """
     from vllm.models.deepseek_v4.attention import DeepseekV4Attention, DeepseekV4IndexerCache
     from vllm.models.deepseek_v4.compressor import CompressorStateCache
     from vllm.models.deepseek_v4.sparse_mla import DeepseekV4FlashMLABackend
@@ -121,11 +138,15 @@ def deepseek_v4(config: Any) -> None:
                 head_dim=512,
                 backend_cls=DeepseekV4FlashMLABackend,
             )
-            CompressorStateCache(2048 if ratio == 4 else 1024, torch.float32, ratio, f"{at}.compressor.state_cache")
+            CompressorStateCache(
+                2048 if ratio == 4 else 1024, torch.float32, ratio, f"{at}.compressor.state_cache"
+            )
 
 
 def deepseek_v41(config: Any) -> None:
-    """The two caches that it adds to DeepSeek-V4's: a ring buffer, and a window that is kept out of the prefix cache."""
+    """The two caches that it adds to DeepSeek-V4's: a ring buffer, and a window that is kept out of
+    the prefix cache.
+    """
     from vllm.models.deepseek_v4.attention import DeepseekV4IndexerCache
     from vllm.models.deepseek_v41.compressor import CompressorStateCache
     from vllm.v1.attention.backends.mla.sparse_swa import DeepseekV4SWACache
@@ -134,12 +155,16 @@ def deepseek_v41(config: Any) -> None:
     cache.cache_dtype, cache.block_size = "fp8_ds_mla", 256
     for layer in _layers(config):
         DeepseekV4IndexerCache(132, torch.uint8, f"{layer}.attn.indexer.k_cache", cache, 2)
-        DeepseekV4SWACache(512, 128, torch.uint8, f"{layer}.attn.swa_cache", cache, bounded_replay=True)
+        DeepseekV4SWACache(
+            512, 128, torch.uint8, f"{layer}.attn.swa_cache", cache, bounded_replay=True
+        )
         CompressorStateCache(1024, torch.float32, f"{layer}.attn.compressor.state_cache")
 
 
 def minimax_m3(config: Any) -> None:
-    """Heads that are split over the ranks, and in most layers an index that every rank has whole."""
+    """Heads that are split over the ranks, and in most layers an index that every rank
+    has whole.
+    """
     index = import_text_model("vllm.models.minimax_m3.common.indexer").MiniMaxM3IndexerCache
     config.cache_config.block_size = 128
     for at, layer in enumerate(_layers(config)):
@@ -160,7 +185,9 @@ def kimi_k3(config: Any) -> None:
     """A latent cache after three layers of Kimi delta attention."""
     config.cache_config.block_size = 128
     _pad_states(config, 576 * 2)
-    shapes = MambaStateShapeCalculator.kda_state_shape(config.parallel_config.tensor_parallel_size, 4, 64)
+    shapes = MambaStateShapeCalculator.kda_state_shape(
+        config.parallel_config.tensor_parallel_size, 4, 64
+    )
     for layer in _layers(config)[:-1]:
         _state(config, f"{layer}.self_attn", "GDN_ATTN", shapes, (256, 256, 256))
     _latent(config, f"{_layers(config)[-1]}.self_attn.attn", TritonMLABackend)
@@ -177,9 +204,15 @@ def index_and_draft_window(config: Any) -> None:
         index(132, torch.uint8, f"{layer}.self_attn.indexer.k_cache", config.cache_config)
     _attention(config, draft + ".self_attn.attn", 2)
     layer = config.compilation_config.static_forward_context[draft + ".self_attn.attn"]
-    spec, window = layer.get_kv_cache_config(config).spec, {"sliding_window": 128, "num_speculative_tokens": 2}
-    layer.get_kv_cache_config = lambda config: DFlashSlidingWindowManager.layer_config(spec, **window)
-    layer.get_attn_backend = lambda: TritonMLABackend  # the CPU's allows no layout for pages of several sizes
+    spec, window = (
+        layer.get_kv_cache_config(config).spec,
+        {"sliding_window": 128, "num_speculative_tokens": 2},
+    )
+    layer.get_kv_cache_config = lambda config: DFlashSlidingWindowManager.layer_config(
+        spec, **window
+    )
+    # the CPU's allows no layout for pages of several sizes
+    layer.get_attn_backend = lambda: TritonMLABackend
 
 
 def _hybrid(config: Any, kind: str, shapes: Any, projections: tuple[int, ...]) -> None:
@@ -206,14 +239,18 @@ def mamba2(config: Any) -> None:
 
 
 def described_state(config: Any) -> None:
-    """A state with projections of three widths, which only its spec's description can split (from vLLM 0.36 on)."""
+    """A state with projections of three widths, which only its spec's description can split (from
+    vLLM 0.36 on).
+    """
     size = config.parallel_config.tensor_parallel_size
     conv = (448 // size, 3) if mamba_utils.is_conv_state_dim_first() else (3, 448 // size)
     _hybrid(config, "SHORT_CONV", (conv, (4 // size, 64, 16)), (64, 256, 128))
 
 
 def described_kv(config: Any) -> None:
-    """A spec class that the adapter has never seen, with all keys before all values, as in FlashInfer's NVFP4 page."""
+    """A spec class that the adapter has never seen, with all keys before all values, as in
+    FlashInfer's NVFP4 page.
+    """
     from vllm.v1.kv_cache_interface import AttentionSpec, MultiComponentSpec
 
     @dataclass(frozen=True, kw_only=True)

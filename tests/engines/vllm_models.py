@@ -37,7 +37,12 @@ MODELS: dict[str, dict[str, Any]] = SHARED | {
         "layer_types": ["sliding_attention"] * 3 + ["full_attention"] * 3,
         "num_hidden_layers": 6,
     },
-    "moe": {"kind": "qwen3_moe", "num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 256},
+    "moe": {
+        "kind": "qwen3_moe",
+        "num_experts": 4,
+        "num_experts_per_tok": 2,
+        "moe_intermediate_size": 256,
+    },
     "mla-mtp": SHARED["mla"] | {"first_k_dense_replace": 5, "num_nextn_predict_layers": 1},
 }
 
@@ -47,7 +52,11 @@ HIDDEN = SIZES["hidden_size"]
 def _last_layer(weights: dict[str, torch.Tensor], prefix: str) -> dict[str, torch.Tensor]:
     """A copy of a model's last layer under another name."""
     last = f"model.layers.{SIZES['num_hidden_layers'] - 1}."
-    return {prefix + name.removeprefix(last): each.clone() for name, each in weights.items() if name.startswith(last)}
+    return {
+        prefix + name.removeprefix(last): each.clone()
+        for name, each in weights.items()
+        if name.startswith(last)
+    }
 
 
 def _projection() -> torch.Tensor:
@@ -65,9 +74,15 @@ def _mtp_weights(name: str, weights: dict[str, torch.Tensor]) -> dict[str, torch
         return _last_layer(weights, "mtp.layers.0.") | norms | {"mtp.fc.weight": _projection()}
     if name == "mla-mtp":
         at = f"model.layers.{SIZES['num_hidden_layers']}."
-        norms = {f"{at}{each}.weight": torch.ones(HIDDEN) for each in ("enorm", "hnorm", "shared_head.norm")}
+        norms = {
+            f"{at}{each}.weight": torch.ones(HIDDEN)
+            for each in ("enorm", "hnorm", "shared_head.norm")
+        }
         shared = {"embed_tokens": "model.embed_tokens", "shared_head.head": "lm_head"}
-        copies = {f"{at}{own}.weight": weights[f"{theirs}.weight"].clone() for own, theirs in shared.items()}
+        copies = {
+            f"{at}{own}.weight": weights[f"{theirs}.weight"].clone()
+            for own, theirs in shared.items()
+        }
         return _last_layer(weights, at) | norms | copies | {f"{at}eh_proj.weight": _projection()}
     return {}
 
@@ -86,7 +101,9 @@ def eagle(folder: Path) -> list[str]:
         make(folder, seed=7)
         layer = _last_layer(load_file(folder / "model.safetensors"), "layers.0.")
         del layer["layers.0.input_layernorm.weight"]
-        save_file(layer | {"fc.weight": _projection()}, folder / "model.safetensors", {"format": "pt"})
+        save_file(
+            layer | {"fc.weight": _projection()}, folder / "model.safetensors", {"format": "pt"}
+        )
         config = json.loads((folder / "config.json").read_text())
         (folder / "config.json").write_text(json.dumps(config | {"num_hidden_layers": 1}))
     return speculation("eagle", model=str(folder))
@@ -94,4 +111,7 @@ def eagle(folder: Path) -> list[str]:
 
 def speculation(method: str, **more: str) -> list[str]:
     """The flags for two draft tokens per step."""
-    return ["--speculative-config", json.dumps({"method": method, "num_speculative_tokens": 2, **more})]
+    return [
+        "--speculative-config",
+        json.dumps({"method": method, "num_speculative_tokens": 2, **more}),
+    ]

@@ -1,8 +1,10 @@
-"""Unpacks a release of vLLM beside the installed CPU build, so that it runs on a CPU: ``vllm_release.py VERSION FOLDER``.
+"""Unpacks a release of vLLM beside the installed CPU build, so that it runs on a CPU:
+``vllm_release.py VERSION FOLDER``.
 
-Use the result with ``PYTHONPATH=FOLDER TRITON_INTERPRET=1``. A release that has a CPU build is used unchanged. Of any
-other, the Python files of the GPU wheel are combined with the compiled operators of the installed build, and Triton
-interprets the remaining kernels. Its scheduler, cache classes and model runner are then the real ones.
+Use the result with ``PYTHONPATH=FOLDER TRITON_INTERPRET=1``. A release that has a CPU build is used
+unchanged. Of any other, the Python files of the GPU wheel are combined with the compiled operators
+of the installed build, and Triton interprets the remaining kernels. Its scheduler, cache classes
+and model runner are then the real ones.
 """
 
 from __future__ import annotations
@@ -39,13 +41,23 @@ APPENDED = {
 
 
 def download(requirement: str, folder: str) -> Path:
-    pip = [sys.executable, "-m", "pip", "download", "-qq", "--disable-pip-version-check", "--no-deps"]
+    pip = [
+        sys.executable,
+        "-m",
+        "pip",
+        "download",
+        "-qq",
+        "--disable-pip-version-check",
+        "--no-deps",
+    ]
     subprocess.run([*pip, "--only-binary", ":all:", "-d", folder, requirement], check=True)
     return next(Path(folder).glob("*.whl"))
 
 
 def adapt(wheel: zipfile.ZipFile, version: str, folder: Path) -> None:
-    is_source = lambda name: name.startswith("vllm/") and not name.endswith((".so", ".cubin", "vllm-rs"))  # noqa: E731
+    is_source = lambda name: (
+        name.startswith("vllm/") and not name.endswith((".so", ".cubin", "vllm-rs"))
+    )  # noqa: E731
     wheel.extractall(folder, filter(is_source, wheel.namelist()))
     for library in Path(find_spec("vllm").origin).parent.glob("*.so"):
         (folder / "vllm" / library.name).symlink_to(library)
@@ -53,10 +65,14 @@ def adapt(wheel: zipfile.ZipFile, version: str, folder: Path) -> None:
         if (path := folder / "vllm" / name).exists():
             path.write_text(f"{path.read_text(encoding='utf-8')}\n\n{text}\n", encoding="utf-8")
     own = f"{version.partition('+')[0]}+cpu"  # vLLM picks its platform by this suffix
-    theirs = wheel.read(next(name for name in wheel.namelist() if name.endswith(".dist-info/METADATA"))).decode()
+    theirs = wheel.read(
+        next(name for name in wheel.namelist() if name.endswith(".dist-info/METADATA"))
+    ).decode()
     metadata = folder / f"vllm-{own}.dist-info" / "METADATA"
     metadata.parent.mkdir()
-    metadata.write_text(re.sub(r"(?m)^Version: .*", f"Version: {own}", theirs, count=1), encoding="utf-8")
+    metadata.write_text(
+        re.sub(r"(?m)^Version: .*", f"Version: {own}", theirs, count=1), encoding="utf-8"
+    )
 
 
 def unpack(version: str, folder: Path) -> None:

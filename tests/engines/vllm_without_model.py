@@ -1,7 +1,9 @@
-"""vLLM's engine core in this process, with its real scheduler, cache allocation and KV connector, and no model.
+"""vLLM's engine core in this process, with its real scheduler, cache allocation and KV connector,
+and no model.
 
-A forward pass fills each block that it computes with bytes that depend on the layer, the prompt and the rank's share.
-Decode records what its caches hold before its first pass, so any connector can be compared with those bytes.
+A forward pass fills each block that it computes with bytes that depend on the layer, the prompt and
+the rank's share. Decode records what its caches hold before its first pass, so any connector can be
+compared with those bytes.
 """
 
 from __future__ import annotations
@@ -48,7 +50,10 @@ LIMIT_S = 30.0
 EXTRA = "kv_connector_extra_config"
 
 CONNECTORS = {
-    "kvpoll": {"kv_connector": "KvpollConnector", "kv_connector_module_path": "kvpoll.engines.vllm"},
+    "kvpoll": {
+        "kv_connector": "KvpollConnector",
+        "kv_connector_module_path": "kvpoll.engines.vllm",
+    },
     "nixl": {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu"},
 }
 
@@ -62,16 +67,25 @@ class Rank:
     """A worker. The executor calls its methods by name; those that it lacks do nothing."""
 
     def __init__(self, config: Any, rank: int, broadcast: dict[str, Any]) -> None:
-        self.config, self.rank, self.size = config, rank, config.parallel_config.tensor_parallel_size
+        self.config, self.rank, self.size = (
+            config,
+            rank,
+            config.parallel_config.tensor_parallel_size,
+        )
         self.layers = config.compilation_config.static_forward_context
         self.group = SimpleNamespace(
-            rank_in_group=rank, world_size=self.size, broadcast_object=lambda first: broadcast.setdefault("", first)
+            rank_in_group=rank,
+            world_size=self.size,
+            broadcast_object=lambda first: broadcast.setdefault("", first),
         )
 
     @contextmanager
     def is_current(self) -> Iterator[None]:
         alone = SimpleNamespace(rank_in_group=0, world_size=1, broadcast_object=lambda first: first)
-        with mock.patch.multiple(parallel_state, _TP=self.group, _PP=alone), set_current_vllm_config(self.config):
+        with (
+            mock.patch.multiple(parallel_state, _TP=self.group, _PP=alone),
+            set_current_vllm_config(self.config),
+        ):
             yield
 
     def get_kv_cache_spec(self) -> dict[str, Any]:
@@ -100,7 +114,9 @@ class Rank:
         tensors = self.allocate(caches, layout)
         for each in self.tensors.values():
             each.view(torch.uint8).fill_(UNWRITTEN)
-        self.connector = KVConnectorFactory.create_connector(self.config, KVConnectorRole.WORKER, caches)
+        self.connector = KVConnectorFactory.create_connector(
+            self.config, KVConnectorRole.WORKER, caches
+        )
         with mock.patch.object(kv_connector, "get_kv_transfer_group", lambda: self.connector):
             takes_more = (
                 "kv_cache_config" in inspect.signature(kv_connector.ActiveKVConnector).parameters
@@ -116,13 +132,17 @@ class Rank:
         self.connector.shutdown()
 
     def content(self, name: str, tokens: Tokens) -> torch.Tensor:
-        """What this rank keeps of a layer's block after these tokens: its share of the same bytes on every engine."""
+        """What this rank keeps of a layer's block after these tokens: its share of the same bytes
+        on every engine.
+        """
         layer, page = self.layers[name], self.tensors[name][0].view(torch.uint8)
         draw = torch.Generator().manual_seed(zlib.crc32(f"{name}{tokens}".encode()))
 
         def share(parts: int, *shape: int) -> torch.Tensor:
             whole = torch.randint(256, shape, dtype=torch.uint8, generator=draw)
-            return whole.chunk(min(parts, self.size))[self.rank * min(parts, self.size) // self.size]
+            return whole.chunk(min(parts, self.size))[
+                self.rank * min(parts, self.size) // self.size
+            ]
 
         if hasattr(layer, "projections"):
             conv = torch.cat([share(width, width, 3, 2) for width in layer.projections])
@@ -131,11 +151,15 @@ class Rank:
             return torch.cat([conv.flatten(), recurrent]).view(page.shape)
         if hasattr(layer, "halves"):
             heads, width = layer.heads_of_model, page[0].numel() // layer.halves
-            return torch.cat([share(heads, heads, width) for _ in range(layer.halves)]).view(page.shape)
+            return torch.cat([share(heads, heads, width) for _ in range(layer.halves)]).view(
+                page.shape
+            )
         if hasattr(layer, "heads_of_model"):
             return share(layer.heads_of_model, layer.heads_of_model, *page.shape[1:])
         shards = self.config.parallel_config.decode_context_parallel_size
-        return torch.randint(256, (shards, *page.shape), dtype=torch.uint8, generator=draw)[self.rank % shards]
+        return torch.randint(256, (shards, *page.shape), dtype=torch.uint8, generator=draw)[
+            self.rank % shards
+        ]
 
 
 class Ranks(Executor):
@@ -145,9 +169,14 @@ class Ranks(Executor):
 
     def _init_executor(self) -> None:
         broadcast: dict[str, Any] = {}
-        self.ranks = [Rank(self.vllm_config, at, broadcast) for at in range(self.parallel_config.tensor_parallel_size)]
+        self.ranks = [
+            Rank(self.vllm_config, at, broadcast)
+            for at in range(self.parallel_config.tensor_parallel_size)
+        ]
 
-    def collective_rpc(self, method: Any, timeout: Any = None, args: Any = (), *rest: Any, **more: Any) -> list[Any]:
+    def collective_rpc(
+        self, method: Any, timeout: Any = None, args: Any = (), *rest: Any, **more: Any
+    ) -> list[Any]:
         found = []
         for rank in self.ranks:
             with rank.is_current():
@@ -160,13 +189,21 @@ class Ranks(Executor):
             with rank.is_current():
                 rank.hooks.pre_forward(scheduler_output)
         sampled = self.forward(scheduler_output)
-        is_given = "req_id_to_index" in inspect.signature(ModelRunnerOutput).parameters  # newer releases derive it
-        places = {"req_id_to_index": {rid: at for at, rid in enumerate(sampled)}} if is_given else {}
+        # newer releases derive it
+        is_given = "req_id_to_index" in inspect.signature(ModelRunnerOutput).parameters
+        places = (
+            {"req_id_to_index": {rid: at for at, rid in enumerate(sampled)}} if is_given else {}
+        )
         for rank in self.ranks:
             with rank.is_current():
-                output = ModelRunnerOutput([*sampled], **places, sampled_token_ids=[*sampled.values()])
+                output = ModelRunnerOutput(
+                    [*sampled], **places, sampled_token_ids=[*sampled.values()]
+                )
                 take = getattr(rank.hooks, "transfer_results_taker", lambda: None)()  # from 0.36 on
-                output = replace(output, kv_connector_output=rank.hooks.post_forward(scheduler_output.finished_req_ids))
+                output = replace(
+                    output,
+                    kv_connector_output=rank.hooks.post_forward(scheduler_output.finished_req_ids),
+                )
                 if take is not None:
                     take(output)
                 outputs.append(output)
@@ -178,7 +215,9 @@ class Ranks(Executor):
 
 
 def _nixl_without_threads() -> Any:
-    """NIXL's progress threads spin, and outlive their connector. The steps of the engines make progress without them."""
+    """NIXL's progress threads spin, and outlive their connector. The steps of the engines make
+    progress without them.
+    """
     from vllm.distributed.kv_transfer.kv_connector.v1.nixl import base_worker
 
     quiet = partial(base_worker.nixl_agent_config, enable_prog_thread=False)
@@ -186,23 +225,40 @@ def _nixl_without_threads() -> Any:
 
 
 class Engine:
-    """One engine. caches: of ``vllm_cache_sets``. options: of the connector. arguments: of ``EngineArgs``.
+    """One engine. caches: of ``vllm_cache_sets``. options: of the connector. arguments: of
+    ``EngineArgs``.
 
-    Among the arguments, ``policy`` is the failure policy, and ``partner`` a connector beside this one in a MultiConnector.
+    Among the arguments, ``policy`` is the failure policy, and ``partner`` a connector beside this
+    one in a MultiConnector.
 
-    loaded, computed: by request, what decode's blocks held before its first pass, and what they should have held.
+    loaded, computed: by request, what decode's blocks held before its first pass, and what they
+    should have held.
     """
 
     def __init__(
-        self, model: Path, caches: Callable[[Any], None], connector: str, role: str, options: Any, **arguments: Any
+        self,
+        model: Path,
+        caches: Callable[[Any], None],
+        connector: str,
+        role: str,
+        options: Any,
+        **arguments: Any,
     ) -> None:
         self.loaded: dict[str, Pieces] = {}
         self.computed: dict[str, Pieces] = {}
         self.ended: dict[str, Any] = {}
-        extra = {"bootstrap": f"127.0.0.1:{free_port()}"} if connector == "kvpoll" else {"num_threads": 0}
+        extra = (
+            {"bootstrap": f"127.0.0.1:{free_port()}"}
+            if connector == "kvpoll"
+            else {"num_threads": 0}
+        )
         own = {**CONNECTORS[connector], "kv_role": role, EXTRA: extra | options}
         if partner := arguments.pop("partner", None):
-            own = {"kv_connector": "MultiConnector", "kv_role": role, EXTRA: {"connectors": [own, partner]}}
+            own = {
+                "kv_connector": "MultiConnector",
+                "kv_role": role,
+                EXTRA: {"connectors": [own, partner]},
+            }
         transfer = KVTransferConfig(**own, kv_load_failure_policy=arguments.pop("policy", "fail"))
         with (
             mock.patch.dict(os.environ, VLLM_NIXL_SIDE_CHANNEL_PORT=str(free_port())),
@@ -220,8 +276,12 @@ class Engine:
                 kv_transfer_config=transfer,
                 **arguments,
             ).create_engine_config()
-            config.cache_config.enable_prefix_caching = config.scheduler_config.enable_chunked_prefill = True
-            config.scheduler_config.max_num_batched_tokens = config.scheduler_config.max_num_scheduled_tokens = 512
+            config.cache_config.enable_prefix_caching = (
+                config.scheduler_config.enable_chunked_prefill
+            ) = True
+            config.scheduler_config.max_num_batched_tokens = (
+                config.scheduler_config.max_num_scheduled_tokens
+            ) = 512
             with set_current_vllm_config(config), set_default_torch_dtype(torch.bfloat16):
                 caches(config)
             self.core = core.EngineCore(config, Ranks, False)
@@ -230,13 +290,21 @@ class Engine:
         self.core.model_executor.forward = self._forward
 
     def add(self, rid: str, prompt: Tokens, params: dict[str, Any], **more: Any) -> None:
-        """Start a request. more: ``max_tokens`` (by default 1), ``prompt_logprobs``, and arguments of vLLM's ``Request``."""
+        """Start a request. more: ``max_tokens`` (by default 1), ``prompt_logprobs``, and arguments
+        of vLLM's ``Request``.
+        """
         extra, logprobs = {"kv_transfer_params": dict(params)}, more.pop("prompt_logprobs", None)
-        sampling = SamplingParams(max_tokens=more.pop("max_tokens", 1), extra_args=extra, prompt_logprobs=logprobs)
+        sampling = SamplingParams(
+            max_tokens=more.pop("max_tokens", 1), extra_args=extra, prompt_logprobs=logprobs
+        )
         hasher = self.core.request_block_hasher
         request = Request(rid, [*prompt], sampling, None, block_hasher=hasher, **more)
-        message = SimpleNamespace(mm_features=None, block_hashes=None, sampling_params=sampling, current_wave=0)
-        with mock.patch.object(Request, "from_engine_core_request", lambda *given, **named: request):
+        message = SimpleNamespace(
+            mm_features=None, block_hashes=None, sampling_params=sampling, current_wave=0
+        )
+        with mock.patch.object(
+            Request, "from_engine_core_request", lambda *given, **named: request
+        ):
             self.core.preprocess_add_request(message)
         self.scheduler.add_request(request)
 
@@ -269,19 +337,37 @@ class Engine:
             sampled[rid] = [7] if end == request.num_prompt_tokens else []
         return sampled
 
-    def _blocks(self, request: Any, begin: int, end: int) -> Iterator[tuple[Any, torch.Tensor, torch.Tensor]]:
-        """The key, the memory and the right content of each block with any of these tokens, by vLLM's managers."""
+    def _blocks(
+        self, request: Any, begin: int, end: int
+    ) -> Iterator[tuple[Any, torch.Tensor, torch.Tensor]]:
+        """The key, the memory and the right content of each block with any of these tokens, by
+        vLLM's managers.
+        """
         managers = self.scheduler.kv_cache_manager.coordinator.single_type_managers
-        for group, manager in zip(self.scheduler.kv_cache_config.kv_cache_groups, managers, strict=True):
-            blocks, size, kind = manager.req_to_blocks[request.request_id], manager.block_size, type(manager).__name__
+        for group, manager in zip(
+            self.scheduler.kv_cache_config.kv_cache_groups, managers, strict=True
+        ):
+            blocks, size, kind = (
+                manager.req_to_blocks[request.request_id],
+                manager.block_size,
+                type(manager).__name__,
+            )
             if kind in ("MambaManager", "CircularBufferManager"):
                 used = [(-1, blocks[(end - 1) // size if kind == "MambaManager" else 0], end)]
             else:
-                used = [(at, blocks[at], at * size + 1) for at in range(begin // size, -(-end // size))]
+                used = [
+                    (at, blocks[at], at * size + 1) for at in range(begin // size, -(-end // size))
+                ]
             for at, block, tokens in (each for each in used if not each[1].is_null):
-                for rank, name in ((rank, name) for rank in self.ranks for name in group.layer_names):
+                for rank, name in (
+                    (rank, name) for rank in self.ranks for name in group.layer_names
+                ):
                     page = rank.tensors[name][block.block_id].view(torch.uint8)
-                    yield (rank.rank, name, at), page, rank.content(name, request.prompt_token_ids[:tokens])
+                    yield (
+                        (rank.rank, name, at),
+                        page,
+                        rank.content(name, request.prompt_token_ids[:tokens]),
+                    )
 
 
 class Pair:
@@ -307,9 +393,13 @@ class Pair:
         self.decode.add(rid, prompt, self.prefill.ended[rid].kv_transfer_params)
 
     def hand_over(self, rid: str, prompt: Tokens) -> Pieces | None:
-        """What decode has loaded, or None if it has failed the request. Returns when no block is held."""
+        """What decode has loaded, or None if it has failed the request. Returns when no block is
+        held.
+        """
         self.begin(rid, prompt)
-        self.run(lambda: rid in self.decode.ended and not self.prefill.held and not self.decode.held)
+        self.run(
+            lambda: rid in self.decode.ended and not self.prefill.held and not self.decode.held
+        )
         return self.decode.loaded.get(rid)
 
     def close(self) -> None:

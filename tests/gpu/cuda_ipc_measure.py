@@ -1,6 +1,8 @@
-"""How fast ``cuda_ipc`` moves scattered pages between two processes on one GPU, beside a plain copy within the device.
+"""How fast ``cuda_ipc`` moves scattered pages between two processes on one GPU, beside a plain copy
+within the device.
 
-A pure function returns the figures; nothing here judges them. The other process is this module, started again.
+A pure function returns the figures; nothing here judges them. The other process is this module,
+started again.
 """
 
 from __future__ import annotations
@@ -19,8 +21,10 @@ from kvpoll.spec.vocabulary import Incarnation
 
 
 class Load(NamedTuple):
-    """What is moved: ``pages`` random pages of a pool of twice as many, to random pages of another. The defaults are
-    64 layers of 128 pages of 64 KiB: 512 MiB in 8192 ranges. writes: how many are posted at once, at most 16."""
+    """What is moved: ``pages`` random pages of a pool of twice as many, to random pages of another.
+    The defaults are 64 layers of 128 pages of 64 KiB: 512 MiB in 8192 ranges. writes: how many are
+    posted at once, at most 16.
+    """
 
     pages: int = 8192
     page_bytes: int = 64 << 10
@@ -41,9 +45,12 @@ class Load(NamedTuple):
 
 
 class Figures(NamedTuple):
-    """Payload in GB/s (1e9 bytes, each counted once), medians. one_write: from post until the writer is told done.
-    many_writes: the same for ``Load.writes`` posted together. device_copy: ``copy_`` of as many contiguous bytes within
-    the GPU, by its own events. verified: every byte was where it belongs at the end."""
+    """Payload in GB/s (1e9 bytes, each counted once), medians. one_write: from post until the
+    writer is told done.
+    many_writes: the same for ``Load.writes`` posted together. device_copy: ``copy_`` of as many
+    contiguous bytes within the GPU, by its own events. verified: every byte was where it belongs at
+    the end.
+    """
 
     payload_bytes: int
     one_write: float
@@ -58,8 +65,9 @@ class Figures(NamedTuple):
 
 
 def measure(load: Load | None = None) -> Figures:
-    """Measure with this process as the owner and a child as the writer. Raises BadInput without a GPU, TransportError
-    when the child fails."""
+    """Measure with this process as the owner and a child as the writer. Raises BadInput without a
+    GPU, TransportError when the child fails.
+    """
     import torch
 
     load = load or Load()
@@ -71,7 +79,9 @@ def measure(load: Load | None = None) -> Figures:
         owner.accept(Incarnation(number, 0, 0), lambda at, nbytes: True)
     order = {"load": load, "descriptor": descriptor.decode()}
     try:
-        done = processes.run(processes.python(__file__), input=json.dumps(order), variables=processes.WITH_SUPPORT)
+        done = processes.run(
+            processes.python(__file__), input=json.dumps(order), variables=processes.WITH_SUPPORT
+        )
         seen = json.loads(done.stdout.splitlines()[-1])
         torch.cuda.synchronize()
         one = load.payload_bytes / seen["one_s"] / 1e9
@@ -91,8 +101,13 @@ def _pattern(torch: Any, load: Load) -> Any:
 def _right(torch: Any, target: Any, load: Load) -> bool:
     """Page by page on the GPU; pages that were not written to must still be zero."""
     copies = load.copies()
-    source, pages = _pattern(torch, load).view(-1, load.page_bytes), target.view(-1, load.page_bytes)
-    start, end = (torch.from_numpy(side // load.page_bytes).cuda() for side in (copies.source, copies.target))
+    source, pages = (
+        _pattern(torch, load).view(-1, load.page_bytes),
+        target.view(-1, load.page_bytes),
+    )
+    start, end = (
+        torch.from_numpy(side // load.page_bytes).cuda() for side in (copies.source, copies.target)
+    )
     wanted = torch.zeros_like(pages)
     wanted[end] = source[start]
     return bool(torch.equal(wanted, pages))
@@ -127,7 +142,10 @@ def _write() -> None:
 
     def once(writes: int) -> float:
         began = time.perf_counter()
-        handles = [writer.post(peer, copies, Tag(Incarnation(number, 0, 0), number)) for number in range(writes)]
+        handles = [
+            writer.post(peer, copies, Tag(Incarnation(number, 0, 0), number))
+            for number in range(writes)
+        ]
         for handle in handles:
             while (seen := writer.poll(handle)).state == "pending":
                 time.sleep(0.00002)

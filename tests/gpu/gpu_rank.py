@@ -1,4 +1,6 @@
-"""One process with ``cuda_ipc`` over the memory of a GPU, which takes method calls through a pipe."""
+"""One process with ``cuda_ipc`` over the memory of a GPU, which takes method calls through
+a pipe.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ class Rank:
     """Two regions of memory on the GPU: random from a seed, or zero."""
 
     def start(self, node: str, epoch: int, seed: int | None, **options: Any) -> dict[str, Any]:
-        self.transport: Any = make("cuda_ipc", node, epoch, lambda: None, lambda *life: None, **options)
+        self.transport: Any = make(
+            "cuda_ipc", node, epoch, lambda: None, lambda *life: None, **options
+        )
         self.memory = [self.drawn(seed, place) for place in range(2)]
         regions = [Region(each.data_ptr(), each.numel(), "cuda", each) for each in self.memory]
         torch.cuda.synchronize()

@@ -1,4 +1,5 @@
-"""``cuda_ipc`` between two processes on one GPU: bytes verified, order of work, aborts, killed and stopped peers.
+"""``cuda_ipc`` between two processes on one GPU: bytes verified, order of work, aborts, killed and
+stopped peers.
 
 Everything here skips without a GPU. ``test_on_emulator.py`` runs it on emulated ones.
 """
@@ -73,14 +74,18 @@ def pages(page_bytes: int, count: int) -> Ranges:
     """Random pages of both regions to random pages of both."""
     rng = random.Random(1)
     source, target = (rng.sample(range(2 * REGION_BYTES // page_bytes), count) for _ in range(2))
-    return [(a * page_bytes, b * page_bytes, page_bytes) for a, b in zip(source, target, strict=True)]
+    return [
+        (a * page_bytes, b * page_bytes, page_bytes) for a, b in zip(source, target, strict=True)
+    ]
 
 
 DONE = {"state": "done", "drained": True, "reason": None}
 CROOKED: Ranges = [(3, 5, 1001), (REGION_BYTES + 17, 4096, 333), (9000, REGION_BYTES + 1, 70_001)]
 
 
-@pytest.mark.parametrize("ranges", [pages(16384, 300), pages(65536, 100), CROOKED], ids=["16K", "64K", "crooked"])
+@pytest.mark.parametrize(
+    "ranges", [pages(16384, 300), pages(65536, 100), CROOKED], ids=["16K", "64K", "crooked"]
+)
 def test_every_byte_is_where_it_belongs_and_no_other_changes(pair: Pair, ranges: Ranges) -> None:
     assert pair.end(pair.post(ranges)) == DONE
     assert pair.owner.ask("check", seed=SEED, ranges=ranges) == {"wrong": 0}
@@ -130,7 +135,9 @@ def test_a_killed_owner_fails_the_write_and_drains_it(pair: Pair) -> None:
 
 
 def test_the_measurement_verifies_what_it_measures() -> None:
-    """A small load: that the figures are of copies that arrived. Speed is judged by ``kvpoll bench``, not here."""
+    """A small load: that the figures are of copies that arrived. Speed is judged by
+    ``kvpoll bench``, not here.
+    """
     figures = measure(Load(pages=64, page_bytes=65536, writes=2, repeats=2))
     assert figures.verified
     assert figures.payload_bytes == 64 * 65536

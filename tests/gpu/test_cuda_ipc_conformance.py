@@ -1,7 +1,7 @@
 """The suite that every transport must pass, for ``cuda_ipc`` on a GPU. Skips without one.
 
-A GPU copies the suite's memory in microseconds, so the checks that catch a write in its middle mostly skip here, saying
-so. An emulated GPU is slowed down for them.
+A GPU copies the suite's memory in microseconds, so the checks that catch a write in its middle
+mostly skip here, saying so. An emulated GPU is slowed down for them.
 """
 
 from __future__ import annotations

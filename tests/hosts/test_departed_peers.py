@@ -1,4 +1,6 @@
-"""What dead peers and aborted requests have held comes back, on every transport: quota, files, threads and memory."""
+"""What dead peers and aborted requests have held comes back, on every transport: quota, files,
+threads and memory.
+"""
 
 from functools import partial
 
@@ -13,18 +15,22 @@ SHORT_MEMORY = {
     "announced_timeout_s": 10, "tombstone_timeout_s": 5, "decode_tombstone_timeout_s": 2, "admission_timeout_s": 15,
     "bootstrap_timeout_s": 20,
 }  # fmt: skip
-"""Prefill keeps a room that was only announced for the first two together, in case its request still comes. Decode keeps
-a room, and watches its peer, for the last one if its abort is not acknowledged.
+"""Prefill keeps a room that was only announced for the first two together, in case its request
+still comes. Decode keeps a room, and watches its peer, for the last one if its abort is not
+acknowledged.
 """
 
 SLACK = {"heap_kib": 2048, "objects": 2}
-"""The heap has logs and bounded tables, and Mooncake never frees about 400 KiB of a batch that it has broken off. The
-pool of one peer has 32 MiB. The records of the last peer's connections stay until the next peer leaves.
+"""The heap has logs and bounded tables, and Mooncake never frees about 400 KiB of a batch that it
+has broken off. The pool of one peer has 32 MiB. The records of the last peer's connections stay
+until the next peer leaves.
 """
 
 
 def depart(fleet, prefill, decode, leaving, how):
-    """A pair serves and aborts requests. Then one of the two dies, with requests in every state unless it is idle."""
+    """A pair serves and aborts requests. Then one of the two dies, with requests in every state
+    unless it is idle.
+    """
     staying = decode if leaving is prefill else prefill
     fleet.serve(prefill, decode, 2, 1100)  # long enough for the second connection of tcp
     aborted = fleet.admit(prefill, decode, 20, 50)
@@ -42,7 +48,9 @@ def depart(fleet, prefill, decode, leaving, how):
         if fleet.transport != "shm":
             fleet.cut_data_path(decode, MIDWAY)
         rooms += (written := fleet.admit(prefill, decode, 4, 400))
-        is_under_way = partial(decode.call, "written") if fleet.transport == "shm" else decode.has_dropped
+        is_under_way = (
+            partial(decode.call, "written") if fleet.transport == "shm" else decode.has_dropped
+        )
         until(lambda: fleet.outcomes(decode, written) or is_under_way(), "the middle of a write")
     if how == "vanished":
         leaving.cut()
@@ -66,16 +74,26 @@ def test_all_that_peers_and_aborted_requests_held_comes_back(transport):
             settled(prefill, decode)
 
         def usage():
-            return {(side, name): n for side in ("prefill", "decode") for name, n in sides[side].call("usage").items()}
+            return {
+                (side, name): n
+                for side in ("prefill", "decode")
+                for name, n in sides[side].call("usage").items()
+            }
 
         def excess():
-            return {key: n - before[key] for key, n in usage().items() if n > before[key] + SLACK.get(key[1], 0)}
+            return {
+                key: n - before[key]
+                for key, n in usage().items()
+                if n > before[key] + SLACK.get(key[1], 0)
+            }
 
         sides = {"prefill": prefill, "decode": decode}
         fleet.serve(prefill, decode, 2, 1100)
         settled(prefill, decode)
         before = usage()
-        replace_peers(["killed", "killed" if transport in ONE_HOST else "vanished", "killed", "idle"])
+        replace_peers(
+            ["killed", "killed" if transport in ONE_HOST else "vanished", "killed", "idle"]
+        )
         until(lambda: not excess(), excess, limit_s=90)
         fleet.serve(prefill, decode)
         assert prefill.call("health")["ok"] and decode.call("health")["ok"]

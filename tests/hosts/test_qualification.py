@@ -1,4 +1,6 @@
-"""``kvpoll doctor --hosts`` between two network namespaces, with the real libraries, on host memory and emulated GPUs."""
+"""``kvpoll doctor --hosts`` between two network namespaces, with the real libraries, on host memory
+and emulated GPUs.
+"""
 
 import json
 import re
@@ -14,7 +16,17 @@ pytestmark = pytest.mark.engines
 
 PAGE = (Path(__file__).parents[2] / "docs" / "qualify.md").read_text()
 ARGUMENTS = shlex.split(re.search(r"^kvpoll doctor (--hosts \S+ \S+)", PAGE, re.MULTILINE)[1])
-STEPS = ["bytes", "path", "speed", "abort", "pause prefill", "pause decode", "kill prefill", "memory", "kill decode"]
+STEPS = [
+    "bytes",
+    "path",
+    "speed",
+    "abort",
+    "pause prefill",
+    "pause decode",
+    "kill prefill",
+    "memory",
+    "kill decode",
+]
 SERVER = {"host": "0.0.0.0", "secret_file": "secret", "token_file": "token"}
 GB200 = {"UCX_TLS": "cuda_copy,cuda_ipc,tcp", "UCX_CUDA_IPC_ENABLE_MNNVL": "y"}
 NO_IPC = {"UCX_TLS": "tcp,cuda_copy"}
@@ -36,7 +48,11 @@ NixlAgent._ranges = lambda self, side, nbytes, device: whole(self, side, nbytes 
 
 class Hosts:
     def __init__(self, network):
-        self.folder, self.both, self.started = network.folder, (network.add_host(), network.add_host()), []
+        self.folder, self.both, self.started = (
+            network.folder,
+            (network.add_host(), network.add_host()),
+            [],
+        )
         self.both[1].limit(800)
 
     def at_startup(self, code, **variables):
@@ -51,7 +67,9 @@ class Hosts:
     def start(self, index, *more):
         host = self.both[index]
         command = [*host.enter, *processes.kvpoll("doctor", *more, *ARGUMENTS, "--mib", "32")]
-        self.started.append(processes.Process(command, env=host.environment, cwd=self.folder, merge_stderr=True))
+        self.started.append(
+            processes.Process(command, env=host.environment, cwd=self.folder, merge_stderr=True)
+        )
         return self.started[-1]
 
     def report(self, role):
@@ -59,7 +77,9 @@ class Hosts:
 
     def qualify(self, transport, options, *more):
         """As ``run``, without a server's options."""
-        return self.run(transport, "--secret-file", "secret", "--options", json.dumps(options), *more)
+        return self.run(
+            transport, "--secret-file", "secret", "--options", json.dumps(options), *more
+        )
 
     def as_vllm(self, *more, **options):
         extra = SERVER | {"transport": "nixl", "options": options}
@@ -74,8 +94,15 @@ class Hosts:
         print(outputs[1], json.dumps([pair.get("logs") for pair in report["pairs"]], indent=1))
         assert report == self.report("prefill") and report["complete"], outputs
         assert [each.poll() for each in commands] == [not report["healthy"]] * 2
-        assert report["healthy"] == all("failed" not in results(pair).values() for pair in report["pairs"])
-        assert all(step["note"] in output for output in outputs for pair in report["pairs"] for step in pair["steps"])
+        assert report["healthy"] == all(
+            "failed" not in results(pair).values() for pair in report["pairs"]
+        )
+        assert all(
+            step["note"] in output
+            for output in outputs
+            for pair in report["pairs"]
+            for step in pair["steps"]
+        )
         assert (self.folder / "secret").read_text().strip() not in json.dumps(report)
         return report["pairs"]
 
@@ -94,22 +121,33 @@ def results(pair):
 
 
 def assert_passed(pair, way):
-    assert results(pair) == {name: "ok" for name in STEPS if name != "memory" or pair["prefill"] != "cpu"}
+    assert results(pair) == {
+        name: "ok" for name in STEPS if name != "memory" or pair["prefill"] != "cpu"
+    }
     assert pair["steps"][1]["note"].startswith("eth0 to eth0")
     assert pair["figures"]["way"] == way
-    assert all(0 < pair["figures"][name] < 0.11 for name in ("gb_per_s", "bare_gb_per_s")), "faster than the link"
+    assert all(0 < pair["figures"][name] < 0.11 for name in ("gb_per_s", "bare_gb_per_s")), (
+        "faster than the link"
+    )
 
 
 @pytest.mark.long
-def test_an_sglang_server_fails_on_the_address_of_its_default_route_and_qualifies_with_the_right_one(hosts):
-    options, quick = {"allow_all_interfaces": True, "reads": True}, ("--devices", "cpu", "--limit-s", "3")
+def test_an_sglang_server_fails_on_the_address_of_its_default_route_and_qualifies_with_the_right_one(
+    hosts,
+):
+    options, quick = (
+        {"allow_all_interfaces": True, "reads": True},
+        ("--devices", "cpu", "--limit-s", "3"),
+    )
     for number, host in enumerate(hosts.both, 1):
         host.sh(
             f"ip link add up0 type veth peer name up1; ip addr add 10.9.{number}.2/24 dev up0;"
             "ip link set up0 up; ip link set up1 up; ip route replace default dev up0"
         )
     [pair] = hosts.qualify("mooncake", options, *quick)
-    assert results(pair) == {"bytes": "failed"} and re.match("10.9.1.2.*10.9.2.2.*advertise", pair["steps"][0]["note"])
+    assert results(pair) == {"bytes": "failed"} and re.match(
+        "10.9.1.2.*10.9.2.2.*advertise", pair["steps"][0]["note"]
+    )
     for number, host in enumerate(hosts.both, 1):
         server = json.dumps(SERVER | {"transport": "mooncake", "options": options})
         host.environment |= {"KVPOLL_OPTIONS": server, "SGLANG_HOST_IP": f"10.0.0.{number}"}
@@ -121,7 +159,9 @@ def test_vllms_gb200_recipe_reads_fabric_memory_over_nvlink(hosts):
     hosts.at_startup(EMULATOR, **GB200)
     [pair] = hosts.as_vllm()
     assert results(pair) == dict.fromkeys(STEPS, "ok") and pair["figures"]["way"] == "reads"
-    assert "vllm-extensible" in pair["steps"][0]["note"] and pair["steps"][1]["note"].startswith("no NIC to no NIC")
+    assert "vllm-extensible" in pair["steps"][0]["note"] and pair["steps"][1]["note"].startswith(
+        "no NIC to no NIC"
+    )
 
 
 @ON_GPUS
@@ -138,7 +178,10 @@ def test_a_decode_that_keeps_a_dead_prefills_memory_fails(hosts):
 def test_memory_that_nvlink_cannot_reach_is_served_and_its_path_is_unproven(hosts):
     hosts.at_startup(EMULATOR, **GB200)
     [pair] = hosts.as_vllm("--memory", "torch")
-    assert results(pair) == dict.fromkeys(STEPS, "ok") | {"path": "unproven"} and pair["figures"]["way"] == "tcp"
+    assert (
+        results(pair) == dict.fromkeys(STEPS, "ok") | {"path": "unproven"}
+        and pair["figures"]["way"] == "tcp"
+    )
 
 
 @ON_GPUS
@@ -177,11 +220,16 @@ def test_a_disabled_fence_fails(hosts, mistake, options, note):
 
 def test_prefill_outlasts_a_wrong_secret_and_reports_a_decode_that_ends(hosts):
     prefill = hosts.start(0, "tcp", "--secret-file", "secret", "--devices", "cpu")
-    assert "rejects this secret" in hosts.start(1, "tcp", "--secret-file", "token").finish(status=None).stdout
+    assert (
+        "rejects this secret"
+        in hosts.start(1, "tcp", "--secret-file", "token").finish(status=None).stdout
+    )
     decode = hosts.start(1, "tcp", "--secret-file", "secret", "--devices", "cpu")
     decode.read_until(lambda line: line.startswith("  abort"))
     decode.kill()
-    assert "failed: the other host's command has ended" in prefill.finish(status=1, limit_s=200).stdout
+    assert (
+        "failed: the other host's command has ended" in prefill.finish(status=1, limit_s=200).stdout
+    )
     report = hosts.report("prefill")
     assert report["complete"] is False
     assert [step["result"] for step in report["pairs"][0]["steps"][:3]] == ["ok"] * 3

@@ -14,15 +14,29 @@ from support.markers import in_ci
 
 pytestmark = pytest.mark.engines
 
-FAULTS = {"connecting": "", "connected": "", "writing": MIDWAY, "large packets": "meta length > 300"}
-"""When the data path is cut, and which packets are dropped. With large ones only, a connection is still accepted."""
+FAULTS = {
+    "connecting": "",
+    "connected": "",
+    "writing": MIDWAY,
+    "large packets": "meta length > 300",
+}
+"""When the data path is cut, and which packets are dropped. With large ones only, a connection is
+still accepted.
+"""
 
-CASES = [(each, fault) for each in TRANSPORTS for fault in FAULTS if each != "shm" or fault == "connecting"]
+CASES = [
+    (each, fault)
+    for each in TRANSPORTS
+    for fault in FAULTS
+    if each != "shm" or fault == "connecting"
+]
 SICK_PAGES = 42
 """A request for each aux row of the sick peer leaves 32 of prefill's 2,048 pages."""
 
 
-@pytest.mark.parametrize(("transport", "fault"), in_ci(CASES, ("nixl", "connecting"), ("mooncake", "connecting")))
+@pytest.mark.parametrize(
+    ("transport", "fault"), in_ci(CASES, ("nixl", "connecting"), ("mooncake", "connecting"))
+)
 def test_a_sick_decode_delays_no_other_and_is_served_again_after_the_repair(transport, fault):
     with Fleet(transport) as fleet:
         prefill = fleet.add("prefill")
@@ -33,7 +47,10 @@ def test_a_sick_decode_delays_no_other_and_is_served_again_after_the_repair(tran
             time.sleep(1)  # after which NIXL and Mooncake test the connection first
         fleet.cut_data_path(sick, FAULTS[fault])
         stuck = fleet.admit(prefill, sick, LAYOUT.rows, SICK_PAGES)
-        until(lambda: len(stuck) - fleet.outcomes(sick, stuck).total() == prefill.call("counts")[0], "all writes")
+        until(
+            lambda: len(stuck) - fleet.outcomes(sick, stuck).total() == prefill.call("counts")[0],
+            "all writes",
+        )
         time.sleep(0.5)
         before = fleet.outcomes(sick, stuck)
         assert before.keys() <= {"ok"} and before["ok"] <= 2 * (fault == "writing")
@@ -48,7 +65,10 @@ def test_a_sick_decode_delays_no_other_and_is_served_again_after_the_repair(tran
         assert prefill.call("health")["ok"] and healthy.call("health")["ok"]
 
         fleet.repair(sick)
-        until(lambda: fleet.finish(sick, fleet.admit(prefill, sick))["ok"], "a write to the unreachable peer arriving")
+        until(
+            lambda: fleet.finish(sick, fleet.admit(prefill, sick))["ok"],
+            "a write to the unreachable peer arriving",
+        )
         prefill.call("set_limits", {"LIMIT_S": 30.0, "LOST_AFTER_S": 60.0})
         fleet.serve(prefill, sick, 3)
         settled(prefill, healthy, sick)
@@ -72,7 +92,9 @@ def test_a_sick_prefill_delays_no_other(transport):
 
 @pytest.mark.long
 def test_a_prefill_is_not_ok_while_one_peer_blocks_a_call_into_nixl(monkeypatch):
-    """The user's setting replaces kvpoll's, so UCX connects with a blocking call that all peers wait for."""
+    """The user's setting replaces kvpoll's, so UCX connects with a blocking call that all peers
+    wait for.
+    """
     options = {"parameters": {"engine_config": "TLS=tcp,TCP_CONN_NB=n"}}
     monkeypatch.setattr(Fleet.host, "start", partialmethod(Fleet.host.start, options=options))
     with Fleet("nixl") as fleet:
@@ -105,7 +127,9 @@ def test_aborted_requests_do_not_wait_for_a_connection_to_get_their_pages_back(t
 
 
 @pytest.mark.parametrize("side", in_ci(["prefill", "decode"], "prefill"))
-@pytest.mark.parametrize("transport", in_ci([each for each in TRANSPORTS if each not in ONE_HOST], "tcp"))
+@pytest.mark.parametrize(
+    "transport", in_ci([each for each in TRANSPORTS if each not in ONE_HOST], "tcp")
+)
 def test_a_rank_whose_data_path_fails_with_every_peer_is_not_ok_and_its_peers_are(transport, side):
     with Fleet(transport, LIMIT_S=1.0) as fleet:
         prefills = [fleet.add("prefill") for _ in range(1 if side == "prefill" else 2)]
@@ -115,7 +139,9 @@ def test_a_rank_whose_data_path_fails_with_every_peer_is_not_ok_and_its_peers_ar
         fleet.cut_data_path(sick)
         for (prefill, decode), is_ok in zip(pairs, (True, False), strict=True):
             assert fleet.finish(decode, fleet.admit(prefill, decode)) == {"transfer_error": 1}
-            assert sick.call("health")["ok"] == is_ok and all(each.call("health")["ok"] for each in others)
+            assert sick.call("health")["ok"] == is_ok and all(
+                each.call("health")["ok"] for each in others
+            )
         assert "all 2 peer engines" in sick.call("health")["obstacles"][0]
         for each in prefills:
             each.call("set_limits", {"LIMIT_S": 30.0})

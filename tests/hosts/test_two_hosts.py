@@ -1,4 +1,6 @@
-"""Prefill and decode on two hosts, with the deployment guide's settings and the real NIXL and Mooncake."""
+"""Prefill and decode on two hosts, with the deployment guide's settings and the real NIXL and
+Mooncake.
+"""
 
 import json
 import re
@@ -34,7 +36,8 @@ class Pair:
 
     def end_of(self, room):
         return until(
-            lambda: self.ended.update(self.decode.call("collect")) or self.ended.get(room), f"the end of {room}"
+            lambda: self.ended.update(self.decode.call("collect")) or self.ended.get(room),
+            f"the end of {room}",
         )
 
     def serve(self, room, pages=3):
@@ -129,13 +132,18 @@ def test_a_paused_writer_is_fenced_and_places_nothing_when_it_resumes(pair, tran
 
 
 @ONE_SIDED
-def test_without_a_fence_only_pages_that_a_writer_could_have_started_on_wait_for_the_operator(pair, transport):
+def test_without_a_fence_only_pages_that_a_writer_could_have_started_on_wait_for_the_operator(
+    pair, transport
+):
     pair.start(transport, numbers=QUICK, monitored=True, options={"fence": False})
     pair.admit(1, 100, is_held=True)
     pair.in_the_middle_of_a_write(2)
     pair.prefill.kill()
     assert {pair.end_of(room).partition(":")[0] for room in (1, 2)} == {"prefill_lost"}
-    until(lambda: pair.decode.call("account")["held"] == LONG, "the pages of the request that never began")
+    until(
+        lambda: pair.decode.call("account")["held"] == LONG,
+        "the pages of the request that never began",
+    )
     time.sleep(1)
     health = pair.decode.call("health")
     assert (health["quarantined_pages"], health["waiting_for"]) == (
@@ -147,10 +155,19 @@ def test_without_a_fence_only_pages_that_a_writer_could_have_started_on_wait_for
 
 
 @pytest.mark.parametrize(("transport", "way"), [("mooncake", "reads"), ("nixl", "tcp")])
-def test_when_prefill_offers_every_page_comes_back_after_a_pause_a_cut_and_a_kill_of_either_side(pair, transport, way):
-    """UCX cannot read safely over TCP. NIXL reads between two hosts in test_qualification.py, on the mock driver."""
-    options = {"reads": True} | ({"progress_thread": False} if transport == "nixl" else {})  # as on GPUs with NVLink
-    settings, prefill, decode = {"numbers": QUICK, "monitored": True, "options": options}, pair.prefill, pair.decode
+def test_when_prefill_offers_every_page_comes_back_after_a_pause_a_cut_and_a_kill_of_either_side(
+    pair, transport, way
+):
+    """UCX cannot read safely over TCP. NIXL reads between two hosts in test_qualification.py, on
+    the mock driver.
+    """
+    # as on GPUs with NVLink
+    options = {"reads": True} | ({"progress_thread": False} if transport == "nixl" else {})
+    settings, prefill, decode = (
+        {"numbers": QUICK, "monitored": True, "options": options},
+        pair.prefill,
+        pair.decode,
+    )
     decode.environment["MC_TRANSFER_TIMEOUT"] = "5"
     pair.start(transport, **settings)
     assert [pair.serve(1), pair.serve(2, LONG)] == ["ok", "ok"] and decode.call("ways") == {way}
@@ -184,4 +201,7 @@ def test_an_engine_that_holds_the_gil_for_ten_seconds_loses_nothing(pair):
 
 @TRANSPORTS
 def test_a_short_soak(transport):
-    assert soak(transport, requests=600, faults=6, reads=transport == "mooncake")["outcomes"]["ok"] > 300
+    assert (
+        soak(transport, requests=600, faults=6, reads=transport == "mooncake")["outcomes"]["ok"]
+        > 300
+    )

@@ -1,4 +1,6 @@
-"""A stage for the control plane: planes that are closed afterwards, strangers who send any frames, and readers."""
+"""A stage for the control plane: planes that are closed afterwards, strangers who send any frames,
+and readers.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ from kvpoll.statemachine.ranks.host import Listing
 PATIENCE_S = 30.0
 
 CALL_BOUND_S = 1.0
-"""No call of a plane but ``wait`` takes longer, whatever peers do; in practice a send is microseconds."""
+"""No call of a plane but ``wait`` takes longer, whatever peers do; in practice a send is
+microseconds.
+"""
 
 
 def numbered(number: int, payload: bytes = b"") -> Command:
@@ -97,7 +101,9 @@ def read(plane: ControlPlane, messages: int, limit: int = 1024) -> list[Any]:
     end = time.monotonic() + PATIENCE_S
     seen_before = seen(plane)
     while seen(plane) - seen_before < messages:
-        assert time.monotonic() < end, f"{seen(plane) - seen_before} of {messages} messages came: {plane.dropped}"
+        assert time.monotonic() < end, (
+            f"{seen(plane) - seen_before} of {messages} messages came: {plane.dropped}"
+        )
         plane.wait(0.1)
         inbox += plane.receive(limit)
     return inbox
@@ -162,4 +168,8 @@ class Watch(Observer):
         self.plane.wait(wait_s)
 
     def turn_until(self, condition: Callable[[], bool]) -> None:
-        until(condition, lambda: f"said {self.said}, gaps {self.beats.gaps}", pause=lambda _: self.turn())
+        until(
+            condition,
+            lambda: f"said {self.said}, gaps {self.beats.gaps}",
+            pause=lambda _: self.turn(),
+        )

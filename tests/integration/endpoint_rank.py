@@ -1,5 +1,5 @@
-"""One endpoint in a worker process, which a test takes through a request step by step, and the decode side of those
-steps.
+"""One endpoint in a worker process, which a test takes through a request step by step, and the
+decode side of those steps.
 """
 
 from __future__ import annotations
@@ -8,7 +8,14 @@ from typing import Any
 
 from support.slow_transports import SLOW
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.staging.harness.worker import Report, Worker
 
 PAGES = 64
@@ -36,7 +43,9 @@ def fill(pool: Any, pages: range, value: int) -> None:
 
 def count(pool: Any, pages: range, value: int) -> int:
     """How many bytes of these pages have this value."""
-    return sum(int((pool.get(*plane, page) == value).sum()) for page in pages for plane in LAYOUT.planes)
+    return sum(
+        int((pool.get(*plane, page) == value).sum()) for page in pages for plane in LAYOUT.planes
+    )
 
 
 class Rank:
@@ -76,7 +85,12 @@ class Rank:
         transfer.release()
         free = transfer.wait_pages_free(LIMIT_S)
         health = self.endpoint.health()
-        return {"poll": int(poll), "failure": transfer.failure, "free": free, "defects": health["defects"]}
+        return {
+            "poll": int(poll),
+            "failure": transfer.failure,
+            "free": free,
+            "defects": health["defects"],
+        }
 
     def close(self) -> bool:
         self.endpoint.close()
@@ -97,7 +111,9 @@ def start_rank(role: str, address: str, **settings: Any) -> Worker:
 
 def published(decode: DecodeEndpoint, server: BootstrapServer, room: int) -> Any:
     transfer = decode.admit(room, server.address)
-    assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, transfer.failure
+    assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+        transfer.failure
+    )
     transfer.publish(list(ALL))
     return transfer
 
@@ -113,4 +129,9 @@ def served(child: Worker, decode: DecodeEndpoint, server: BootstrapServer, room:
     assert said is not None and said.first_token == room
     transfer.release()
     assert transfer.wait_pages_free(LIMIT_S)
-    assert child.call("end", room) == {"poll": KVPoll.Success, "failure": None, "free": True, "defects": []}
+    assert child.call("end", room) == {
+        "poll": KVPoll.Success,
+        "failure": None,
+        "free": True,
+        "defects": [],
+    }

@@ -1,4 +1,6 @@
-"""Runs campaigns on a real two-node Ray cluster and prints what happened as JSON. Start it in a network namespace."""
+"""Runs campaigns on a real two-node Ray cluster and prints what happened as JSON. Start it in a
+network namespace.
+"""
 
 import json
 import os
@@ -31,15 +33,32 @@ SEEDS = 8
 
 def workers(count):
     """(node, pid) of the workers that have been inside a seed, once there are so many."""
-    until(lambda: len(list(Path().glob("*.running"))) >= count, f"{count} workers run a seed", limit_s=120)
+    until(
+        lambda: len(list(Path().glob("*.running"))) >= count,
+        f"{count} workers run a seed",
+        limit_s=120,
+    )
     found = Path().glob("*.running")
     return {(path.name.split(".")[0], int(path.name.split(".")[1])) for path in found}
 
 
 def campaign(cluster, second):
     """One worker is killed in the middle of a seed, and then the whole second node."""
-    words = ["run", "happy", "--swarm", "--check", "spy.py", "--seeds", str(SEEDS), "--backend", "ray", "--json"]
-    with processes.Process(processes.kvpoll(*words), variables={"RAY_ADDRESS": cluster.address}) as driver:
+    words = [
+        "run",
+        "happy",
+        "--swarm",
+        "--check",
+        "spy.py",
+        "--seeds",
+        str(SEEDS),
+        "--backend",
+        "ray",
+        "--json",
+    ]
+    with processes.Process(
+        processes.kvpoll(*words), variables={"RAY_ADDRESS": cluster.address}
+    ) as driver:
         first = workers(2)
         os.kill(next(pid for node, pid in first if node != second.node_id), signal.SIGKILL)
         workers(3)
@@ -56,7 +75,9 @@ if __name__ == "__main__":
     local = [record_of(prepared, seed) for seed in range(SEEDS)]
     node = {"num_cpus": 1, "object_store_memory": 80 << 20}
     quick = {"health_check_initial_delay_ms": 0, "health_check_period_ms": 500}
-    cluster = Cluster(True, head_node_args={**node, "include_dashboard": False, "_system_config": quick})
+    cluster = Cluster(
+        True, head_node_args={**node, "include_dashboard": False, "_system_config": quick}
+    )
     try:
         nodes, on_ray = campaign(cluster, cluster.add_node(**node))
     finally:

@@ -1,9 +1,11 @@
-"""A small real cluster in the hands of a test: stop it at a moment, kill, pause, look into its memory, judge it.
+"""A small real cluster in the hands of a test: stop it at a moment, kill, pause, look into its
+memory, judge it.
 
-A test never hopes to be quick enough. It tells a rank to stand still at a trace event (``halt_at``), waits until the
-kernel says that the process is stopped, does its violence, and sends it on. What is true is then read from three
-places: the traces that all processes have left, judged by all invariants; the kernel (pids, sockets); and the pages
-of a decode rank as they are in memory, through ``/proc``.
+A test never hopes to be quick enough. It tells a rank to stand still at a trace event
+(``halt_at``), waits until the kernel says that the process is stopped, does its violence, and sends
+it on. What is true is then read from three places: the traces that all processes have left, judged
+by all invariants; the kernel (pids, sockets); and the pages of a decode rank as they are in memory,
+through ``/proc``.
 """
 
 from __future__ import annotations
@@ -59,33 +61,46 @@ QUICK: Final[dict[str, Any]] = {
     "heartbeat_interval_s": 4,
     "heartbeat_max_silent": 2,
 }  # fmt: skip
-"""The deadlines of ``reference`` in their order, but shorter. A peer is suspected after 8 to 12 s, which is a second
-of the wall at FAST: a process that waits so long for a core is rare even on a loaded machine.
+"""The deadlines of ``reference`` in their order, but shorter. A peer is suspected after 8 to 12 s,
+which is a second of the wall at FAST: a process that waits so long for a core is rare even on a
+loaded machine.
 """
 
 BOUNDS: Final = Bounds(
-    end_s=80, propagate_s=10, recover_s=60, step_s=10, repeats_per_s=20, ownerless_s=40, ownerless_rooms=4096
+    end_s=80,
+    propagate_s=10,
+    recover_s=60,
+    step_s=10,
+    repeats_per_s=20,
+    ownerless_s=40,
+    ownerless_rooms=4096,
 )
-"""The invariants' bounds, for QUICK. A second of the wall is up to FAST seconds here, so what must happen soon (L2, L6)
-has one second of the wall to happen in; it is still sooner than any deadline of QUICK.
+"""The invariants' bounds, for QUICK. A second of the wall is up to FAST seconds here, so what must
+happen soon (L2, L6) has one second of the wall to happen in; it is still sooner than any deadline
+of QUICK.
 """
 
 QUIET_S: Final = 70.0
-"""After this time without traffic every tombstone of QUICK is gone, that of a room too which nobody ever opened: an abort
-for a request that a former life of prefill had is kept for ``announced_timeout_s`` and then remembered.
+"""After this time without traffic every tombstone of QUICK is gone, that of a room too which nobody
+ever opened: an abort for a request that a former life of prefill had is kept for
+``announced_timeout_s`` and then remembered.
 """
 
 QUIET_SPEED: Final = 40.0
 
 LAYOUT: Final = Layout((0, 1, 2, 3), 1, 16, 8, 16, "float16")
-"""The model's memory: 4 layers, 8 heads of 32 bytes, 16 tokens a page; 32 KiB a page over all planes."""
+"""The model's memory: 4 layers, 8 heads of 32 bytes, 16 tokens a page; 32 KiB a page over all
+planes.
+"""
 
 PAGE_TOKENS: Final = 64
 OVER: Final = ("Success", "Failed", "Retired", "Absent")
 
 PREFILL_POLLS: Final = ("Bootstrapping", "WaitingForInput", "Transferring", "Success", "Failed")
 DECODE_POLLS: Final = ("Bootstrapping", "WaitingForInput", "Success", "Failed")
-MOMENTS: Final = tuple([("P0", poll) for poll in PREFILL_POLLS] + [("D0", poll) for poll in DECODE_POLLS])
+MOMENTS: Final = tuple(
+    [("P0", poll) for poll in PREFILL_POLLS] + [("D0", poll) for poll in DECODE_POLLS]
+)
 """Every poll state of a request on each side. Success on D0 is before its commit."""
 
 
@@ -96,7 +111,9 @@ def protocol() -> Protocol:
 
 
 class Play:
-    """A running cluster, and everything that its processes have said so far (``events``, read from their traces)."""
+    """A running cluster, and everything that its processes have said so far (``events``, read from
+    their traces).
+    """
 
     def __init__(
         self,
@@ -147,7 +164,9 @@ class Play:
     # -- time
 
     def until(self, condition: Callable[[], Any], what: str, limit_s: float = LIMIT_S) -> Any:
-        """Turn the cluster until this is true, and return what it gave. Fails after ``limit_s`` of the wall."""
+        """Turn the cluster until this is true, and return what it gave. Fails after ``limit_s`` of
+        the wall.
+        """
 
         def look() -> Any:
             self.listen()
@@ -177,14 +196,18 @@ class Play:
     def story(self) -> str:
         """The last events, for a failed test."""
         log = self.launcher.log.read_text(errors="replace")[-2000:]
-        chosen = [event for event in self.events if type(event).__name__ not in ("Sent", "Delivered", "Queued")]
+        chosen = [
+            event
+            for event in self.events
+            if type(event).__name__ not in ("Sent", "Delivered", "Queued")
+        ]
         return "\n".join([*map(str, sorted(chosen, key=lambda event: event.t)[-60:]), log])
 
     # -- what is known
 
     def seen(self, kind: type[Any], **fields: Any) -> list[Any]:
-        """Events of this kind with these fields, of the router where no node is named; a text that ends with * matches by its
-        beginning.
+        """Events of this kind with these fields, of the router where no node is named; a text that
+        ends with * matches by its beginning.
         """
         return [event for event in self._of[kind, fields.pop("node", "R")] if event.fits(fields)]
 
@@ -199,9 +222,13 @@ class Play:
         return pid
 
     def poll_of(self, node: str, request: Request) -> str:
-        """The poll of a request on a rank, in its present or last life; Absent where it was never opened."""
+        """The poll of a request on a rank, in its present or last life; Absent where it was never
+        opened.
+        """
         epoch = self.child(node).epoch
-        steps = [step for step in self.seen(Stepped, node=node) if step.incarnation.pair == request.pair]
+        steps = [
+            step for step in self.seen(Stepped, node=node) if step.incarnation.pair == request.pair
+        ]
         steps = [step for step in steps if step.incarnation.epoch == epoch]
         return str(steps[-1].poll_after) if steps else "Absent"
 
@@ -233,13 +260,18 @@ class Play:
 
     def answered(self, request: Request) -> Resulted:
         """Wait for the client's answer."""
-        found: Resulted = self.until(lambda: self.result_of(request), f"the answer to {request.rid}")
+        found: Resulted = self.until(
+            lambda: self.result_of(request), f"the answer to {request.rid}"
+        )
         return found
 
     def over(self, request: Request, *nodes: str) -> None:
         """Wait until the request has ended on these ranks."""
         for node in nodes:
-            self.until(lambda node=node: self.poll_of(node, request) in OVER, f"the end of {request.rid} on {node}")
+            self.until(
+                lambda node=node: self.poll_of(node, request) in OVER,
+                f"the end of {request.rid} on {node}",
+            )
 
     def served(self, tokens: int = 512) -> Request:
         """A request that must succeed."""
@@ -251,12 +283,15 @@ class Play:
     # -- violence
 
     def halt_at(self, node: str, event: type[Any], **fields: Any) -> None:
-        """From now on the rank stands still, once, at the first event that matches. Waits for its word: what comes
-        by way of another rank could overtake the order.
+        """From now on the rank stands still, once, at the first event that matches. Waits for its
+        word: what comes by way of another rank could overtake the order.
         """
         wanted = {"event": event.__name__, "node": node, **fields}
         assert self.child(node).order("halt", **wanted)
-        self.until(lambda: self.child(node).stats.get("halts_at") == wanted, f"{node} knowing where to stand still")
+        self.until(
+            lambda: self.child(node).stats.get("halts_at") == wanted,
+            f"{node} knowing where to stand still",
+        )
 
     def halted(self, node: str) -> None:
         """Wait until the kernel says that the process stands still."""
@@ -266,8 +301,9 @@ class Play:
     def bring(self, node: str, poll: str, tokens: int = 512) -> Request:
         """A request that has reached this poll on this rank, which stands still there.
 
-        A prefill rank that is slower than decode finds its destinations there when it opens a room, and passes over
-        Bootstrapping; and a request may have succeeded before its abort comes. So there the other side waits.
+        A prefill rank that is slower than decode finds its destinations there when it opens a room,
+        and passes over Bootstrapping; and a request may have succeeded before its abort comes. So
+        there the other side waits.
         """
         is_prefill = node.startswith("P")
         waits = poll == "Failed" or (is_prefill and poll == "Bootstrapping")
@@ -275,7 +311,9 @@ class Play:
 
         def halt(request: Request) -> None:
             """At a step of this one: the request before it may still be on its way to the rank."""
-            self.halt_at(node, Stepped, poll_after=poll, incarnation=f"Incarnation(room={request.pair[0]},*")
+            self.halt_at(
+                node, Stepped, poll_after=poll, incarnation=f"Incarnation(room={request.pair[0]},*"
+            )
 
         self.launcher.router.before_dispatch.append(halt)
         request = self.submit(tokens)
@@ -305,10 +343,14 @@ class Play:
         return end
 
     def began(self, node: str, kind: str) -> str:
-        """Say that a fault cuts a node off from the others, as the injector does. Returns the fault's name."""
+        """Say that a fault cuts a node off from the others, as the injector does. Returns the
+        fault's name.
+        """
         self._faults += 1
         name = f"fault{self._faults}"
-        self.launcher.emit(FaultBegan(self.launcher.now, node, name, kind, (node.partition("/")[0],)))
+        self.launcher.emit(
+            FaultBegan(self.launcher.now, node, name, kind, (node.partition("/")[0],))
+        )
         return name
 
     def ended(self, node: str, kind: str, name: str) -> None:
@@ -345,7 +387,9 @@ class Play:
             self.until(lambda life=life: self.seen(NodeStarted, **life), f"{node} being back")
 
     def registered(self, node: str = "P0") -> None:
-        """Wait until the rank's present life stands in the table of the present life of its server."""
+        """Wait until the rank's present life stands in the table of the present life of
+        its server.
+        """
         server = self.launcher.server_of(node.partition("/")[0])
         life = (self.child(node).epoch, server.epoch)
 
@@ -355,7 +399,9 @@ class Play:
                 self.seen(NodeStarted, node=server.name, epoch=life[1]),
             )
             puts = self.seen(Answered, node=node, route="PUT /route", status=200)
-            return all(lives) and any(answer.t >= max(lives[0][0].t, lives[1][0].t) for answer in puts)
+            return all(lives) and any(
+                answer.t >= max(lives[0][0].t, lives[1][0].t) for answer in puts
+            )
 
         self.until(stands, f"{node} being registered")
 
@@ -388,7 +434,9 @@ class Play:
             self.served()
 
     def verdict(self) -> Verdict:
-        """Quiet, a survey, the end of all processes, and the judgement of what they have recorded."""
+        """Quiet, a survey, the end of all processes, and the judgement of what they
+        have recorded.
+        """
         launcher = self.launcher
         self.hurry()
         self.past(QUIET_S)
@@ -436,10 +484,16 @@ def listening() -> set[int]:
 
 
 def unread_bytes(port: int) -> int:
-    """What lies in the kernel for the process that listens on this port, because it has not read it."""
+    """What lies in the kernel for the process that listens on this port, because it has not read
+    it.
+    """
     lines = Path("/proc/net/tcp").read_text().splitlines()[1:]
     rows = [line.split() for line in lines]
-    return sum(int(row[4].partition(":")[2], 16) for row in rows if row[3] == "01" and row[1].endswith(f":{port:04X}"))
+    return sum(
+        int(row[4].partition(":")[2], 16)
+        for row in rows
+        if row[3] == "01" and row[1].endswith(f":{port:04X}")
+    )
 
 
 _PIDFD_OPEN: Final = 434  # some builds of Python have no os.pidfd_open
@@ -448,10 +502,12 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def cut_connections(pid: int, port: int) -> int:
-    """Break a process's TCP connections that were made to its port; what it has not read is lost. Returns how many.
+    """Break a process's TCP connections that were made to its port; what it has not read is lost.
+    Returns how many.
 
-    The sockets are borrowed (pidfd_getfd) and dissolved: connecting to AF_UNSPEC resets the connection and empties
-    its queues, as a host does that forgets it. Raises PermissionError where borrowing is forbidden.
+    The sockets are borrowed (pidfd_getfd) and dissolved: connecting to AF_UNSPEC resets the
+    connection and empties its queues, as a host does that forgets it. Raises PermissionError where
+    borrowing is forbidden.
     """
     cut, pidfd = 0, _libc.syscall(_PIDFD_OPEN, pid, 0)
     if pidfd < 0:

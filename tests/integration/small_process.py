@@ -1,8 +1,8 @@
 """Calls the fuzzer from a process that has imported little else.
 
-The fuzzer searches the whole heap when it starts, and forks for each case. In the test's process, which has imported
-torch and every test, that takes about twice as long. Arguments and results are pickled, so a driver must be a class at
-the top level of a module.
+The fuzzer searches the whole heap when it starts, and forks for each case. In the test's process,
+which has imported torch and every test, that takes about twice as long. Arguments and results are
+pickled, so a driver must be a class at the top level of a module.
 """
 
 import contextlib

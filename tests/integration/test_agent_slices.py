@@ -21,9 +21,13 @@ TARGET = replace(SOURCE, tp_rank=1, tp_size=2)
 
 
 def write_one_head(name, reads, results):
-    """In a process of its own, since NIXL can crash at exit. Sends whether the bytes are right, and the ranges."""
+    """In a process of its own, since NIXL can crash at exit. Sends whether the bytes are right, and
+    the ranges.
+    """
     pools = [KVPool.on_host(layout) for layout in (SOURCE, TARGET)]
-    source, target = (bytes_of(pool.regions()[0]).reshape(4, SOURCE.pages, 16, -1, 128) for pool in pools)
+    source, target = (
+        bytes_of(pool.regions()[0]).reshape(4, SOURCE.pages, 16, -1, 128) for pool in pools
+    )
     draw = np.random.default_rng(0)
     source[:] = draw.integers(1, 256, source.shape, np.uint8)
     ours, theirs = (draw.permutation(SOURCE.pages)[:1500] for _ in range(2))
@@ -31,12 +35,15 @@ def write_one_head(name, reads, results):
     writer.register(pools[0].regions())
     descriptor, room = owner.register(pools[1].regions()), Incarnation(1, 0, 0)
     if reads:
-        owner.reading_agent = owner.agents.get  # which lets UCX emulate reads over TCP; nobody vanishes here
+        # which lets UCX emulate reads over TCP; nobody vanishes here
+        owner.reading_agent = owner.agents.get
         descriptor = owner.invite_offers("P", room)
         owner.accept(room, Published(TARGET, theirs, 0))
     agent = (owner if reads else writer).agent
     ranges, start = [], agent.start
-    agent.start = lambda body, part, *how: ranges.append(len(part.own.addresses())) or start(body, part, *how)
+    agent.start = lambda body, part, *how: (
+        ranges.append(len(part.own.addresses())) or start(body, part, *how)
+    )
     peer = writer.connect(descriptor, "D", 0)
     handle = writer.post(peer, Copier(SOURCE, TARGET).plan(ours, theirs), Tag(room, 1))
     until(lambda: writer.poll(handle).state != "pending")

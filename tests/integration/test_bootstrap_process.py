@@ -1,4 +1,6 @@
-"""A bootstrap server in a process of its own: late, stopped, killed, and restarted without its memory (C1, C5)."""
+"""A bootstrap server in a process of its own: late, stopped, killed, and restarted without its
+memory (C1, C5).
+"""
 
 from __future__ import annotations
 
@@ -24,20 +26,26 @@ PROFILE = load().profile("reference")
 
 def rank(tp: int) -> RankInfo:
     place: Any = {"attn_tp_size": 2, "attn_tp_rank": tp, "process_epoch": 1}
-    return RankInfo(rank_ip="127.0.0.1", rank_port=30000 + tp, page_size=16, kv_cache_dtype="bfloat16", **place)
+    return RankInfo(
+        rank_ip="127.0.0.1", rank_port=30000 + tp, page_size=16, kv_cache_dtype="bfloat16", **place
+    )
 
 
 @contextmanager
 def serving(port: int) -> Iterator[tuple[processes.Process, int]]:
     """The process, which listens, and the epoch that it announced."""
-    with processes.Process(processes.kvpoll("serve", "--port", port, "--json", "--open"), forked=True) as process:
+    with processes.Process(
+        processes.kvpoll("serve", "--port", port, "--json", "--open"), forked=True
+    ) as process:
         yield process, json.loads(process.read_line())["epoch"]
 
 
 def test_a_server_that_is_late_killed_and_restarted_without_its_memory() -> None:
     port = free_port()
     client = Client(f"127.0.0.1:{port}", PROFILE)
-    assert client.register(rank(0)) == Reply("refused"), "sglang#25125: the rank is up before its server"
+    assert client.register(rank(0)) == Reply("refused"), (
+        "sglang#25125: the rank is up before its server"
+    )
     with serving(port) as (process, first):
         assert client.register(rank(0)) == client.register(rank(1)) == Reply(200, first)
         assert client.topology().body.server_epoch == first
@@ -45,14 +53,18 @@ def test_a_server_that_is_late_killed_and_restarted_without_its_memory() -> None
         assert client.health() == Reply("refused")
     with serving(port) as (_, second):
         assert second > first
-        assert client.health() == Reply(200, second), "health alone says 200; the epoch says that it is another life"
+        assert client.health() == Reply(200, second), (
+            "health alone says 200; the epoch says that it is another life"
+        )
         assert client.topology().status == 503
         assert client.register(rank(0)) == client.register(rank(1)) == Reply(200, second)
         assert client.topology().status == 200
 
 
 def test_a_stopped_server_does_later_what_nobody_waited_for_and_counts_it_once() -> None:
-    """C1: the answer came too late, the rank tries again, and SGLang's server would now be ready with one rank."""
+    """C1: the answer came too late, the rank tries again, and SGLang's server would now be ready
+    with one rank.
+    """
     port = free_port()
     hurried = Client(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": 0.5}))
     patient = Client(f"127.0.0.1:{port}", PROFILE.with_values({"http_timeout_s": WAIT_S}))
@@ -71,9 +83,16 @@ def test_a_stopped_server_does_later_what_nobody_waited_for_and_counts_it_once()
 
 def test_a_client_that_is_idle_does_not_hold_up_the_end() -> None:
     port = free_port()
-    with serving(port) as (process, _), socket.create_connection(("127.0.0.1", port), WAIT_S) as idle:
-        idle.sendall(b"PUT /route HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n{")
+    with (
+        serving(port) as (process, _),
+        socket.create_connection(("127.0.0.1", port), WAIT_S) as idle,
+    ):
+        idle.sendall(
+            b"PUT /route HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\nContent-Length: 9\r\n\r\n{"
+        )
         began_s = time.monotonic()
         process.send_signal(signal.SIGTERM)
         assert process.wait(WAIT_S) == 0
-        assert time.monotonic() - began_s < WAIT_S / 2, "bounded, and far below any client's patience"
+        assert time.monotonic() - began_s < WAIT_S / 2, (
+            "bounded, and far below any client's patience"
+        )

@@ -1,4 +1,6 @@
-"""SGLang 0.5.23's real clients against our bootstrap server, and our client against SGLang's real server."""
+"""SGLang 0.5.23's real clients against our bootstrap server, and our client against SGLang's real
+server.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,9 @@ def environment() -> dict[str, str]:
 def real_servers() -> Iterator[dict[str, int]]:
     """Ports of SGLang's own servers, one for each test below, in a process of their own."""
     names = ("client", "reference", "sglang-0.5.23", "pipeline")
-    with processes.Process(processes.python(SCRIPTS / "real_server.py", len(names)), env=environment()) as process:
+    with processes.Process(
+        processes.python(SCRIPTS / "real_server.py", len(names)), env=environment()
+    ) as process:
         ports = json.loads(process.read_until(lambda line: line.startswith("[")))
         yield dict(zip(names, ports, strict=True))
 
@@ -47,7 +51,12 @@ def ours(profile: str = "reference") -> BootstrapServer:
 
 
 def rank(tp: int, **fields: Any) -> RankInfo:
-    given: dict[str, Any] = {"attn_tp_size": 2, "attn_tp_rank": tp, "page_size": 16, "kv_cache_dtype": "bfloat16"}
+    given: dict[str, Any] = {
+        "attn_tp_size": 2,
+        "attn_tp_rank": tp,
+        "page_size": 16,
+        "kv_cache_dtype": "bfloat16",
+    }
     return RankInfo(**{"rank_ip": "127.0.0.1", "rank_port": 30000 + tp, **given, **fields})
 
 
@@ -55,7 +64,10 @@ def rank(tp: int, **fields: Any) -> RankInfo:
 def seen() -> Any:
     """What SGLang's classes saw of our servers."""
     with ours() as first, ours() as second:
-        told = processes.run(processes.python(SCRIPTS / "real_clients.py", first.port, second.port), env=environment())
+        told = processes.run(
+            processes.python(SCRIPTS / "real_clients.py", first.port, second.port),
+            env=environment(),
+        )
     return json.loads(told.stdout.splitlines()[-1])
 
 
@@ -87,7 +99,12 @@ def test_sglangs_decode_learns_the_topology_from_our_server(seen: Any) -> None:
 
 def test_a_request_of_sglang_succeeds_through_our_server(seen: Any) -> None:
     endpoint = {"rank_ip": "127.0.0.1", "rank_port": True, "pp_rank": 0, "is_dummy": False}
-    assert seen["request"] == {"prefill": "Success", "decode": "Success", "moved": True, "endpoints": [endpoint]}
+    assert seen["request"] == {
+        "prefill": "Success",
+        "decode": "Success",
+        "moved": True,
+        "endpoints": [endpoint],
+    }
 
 
 def test_sglangs_dp_ranks_go_through_our_server(seen: Any) -> None:
@@ -96,37 +113,57 @@ def test_sglangs_dp_ranks_go_through_our_server(seen: Any) -> None:
 
 def test_sglangs_retry_does_not_make_our_server_ready(seen: Any) -> None:
     """The same ranks make SGLang's own server ready one registration too early (candidate C1)."""
-    assert seen["two"] == {"ready": [False, False, False, True], "poll": "WaitingForInput", "contacted": 2}
+    assert seen["two"] == {
+        "ready": [False, False, False, True],
+        "poll": "WaitingForInput",
+        "contacted": 2,
+    }
 
 
-def test_a_pipeline_at_sglangs_server_is_refused_because_its_layers_are_unknown(real_servers: dict[str, int]) -> None:
+def test_a_pipeline_at_sglangs_server_is_refused_because_its_layers_are_unknown(
+    real_servers: dict[str, int],
+) -> None:
     address, layout = f"127.0.0.1:{real_servers['pipeline']}", Layout((0, 1, 2), 4, 16, 1, 8)
     client = Client(address, PROTOCOL.profile("reference"))
     for stage in range(2):
-        assert client.register(rank(0, attn_tp_size=1, pp_size=2, pp_rank=stage, layers=(stage,))) == Reply(200, None)
+        assert client.register(
+            rank(0, attn_tp_size=1, pp_size=2, pp_rank=stage, layers=(stage,))
+        ) == Reply(200, None)
     with DecodeEndpoint(Settings(layout)) as decode:
         transfer = decode.admit(5, address)
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-        assert "use `kvpoll serve`" in str(transfer.failure) and 'skip_checks to ["layers"]' in str(transfer.failure)
+        assert "use `kvpoll serve`" in str(transfer.failure) and 'skip_checks to ["layers"]' in str(
+            transfer.failure
+        )
     with DecodeEndpoint(Settings(layout, skip_checks=["layers"])) as decode:
         decode.check(address)
 
 
 def test_our_client_works_against_sglangs_server(real_servers: dict[str, int]) -> None:
-    """And its server shows what ours is for: no life of a rank, no goodbye, no epoch, and a count of PUTs."""
+    """And its server shows what ours is for: no life of a rank, no goodbye, no epoch, and a count
+    of PUTs.
+    """
     client = Client(f"127.0.0.1:{real_servers['client']}", PROTOCOL.profile("reference"))
     assert client.health() == Reply(200, None)
-    assert client.topology() == Reply(503, "Prefill server not fully registered yet (0 workers registered).")
-    assert client.register(rank(0, process_epoch=3, rank_name="P0/tp0", prefill_http_port=30080)) == Reply(200, None)
+    assert client.topology() == Reply(
+        503, "Prefill server not fully registered yet (0 workers registered)."
+    )
+    assert client.register(
+        rank(0, process_epoch=3, rank_name="P0/tp0", prefill_http_port=30080)
+    ) == Reply(200, None)
     assert client.register(rank(1, process_epoch=3)) == Reply(200, None)
-    assert client.topology() == Reply(200, Topology(2, 1, 1, 1, 16, "bfloat16", True, prefill_http_port=30080))
+    assert client.topology() == Reply(
+        200, Topology(2, 1, 1, 1, 16, "bfloat16", True, prefill_http_port=30080)
+    )
     assert client.endpoint(0, 0, 1, 0) == Reply(200, Endpoint("127.0.0.1", 30001))
     missing = "Bootstrap info not found for dp_rank=0 cp_rank=0 tp_rank=2 pp_rank=0"
     assert client.endpoint(0, 0, 2, 0) == Reply(404, missing)
     assert client.register_dp_rank((7, 0), 1) == Reply(200, None)
     assert client.query_dp_ranks([(7, 0), (8, 0)]) == Reply(200, {7: 1}), "it files by room"
     assert client.unregister(Coordinate(0, 0, 1, 0), 3) == Reply(405, "Method not allowed")
-    assert client.register(rank(1, process_epoch=2, rank_port=31001)).status == 200, "an older life replaces"
+    assert client.register(rank(1, process_epoch=2, rank_port=31001)).status == 200, (
+        "an older life replaces"
+    )
     assert client.endpoint(0, 0, 1, 0) == Reply(200, Endpoint("127.0.0.1", 31001))
 
 
@@ -164,11 +201,17 @@ def said(port: int) -> list[tuple[int, Any]]:
 
 
 def _body(answer: requests.Response) -> Any:
-    return answer.json() if answer.headers["Content-Type"].startswith("application/json") else answer.text
+    return (
+        answer.json()
+        if answer.headers["Content-Type"].startswith("application/json")
+        else answer.text
+    )
 
 
 @pytest.mark.parametrize("profile", ["reference", "sglang-0.5.23"])
-def test_both_servers_answer_the_same_calls_with_the_same_bodies(real_servers: dict[str, int], profile: str) -> None:
+def test_both_servers_answer_the_same_calls_with_the_same_bodies(
+    real_servers: dict[str, int], profile: str
+) -> None:
     theirs = said(real_servers[profile])
     with ours(profile) as target:
         assert said(target.port) == theirs

@@ -51,7 +51,9 @@ def test_ten_thousand_names_do_not_grow_the_table(planes: Any, strangers: Any) -
     stranger.letter(numbered(0), serial=200, node="regular")
     for number in reversed(range(9_900, 10_000)):
         stranger.letter(numbered(number), serial=1, node=f"D{number}")
-    assert bodies(read(plane, 101)) == [numbered(9_900)], "only a forgotten sender can repeat itself"
+    assert bodies(read(plane, 101)) == [numbered(9_900)], (
+        "only a forgotten sender can repeat itself"
+    )
     assert drops(plane) == {"duplicate": 100}
     assert plane.send(plane.endpoint, "P0", 0, Ping(1)), "the only channel is still free"
 
@@ -75,7 +77,10 @@ def test_memory_does_not_grow_with_traffic(planes: Any, strangers: Any) -> None:
     def round_of(offset: int) -> int:
         for number in range(offset, offset + 3000):
             stranger.letter(
-                numbered(number, b"x"), serial=number + 1, node=f"D{number % 70}", endpoint="tcp://127.0.0.1:9"
+                numbered(number, b"x"),
+                serial=number + 1,
+                node=f"D{number % 70}",
+                endpoint="tcp://127.0.0.1:9",
             )
         read(plane, 3000)
         gc.collect()
@@ -84,8 +89,12 @@ def test_memory_does_not_grow_with_traffic(planes: Any, strangers: Any) -> None:
     assert round_of(0) == round_of(3000) == round_of(6000) <= 60
 
 
-def test_pings_from_anywhere_open_no_more_channels_than_allowed(planes: Any, strangers: Any) -> None:
-    """An answer goes where the envelope says. It must not cost a peer its channel that was heard a moment ago."""
+def test_pings_from_anywhere_open_no_more_channels_than_allowed(
+    planes: Any, strangers: Any
+) -> None:
+    """An answer goes where the envelope says. It must not cost a peer its channel that was heard a
+    moment ago.
+    """
     clock = Clock()
     plane, friend = planes("P0", channels_max=4, clock=clock), planes("D0")
     plane.send(friend.endpoint, "D0", 0, numbered(1))
@@ -94,9 +103,13 @@ def test_pings_from_anywhere_open_no_more_channels_than_allowed(planes: Any, str
     read(plane, 1)
     stranger = strangers(plane)
     for number in range(20):
-        stranger.letter(Ping(number), serial=1, node=f"X{number}", endpoint=f"tcp://127.0.0.1:{number + 1}")
+        stranger.letter(
+            Ping(number), serial=1, node=f"X{number}", endpoint=f"tcp://127.0.0.1:{number + 1}"
+        )
     read(plane, 20)
-    assert plane.send(friend.endpoint, "D0", 0, numbered(2)), "there would be no room to open its channel again"
+    assert plane.send(friend.endpoint, "D0", 0, numbered(2)), (
+        "there would be no room to open its channel again"
+    )
     assert drops(plane) == {"too_many_peers": 17}
 
 
@@ -132,7 +145,10 @@ def test_connections_that_say_nothing_make_room(planes: Any) -> None:
     friend.send(plane.endpoint, "P0", 0, Ping(1))
     assert bodies(read(plane, 1)) == [Ping(1)]
     with ExitStack() as stack:
-        clients = [stack.enter_context(socket.create_connection(address, PATIENCE_S)) for _ in range(SILENT_MAX + 9)]
+        clients = [
+            stack.enter_context(socket.create_connection(address, PATIENCE_S))
+            for _ in range(SILENT_MAX + 9)
+        ]
         end_s = time.monotonic() + PATIENCE_S
         while not all(map(has_ended, clients[:9])):
             assert time.monotonic() < end_s
@@ -143,8 +159,8 @@ def test_connections_that_say_nothing_make_room(planes: Any) -> None:
 
 
 def test_a_new_peer_is_answered_where_all_others_have_died(planes: Any) -> None:
-    """They were asked for ever whether they live, so no channel was idle, and a rank that had outlived 1,024 of them
-    could speak to nobody new.
+    """They were asked for ever whether they live, so no channel was idle, and a rank that had
+    outlived 1,024 of them could speak to nobody new.
     """
     clock = Clock()
     plane, fresh = planes("P0", channels_max=4, clock=clock), planes("D0")
@@ -219,7 +235,11 @@ def test_a_silent_connection_is_found_by_tcp_and_by_zmtp(planes: Any) -> None:
         assert each.getsockopt(zmq.TCP_KEEPALIVE) == 1
         assert each.getsockopt(zmq.HEARTBEAT_IVL) == 10_000 < each.getsockopt(zmq.HEARTBEAT_TIMEOUT)
         assert each.getsockopt(zmq.LINGER) == 0
-    assert plane._pull.getsockopt(zmq.RCVHWM) == plane._channels[plane.endpoint].socket.getsockopt(zmq.SNDHWM) == 4096
+    assert (
+        plane._pull.getsockopt(zmq.RCVHWM)
+        == plane._channels[plane.endpoint].socket.getsockopt(zmq.SNDHWM)
+        == 4096
+    )
 
 
 # --- nobody waits ---------------------------------------------------------------------------
@@ -252,7 +272,8 @@ def test_a_peer_that_does_not_read_costs_its_own_messages_only(planes: Any, kind
     plane, friend = planes("P0", queue_messages=50), planes("D0")
     listener, endpoint = deaf_tcp()
     if kind == "never reads":
-        endpoint = planes("D1", queue_messages=50).endpoint  # it answers the handshake, then nobody calls receive
+        # it answers the handshake, then nobody calls receive
+        endpoint = planes("D1", queue_messages=50).endpoint
     if kind == "absent":
         endpoint = nobody()
     payload = numbered(0, bytes(200_000))
@@ -295,13 +316,18 @@ def test_what_was_dropped_at_a_full_queue_is_noticed_when_it_moves(planes: Any) 
 
 
 def test_a_stranger_cannot_leave_an_unfinished_message_in_memory(planes: Any) -> None:
-    """ZeroMQ keeps frames until the last one of their message has come, and 512 MiB of them were resident."""
+    """ZeroMQ keeps frames until the last one of their message has come, and 512 MiB of them were
+    resident.
+    """
     plane = planes(secret=b"of the cluster")
     host, port = plane.endpoint.removeprefix("tcp://").split(":")
     greeting = b"\xff" + bytes(8) + b"\x7f\x03\x00" + b"NULL".ljust(20, b"\0") + bytes(32)
     ready = b"\x05READY\x0bSocket-Type\x00\x00\x00\x04PUSH"
     more_follows = b"\x03" + (1 << 20).to_bytes(8, "big") + bytes(1 << 20)
-    with socket.create_connection((host, int(port)), PATIENCE_S) as stranger, pytest.raises(ConnectionError):
+    with (
+        socket.create_connection((host, int(port)), PATIENCE_S) as stranger,
+        pytest.raises(ConnectionError),
+    ):
         stranger.sendall(greeting + b"\x04" + bytes([len(ready)]) + ready)
         for _ in range(64):
             stranger.sendall(more_follows)
@@ -314,9 +340,13 @@ CURVE_GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"CURVE".ljust(20, b"\0"
 LONG_COMMAND = CURVE_GREETING + b"\x06" + (60 << 20).to_bytes(8, "big")
 
 
-def plane_with_timeout(planes: Any, monkeypatch: pytest.MonkeyPatch, request_s: float) -> tuple[ControlPlane, int]:
+def plane_with_timeout(
+    planes: Any, monkeypatch: pytest.MonkeyPatch, request_s: float
+) -> tuple[ControlPlane, int]:
     """Return a plane that gives a handshake this long, and its port."""
-    monkeypatch.setattr("kvpoll.runtime.control.plane.CONTROL", CONTROL._replace(request_s=request_s))
+    monkeypatch.setattr(
+        "kvpoll.runtime.control.plane.CONTROL", CONTROL._replace(request_s=request_s)
+    )
     plane = planes(secret=SECRET)
     return plane, int(plane.endpoint.rpartition(":")[2])
 
@@ -336,7 +366,9 @@ def test_a_long_handshake_is_cut_while_the_loop_is_busy(
         assert not has_ended(within)
 
 
-def test_few_clients_may_announce_a_long_command(planes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_few_clients_may_announce_a_long_command(
+    planes: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     _, port = plane_with_timeout(planes, monkeypatch, request_s=3600)
     with RawClients(port) as clients:
         stalled = [clients.connect(LONG_COMMAND) for _ in range(UNFINISHED_HELLOS_MAX + 3)]
@@ -351,7 +383,9 @@ def test_a_slow_handshake_is_cut(planes: Any, monkeypatch: pytest.MonkeyPatch) -
         assert until(lambda: has_ended(slow))
 
 
-def test_a_new_peer_sends_a_long_first_message_to_a_full_port(planes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_peer_sends_a_long_first_message_to_a_full_port(
+    planes: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     plane, port = plane_with_timeout(planes, monkeypatch, request_s=3600)
     message = numbered(1, bytes(16 << 20))
     with RawClients(port) as clients:

@@ -1,4 +1,6 @@
-"""The control plane from its start to its end: waiting, waking, threads, bad starts, and what is left behind."""
+"""The control plane from its start to its end: waiting, waking, threads, bad starts, and what is
+left behind.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,11 @@ def test_a_second_thread_is_sent_away(planes: Any) -> None:
     caught: list[Exception] = []
 
     def intrude() -> None:
-        for call in (plane.receive, plane.close, lambda: plane.send(plane.endpoint, "P0", 0, Ping(1))):
+        for call in (
+            plane.receive,
+            plane.close,
+            lambda: plane.send(plane.endpoint, "P0", 0, Ping(1)),
+        ):
             try:
                 call()
             except RuntimeError as error:
@@ -101,7 +107,9 @@ def test_close_leaves_no_file_and_may_be_called_twice(planes: Any) -> None:
     assert open_files() == before
 
 
-def test_a_signal_handler_may_wake_what_its_thread_closes(planes: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_signal_handler_may_wake_what_its_thread_closes(
+    planes: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """At a second SIGTERM it waited for the lock that its own thread held."""
     plane, close = planes(), os.close
 
@@ -128,8 +136,14 @@ def test_after_the_end_nothing_happens(planes: Any) -> None:
 
 
 BAD_STARTS: dict[str, tuple[dict[str, Any], str]] = {
-    "a host that is elsewhere": ({"host": "192.0.2.1"}, r"^tcp://192\.0\.2\.1:0: cannot listen here: .*; give a host"),
-    "a port beyond the last": ({"port": 65_536}, "port 65536 does not exist; choose one up to 65535, or 0"),
+    "a host that is elsewhere": (
+        {"host": "192.0.2.1"},
+        r"^tcp://192\.0\.2\.1:0: cannot listen here: .*; give a host",
+    ),
+    "a port beyond the last": (
+        {"port": 65_536},
+        "port 65536 does not exist; choose one up to 65535, or 0",
+    ),
     "a port below the first": ({"port": -1}, "port -1 does not exist; choose one"),
     "a host that is no name": ({"host": "not a host"}, "is not a host name or address; give one"),
     "every interface": ({"host": "0.0.0.0"}, "say which one to advertise"),
@@ -142,7 +156,9 @@ BAD_STARTS: dict[str, tuple[dict[str, Any], str]] = {
 
 
 @pytest.mark.parametrize("settings, complaint", BAD_STARTS.values(), ids=BAD_STARTS)
-def test_a_bad_start_is_one_clear_line_and_leaves_nothing(settings: dict[str, Any], complaint: str) -> None:
+def test_a_bad_start_is_one_clear_line_and_leaves_nothing(
+    settings: dict[str, Any], complaint: str
+) -> None:
     ControlPlane("warm", 0).close()
     before = open_files()
     with pytest.raises(BadInput, match=complaint) as caught:
@@ -153,7 +169,10 @@ def test_a_bad_start_is_one_clear_line_and_leaves_nothing(settings: dict[str, An
 
 def test_a_port_that_is_taken_is_said(planes: Any) -> None:
     port = int(planes().endpoint.rpartition(":")[2])
-    with pytest.raises(BadInput, match=f"127.0.0.1:{port}: cannot listen here: Address already in use; choose another"):
+    with pytest.raises(
+        BadInput,
+        match=f"127.0.0.1:{port}: cannot listen here: Address already in use; choose another",
+    ):
         ControlPlane("P1", 0, port=port)
 
 

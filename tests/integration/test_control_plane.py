@@ -1,4 +1,6 @@
-"""The control plane over real ZeroMQ sockets, within one process: what arrives, and what is dropped as what."""
+"""The control plane over real ZeroMQ sockets, within one process: what arrives, and what is dropped
+as what.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ def test_two_planes_talk(planes: Any) -> None:
     ((envelope, message),) = read(prefill, 1)
     assert message == AbortAck(ROOM, 1)
     assert envelope == Envelope("D0", 5, decode.endpoint, 1, "P0", 3)
-    assert prefill.send(envelope.endpoint, envelope.node, envelope.epoch, Status(ROOM, 0, "Failed", "why not"))
+    assert prefill.send(
+        envelope.endpoint, envelope.node, envelope.epoch, Status(ROOM, 0, "Failed", "why not")
+    )
     assert bodies(read(decode, 1)) == [Status(ROOM, 0, "Failed", "why not")]
     assert (prefill.sent, prefill.received, drops(prefill)) == (1, 1, {})
     assert prefill.serial_of(decode.endpoint) == decode.serial_of(prefill.endpoint) == 1
@@ -75,7 +79,9 @@ def test_a_channel_keeps_its_order(planes: Any) -> None:
 
 
 def test_what_may_wait_travels_together_and_in_order(planes: Any) -> None:
-    """Until there are enough for a frame, one comes that may not wait, one is for another life, or ``flush``."""
+    """Until there are enough for a frame, one comes that may not wait, one is for another life, or
+    ``flush``.
+    """
     prefill, decode = planes("P0", 3), planes("D0")
 
     def send(first: int, last: int, epoch: int | None = 3, may_wait: bool = True) -> None:
@@ -100,10 +106,16 @@ def test_what_may_wait_travels_together_and_in_order(planes: Any) -> None:
 
 
 @pytest.mark.parametrize("is_known", [False, True])
-def test_a_channel_on_which_something_waits_is_not_taken_for_idle(planes: Any, is_known: bool) -> None:
+def test_a_channel_on_which_something_waits_is_not_taken_for_idle(
+    planes: Any, is_known: bool
+) -> None:
     """It does not make room for another."""
     clock = [1000.0]
-    first, second, decode = planes("P0"), planes("P1"), planes("D0", channels_max=1, clock=lambda: clock[0])
+    first, second, decode = (
+        planes("P0"),
+        planes("P1"),
+        planes("D0", channels_max=1, clock=lambda: clock[0]),
+    )
     if is_known:
         assert decode.send(first.endpoint, "P0", 0, Ping(1))
         clock[0] += 1000.0
@@ -132,11 +144,18 @@ def test_one_call_reads_one_long_message(planes: Any, monkeypatch: pytest.Monkey
     """What the others had said waited until 32 of 4 MiB were read, all of one peer."""
     prefill = planes("P0")
     frames = [
-        encode(Envelope("D0", 0, "tcp://127.0.0.1:9", serial, "P0", 0), [numbered(serial, bytes(4 << 20))])
+        encode(
+            Envelope("D0", 0, "tcp://127.0.0.1:9", serial, "P0", 0),
+            [numbered(serial, bytes(4 << 20))],
+        )
         for serial in (1, 2, 3)
     ]
     monkeypatch.setattr(prefill, "_read", lambda: (frames.pop(0), None))
-    assert [[body.kind for body in bodies(prefill.receive())] for _ in range(3)] == [["1"], ["2"], ["3"]]
+    assert [[body.kind for body in bodies(prefill.receive())] for _ in range(3)] == [
+        ["1"],
+        ["2"],
+        ["3"],
+    ]
 
 
 def test_a_ping_is_answered_by_whoever_receives(planes: Any) -> None:
@@ -190,7 +209,9 @@ BAD_FRAMES = {
 
 
 @pytest.mark.parametrize("reason", BAD_FRAMES)
-def test_a_bad_message_is_counted_and_the_next_one_arrives(planes: Any, strangers: Any, reason: str) -> None:
+def test_a_bad_message_is_counted_and_the_next_one_arrives(
+    planes: Any, strangers: Any, reason: str
+) -> None:
     """One of these once ended the only listener of a rank, and hours of requests with it."""
     plane = planes("P0", epoch=7)
     stranger = strangers(plane)
@@ -202,7 +223,9 @@ def test_a_bad_message_is_counted_and_the_next_one_arrives(planes: Any, stranger
     assert drops(plane) == {reason: len(BAD_FRAMES[reason])}
 
 
-def test_an_endless_frame_costs_its_sender_the_connection_and_nobody_else(planes: Any, strangers: Any) -> None:
+def test_an_endless_frame_costs_its_sender_the_connection_and_nobody_else(
+    planes: Any, strangers: Any
+) -> None:
     plane = planes("P0")
     stranger, friend = strangers(plane), planes("D1")
     stranger.send(bytes(3 * MESSAGE_BYTES_MAX))
@@ -290,7 +313,15 @@ def test_both_ends_learn_of_a_gap(planes: Any, strangers: Any) -> None:
     for serial in (2, 3, 6, 10):
         stranger.letter(numbered(serial), serial, endpoint=sender.endpoint)
     inbox = read(plane, 4)
-    assert bodies(inbox) == [Missed(1), numbered(2), numbered(3), Missed(2), numbered(6), Missed(3), numbered(10)]
+    assert bodies(inbox) == [
+        Missed(1),
+        numbered(2),
+        numbered(3),
+        Missed(2),
+        numbered(6),
+        Missed(3),
+        numbered(10),
+    ]
     assert inbox[0][0].node == "D0"
     assert bodies(read(sender, 3)) == [Missed(1), Missed(2), Missed(3)], (
         "of two gaps in one turn only the later was told"

@@ -1,4 +1,6 @@
-"""The control plane and its heartbeats between real processes that are stopped, killed and started again."""
+"""The control plane and its heartbeats between real processes that are stopped, killed and started
+again.
+"""
 
 from __future__ import annotations
 
@@ -92,8 +94,8 @@ def ask(plane: ControlPlane, far: Far, what: str) -> Reply:
 
 
 def fill(plane: ControlPlane, far: Far, payload_bytes: int = 50_000) -> float:
-    """Send what nobody answers until the queue to this peer is full. How long a send took that found it full, in seconds:
-    the shortest, since a busy machine makes some of them long.
+    """Send what nobody answers until the queue to this peer is full. How long a send took that
+    found it full, in seconds: the shortest, since a busy machine makes some of them long.
     """
     took: list[float] = []
     while len(took) < 100:
@@ -103,7 +105,9 @@ def fill(plane: ControlPlane, far: Far, payload_bytes: int = 50_000) -> float:
     return min(took)
 
 
-def test_a_stopped_peer_makes_nobody_wait_and_knows_what_it_missed(near: ControlPlane, far: Any) -> None:
+def test_a_stopped_peer_makes_nobody_wait_and_knows_what_it_missed(
+    near: ControlPlane, far: Any
+) -> None:
     """One hung prefill froze the decode scheduler, and with it the traffic to everybody else."""
     hung, well = far("P0"), far("P1")
     ask(near, hung, "before")
@@ -111,9 +115,14 @@ def test_a_stopped_peer_makes_nobody_wait_and_knows_what_it_missed(near: Control
     assert fill(near, hung) < CALL_BOUND_S
     assert ask(near, well, "meanwhile").rid == "meanwhile"
     hung.resume()
-    until(lambda: near.send(hung.endpoint, "P0", 0, Command("asked", b"after")), "its queue moves", pause=near.wait)
+    until(
+        lambda: near.send(hung.endpoint, "P0", 0, Command("asked", b"after")),
+        "its queue moves",
+        pause=near.wait,
+    )
     missed = 0
-    while missed < near.dropped["queue_full"]:  # one gap, or more where its queue moved a little while it was filled
+    # one gap, or more where its queue moved a little while it was filled
+    while missed < near.dropped["queue_full"]:
         inbox = hear(near, lambda message: isinstance(message, Missed))
         missed += sum(message.count for _, message in inbox if isinstance(message, Missed))
     assert missed == near.dropped["queue_full"]
@@ -133,18 +142,23 @@ def test_a_plane_closes_in_time_whatever_its_peers_do(far: Any) -> None:
     assert time.monotonic() - begun < CLOSE_BOUND_S
 
 
-def test_a_peer_that_restarts_at_its_address_gets_no_mail_of_its_predecessor(near: ControlPlane, far: Any) -> None:
+def test_a_peer_that_restarts_at_its_address_gets_no_mail_of_its_predecessor(
+    near: ControlPlane, far: Any
+) -> None:
     first = far("P0", 0)
     ask(near, first, "before")
     first.kill()
-    for number in range(190):  # more than the dead connection can swallow, less than the queue holds
+    # more than the dead connection can swallow, less than the queue holds
+    for number in range(190):
         near.send(first.endpoint, "P0", 0, Command("asked", b"too late %d" % number))
     second = far("P0", 1, first.port)
     assert second.endpoint == first.endpoint
     inbox_before = near.received
     reply = ask(near, second, "again")  # on the channel that the first one left behind
-    assert near.received - inbox_before in (1, 2)  # no reply to what was meant for the first, only a Missed
-    assert 1 <= int(reply.cause or 0) <= 190  # it did get that mail, and knew that it was not its own
+    # no reply to what was meant for the first, only a Missed
+    assert near.received - inbox_before in (1, 2)
+    # it did get that mail, and knew that it was not its own
+    assert 1 <= int(reply.cause or 0) <= 190
 
 
 def test_a_question_to_any_life_finds_the_new_one(near: ControlPlane, far: Any) -> None:
@@ -154,7 +168,9 @@ def test_a_question_to_any_life_finds_the_new_one(near: ControlPlane, far: Any) 
     second = far("P0", 4, first.port)
     assert near.send(second.endpoint, "P0", None, Ping(9))
     heard = hear(near, lambda message: isinstance(message, Pong))
-    assert [(message, each.epoch) for each, message in heard if isinstance(message, Pong)] == [(Pong(9), 4)]
+    assert [(message, each.epoch) for each, message in heard if isinstance(message, Pong)] == [
+        (Pong(9), 4)
+    ]
 
 
 def test_a_peer_that_restarts_elsewhere_is_reached_there(near: ControlPlane, far: Any) -> None:
@@ -187,7 +203,9 @@ def test_goodbye_ends_a_peer_in_good_order(near: ControlPlane, far: Any) -> None
 # --- heartbeats over the plane --------------------------------------------------------------------
 
 
-def test_a_stopped_peer_is_suspected_never_replaced_and_restored_when_it_goes_on(near: ControlPlane, far: Any) -> None:
+def test_a_stopped_peer_is_suspected_never_replaced_and_restored_when_it_goes_on(
+    near: ControlPlane, far: Any
+) -> None:
     """Its connection stays open, so it gets more time than a killed one."""
     peer, other = far("P0"), far("P1")
     watch = Watch(near, peer, other, silent=MISSES + 4)
@@ -198,8 +216,12 @@ def test_a_stopped_peer_is_suspected_never_replaced_and_restored_when_it_goes_on
     assert watch.peers.find("P0", 0).state.misses >= MISSES + 4
     peer.resume()
     watch.down.clear()
-    watch.turn_until(lambda: ("restored", "P0") in watch.said[watch.said.index(("suspected", "P0", 0)) :])
-    assert not [word for word in watch.said if word[0] == "replaced" or word == ("suspected", "P1", 0)]
+    watch.turn_until(
+        lambda: ("restored", "P0") in watch.said[watch.said.index(("suspected", "P0", 0)) :]
+    )
+    assert not [
+        word for word in watch.said if word[0] == "replaced" or word == ("suspected", "P1", 0)
+    ]
 
 
 def test_a_killed_peer_is_replaced_when_its_successor_answers(near: ControlPlane, far: Any) -> None:
@@ -250,10 +272,14 @@ plane.close()
 
 
 def test_who_was_stopped_itself_suspects_nobody(far: Any) -> None:
-    """SIGSTOP of the watcher for longer than all misses together: it wakes, and its peers were well all the time."""
+    """SIGSTOP of the watcher for longer than all misses together: it wakes, and its peers were well
+    all the time.
+    """
     peer = far("P0")
     command = processes.python("-c", SLEEPER, peer.endpoint)
-    with processes.Process(command, variables={"PYTHONPATH": os.pathsep.join(sys.path)}, forked=True) as watcher:
+    with processes.Process(
+        command, variables={"PYTHONPATH": os.pathsep.join(sys.path)}, forked=True
+    ) as watcher:
         assert watcher.read_line() == "watching"
         watcher.pause()
         time.sleep(INTERVAL_S * (MISSES + 2))  # what is tested is this very pause

@@ -1,7 +1,8 @@
-"""Endpoints in processes that are really stopped, killed and started again, while bytes are really under way.
+"""Endpoints in processes that are really stopped, killed and started again, while bytes are really
+under way.
 
-One side is a child process, the other lives here, where its memory can be looked into. The writer is slowed down, so
-that a write is long enough to be struck in its middle.
+One side is a child process, the other lives here, where its memory can be looked into. The writer
+is slowed down, so that a write is long enough to be struck in its middle.
 """
 
 from __future__ import annotations
@@ -42,7 +43,9 @@ from kvpoll.statemachine.ranks.host import Path as DataPath
 HERE = Path(__file__).parent
 SLOW = {"bytes_per_s": 4 << 20}
 PATIENT = {**NUMBERS, "heartbeat_interval_s": 3.0}
-"""For a writer that is to be stopped in the middle: it must not give decode up before, when this process waits for a core."""
+"""For a writer that is to be stopped in the middle: it must not give decode up before, when this
+process waits for a core.
+"""
 NIXL = pytest.param("nixl", marks=[pytest.mark.engines, pytest.mark.ci])
 
 
@@ -76,20 +79,27 @@ def let_pass(clock: ManualClock, duration_s: float) -> None:
 def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
     server: BootstrapServer, end: signal.Signals
 ) -> None:
-    """shm: the writer itself puts the bytes there, so nothing but its word, or its death, gives the pages back."""
+    """shm: the writer itself puts the bytes there, so nothing but its word, or its death, gives the
+    pages back.
+    """
     child = start_rank("prefill", server.address, options=SLOW, numbers=PATIENT)
     settings = Settings(LAYOUT, name="D", numbers=NUMBERS, monitored=True)
     try:
         with ManualClock() as clock, DecodeEndpoint(settings) as decode:
             transfer = struck(child, decode, server, 1)
             transfer.abort("client left")
-            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed and transfer.failure == "client left"
+            assert (
+                transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+                and transfer.failure == "client left"
+            )
             transfer.release()
             # Twice drain_timeout_s, and longer than suspicion takes: a timer is no proof.
             clock.advance(1.5)
             assert not transfer.pages_free and not transfer.is_over
             assert decode.health()["quarantined_pages"] == PAGES
-            assert f'kvpoll_pages_quarantined{{node="D"}} {PAGES}.0' in decode.metrics.text().decode()
+            assert (
+                f'kvpoll_pages_quarantined{{node="D"}} {PAGES}.0' in decode.metrics.text().decode()
+            )
             assert not decode.drain(0.1)
             child.signal(end)
             until(lambda: transfer.pages_free, "the proof", pause=partial(let_pass, clock))
@@ -97,7 +107,9 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
             if end == signal.SIGCONT:
                 ended = child.call("end", 1)
                 assert ended["free"] and ended["poll"] == KVPoll.Failed
-            assert count(decode.pool, ALL, UNTOUCHED) == PAGES * LAYOUT.page_bytes * 2, "no byte came after that"
+            assert count(decode.pool, ALL, UNTOUCHED) == PAGES * LAYOUT.page_bytes * 2, (
+                "no byte came after that"
+            )
             until(lambda: transfer.is_over, "its end", pause=partial(let_pass, clock))
             assert decode.health()["quarantined_pages"] == 0 and decode.violations == []
     finally:
@@ -105,7 +117,9 @@ def test_pages_under_a_stopped_writer_are_kept_until_it_is_proven_quiet(
 
 
 def test_where_decode_places_the_bytes_its_refusal_is_the_proof(server: BootstrapServer) -> None:
-    """tcp: the pages come back although the writer is stopped, are used again, and what it sends later changes nothing."""
+    """tcp: the pages come back although the writer is stopped, are used again, and what it sends
+    later changes nothing.
+    """
     child = start_rank("prefill", server.address, transport="tcp", options=SLOW, numbers=PATIENT)
     settings = Settings(LAYOUT, name="D", transport="tcp", numbers=NUMBERS, monitored=True)
     try:
@@ -123,7 +137,9 @@ def test_where_decode_places_the_bytes_its_refusal_is_the_proof(server: Bootstra
             served(child, decode, server, 3)
             transfer = struck(child, decode, server, 4)
             child.kill()
-            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed, "nobody aborts; the writer is not there any more"
+            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed, (
+                "nobody aborts; the writer is not there any more"
+            )
             transfer.release()
             assert transfer.wait_pages_free(LIMIT_S)
             assert decode.violations == [] and decode.health()["quarantined_pages"] == 0
@@ -132,8 +148,12 @@ def test_where_decode_places_the_bytes_its_refusal_is_the_proof(server: Bootstra
 
 
 @pytest.mark.parametrize("transport", ["shm", "tcp", NIXL])
-def test_prefill_has_its_pages_back_from_a_decode_that_was_killed(server: BootstrapServer, transport: str) -> None:
-    """NIXL never says that a write to a process that has ended is over, and prefill kept those pages for good."""
+def test_prefill_has_its_pages_back_from_a_decode_that_was_killed(
+    server: BootstrapServer, transport: str
+) -> None:
+    """NIXL never says that a write to a process that has ended is over, and prefill kept those
+    pages for good.
+    """
     slowed: dict[str, Any] = {"transport": "nixl"}
     if transport in SLOWED:
         slowed = {"transport": SLOWED[transport], "options": SLOW}
@@ -145,7 +165,9 @@ def test_prefill_has_its_pages_back_from_a_decode_that_was_killed(server: Bootst
             transfer = prefill.admit(1)
             child.call("admit", 1)
             child.call("publish", 1)
-            assert transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+            assert (
+                transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+            )
             child.pause()
             transfer.send(list(ALL), last=True)
             until(lambda: transfer.poll() == KVPoll.Transferring, "the write")
@@ -163,8 +185,9 @@ def test_prefill_has_its_pages_back_from_a_decode_that_was_killed(server: Bootst
 def test_a_prefill_that_is_back_at_its_address_is_another_life(
     server: BootstrapServer, transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Killed in the middle of a write; its successor registers at the same server, and requests go on. Those that came
-    between the two were sent to the dead one where nobody had seen its end, and waited for their deadline.
+    """Killed in the middle of a write; its successor registers at the same server, and requests go
+    on. Those that came between the two were sent to the dead one where nobody had seen its end, and
+    waited for their deadline.
     """
     monkeypatch.setattr(host, "has_ended", lambda *life: False)  # as on another host
     first = start_rank("prefill", server.address, transport=transport, options=SLOW)
@@ -175,7 +198,10 @@ def test_a_prefill_that_is_back_at_its_address_is_another_life(
         with DecodeEndpoint(settings) as decode:
             transfer = struck(first, decode, server, 1)
             first.kill()
-            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed and transfer.failure == "prefill_lost"
+            assert (
+                transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+                and transfer.failure == "prefill_lost"
+            )
             assert transfer.wait_pages_free(LIMIT_S)
             transfer.release()
             early = decode.admit(3, server.address)
@@ -198,8 +224,9 @@ def test_a_prefill_that_is_back_at_its_address_is_another_life(
 
 @pytest.mark.slow
 def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer) -> None:
-    """Its next life at the same address proved its end: of its 8 MiB, 4 came late into pages that were free. And decode
-    forgot by which name it knew both when that one left: the pages never came back.
+    """Its next life at the same address proved its end: of its 8 MiB, 4 came late into pages that
+    were free. And decode forgot by which name it knew both when that one left: the pages never came
+    back.
     """
     own_address, second = server.address, None
     first = start_rank("prefill", own_address, options=SLOW, numbers=PATIENT)
@@ -210,7 +237,10 @@ def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer
             transfer = struck(first, decode, server, 1)
             former = decode.host.true_epoch(server.address)
             second = start_rank("prefill", own_address)
-            assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed and transfer.failure == "prefill_lost"
+            assert (
+                transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+                and transfer.failure == "prefill_lost"
+            )
             transfer.release()
             heir = decode.admit(2, server.address)
             second.call("admit", 2)
@@ -229,15 +259,21 @@ def test_a_prefill_that_was_replaced_may_only_be_stopped(server: BootstrapServer
 
 @pytest.mark.slow
 @pytest.mark.parametrize("transport", ["shm", NIXL])
-def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(server: BootstrapServer, transport: str) -> None:
-    """It was told of them and had not written yet: over shm nobody saw its end, over nixl nobody ever does.
+def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(
+    server: BootstrapServer, transport: str
+) -> None:
+    """It was told of them and had not written yet: over shm nobody saw its end, over nixl nobody
+    ever does.
 
-    There is no fence, and prefill asks for no grant, like that of fe572e7. So only its exit is proof.
+    There is no fence, and prefill asks for no grant, like that of fe572e7. So only its exit is
+    proof.
     """
     child = start_rank("prefill", server.address, transport=transport)
     try:
         options = {"fence": False} if transport == "nixl" else {}
-        settings = Settings(LAYOUT, name="D", transport=transport, options=options, numbers=NUMBERS, monitored=True)
+        settings = Settings(
+            LAYOUT, name="D", transport=transport, options=options, numbers=NUMBERS, monitored=True
+        )
         with ManualClock() as clock, DecodeEndpoint(settings) as decode:
             decode.host.path_to = lambda peer, epoch: DataPath(can_offer=False, can_ask=False)
             child.call("admit", 1)
@@ -249,7 +285,9 @@ def test_pages_come_back_from_a_killed_prefill_that_has_no_successor(server: Boo
             clock.advance(1.5)
             assert not transfer.pages_free, "it may wake up, and write"
             child.kill()
-            until(lambda: transfer.pages_free, "the proof of its exit", pause=partial(let_pass, clock))
+            until(
+                lambda: transfer.pages_free, "the proof of its exit", pause=partial(let_pass, clock)
+            )
             assert decode.violations == []
     finally:
         child.kill()

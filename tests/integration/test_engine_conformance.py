@@ -1,7 +1,8 @@
-"""The suite that every transport must pass (``kvpoll.testing``), for those that ``tests/conformance`` does not have.
+"""The suite that every transport must pass (``kvpoll.testing``), for those that
+``tests/conformance`` does not have.
 
-``cuda_ipc`` is in ``tests/gpu``. Of Mooncake and NIXL the real ones are asked, Mooncake in a network
-namespace of its own.
+``cuda_ipc`` is in ``tests/gpu``. Of Mooncake and NIXL the real ones are asked, Mooncake in a
+network namespace of its own.
 """
 
 from __future__ import annotations
@@ -29,7 +30,17 @@ def test_the_real_engine_conforms(name: str) -> None:
         UCX_TLS="tcp",
     ) as stage:
         told = subprocess.run(
-            [*stage.command, "-m", "pytest", "-rfEs", "-p", "no:cacheprovider", "-k", f"Test{name}", str(SUITE)],
+            [
+                *stage.command,
+                "-m",
+                "pytest",
+                "-rfEs",
+                "-p",
+                "no:cacheprovider",
+                "-k",
+                f"Test{name}",
+                str(SUITE),
+            ],
             env=stage.environment,
             capture_output=True,
             text=True,

@@ -1,4 +1,5 @@
-"""The transports over the real Mooncake and NIXL engines, in real processes that are stopped and killed.
+"""The transports over the real Mooncake and NIXL engines, in real processes that are stopped and
+killed.
 
 Mooncake runs in a network namespace with only lo, because it listens on every interface.
 """
@@ -28,7 +29,9 @@ CLOSE_LIMIT_S = TransportConformance.close_limit_s
 
 
 class Work(NamedTuple):
-    """Which pages go where: ``moved`` of ``pages``, source and target in different random orders."""
+    """Which pages go where: ``moved`` of ``pages``, source and target in different
+    random orders.
+    """
 
     pages: int
     page_bytes: int
@@ -39,7 +42,12 @@ class Work(NamedTuple):
     def draw(cls, pages: int, moved: int, page_bytes: int) -> Work:
         rng = random.Random(SEED)
         source, target = (rng.sample(range(pages), moved) for _ in range(2))
-        return cls(pages, page_bytes, [at * page_bytes for at in source], [at * page_bytes for at in target])
+        return cls(
+            pages,
+            page_bytes,
+            [at * page_bytes for at in source],
+            [at * page_bytes for at in target],
+        )
 
 
 SMALL = Work.draw(64, 32, 4096)
@@ -61,10 +69,18 @@ def stage(engine: str) -> Iterator[Stage]:
         yield stage
 
 
-def start_owner(stage: Stage, engine: str, work: Work, epoch: int = 0, regions: int = 1) -> tuple[Rank, str]:
+def start_owner(
+    stage: Stage, engine: str, work: Work, epoch: int = 0, regions: int = 1
+) -> tuple[Rank, str]:
     rank = stage.rank()
     started = rank.ask(
-        "start", name=engine, node="decode0", epoch=epoch, pages=work.pages, page_bytes=work.page_bytes, regions=regions
+        "start",
+        name=engine,
+        node="decode0",
+        epoch=epoch,
+        pages=work.pages,
+        page_bytes=work.page_bytes,
+        regions=regions,
     )
     assert "descriptor" in started, started
     return rank, started["descriptor"]
@@ -99,39 +115,55 @@ def start_pair(stage: Stage, engine: str, work: Work, **options: Any) -> tuple[R
 
 def post(writer: Rank, work: Work, epoch: int = 0, only: int | None = None) -> int:
     posted = writer.ask(
-        "post", peer=f"decode0#{epoch}", source=work.source[:only], target=work.target[:only], nbytes=work.page_bytes
+        "post",
+        peer=f"decode0#{epoch}",
+        source=work.source[:only],
+        target=work.target[:only],
+        nbytes=work.page_bytes,
     )
     handle: int = posted["handle"]
     return handle
 
 
 def post_to_stopped(owner: Rank, writer: Rank) -> int:
-    """A write that the engine has begun and cannot end, since its owner stands still; its handle."""
+    """A write that the engine has begun and cannot end, since its owner stands still;
+    its handle.
+    """
     owner.signal(signal.SIGSTOP)
     handle = post(writer, LARGE)
     assert writer.ask("await_begun", limit_s=LIMIT_S)["begun"]
     return handle
 
 
-def await_end(writer: Rank, handle: int, drained: bool = False, limit_s: float = LIMIT_S) -> dict[str, Any]:
+def await_end(
+    writer: Rank, handle: int, drained: bool = False, limit_s: float = LIMIT_S
+) -> dict[str, Any]:
     return writer.ask("wait", handle=handle, limit_s=limit_s, drained=drained)
 
 
 def wrong_bytes(owner: Rank, work: Work) -> int:
-    """Bytes that are not as they must be once the write is done, pages that were not written to included."""
-    answer = owner.ask("check", seed=SEED, source=work.source, target=work.target, nbytes=work.page_bytes)
+    """Bytes that are not as they must be once the write is done, pages that were not written to
+    included.
+    """
+    answer = owner.ask(
+        "check", seed=SEED, source=work.source, target=work.target, nbytes=work.page_bytes
+    )
     wrong: int = answer["wrong"]
     return wrong
 
 
-# --- when all goes well -----------------------------------------------------------------------------
+# --- when all goes well ---------------------------------------------------------------------------
 
 
 def test_pages_arrive_byte_by_byte_and_nothing_else_changes(stage: Stage, engine: str) -> None:
     owner, descriptor = start_owner(stage, engine, SMALL, regions=4)
     writer = start_writer(stage, engine, SMALL, regions=2)
     writer.ask("connect", descriptor=descriptor, node="decode0", epoch=0)
-    assert await_end(writer, post(writer, SMALL)) == {"state": "done", "drained": True, "reason": None}
+    assert await_end(writer, post(writer, SMALL)) == {
+        "state": "done",
+        "drained": True,
+        "reason": None,
+    }
     assert wrong_bytes(owner, SMALL) == 0
     assert writer.ask("close")["took_s"] < CLOSE_LIMIT_S
     assert owner.ask("close")["took_s"] < CLOSE_LIMIT_S
@@ -140,7 +172,11 @@ def test_pages_arrive_byte_by_byte_and_nothing_else_changes(stage: Stage, engine
 def test_ranges_of_different_lengths_arrive(stage: Stage, engine: str) -> None:
     """Neighbours that are merged, odd lengths, and none of them a page of the prepared lists."""
     owner, writer = start_pair(stage, engine, SMALL)
-    source, target, nbytes = [0, 5000, 5100, 9001], [70000, 100, 200, 131072], [4096, 100, 50, 12345]
+    source, target, nbytes = (
+        [0, 5000, 5100, 9001],
+        [70000, 100, 200, 131072],
+        [4096, 100, 50, 12345],
+    )
     posted = writer.ask("post", peer="decode0#0", source=source, target=target, nbytes=nbytes)
     assert await_end(writer, posted["handle"])["state"] == "done"
     for start, end, length in zip(source, target, nbytes, strict=True):
@@ -158,11 +194,15 @@ def test_8192_ranges_are_not_too_many(stage: Stage, engine: str) -> None:
     assert wrong_bytes(owner, work) == 0
 
 
-def test_a_range_outside_the_memory_is_refused_before_a_byte_is_sent(stage: Stage, engine: str) -> None:
+def test_a_range_outside_the_memory_is_refused_before_a_byte_is_sent(
+    stage: Stage, engine: str
+) -> None:
     owner, writer = start_pair(stage, engine, SMALL)
     whole = SMALL.pages * SMALL.page_bytes
     for source, target in ((whole - 100, 0), (0, whole - 100), (-4096, 0), (0, 1 << 62)):
-        posted = writer.ask("post", peer="decode0#0", source=[0, source], target=[0, target], nbytes=4096)
+        posted = writer.ask(
+            "post", peer="decode0#0", source=[0, source], target=[0, target], nbytes=4096
+        )
         seen = writer.ask("poll", handle=posted["handle"])
         assert (seen["state"], seen["drained"]) == ("failed", True)
         assert "range 1" in seen["reason"]
@@ -170,10 +210,12 @@ def test_a_range_outside_the_memory_is_refused_before_a_byte_is_sent(stage: Stag
     assert await_end(writer, post(writer, SMALL))["state"] == "done"
 
 
-# --- an owner that is killed ------------------------------------------------------------------------
+# --- an owner that is killed ----------------------------------------------------------------------
 
 
-def test_a_killed_owner_fails_the_write_and_its_next_life_is_written_to(stage: Stage, engine: str) -> None:
+def test_a_killed_owner_fails_the_write_and_its_next_life_is_written_to(
+    stage: Stage, engine: str
+) -> None:
     owner, writer = start_pair(stage, engine, LARGE)
     handle = post_to_stopped(owner, writer)
     owner.kill()
@@ -202,14 +244,15 @@ def test_an_owner_that_was_never_there_fails_the_write(stage: Stage, engine: str
     assert writer.ask("close")["took_s"] < CLOSE_LIMIT_S
 
 
-# --- an owner that is stopped, and a write that is given up -----------------------------------------
+# --- an owner that is stopped, and a write that is given up ---------------------------------------
 
 
 def test_what_is_drained_never_changes_again(stage: Stage, engine: str) -> None:
     """The rule of release: an owner that is told "drained" may give the pages to someone else.
 
-    The write is given up while the owner is stopped. NIXL says "done" when all has landed after all, and then nothing
-    more comes; Mooncake breaks its batch off, so nothing is ever proven and the pages stay in quarantine.
+    The write is given up while the owner is stopped. NIXL says "done" when all has landed after
+    all, and then nothing more comes; Mooncake breaks its batch off, so nothing is ever proven and
+    the pages stay in quarantine.
     """
     owner, writer = start_pair(stage, engine, LARGE)
     handle = post_to_stopped(owner, writer)
@@ -231,7 +274,7 @@ def test_what_is_drained_never_changes_again(stage: Stage, engine: str) -> None:
     assert wrong_bytes(owner, LARGE) == 0
 
 
-# --- a writer that is stopped -----------------------------------------------------------------------
+# --- a writer that is stopped ---------------------------------------------------------------------
 
 
 def pause_midway(owner: Rank, writer: Rank) -> int:
@@ -248,8 +291,8 @@ def test_a_resumed_writer_overwrites_pages_that_were_released_without_proof(
 ) -> None:
     """Why the rule of release exists, seen on the real engine (the pattern of ``stale_writer.py``).
 
-    The pages of a paused writer are released without its word, as SGLang does after 30 s: what NIXL had still to
-    write, it writes into pages that are someone else's by now, and reports success.
+    The pages of a paused writer are released without its word, as SGLang does after 30 s: what NIXL
+    had still to write, it writes into pages that are someone else's by now, and reports success.
     """
     owner, writer = start_pair(stage, engine, LARGE)
     for _ in range(5):  # a write may be over before its writer is paused
@@ -269,7 +312,9 @@ def test_a_resumed_writer_overwrites_pages_that_were_released_without_proof(
         assert told["state"] == "done"
 
 
-def test_pages_of_a_paused_writer_that_are_released_on_drained_stay_as_they_are(stage: Stage, engine: str) -> None:
+def test_pages_of_a_paused_writer_that_are_released_on_drained_stay_as_they_are(
+    stage: Stage, engine: str
+) -> None:
     """The same pause, with the rule: no byte of a released page changes."""
     owner, writer = start_pair(stage, engine, LARGE)
     handle = pause_midway(owner, writer)
@@ -286,11 +331,17 @@ def test_pages_of_a_paused_writer_that_are_released_on_drained_stay_as_they_are(
 
 
 def test_an_abort_ends_a_write_between_its_parts_and_drains(stage: Stage, engine: str) -> None:
-    """Abort is a request: it takes effect between batches, and drained follows when the running one has landed."""
+    """Abort is a request: it takes effect between batches, and drained follows when the running one
+    has landed.
+    """
     owner, writer = start_pair(stage, engine, LARGE)
     first = post_to_stopped(owner, writer)
     *_, last = [post(writer, LARGE) for _ in range(3)]
-    assert writer.ask("abort", handle=last) == {"state": "failed", "drained": True, "reason": "aborted by its user"}
+    assert writer.ask("abort", handle=last) == {
+        "state": "failed",
+        "drained": True,
+        "reason": "aborted by its user",
+    }
     given_up = writer.ask("abort", handle=first)
     assert given_up == {"state": "failed", "drained": False, "reason": "aborted by its user"}
     owner.signal(signal.SIGCONT)

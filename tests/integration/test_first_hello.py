@@ -1,4 +1,6 @@
-"""A long first write opens two connections at once. That could crash decode with msgspec 0.22, as SGLang's tests have it."""
+"""A long first write opens two connections at once. That could crash decode with msgspec 0.22, as
+SGLang's tests have it.
+"""
 
 import pytest
 from support import processes

@@ -1,4 +1,6 @@
-"""The fuzzer on a toy cluster with a planted bug: real processes, a real namespace and the virtual clock, but no SGLang."""
+"""The fuzzer on a toy cluster with a planted bug: real processes, a real namespace and the virtual
+clock, but no SGLang.
+"""
 
 import asyncio
 import contextlib
@@ -57,7 +59,9 @@ class Toy(Cluster):
         if not process.is_paused:
             process.call("serve")
             self.processes.settle()
-        self.ended.append((side, job, None if process.is_paused or process.answer else "not registered"))
+        self.ended.append(
+            (side, job, None if process.is_paused or process.answer else "not registered")
+        )
 
     def abort(self, side, job):
         pass
@@ -80,15 +84,21 @@ def test_a_planted_bug_is_found_shrunk_saved_and_replayed(fuzzer, tmp_path, caps
     finding.save(path)
     assert fuzzer.replay(Toy, path).broken == ["L4"] and fuzzer.replay(Fixed, path).broken == []
     assert perform(["validate", str(path), "--json"]) == 1
-    assert [each["invariant"] for each in json.loads(capsys.readouterr().out)["violations"]] == ["L4"]
+    assert [each["invariant"] for each in json.loads(capsys.readouterr().out)["violations"]] == [
+        "L4"
+    ]
     assert perform(["view", str(path), "--out", str(tmp_path / "page.html")]) == 0
-    assert "admitted after the faults, failed: not registered" in (tmp_path / "page.html").read_text()
+    assert (
+        "admitted after the faults, failed: not registered" in (tmp_path / "page.html").read_text()
+    )
 
 
 def test_the_command_replays_a_file_on_the_backend_that_it_is_given(tmp_path, capsys):
     path = tmp_path / "case.json"
     step = {"step": "fault", "kind": "late_start", "target": "bootstrap", "for_s": 0.5}
-    path.write_text(json.dumps({"kvpoll_fuzz": 1, "backend": "os:abort", "case": {"steps": [step]}}, indent=2))
+    path.write_text(
+        json.dumps({"kvpoll_fuzz": 1, "backend": "os:abort", "case": {"steps": [step]}}, indent=2)
+    )
     assert perform(["fuzz", f"{__file__}:Toy", "--replay", str(path), "--out", str(tmp_path)]) == 1
     assert "1. the bootstrap server starts 0.5 s late" in capsys.readouterr().out
     assert read_case(tmp_path / "L4-bootstrap-late-start.jsonl") == LATE
@@ -107,12 +117,19 @@ def test_an_exception_in_a_rank_is_a_violation():
             self.processes.settle()
 
     (violated,) = replay(Raising, Case(steps=(Request(),))).violations
-    assert (violated.invariant, violated.node) == ("S10", "D0") and "AttributeError" in violated.text
+    assert (violated.invariant, violated.node) == (
+        "S10",
+        "D0",
+    ) and "AttributeError" in violated.text
 
 
 def test_a_crash_of_a_prefill_rank_restarts_its_engine_and_bootstrap_server(fuzzer):
     case = Case(Topology(Engine(tp=2)), (Fault("crash", "prefill", 8, rank=1),))
-    events = [each for each in fuzzer.replay(Fixed, case).events if isinstance(each, trace.NodeStarted) and each.epoch]
+    events = [
+        each
+        for each in fuzzer.replay(Fixed, case).events
+        if isinstance(each, trace.NodeStarted) and each.epoch
+    ]
     assert [(each.t, each.node) for each in events] == [(8, "B0"), (8, "P0/tp0"), (8, "P0/tp1")]
 
 
@@ -154,7 +171,9 @@ def test_a_timed_wait_ends_when_the_virtual_clock_reaches_it():
             processes.advance(by_s)
             yield {name: process.answer for name, process in processes.items()}
 
-    assert list(isolated(run)) == [dict.fromkeys(Waiter.NAMES, answer) for answer in (None, None, 3600)]
+    assert list(isolated(run)) == [
+        dict.fromkeys(Waiter.NAMES, answer) for answer in (None, None, 3600)
+    ]
 
 
 def test_messages_are_delayed_in_order_or_dropped_whole():
@@ -163,7 +182,9 @@ def test_messages_are_delayed_in_order_or_dropped_whole():
         pull, push = context.socket(zmq.PULL), context.socket(zmq.PUSH)
         pull.bind("inproc://test")
         push.connect("inproc://test")
-        for number, mode in enumerate((messages.DELAY, messages.DROP, messages.DELAY, messages.PASS)):
+        for number, mode in enumerate(
+            (messages.DELAY, messages.DROP, messages.DELAY, messages.PASS)
+        ):
             outbox.switch(mode)
             push.send_multipart([b"%d" % number, b"body"])
             yield list(iter(lambda: pull.recv_multipart() if pull.poll(0) else None, None))
@@ -173,7 +194,11 @@ def test_messages_are_delayed_in_order_or_dropped_whole():
 
 def test_shrinking_keeps_only_what_the_failure_needs():
     def fails(case):
-        pauses = [step for step in case.steps if isinstance(step, Fault) and step.kind == "pause" and step.for_s > 5]
+        pauses = [
+            step
+            for step in case.steps
+            if isinstance(step, Fault) and step.kind == "pause" and step.for_s > 5
+        ]
         return case.topology.prefill.dp == 2 and bool(pauses) and Abort("decode") in case.steps
 
     steps = (
@@ -194,9 +219,15 @@ def test_shrinking_keeps_only_what_the_failure_needs():
         ("", "does not start with a JSON object"),
         ('{"kvpoll_trace": 1}', 'needs "kvpoll_fuzz" and "case"'),
         ('{"kvpoll_fuzz": 5, "case": {}}', "has format 5, and this kvpoll reads only 1 to 4"),
-        ('{"kvpoll_fuzz": 1, "case": {"steps": [{"step": "wait", "for_s": -1}]}}', "case.steps[0].for_s"),
+        (
+            '{"kvpoll_fuzz": 1, "case": {"steps": [{"step": "wait", "for_s": -1}]}}',
+            "case.steps[0].for_s",
+        ),
         ('{"kvpoll_fuzz": 1, "case": {"stepz": []}}', "unknown field `stepz`"),
-        ('{"kvpoll_fuzz": 1, "case": {"topology": {"prefill": {"pp": 2}}}}', "cannot be run with prefill pp=2"),
+        (
+            '{"kvpoll_fuzz": 1, "case": {"topology": {"prefill": {"pp": 2}}}}',
+            "cannot be run with prefill pp=2",
+        ),
     ],
 )
 def test_a_bad_file_gets_one_line(tmp_path, capsys, text, problem):
@@ -225,7 +256,9 @@ class Own(Toy):
         ("import missing", 2, "No module named 'missing' ({folder}/own_classes.py:1)\n"),
     ],
 )
-def test_a_backend_may_import_its_neighbours_late(tmp_path, monkeypatch, capsys, given, classes, status, printed):
+def test_a_backend_may_import_its_neighbours_late(
+    tmp_path, monkeypatch, capsys, given, classes, status, printed
+):
     (tmp_path / "own_backend.py").write_text(OWN_BACKEND.format(module=__name__))
     (tmp_path / "own_classes.py").write_text(classes)
     (tmp_path / "case.json").write_text('{"kvpoll_fuzz": 1, "case": {}}')
@@ -237,7 +270,9 @@ def test_a_backend_may_import_its_neighbours_late(tmp_path, monkeypatch, capsys,
 
 
 def test_a_replay_warns_if_it_checks_less_than_the_run_that_was_saved(tmp_path, capsys):
-    (path := tmp_path / "case.json").write_text('{"kvpoll_fuzz": 1, "case": {}, "invariants": ["S7", "L4"]}')
+    (path := tmp_path / "case.json").write_text(
+        '{"kvpoll_fuzz": 1, "case": {}, "invariants": ["S7", "L4"]}'
+    )
     assert perform(["fuzz", f"{__file__}:Toy", "--replay", str(path)]) == 0
     assert "did not check S7, unlike the saved one; add --schedulers" in capsys.readouterr().err
 

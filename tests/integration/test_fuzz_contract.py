@@ -29,5 +29,9 @@ def test_only_a_failure_without_an_exception_breaks_the_contract():
     served, failed, silent = replay_all(Silent, [Case(steps=(Request(tokens=70),)), *failing])
     assert not served.broken and "S10" not in failed.broken
     assert silent.causes[0].symptom == "D: returning from failure_exception without an exception"
-    shown = "--disaggregation-transfer-backend=mori", "MoriKVSender.send([", "Receiver.poll() → Failed"
+    shown = (
+        "--disaggregation-transfer-backend=mori",
+        "MoriKVSender.send([",
+        "Receiver.poll() → Failed",
+    )
     assert [each for each in shown if each not in report(silent, "mori")] == []

@@ -1,4 +1,6 @@
-"""A search with known findings fails for a new mistake, and only for that. Nothing that a case does goes unseen."""
+"""A search with known findings fails for a new mistake, and only for that. Nothing that a case does
+goes unseen.
+"""
 
 import asyncio
 import json
@@ -30,9 +32,15 @@ ABORTED = Case(steps=(Request(), Wait(until="decode"), Abort("decode")))
 
 
 def test_an_entry_fits_other_faults_but_not_the_same_leak_without_any(fuzzer):
-    (failed,), (aborted,) = (each.causes for each in fuzzer.replay_all(toy_engines.KeepsRecords, [FAILED, ABORTED]))
+    (failed,), (aborted,) = (
+        each.causes for each in fuzzer.replay_all(toy_engines.KeepsRecords, [FAILED, ABORTED])
+    )
     (plain,) = fuzzer.replay(toy_engines.AlwaysKeepsRecords, Case(steps=(Request(),))).causes
-    assert (failed.matches(aborted), aborted.matches(failed), failed.matches(plain)) == (True, True, False)
+    assert (failed.matches(aborted), aborted.matches(failed), failed.matches(plain)) == (
+        True,
+        True,
+        False,
+    )
 
 
 @pytest.mark.slow
@@ -49,15 +57,21 @@ def test_no_entry_excuses_a_case_that_used_to_hold(fuzzer, tmp_path):
 @pytest.mark.slow
 def test_a_deployment_that_used_to_start_must_still_start(fuzzer, tmp_path):
     add_known(path := tmp_path / "known.json", [])
-    assert (never_started := fuzzer.fuzz(RefusesOption, cases=30, known=path)).refused and not never_started.findings
+    assert (
+        never_started := fuzzer.fuzz(RefusesOption, cases=30, known=path)
+    ).refused and not never_started.findings
     add_known(path, [], fuzzer.fuzz(HasOption, cases=30, known=path).outcomes)
     (finding,) = (second := fuzzer.fuzz(RefusesOption, cases=30, known=path)).findings
-    assert finding.held_before and "no longer starts: AssertionError in start" in report(finding, "")
+    assert finding.held_before and "no longer starts: AssertionError in start" in report(
+        finding, ""
+    )
     add_known(path, finding.causes, second.outcomes)
     assert not fuzzer.fuzz(RefusesOption, cases=30, known=path).findings
 
 
-@pytest.mark.parametrize(("depth", "status", "text"), [(0, 130, "findings from"), (2, 2, "ended with status -15")])
+@pytest.mark.parametrize(
+    ("depth", "status", "text"), [(0, 130, "findings from"), (2, 2, "ended with status -15")]
+)
 def test_sigterm_to_the_command_or_a_worker_is_no_internal_error(tmp_path, depth, status, text):
     words = processes.kvpoll("fuzz", f"{toy_engines.__file__}:Correct", "--out", tmp_path)
     with processes.Process(words, merge_stderr=True, forked=True) as command:
@@ -74,7 +88,15 @@ def test_an_entry_of_the_first_format_still_applies_and_its_matches_are_printed(
         "logs": ["gone (a/b.py)"],
     }
     (path := tmp_path / "known.json").write_text(json.dumps({"kvpoll_known": 1, "known": [entry]}))
-    words = f"{toy_engines.__file__}:KeepsRecords", "--cases", "12", "--known", str(path), "--out", str(tmp_path)
+    words = (
+        f"{toy_engines.__file__}:KeepsRecords",
+        "--cases",
+        "12",
+        "--known",
+        str(path),
+        "--out",
+        str(tmp_path),
+    )
     status, out = fuzzer.command(*words)
     assert status == 0
     assert re.search(r"[1-9]\d*  R1 .*D:\sfailure_records", out)
@@ -100,7 +122,10 @@ def test_each_case_finds_only_the_files_of_its_own_start(tmp_path):
                 Path(folder, f"{tmp_path.name}-{job.number}").touch(exist_ok=False)
             super().forward(job, kv)
 
-    assert [each.violations for each in replay_all(Stores, [Case(steps=(Request(),))] * 2)] == [[], []]
+    assert [each.violations for each in replay_all(Stores, [Case(steps=(Request(),))] * 2)] == [
+        [],
+        [],
+    ]
     assert not list(tmp_path.iterdir())
 
 
@@ -144,7 +169,9 @@ def test_an_exception_is_reported_only_if_nobody_reads_it():
     assert all("KeyError in fail (integration/" in repr(unread) for unread in found[:3])
 
 
-def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(fuzzer, tmp_path, monkeypatch):
+def test_a_bug_report_has_the_traceback_and_a_command_that_needs_no_other_file(
+    fuzzer, tmp_path, monkeypatch
+):
     text = report(fuzzer.replay(toy_engines.Raises, FAILED), f"{toy_engines.__file__}:Raises")
     assert re.search(r'File "toy_engines.py", line \d+, in free\n +assert cause is None', text)
     (_, case, _, name), (_, *words) = map(shlex.split, text.splitlines()[-3:-1])
@@ -164,16 +191,21 @@ def test_a_blocked_step_is_blamed_on_its_longest_wait():
             time.sleep(0.1)
             drain()
 
-    assert "for drain (" in replay(Blocks, Case(steps=(Request(), Wait(for_s=12)))).violations[0].text
+    assert (
+        "for drain (" in replay(Blocks, Case(steps=(Request(), Wait(for_s=12)))).violations[0].text
+    )
 
 
 @pytest.mark.parametrize(
-    ("first", "causes"), [("Success", [("S12", False), ("S10", True)]), ("Absent", [("S10", False)])]
+    ("first", "causes"),
+    [("Success", [("S12", False), ("S10", True)]), ("Absent", [("S10", False)])],
 )
 def test_a_crash_of_the_engine_follows_from_a_room_that_two_requests_share(first, causes):
     class Confused(toy_engines.Correct):
         def forward(self, job, kv):
-            self.step("D0", job, "Polled", "Transferring", "WaitingForInput" if job.attempt else first)
+            self.step(
+                "D0", job, "Polled", "Transferring", "WaitingForInput" if job.attempt else first
+            )
             if job.attempt:
                 self.crashed("D0", "scheduler", "ValueError: Unexpected poll case")
 
@@ -189,6 +221,13 @@ def test_a_crash_of_the_engine_follows_from_a_room_that_two_requests_share(first
         (("S5", "D: wrong KV"), ("window",), False),
     ],
 )
-def test_an_entry_needs_its_sizes_only_if_little_else_identifies_it(key, features, fits_other_sizes):
-    first, resized = (Cause(*key, (*features, size), code="") for size in ("prompt just past a page", "whole pages"))
-    assert first.matches(resized) == fits_other_sizes and not first.matches(Cause(*key, first.needs[1:], code=""))
+def test_an_entry_needs_its_sizes_only_if_little_else_identifies_it(
+    key, features, fits_other_sizes
+):
+    first, resized = (
+        Cause(*key, (*features, size), code="")
+        for size in ("prompt just past a page", "whole pages")
+    )
+    assert first.matches(resized) == fits_other_sizes and not first.matches(
+        Cause(*key, first.needs[1:], code="")
+    )

@@ -21,7 +21,10 @@ def test_a_symptom_that_needs_an_earlier_violation_joins_its_report(fuzzer, tmp_
     assert status == 1
     (path,) = tmp_path.glob("*.md")
     first, _, others = path.read_text().partition("## Other symptoms")
-    assert "reporting a load that has not ended in decode (toy.py) on decode after an abort" in first.partition("\n")[0]
+    assert (
+        "reporting a load that has not ended in decode (toy.py) on decode after an abort"
+        in first.partition("\n")[0]
+    )
     assert "KV memory that has been freed" in others and "it also breaks S1" in printed
 
 
@@ -53,7 +56,8 @@ def _outcomes(commands):
 
 @pytest.mark.skipif(not shutil.which("nft"), reason="install nftables")
 @pytest.mark.parametrize(
-    ("kind", "outcomes"), [("transfer_slow", ["waits", "arrives"]), ("transfer_fail", ["fails"] * 2)]
+    ("kind", "outcomes"),
+    [("transfer_slow", ["waits", "arrives"]), ("transfer_fail", ["fails"] * 2)],
 )
 def test_the_commands_for_a_fault_of_a_transfer_have_that_effect_on_tcp(fuzzer, kind, outcomes):
     text = _as_vllm(

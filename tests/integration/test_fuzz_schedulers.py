@@ -1,4 +1,6 @@
-"""The fuzzer on the schedulers of the installed SGLang. The races of older releases are in tests/upstream."""
+"""The fuzzer on the schedulers of the installed SGLang. The races of older releases are in
+tests/upstream.
+"""
 
 import gc
 import json
@@ -52,13 +54,17 @@ def _importer(folder, requests):
 
 @pytest.fixture(scope="module")
 def played(tmp_path_factory):
-    """``replay_all``, or a function without arguments, with one import of SGLang and one warm-up of kvpoll's backend."""
+    """``replay_all``, or a function without arguments, with one import of SGLang and one warm-up of
+    kvpoll's backend.
+    """
     with closing(Child(partial(_importer, tmp_path_factory.mktemp("sglang")))) as child:
         yield lambda backend, cases=None: child.send((backend, cases)) or child.receive()
 
 
 def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(played, tmp_path):
-    case = Case(Topology(Engine(pp=2)), (Request(late="decode", late_s=3), Wait(4), Abort("prefill")))
+    case = Case(
+        Topology(Engine(pp=2)), (Request(late="decode", late_s=3), Wait(4), Abort("prefill"))
+    )
     path = tmp_path / "case.jsonl"
     path.write_text(json.dumps({"kvpoll_fuzz": 1, "case": msgspec.to_builtins(case)}))
     words = ["fuzz", "kvpoll", "--schedulers", "--replay", path, "--out", tmp_path / "out"]
@@ -69,7 +75,11 @@ def test_both_pipeline_stages_drop_an_aborted_request_and_serve_the_next(played,
         return [tuple(each[key] for key in keys) for each in events if each["event"] == kind]
 
     for stage in ("P0/pp0", "P0/pp1"):
-        moves = [each[2] for each in having("Queued", "node", "rid", "entered") if each[:2] == (stage, "r0")]
+        moves = [
+            each[2]
+            for each in having("Queued", "node", "rid", "entered")
+            if each[:2] == (stage, "r0")
+        ]
         assert moves == ["prefill_bootstrap", ""], stage
     assert having("Resulted", "rid", "ok") == [("r0", False), ("r1", True)]
     assert having("Surveyed", "node", "tables") == [("P0/pp0", []), ("P0/pp1", []), ("D0", [])]
@@ -83,7 +93,11 @@ def test_a_short_search_of_kvpoll_finds_nothing(played):
 
 def test_kvpoll_reads_all_three_pools_and_follows_the_users_flags_and_fields(played):
     paths = [(), ("reads",), ("mamba", "mooncake", "reads", "window")]
-    driver = configured("kvpoll", decode_flags="--context-length 80", fields={"sampling_params": {"temperature": 0.7}})
+    driver = configured(
+        "kvpoll",
+        decode_flags="--context-length 80",
+        fields={"sampling_params": {"temperature": 0.7}},
+    )
     steps = Request(1, tokens=40), Request(2, tokens=90)
     cases = [Case(steps=steps, setup=Setup(options=each), given=driver.given) for each in paths]
     for options, found in zip(paths, played("kvpoll", cases), strict=True):
@@ -96,17 +110,35 @@ class LoadsOtherHostSlots(Mooncake):
     def make_manager(self, *arguments):
         pool = import_module("sglang.srt.mem_cache.pool_host.mha")
         load = pool.transfer_kv_per_layer_direct_pf_lf
-        pool.transfer_kv_per_layer_direct_pf_lf = lambda src_indices, **more: load(src_indices=src_indices % 16, **more)
+        pool.transfer_kv_per_layer_direct_pf_lf = lambda src_indices, **more: load(
+            src_indices=src_indices % 16, **more
+        )
         return super().make_manager(*arguments)
 
 
 def test_hicache_returns_an_evicted_prefix_and_its_tags_are_checked(played):
     requests = Request(1, tokens=70, shared=70), Request(2, tokens=100), Request(3, tokens=100)
-    steps = *(step for each in requests for step in (each, Wait(5, until="answer"))), Request(9, tokens=74, shared=70)
-    cases = [Case(steps=steps, setup=Setup(10, options=("prefix_cache", *more))) for more in ((), ("hicache",))]
-    cases.append(Case(steps=steps, setup=Setup(10), given=configured("kvpoll", "--enable-hierarchical-cache").given))
+    steps = (
+        *(step for each in requests for step in (each, Wait(5, until="answer"))),
+        Request(9, tokens=74, shared=70),
+    )
+    cases = [
+        Case(steps=steps, setup=Setup(10, options=("prefix_cache", *more)))
+        for more in ((), ("hicache",))
+    ]
+    cases.append(
+        Case(
+            steps=steps,
+            setup=Setup(10),
+            given=configured("kvpoll", "--enable-hierarchical-cache").given,
+        )
+    )
     for found, skipped in zip(played("kvpoll", cases), (0, 2, 2), strict=True):
-        passes = (each for each in found.events if isinstance(each, Computed) and each.incarnation.room == 7009)
+        passes = (
+            each
+            for each in found.events
+            if isinstance(each, Computed) and each.incarnation.room == 7009
+        )
         assert (found.broken, next(passes).chunk) == ([], skipped)
     assert played(LoadsOtherHostSlots, cases[1:2])[0].broken == ["S5"]
 
@@ -120,7 +152,10 @@ class NeverLoads(Mooncake):
 
 def test_a_hicache_that_never_loads_is_reported_with_the_requests_that_evict(played):
     policies = ("prefix_cache", "hicache"), ("prefix_cache", "hicache", "write_back")
-    cases = [Case(setup=Setup(pages, options=options)) for pages, options in zip((10, 24), policies, strict=True)]
+    cases = [
+        Case(setup=Setup(pages, options=options))
+        for pages, options in zip((10, 24), policies, strict=True)
+    ]
     assert [each.broken for each in played("kvpoll", cases)] == [[], []]
     for found, evicting in zip(played(NeverLoads, cases), (2, 4), strict=True):
         assert "it loaded 0 of its 68 tokens instead of 64" in found.violations[0].text
@@ -157,22 +192,36 @@ def test_a_transfer_that_does_not_wait_for_the_lagging_device_sends_wrong_kv(pla
 
 def test_decode_publishes_no_page_that_a_finished_requests_last_pass_still_writes(played):
     steps = Request(1, tokens=52, answer=5), Wait(until="transfer"), Request(2, tokens=78, answer=5)
-    case = Case(steps=steps, setup=Setup(decode_pages=7, options=("async_scheduling", "device_lag")))
-    assert [played(backend, [case])[0].broken for backend in (PublishesAtOnce, "kvpoll")] == [["S5"], []]
+    case = Case(
+        steps=steps, setup=Setup(decode_pages=7, options=("async_scheduling", "device_lag"))
+    )
+    assert [played(backend, [case])[0].broken for backend in (PublishesAtOnce, "kvpoll")] == [
+        ["S5"],
+        [],
+    ]
 
 
 def test_a_request_that_prefill_has_lost_or_that_never_fits_times_out_while_another_waits(played):
     """Keep-alives renewed both without end."""
     steps = Request(1, tokens=65, route="prefill_lost"), Request(2, tokens=97)
     lost = Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10))
-    too_long = Case(steps=(Request(1, tokens=73), Request(2)), setup=Setup(decode_pages=5, options=("window",)))
-    for found, cause in zip(played("kvpoll", [lost, too_long]), ("waiting_timeout", "admission_timeout"), strict=True):
+    too_long = Case(
+        steps=(Request(1, tokens=73), Request(2)), setup=Setup(decode_pages=5, options=("window",))
+    )
+    for found, cause in zip(
+        played("kvpoll", [lost, too_long]), ("waiting_timeout", "admission_timeout"), strict=True
+    ):
         results = {each.rid: each.cause for each in found.events if isinstance(each, Resulted)}
         assert not found.broken and cause in results["r0"] and results["r1"] is None, found
 
 
-def test_a_dp_conflict_reaches_a_decode_that_waits_for_memory_and_outlives_the_bootstrap_server(played):
-    topology, astray = Topology(Engine(dp=2), router_cancels=False), Request(2, tokens=73, dp_shift=1)
+def test_a_dp_conflict_reaches_a_decode_that_waits_for_memory_and_outlives_the_bootstrap_server(
+    played,
+):
+    topology, astray = (
+        Topology(Engine(dp=2), router_cancels=False),
+        Request(2, tokens=73, dp_shift=1),
+    )
     full = Setup(decode_pages=5, options=("window",))
     crash = Fault("crash", "bootstrap", 0.5)
     cases = [
@@ -189,12 +238,18 @@ def test_a_dp_conflict_reaches_a_decode_that_waits_for_memory_and_outlives_the_b
 def test_window_pages_that_were_not_transferred_stay_out_of_decodes_prefix_cache(played):
     """The probe request shares the prefix, and read such pages."""
     setups = [Setup(options=("window", "decode_cache", *more)) for more in ((), ("page_size_1",))]
-    cases = [Case(steps=(Request(tokens=tokens, shared=40),), setup=each) for each in setups for tokens in (63, 64)]
+    cases = [
+        Case(steps=(Request(tokens=tokens, shared=40),), setup=each)
+        for each in setups
+        for tokens in (63, 64)
+    ]
     assert [each.broken for each in played("kvpoll", cases)] == [[]] * 4
 
 
 def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_transfer(played):
-    """SGLang saved a Mamba state one token ahead. And it never ended the transfer whose pages a retracted one needed."""
+    """SGLang saved a Mamba state one token ahead. And it never ended the transfer whose pages a
+    retracted one needed.
+    """
     mamba = Setup(decode_pages=10, options=("mamba", "async_scheduling"))
     requests = [Request(room, tokens=30, answer=36) for room in range(1, 7)]
     cases = [
@@ -204,19 +259,28 @@ def test_retracted_requests_resume_with_their_own_state_and_do_not_block_a_trans
     cases.append(read_case(Path(__file__).parents[2] / "reports/fuzz/kvpoll-retraction.jsonl"))
     for found in played("kvpoll", cases):
         assert not found.broken, found
-        assert any(isinstance(each, Queued) and each.entered == "decode_retracted" for each in found.events), found
+        assert any(
+            isinstance(each, Queued) and each.entered == "decode_retracted" for each in found.events
+        ), found
         assert all(each.ok for each in found.events if isinstance(each, Resulted))
 
 
 def test_each_dp_rank_of_a_pipeline_gets_its_own_verdicts(played):
-    (found,) = played("kvpoll", [Case(Topology(Engine(dp=2, pp=2)), (Request(1), Request(2), Request(4)))])
-    assert (found.broken, [each.ok for each in found.events if isinstance(each, Resulted)]) == ([], [True] * 5)
+    (found,) = played(
+        "kvpoll", [Case(Topology(Engine(dp=2, pp=2)), (Request(1), Request(2), Request(4)))]
+    )
+    assert (found.broken, [each.ok for each in found.events if isinstance(each, Resulted)]) == (
+        [],
+        [True] * 5,
+    )
 
 
 def test_an_abort_reaches_a_request_that_waits_behind_a_long_answer(played):
     running, waiting = Request(1, tokens=100, answer=36), Request(2, tokens=100)
     steps = running, waiting, Wait(6), Fault("busy", "decode", 45), Abort("prefill")
-    (found,) = played("kvpoll", [Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10))])
+    (found,) = played(
+        "kvpoll", [Case(Topology(router_cancels=False), steps, setup=Setup(decode_pages=10))]
+    )
     ended = {each.rid: each.t for each in found.events if isinstance(each, Resulted)}
     assert not found.broken and ended["r1"] < 10 and ended["r0"] > 30
 
@@ -233,7 +297,11 @@ class KeepsRejections(Kvpoll):
 def rejection(side, prefill=Engine(), decode=Engine(), balance="follow_bootstrap_room"):  # noqa: B008
     """The second request needs the pages of the first."""
     steps = Request(1, tokens=100, route=f"{side}_rejects"), Wait(for_s=1), Request(2, tokens=80)
-    return Case(Topology(prefill, decode, balance, router_cancels=False), steps, setup=Setup(decode_pages=10))
+    return Case(
+        Topology(prefill, decode, balance, router_cancels=False),
+        steps,
+        setup=Setup(decode_pages=10),
+    )
 
 
 def test_a_rejection_that_stays_on_one_side_is_reported(played):
@@ -251,7 +319,9 @@ def test_a_rejection_reaches_the_other_side_and_a_late_leg_learns_of_an_abort(pl
         cases.append(Case(Topology(router_cancels=False), steps))
     for found, limit_s in zip(played("kvpoll", cases), [2] * 6 + [47, 17, 17], strict=True):
         first, second, *_ = (each for each in found.events if isinstance(each, Resulted))
-        assert not found.broken and (first.ok, second.ok) == (False, True) and first.t < limit_s, found
+        assert not found.broken and (first.ok, second.ok) == (False, True) and first.t < limit_s, (
+            found
+        )
 
 
 class ServesOnce(Mooncake):
@@ -281,7 +351,10 @@ def test_an_ignored_transfer_result_shows_in_every_kind_of_cache(played):
         for model, spared, _ in kinds
         for faults in ([], [Fault("transfer_fail", "prefill", 0, spared=spared)])
     ]
-    found = [[each.text.partition(" of token")[0] for each in run.violations] for run in played(IgnoresResults, cases)]
+    found = [
+        [each.text.partition(" of token")[0] for each in run.violations]
+        for run in played(IgnoresResults, cases)
+    ]
     assert found == [texts for _, _, what in kinds for texts in ([], [f"wrong {what}"])]
 
 
@@ -296,13 +369,20 @@ class FreesEarly(Kvpoll):
 
 
 def test_pages_that_are_freed_under_a_write_are_reported(played):
-    steps = Fault("transfer_slow", "prefill", 0.5), Request(), Wait(until="transfer"), Abort("decode")
+    steps = (
+        Fault("transfer_slow", "prefill", 0.5),
+        Request(),
+        Wait(until="transfer"),
+        Abort("decode"),
+    )
     cases = [Case(steps=steps, setup=Setup(options=options)) for options in ((), ("page_size_1",))]
     assert [each.broken for each in played(FreesEarly, cases)] == [[], ["S1"]]
 
 
 def test_a_cause_is_where_the_request_is_left_and_not_what_has_triggered_it(played):
-    """Mooncake notifies nobody before the handshake, and decode looks up a request's DP rank without a timeout."""
+    """Mooncake notifies nobody before the handshake, and decode looks up a request's DP rank
+    without a timeout.
+    """
     waits, looks_up = (
         Topology(router_cancels=False),
         Topology(Engine(dp=2), balance="round_robin", router_cancels=False),
@@ -317,4 +397,7 @@ def test_a_cause_is_where_the_request_is_left_and_not_what_has_triggered_it(play
         {one.invariant: one for one in each.causes} for each in played("mooncake", cases)
     )
     assert rejected["L2"].matches(aborted["L2"]) and lost["L1"].matches(unregistered["L1"])
-    assert (lost["L1"].symptom, lost["L1"].code) == ("D", "the decode_prealloc queue with the status Bootstrapping")
+    assert (lost["L1"].symptom, lost["L1"].code) == (
+        "D",
+        "the decode_prealloc queue with the status Bootstrapping",
+    )

@@ -1,4 +1,6 @@
-"""Virtual processes: programs give the same results on them as on the operating system, and faults act as signals do."""
+"""Virtual processes: programs give the same results on them as on the operating system, and faults
+act as signals do.
+"""
 
 import asyncio
 import os
@@ -40,7 +42,11 @@ def threads(clock=time.monotonic):
     with lock, lock, ThreadPoolExecutor(2) as pool:
         yield pool.submit(lambda: (lock.acquire(timeout=0.05), hasattr(LOCAL, "name"))).result()
         yield pool.submit(lambda: threading.current_thread() is threading.main_thread()).result()
-    yield raised(queue.SimpleQueue().get, timeout=0.05), threading.Event().wait(0.05), clock() - began >= 0.149
+    yield (
+        raised(queue.SimpleQueue().get, timeout=0.05),
+        threading.Event().wait(0.05),
+        clock() - began >= 0.149,
+    )
     bell = os.eventfd(0)
     threading.Timer(0.01, os.eventfd_write, (bell, 3)).start()
     yield select.select([bell], [], [])[0] == [bell], os.eventfd_read(bell), LOCAL.name
@@ -65,7 +71,14 @@ def http():
     def serve():
         asyncio.set_event_loop(loop := asyncio.new_event_loop())
         (app := web.Application()).router.add_put("/echo", echo)
-        web.run_app(app, host="127.0.0.1", port=5555, loop=loop, handle_signals=False, print=lambda _: up.set())
+        web.run_app(
+            app,
+            host="127.0.0.1",
+            port=5555,
+            loop=loop,
+            handle_signals=False,
+            print=lambda _: up.set(),
+        )
 
     up, session = threading.Event(), requests.Session()
     session.trust_env = False
@@ -84,7 +97,14 @@ def pipelines():
     push.send_multipart([b"queued", b"early"])
     push.send_pyobj({"a": 1})
     pull.bind(ADDRESS)
-    yield pull.recv(copy=False).bytes, pull.rcvmore, pull.recv(), pull.recv_pyobj(), pull.poll(10), pull.last_endpoint
+    yield (
+        pull.recv(copy=False).bytes,
+        pull.rcvmore,
+        pull.recv(),
+        pull.recv_pyobj(),
+        pull.poll(10),
+        pull.last_endpoint,
+    )
     pull.close()
     yield [monitor.recv_multipart()[0][:2] for _ in range(2)]
 
@@ -127,13 +147,16 @@ def test_programs_give_the_same_results_as_on_the_operating_system():
         yield results + kernel["P0"].errors
 
     def story(kernel):
-        # Installing the patches takes longer than a program, so each program gets a fork of the patched process.
+        # Installing the patches takes longer than a program, so each program gets a fork of the
+        # patched process.
         for program in programs:
             child = Child(partial(results_of, program, kernel))
             yield program.__name__, child.receive()
             child.close()
 
-    assert dict(on_kernel(story)) == {program.__name__: list(isolated(program)) for program in programs}
+    assert dict(on_kernel(story)) == {
+        program.__name__: list(isolated(program)) for program in programs
+    }
 
 
 def test_a_process_has_its_own_globals_and_obeys_pauses_message_faults_and_kills():
@@ -185,4 +208,9 @@ def test_a_seed_decides_how_threads_interleave():
             yield "".join(order)
 
     first, again, other = on_kernel(story)
-    assert first == again != other and sorted(first) == sorted(other) and "ab" in first and "ba" in first
+    assert (
+        first == again != other
+        and sorted(first) == sorted(other)
+        and "ab" in first
+        and "ba" in first
+    )

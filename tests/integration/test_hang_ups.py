@@ -1,6 +1,8 @@
-"""A killed peer is found between two heartbeats. They are an hour apart here, so they cannot be what finds it.
+"""A killed peer is found between two heartbeats. They are an hour apart here, so they cannot be
+what finds it.
 
-A plane may miss whose connection a first message came on, so each test starts with a request that only warms it up.
+A plane may miss whose connection a first message came on, so each test starts with a request that
+only warms it up.
 """
 
 import pytest

@@ -1,4 +1,6 @@
-"""The benchmark ``host-cost`` replaces parts of the transports, so a change to those can break it."""
+"""The benchmark ``host-cost`` replaces parts of the transports, so a change to those can
+break it.
+"""
 
 import json
 import subprocess
@@ -21,6 +23,10 @@ os._exit(0)
 
 def test_every_path_posts_one_descriptor_for_each_page_and_plane():
     tests = Path(__file__).parents[1]
-    printed = subprocess.check_output([sys.executable, "-P", "-c", ONE_CASE, tests / "bench", tests], timeout=600)
-    found = {path: each["descriptors"] for path, each in json.loads(printed.splitlines()[-1]).items()}
+    printed = subprocess.check_output(
+        [sys.executable, "-P", "-c", ONE_CASE, tests / "bench", tests], timeout=600
+    )
+    found = {
+        path: each["descriptors"] for path, each in json.loads(printed.splitlines()[-1]).items()
+    }
     assert found == dict.fromkeys(("NIC", "NVLink", "built-in"), 8192 // 64 * 80 * 2)

@@ -1,4 +1,6 @@
-"""Host names work with IPv4 records, IPv6 records or both, whichever family a process listens in."""
+"""Host names work with IPv4 records, IPv6 records or both, whichever family a process
+listens in.
+"""
 
 import subprocess
 import sys
@@ -34,6 +36,16 @@ def test_names_in_every_address_family(tmp_path: Path) -> None:
     if (tried := subprocess.run([*enter, "true"], capture_output=True, text=True)).returncode:
         pytest.skip(f"no network and mount namespace with IPv6: {tried.stderr.strip()}")
     cases = Path(__file__).with_name("host_name_cases.py")
-    command = [*enter, sys.executable, "-P", "-m", "pytest", "-p", "no:cacheprovider", "--tb=short", str(cases)]
+    command = [
+        *enter,
+        sys.executable,
+        "-P",
+        "-m",
+        "pytest",
+        "-p",
+        "no:cacheprovider",
+        "--tb=short",
+        str(cases),
+    ]
     done = subprocess.run(command, capture_output=True, text=True, timeout=600)
     assert done.returncode == 0 and "24 passed" in done.stdout, done.stdout + done.stderr

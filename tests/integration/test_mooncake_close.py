@@ -27,12 +27,19 @@ def test_no_handshake_can_arrive_once_the_engine_is_being_taken_down() -> None:
 
 
 @pytest.mark.engines
-def test_a_handshake_with_a_paused_peer_does_not_hold_up_the_destructor(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the RDMA workers begin one by themselves (tests/rdma), so here a plain socket stands in for theirs."""
+def test_a_handshake_with_a_paused_peer_does_not_hold_up_the_destructor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Only the RDMA workers begin one by themselves (tests/rdma), so here a plain socket stands in
+    for theirs.
+    """
     monkeypatch.setattr(transport, "HANDSHAKE_LIMIT_S", 0.1)
     assert not open_interfaces(), "make engines runs this in a network namespace"
     agent, received = MooncakeAgent("127.0.0.1", "tcp", ""), []
-    with socket.create_server(("127.0.0.1", 0)) as paused, socket.create_connection(paused.getsockname(), 30) as worker:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as paused,
+        socket.create_connection(paused.getsockname(), 30) as worker,
+    ):
         free, agent._has_answered = agent._free, {f"127.0.0.1:{paused.getsockname()[1]}": False}
         agent._free = lambda address: (received.append(worker.recv(1)), free(address))
         agent.close()
@@ -40,7 +47,10 @@ def test_a_handshake_with_a_paused_peer_does_not_hold_up_the_destructor(monkeypa
 
 
 def test_only_a_silent_connection_to_a_named_peer_is_ended() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as peer, socket.create_connection(peer.getsockname()) as own:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as peer,
+        socket.create_connection(peer.getsockname()) as own,
+    ):
         host, port = peer.getsockname()
         hang_up({(host, port)}, 600)
         hang_up({("127.0.0.2", port)}, 0)

@@ -35,7 +35,9 @@ def test_a_command_gets_its_arguments_folder_variables_and_input(tmp_path, forke
 
 
 def test_an_unexpected_end_shows_the_output(forked):
-    with processes.Process(processes.python("-c", "print(input()); 1 / 0"), forked=forked) as process:
+    with processes.Process(
+        processes.python("-c", "print(input()); 1 / 0"), forked=forked
+    ) as process:
         process.write_line("hello")
         assert process.read_line() == "hello"
         with pytest.raises(EOFError, match=r"(?s)hello.*ZeroDivisionError"):

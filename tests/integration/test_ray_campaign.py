@@ -1,4 +1,6 @@
-"""Campaigns on real Ray clusters. Each runs in a network namespace that has only loopback, with usage statistics off."""
+"""Campaigns on real Ray clusters. Each runs in a network namespace that has only loopback, with
+usage statistics off.
+"""
 
 import json
 import os
@@ -34,17 +36,27 @@ with ray_campaign.connected(1):
 def python_alone(*words, cwd, **environment):
     pytest.importorskip("ray")
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAY_")}
-    with tempfile.TemporaryDirectory(prefix="ray") as short:  # the path of a Unix socket has at most 107 bytes
-        settings = inherited | {"HOME": short, "RAY_TMPDIR": short, "RAY_USAGE_STATS_ENABLED": "0", **environment}
+    # the path of a Unix socket has at most 107 bytes
+    with tempfile.TemporaryDirectory(prefix="ray") as short:
+        settings = inherited | {
+            "HOME": short,
+            "RAY_TMPDIR": short,
+            "RAY_USAGE_STATS_ENABLED": "0",
+            **environment,
+        }
         command = [*ALONE, *processes.python(*words)]
-        return processes.run(command, cwd=cwd, env=settings, variables=processes.WITH_SUPPORT, limit_s=600).stdout
+        return processes.run(
+            command, cwd=cwd, env=settings, variables=processes.WITH_SUPPORT, limit_s=600
+        ).stdout
 
 
 @pytest.mark.slow
 @pytest.mark.long
 def test_two_nodes_give_the_local_results_although_a_worker_and_a_node_are_killed(tmp_path):
     program = Path(__file__).with_name("ray_cluster.py")
-    found = json.loads(python_alone(program, cwd=tmp_path, RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0").splitlines()[-1])
+    found = json.loads(
+        python_alone(program, cwd=tmp_path, RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0").splitlines()[-1]
+    )
     assert found["nodes"] == 2 and len(found["local"]) == 8
     assert [each | TIMED for each in found["ray"]] == [each | TIMED for each in found["local"]]
 

@@ -1,4 +1,6 @@
-"""Requests given up for real: at every poll state, from every side, in storms, on one pipeline stage, in shared rooms."""
+"""Requests given up for real: at every poll state, from every side, in storms, on one pipeline
+stage, in shared rooms.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +18,11 @@ from kvpoll.statemachine.ranks.host import Request
 
 
 def test_a_request_is_given_up_at_every_poll_state_by_every_side(tmp_path: Path) -> None:
-    """The rank in question stands still when the order comes. Both sides end, and hold nothing once it has decoded.
+    """The rank in question stands still when the order comes. Both sides end, and hold nothing once
+    it has decoded.
 
-    Prefill goes on by itself from WaitingForInput: when it stands still it may have written all already.
+    Prefill goes on by itself from WaitingForInput: when it stands still it may have written all
+    already.
     """
     with Play(tmp_path) as play:
         play.registered()
@@ -33,10 +37,14 @@ def test_a_request_is_given_up_at_every_poll_state_by_every_side(tmp_path: Path)
     assert verdict.broken == {}
 
 
-def given_up_at(play: Play, node: str, poll: str, side: str, may_be_through: bool = False) -> Request:
-    """A request that was given up while this rank stood still at this poll, and has failed unless it may be through.
+def given_up_at(
+    play: Play, node: str, poll: str, side: str, may_be_through: bool = False
+) -> Request:
+    """A request that was given up while this rank stood still at this poll, and has failed unless
+    it may be through.
 
-    A rank that goes on may be done before it reads the order. Then no rank has failed the request, and another is tried.
+    A rank that goes on may be done before it reads the order. Then no rank has failed the request,
+    and another is tried.
     """
     for _ in range(5):
         request = play.bring(node, poll, tokens=2048)
@@ -44,8 +52,14 @@ def given_up_at(play: Play, node: str, poll: str, side: str, may_be_through: boo
         play.go_on(node)
         if not play.answered(request).ok or may_be_through:
             return request
-        steps = [step for step in play.events if isinstance(step, Stepped) and step.incarnation.pair == request.pair]
-        assert not [step for step in steps if step.poll_after == "Failed"], "it has failed, and was served"
+        steps = [
+            step
+            for step in play.events
+            if isinstance(step, Stepped) and step.incarnation.pair == request.pair
+        ]
+        assert not [step for step in steps if step.poll_after == "Failed"], (
+            "it has failed, and was served"
+        )
     raise AssertionError(f"five requests were served that {side} gave up at {poll} of {node}")
 
 
@@ -61,7 +75,9 @@ def give_up(play: Play, request: Request, side: str) -> None:
 
 @pytest.mark.slow
 def test_an_abort_storm_over_two_engines_of_each_side(tmp_path: Path) -> None:
-    """Sixty requests in three seconds, four in five given up within moments by whoever; nothing is left of them."""
+    """Sixty requests in three seconds, four in five given up within moments by whoever; nothing is
+    left of them.
+    """
     engines = EngineShape(count=2, kv_pages=64, rows=16)
     rng = random.Random(7)
     with Play(tmp_path, prefill=engines, decode=engines) as play:
@@ -77,7 +93,10 @@ def test_an_abort_storm_over_two_engines_of_each_side(tmp_path: Path) -> None:
 
         for number in range(60):
             play.launcher.after(0.05 * number, come)
-        play.until(lambda: len(requests) == 60 and all(map(play.result_of, requests)), "an answer for everybody")
+        play.until(
+            lambda: len(requests) == 60 and all(map(play.result_of, requests)),
+            "an answer for everybody",
+        )
         for request in requests:
             play.over(request, f"P{request.prefill}", f"D{request.decode}")
         play.heal(4)
@@ -89,7 +108,9 @@ def test_an_abort_storm_over_two_engines_of_each_side(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_one_pipeline_stage_gives_up_a_request(tmp_path: Path) -> None:
-    """sglang#26912, #34572: whichever of four stages fails it, every stage drops it, and the pipeline goes on."""
+    """sglang#26912, #34572: whichever of four stages fails it, every stage drops it, and the
+    pipeline goes on.
+    """
     prefill = EngineShape(sizes=Sizes(pp=4), kv_pages=64, rows=16)
     stages = [f"P0/pp{stage}" for stage in range(4)]
     with Play(tmp_path, prefill=prefill) as play:
@@ -106,7 +127,9 @@ def test_one_pipeline_stage_gives_up_a_request(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_rooms_are_reused_while_their_former_requests_live_and_after(tmp_path: Path) -> None:
-    """Half of forty requests get the room of an earlier one; a living room's second request is refused, no more."""
+    """Half of forty requests get the room of an earlier one; a living room's second request is
+    refused, no more.
+    """
     rng, rooms = random.Random(11), list[int]()
     with Play(tmp_path) as play:
         play.registered()
@@ -116,12 +139,17 @@ def test_rooms_are_reused_while_their_former_requests_live_and_after(tmp_path: P
         requests: list[Request] = []
         for number in range(40):
             play.launcher.after(0.1 * number, lambda: requests.append(play.submit(512, output=20)))
-        play.until(lambda: len(requests) == 40 and all(map(play.result_of, requests)), "an answer for everybody")
+        play.until(
+            lambda: len(requests) == 40 and all(map(play.result_of, requests)),
+            "an answer for everybody",
+        )
         router.reuse_room = lambda: None
         play.heal()
         verdict = play.verdict()
     assert verdict.broken == {}
     assert len({request.pair[0] for request in requests}) < 40
-    assert any(isinstance(event, Marked) and event.mark == "rival_rejected" for event in verdict.events)
+    assert any(
+        isinstance(event, Marked) and event.mark == "rival_rejected" for event in verdict.events
+    )
     refused = [event for event in verdict.events if isinstance(event, Resulted) and not event.ok]
     assert {event.cause for event in refused} == {"room_in_use"}

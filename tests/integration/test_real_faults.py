@@ -1,4 +1,6 @@
-"""Faults of messages and writes, staged inside real processes: what the simulator says of them comes true there."""
+"""Faults of messages and writes, staged inside real processes: what the simulator says of them
+comes true there.
+"""
 
 from __future__ import annotations
 
@@ -31,12 +33,15 @@ PROFILE = (
     "reference+admission_timeout_s=30,announced_timeout_s=70,bootstrap_timeout_s=60,heartbeat_max_silent=2,"
     "tombstone_timeout_s=80,waiting_timeout_s=60"
 )
-"""A silent peer is lost within the 11 s of the partition, and everything expires within the short ``quiet_s``."""
+"""A silent peer is lost within the 11 s of the partition, and everything expires within the short
+``quiet_s``.
+"""
 
 AT_COMPUTED = 'trigger = { event = "Computed", node = "P0" }'
 
 CASES = [
-    ("write_fail", f"{AT_COMPUTED}\nfor_s = 3\nshare = 1.0", '"transfer_error"'),  # the very next write, and no other
+    # the very next write, and no other
+    ("write_fail", f"{AT_COMPUTED}\nfor_s = 3\nshare = 1.0", '"transfer_error"'),
     ("write_partial", f"{AT_COMPUTED}\nfor_s = 3\nshare = 1.0", '"transfer_error"'),
     ("write_late", f"{AT_COMPUTED}\nfor_s = 3\nshare = 1.0\nlate_s = 4", ""),
     ("slow_link", "factor = 1000", ""),

@@ -1,4 +1,6 @@
-"""SIGSTOP and SIGCONT of every kind of process at every poll state of a request, and a writer that wakes up late."""
+"""SIGSTOP and SIGCONT of every kind of process at every poll state of a request, and a writer that
+wakes up late.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +19,15 @@ from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Request
 
 SUSPICION_S = 16.0
-"""After this much silence every peer has been suspected (twice 4 s, and the question before that)."""
+"""After this much silence every peer has been suspected (twice 4 s, and the question
+before that).
+"""
 
 
 def test_a_process_pauses_for_a_moment_at_every_poll_state_of_a_request(tmp_path: Path) -> None:
-    """It goes on before anybody can have missed it: what was under way succeeds, unless it was given up before."""
+    """It goes on before anybody can have missed it: what was under way succeeds, unless it was
+    given up before.
+    """
     with Play(tmp_path) as play:
         play.registered()
         play.served()
@@ -38,13 +44,19 @@ def test_a_process_pauses_for_a_moment_at_every_poll_state_of_a_request(tmp_path
 
 
 def suspected(play: Play) -> bool:
-    """Was anybody believed lost? On a machine that is busy enough a process may stand still by itself."""
+    """Was anybody believed lost? On a machine that is busy enough a process may stand still by
+    itself.
+    """
     return any(play.seen(Marked, node=node, mark="peer_suspected") for node in ("P0", "D0"))
 
 
 @pytest.mark.slow
-def test_a_process_pauses_until_it_is_given_up_at_every_poll_state_of_a_request(tmp_path: Path) -> None:
-    """Whoever waits for it ends by suspicion or deadline; then it goes on, and nothing that it does breaks anything."""
+def test_a_process_pauses_until_it_is_given_up_at_every_poll_state_of_a_request(
+    tmp_path: Path,
+) -> None:
+    """Whoever waits for it ends by suspicion or deadline; then it goes on, and nothing that it does
+    breaks anything.
+    """
     with Play(tmp_path, speed=FAST) as play:
         play.registered()
         play.served()
@@ -56,16 +68,24 @@ def test_a_process_pauses_until_it_is_given_up_at_every_poll_state_of_a_request(
             go_on()
             play.answered(request)
             play.over(request, "P0", "D0")
-            play.until(lambda: play.answered(play.submit()).ok, "a request that succeeds after the pause")
+            play.until(
+                lambda: play.answered(play.submit()).ok, "a request that succeeds after the pause"
+            )
         play.heal()
         verdict = play.verdict()
-    assert any(isinstance(event, Marked) and event.mark == "peer_suspected" for event in verdict.events)
+    assert any(
+        isinstance(event, Marked) and event.mark == "peer_suspected" for event in verdict.events
+    )
     assert verdict.broken == {}
 
 
 @pytest.mark.slow
-def test_the_bootstrap_server_pauses_before_anything_is_known_of_it_and_while_requests_run(tmp_path: Path) -> None:
-    """What needs it waits, and ends by its own deadline; what knows its routes already does not need it."""
+def test_the_bootstrap_server_pauses_before_anything_is_known_of_it_and_while_requests_run(
+    tmp_path: Path,
+) -> None:
+    """What needs it waits, and ends by its own deadline; what knows its routes already does not
+    need it.
+    """
     with Play(tmp_path, speed=FAST / 2) as play:
         play.registered()
         go_on = play.pause("B0")
@@ -91,12 +111,14 @@ PROMPT_PAGES = 18
 PROMPT = PROMPT_PAGES * PAGE_TOKENS
 BIG = replace(LAYOUT, head_dim=256)
 SLOW: dict[str, Any] = {"bytes_per_s": 6e6}
-"""A prompt's 9 MiB take one and a half seconds, and three frames of tcp, so that a write can be stopped amid it."""
+"""A prompt's 9 MiB take one and a half seconds, and three frames of tcp, so that a write can be
+stopped amid it.
+"""
 
 
 def stop_in_the_middle_of_a_write(play: Play) -> tuple[Request, WritePosted, Callable[[], None]]:
-    """A request whose write has placed some of its bytes and not all of them; its writer P0 stands still until the last of
-    these is called.
+    """A request whose write has placed some of its bytes and not all of them; its writer P0 stands
+    still until the last of these is called.
     """
     request = play.submit(PROMPT)
     assert request.prefill == 0
@@ -109,12 +131,16 @@ def stop_in_the_middle_of_a_write(play: Play) -> tuple[Request, WritePosted, Cal
     play.until(placed, "its first bytes in the memory of D0")
     go_on = play.pause("P0")
     tags = play.tags("D0", write.target_pages, "P0")
-    assert not all(is_wholly_of(request, tag) for tag in tags), "the write was over before it could be stopped"
+    assert not all(is_wholly_of(request, tag) for tag in tags), (
+        "the write was over before it could be stopped"
+    )
     return request, write, go_on
 
 
 NO_FENCE = {"fence_after_s": 600}
-"""Decode could refuse what comes over tcp; here it does not, and waits for the writer's word as over shm."""
+"""Decode could refuse what comes over tcp; here it does not, and waits for the writer's word as
+over shm.
+"""
 
 
 @pytest.mark.parametrize(("transport", "numbers"), [("shm", {}), ("tcp", NO_FENCE)])
@@ -122,7 +148,8 @@ NO_FENCE = {"fence_after_s": 600}
 def test_a_paused_writer_wakes_up_and_no_byte_of_a_released_page_changes(
     transport: str, numbers: dict[str, Any], tmp_path: Path
 ) -> None:
-    """The client leaves while the writer stands still: its pages stay in quarantine until it has said that it is quiet.
+    """The client leaves while the writer stands still: its pages stay in quarantine until it has
+    said that it is quiet.
 
     Another request decodes from other pages all the while.
     """
@@ -150,10 +177,13 @@ def test_a_paused_writer_wakes_up_and_no_byte_of_a_released_page_changes(
 
 
 @pytest.mark.slow
-def test_who_places_the_bytes_can_refuse_them_and_needs_no_word_of_a_paused_writer(tmp_path: Path) -> None:
-    """Over tcp decode's own process places what arrives. It fences the room of the request that was given up, has the
-    pages back while the writer still stands amid its write, and gives them all to another request. The writer wakes up
-    and sends on: no byte of them changes, and it hears that it was refused.
+def test_who_places_the_bytes_can_refuse_them_and_needs_no_word_of_a_paused_writer(
+    tmp_path: Path,
+) -> None:
+    """Over tcp decode's own process places what arrives. It fences the room of the request that was
+    given up, has the pages back while the writer still stands amid its write, and gives them all to
+    another request. The writer wakes up and sends on: no byte of them changes, and it hears that it
+    was refused.
     """
     with late_writer(tmp_path, "tcp", "reference") as play:
         request, write, go_on = stop_in_the_middle_of_a_write(play)
@@ -183,15 +213,18 @@ def test_who_places_the_bytes_can_refuse_them_and_needs_no_word_of_a_paused_writ
 
 
 @pytest.mark.parametrize(
-    ("defect", "transport"), [("pages-reused-at-once", "tcp"), ("pages-reused-after-timeout", "shm")]
+    ("defect", "transport"),
+    [("pages-reused-at-once", "tcp"), ("pages-reused-after-timeout", "shm")],
 )
 @pytest.mark.slow
 def test_without_proof_the_same_writer_overwrites_the_pages_of_another_request(
     defect: str, transport: str, tmp_path: Path
 ) -> None:
-    """The check above can fail: where pages go without proof, S1 breaks, and the bytes of the new owner change.
+    """The check above can fail: where pages go without proof, S1 breaks, and the bytes of the new
+    owner change.
 
-    The writer is not asked to stop: else it might, between two of its frames, before it has done any harm.
+    The writer is not asked to stop: else it might, between two of its frames, before it has done
+    any harm.
     """
     with late_writer(tmp_path, transport, f"reference+{defect},failed-writes-run-on") as play:
         request, write, go_on = stop_in_the_middle_of_a_write(play)
@@ -205,7 +238,8 @@ def test_without_proof_the_same_writer_overwrites_the_pages_of_another_request(
         assert all(is_wholly_of(other, tag) for tag in play.tags("D0", pages, "P1"))
         go_on()
         play.until(
-            lambda: not all(is_wholly_of(other, tag) for tag in play.tags("D0", pages, "P1")), "a page overwritten"
+            lambda: not all(is_wholly_of(other, tag) for tag in play.tags("D0", pages, "P1")),
+            "a page overwritten",
         )
         verdict = play.verdict()
     assert "S1" in verdict.broken
@@ -231,14 +265,22 @@ def late_writer(folder: Path, transport: str, profile: str, **numbers: Any) -> P
 
 def released(play: Play, request: Request) -> Released | None:
     """The release of a request's pages on D0."""
-    events = [event for event in play.seen(Released, node="D0", pool="kv") if event.incarnation.pair == request.pair]
+    events = [
+        event
+        for event in play.seen(Released, node="D0", pool="kv")
+        if event.incarnation.pair == request.pair
+    ]
     return events[0] if events else None
 
 
 def page_bytes(play: Play, pages: tuple[int, ...]) -> list[bytes]:
     """What pages of D0 hold, plane by plane, as bytes."""
     memory = play.memory("D0")
-    return [memory.get(plane.layer, plane.part, page).tobytes() for page in pages for plane in memory.layout.planes]
+    return [
+        memory.get(plane.layer, plane.part, page).tobytes()
+        for page in pages
+        for plane in memory.layout.planes
+    ]
 
 
 def is_wholly_of(request: Request, tag: PageTag | None) -> bool:

@@ -1,4 +1,6 @@
-"""Finding each other for real: a late, dead, restarted and empty bootstrap server, and links that break."""
+"""Finding each other for real: a late, dead, restarted and empty bootstrap server, and links that
+break.
+"""
 
 from __future__ import annotations
 
@@ -11,25 +13,37 @@ from kvpoll.spec.trace import Answered, Delivered, Marked, Sent
 
 
 def test_the_bootstrap_server_comes_after_the_first_request(tmp_path: Path) -> None:
-    """sglang#25125: ranks register again and again, decode asks again and again, and the request is served."""
-    patient = {"bootstrap_timeout_s": 70, "topology_attempts": 70}  # longer than a server takes to start
+    """sglang#25125: ranks register again and again, decode asks again and again, and the request is
+    served.
+    """
+    # longer than a server takes to start
+    patient = {"bootstrap_timeout_s": 70, "topology_attempts": 70}
     with Play(tmp_path, servers_late=frozenset({"B0"}), numbers=patient, speed=1.0) as play:
         fault = play.began("B0", "bootstrap_late")
         request = play.submit()
         play.until(lambda: play.seen(Answered, node="D0", status="refused"), "decode being refused")
-        play.until(lambda: play.seen(Answered, node="P0", status="refused"), "prefill being refused")
+        play.until(
+            lambda: play.seen(Answered, node="P0", status="refused"), "prefill being refused"
+        )
         play.restart("B0")
         play.ended("B0", "bootstrap_late", fault)
         assert play.answered(request).ok
         play.heal()
         verdict = play.verdict()
     assert verdict.broken == {}
-    assert any(isinstance(event, Marked) and event.mark == "registration_retried" for event in verdict.events)
+    assert any(
+        isinstance(event, Marked) and event.mark == "registration_retried"
+        for event in verdict.events
+    )
 
 
 @pytest.mark.slow
-def test_a_prefill_engine_and_its_bootstrap_server_die_and_come_back_together(tmp_path: Path) -> None:
-    """As when the server lives in the engine's process tree: the new server is empty, and decode asks it anew."""
+def test_a_prefill_engine_and_its_bootstrap_server_die_and_come_back_together(
+    tmp_path: Path,
+) -> None:
+    """As when the server lives in the engine's process tree: the new server is empty, and decode
+    asks it anew.
+    """
     with Play(tmp_path) as play:
         play.registered()
         for poll in ("Bootstrapping", "WaitingForInput"):
@@ -54,8 +68,12 @@ def test_a_prefill_engine_and_its_bootstrap_server_die_and_come_back_together(tm
 
 
 @pytest.mark.slow
-def test_a_server_that_lost_its_memory_while_prefill_stood_still_is_told_again(tmp_path: Path) -> None:
-    """C5: a decode rank that is new, too, asks a server that knows nobody until prefill goes on and notices."""
+def test_a_server_that_lost_its_memory_while_prefill_stood_still_is_told_again(
+    tmp_path: Path,
+) -> None:
+    """C5: a decode rank that is new, too, asks a server that knows nobody until prefill goes on and
+    notices.
+    """
     with Play(tmp_path) as play:
         play.registered()
         play.served()
@@ -80,15 +98,19 @@ def test_a_server_that_lost_its_memory_while_prefill_stood_still_is_told_again(t
 FORGETFUL = "reference+lost-messages-stay-lost"
 
 
-@pytest.mark.parametrize(("profile", "result"), [("reference", (True, None)), (FORGETFUL, (False, "waiting_timeout"))])
+@pytest.mark.parametrize(
+    ("profile", "result"), [("reference", (True, None)), (FORGETFUL, (False, "waiting_timeout"))]
+)
 @pytest.mark.slow
 def test_a_status_is_lost_with_its_connection_and_is_sent_again(
     profile: str, result: tuple[bool, str | None], tmp_path: Path
 ) -> None:
-    """Prefill's Success lies unread in the socket of a decode rank that stands still, and the connection breaks.
+    """Prefill's Success lies unread in the socket of a decode rank that stands still, and the
+    connection breaks.
 
-    Both processes live on. What comes over the next connection shows the gap; decode publishes its pages again and
-    gets the answer again. Where neither side remembers, it waits for its own deadline.
+    Both processes live on. What comes over the next connection shows the gap; decode publishes its
+    pages again and gets the answer again. Where neither side remembers, it waits for its own
+    deadline.
     """
     with Play(tmp_path, profile=profile) as play:
         play.registered()
@@ -105,7 +127,9 @@ def test_a_status_is_lost_with_its_connection_and_is_sent_again(
         try:
             assert cut_connections(play.pid("D0"), port) > 0
         except PermissionError:
-            pytest.skip("this kernel or container forbids to borrow another process's sockets (pidfd_getfd)")
+            pytest.skip(
+                "this kernel or container forbids to borrow another process's sockets (pidfd_getfd)"
+            )
         go_on()
         play.ended("D0", "message_drop", fault)
         play.until(lambda: play.seen(Marked, node="D0", mark="link_restored"), "the gap being seen")
@@ -123,4 +147,8 @@ def test_a_status_is_lost_with_its_connection_and_is_sent_again(
 def lost_status(play: Play) -> list[Sent]:
     """Outcomes that P0 has sent and D0 has not read."""
     read = {event.serial for event in play.seen(Delivered, node="D0", sender="P0")}
-    return [event for event in play.seen(Sent, node="P0", to="D0", message="Status*") if event.serial not in read]
+    return [
+        event
+        for event in play.seen(Sent, node="P0", to="D0", message="Status*")
+        if event.serial not in read
+    ]

@@ -1,4 +1,6 @@
-"""However a cluster ends, nothing of it is left: no process, no listening socket, no file in /dev/shm or /tmp."""
+"""However a cluster ends, nothing of it is left: no process, no listening socket, no file in
+/dev/shm or /tmp.
+"""
 
 from __future__ import annotations
 
@@ -25,9 +27,11 @@ class Left(Exception):
 
 
 @pytest.fixture(autouse=True)
-def scratch(tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Temporary files of the test and its processes go to a folder of their own, which is empty in the end but for the socket
-    of Python's fork server, which stays while this process lives.
+def scratch(
+    tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[None]:
+    """Temporary files of the test and its processes go to a folder of their own, which is empty in
+    the end but for the socket of Python's fork server, which stays while this process lives.
     """
     folder = tmp_path_factory.mktemp("scratch")
     monkeypatch.setenv("TMPDIR", str(folder))
@@ -49,7 +53,9 @@ class Footprint:
         launcher = play.launcher
         members = launcher.members.values()
         self.pids = {member.pid for member in members if member.pid}
-        endpoints = [member.endpoint for member in members if member.endpoint] + [launcher.plane.endpoint]
+        endpoints = [member.endpoint for member in members if member.endpoint] + [
+            launcher.plane.endpoint
+        ]
         self.ports = {int(endpoint.rpartition(":")[2]) for endpoint in endpoints}
         self.ports |= {server.port for server in launcher.servers}
         assert self.pids <= set(processes.descendants(os.getpid()))
@@ -58,7 +64,10 @@ class Footprint:
 
     def assert_ended(self) -> None:
         """No process runs, within a generous time: the kernel needs a moment to take them apart."""
-        until(lambda: all(map(processes.has_ended, self.pids)), lambda: {pid: process_state(pid) for pid in self.pids})
+        until(
+            lambda: all(map(processes.has_ended, self.pids)),
+            lambda: {pid: process_state(pid) for pid in self.pids},
+        )
 
     def assert_gone(self) -> None:
         """No process runs, and no port of theirs is open."""
@@ -67,8 +76,8 @@ class Footprint:
 
 
 def test_an_exception_in_the_middle_leaves_nothing(tmp_path: Path) -> None:
-    """One rank stands still, one engine is dead, requests are under way; then the user's code raises. Closing a cluster that
-    is closed does nothing.
+    """One rank stands still, one engine is dead, requests are under way; then the user's code
+    raises. Closing a cluster that is closed does nothing.
     """
     footprints = []
     with pytest.raises(Left), Play(tmp_path) as play:
@@ -104,7 +113,9 @@ play.past(1e6)
 
 @pytest.mark.slow
 def test_the_launcher_itself_is_killed(tmp_path: Path) -> None:
-    """SIGKILL leaves it no moment to clean up: the kernel ends its processes, even one that stands still."""
+    """SIGKILL leaves it no moment to clean up: the kernel ends its processes, even one that stands
+    still.
+    """
     variables = {"PYTHONPATH": os.pathsep.join(sys.path)}
     with processes.Process(processes.python("-c", DOOMED, tmp_path), variables=variables) as doomed:
         said = json.loads(doomed.read_line())
@@ -120,12 +131,15 @@ def test_the_launcher_itself_is_killed(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_process_that_forks_the_ranks_is_killed(tmp_path: Path) -> None:
-    """Its children go with it, and the launcher says so instead of waiting; the next life is forked by a new one."""
+    """Its children go with it, and the launcher says so instead of waiting; the next life is forked
+    by a new one.
+    """
     with Play(tmp_path) as play:
         play.registered()
         footprint = Footprint(play)
         (forking,) = {
-            int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]) for pid in footprint.pids
+            int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1])
+            for pid in footprint.pids
         }
         os.kill(forking, signal.SIGKILL)
         play.until(lambda: len(play.launcher.unexpected) == 3, "the launcher noticing")
@@ -138,7 +152,9 @@ def test_the_process_that_forks_the_ranks_is_killed(tmp_path: Path) -> None:
 
 
 def test_a_server_whose_port_is_taken_ends_the_start_with_one_line(tmp_path: Path) -> None:
-    """The port was free when it was chosen and is taken when the server comes: BadInput, and no process stays."""
+    """The port was free when it was chosen and is taken when the server comes: BadInput, and no
+    process stays.
+    """
     with socket.socket() as squatter:
         squatter.bind(("127.0.0.1", 0))
         squatter.listen()

@@ -1,8 +1,11 @@
-"""What the unmodified SGLang 0.5.23 does in the situations of candidates C1, C2, C3, C4 and C7 (reports/pages/candidates.toml).
+"""What the unmodified SGLang 0.5.23 does in the situations of candidates C1, C2, C3, C4 and C7
+(reports/pages/candidates.toml).
 
-Each script in ``sglang_witness/`` runs in a process of its own and prints one line of JSON: what it saw.
+Each script in ``sglang_witness/`` runs in a process of its own and prints one line of JSON: what it
+saw.
 
-A test that fails may mean that SGLang was mended: then the verdict in candidates.toml wants a new date.
+A test that fails may mean that SGLang was mended: then the verdict in candidates.toml wants a new
+date.
 """
 
 from __future__ import annotations
@@ -24,9 +27,18 @@ pytestmark = [pytest.mark.engines, pytest.mark.long]
 
 def run(*arguments: str) -> subprocess.CompletedProcess[str]:
     """Run one process, which finds ``support.engine_on_cpu`` and the installed packages."""
-    environment = {**os.environ, "PYTHONPATH": str(WITNESSES.parents[1]), "PYTHONDONTWRITEBYTECODE": "1"}
+    environment = {
+        **os.environ,
+        "PYTHONPATH": str(WITNESSES.parents[1]),
+        "PYTHONDONTWRITEBYTECODE": "1",
+    }
     return subprocess.run(
-        [sys.executable, *arguments], env=environment, capture_output=True, text=True, timeout=LIMIT_S, check=False
+        [sys.executable, *arguments],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        check=False,
     )
 
 
@@ -42,7 +54,13 @@ def seen(script: str) -> dict[str, Any]:
 def test_c1_a_repeated_put_makes_an_engine_ready_with_a_rank_missing() -> None:
     answer = seen("c1_counted_puts.py")
     reason = answer.pop("reason")
-    assert answer == {"puts_of_rank_0": 2, "engine": 200, "rank_0": 200, "rank_1": 404, "request": "Failed"}
+    assert answer == {
+        "puts_of_rank_0": 2,
+        "engine": 200,
+        "rank_0": 200,
+        "rank_1": 404,
+        "request": "Failed",
+    }
     assert "Could not fetch bootstrap info" in reason and "target_tp_rank: 1" in reason
 
 
@@ -78,7 +96,10 @@ def test_c4_cleanup_of_a_node_drops_the_endpoints_of_every_address_that_it_begin
         "healthy_after_cleanup": "WaitingForInput",
         "healthy_at_the_end": "Success",
     }
-    assert answer["sending"] == {"sending_healthy": "Failed", "reason": "send_metadata to prefill ENDPOINT failed"}
+    assert answer["sending"] == {
+        "sending_healthy": "Failed",
+        "reason": "send_metadata to prefill ENDPOINT failed",
+    }
     waits = {"prefill": "WaitingForInput", "decode": "WaitingForInput"}
     assert answer["registering"] == {"prefill_worker_died": True, **waits}
 

@@ -1,6 +1,7 @@
 """SGLang 0.5.23's own rank mapping and head slices, held against ours.
 
-The scripts in ``sglang_mapping/`` run in a process of their own and answer a list of questions with a line of JSON.
+The scripts in ``sglang_mapping/`` run in a process of their own and answer a list of questions with
+a line of JSON.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ from kvpoll.statemachine.mapping import Sizes, map_ranks
 HERE = Path(__file__).parent
 SCRIPTS = HERE / "sglang_mapping"
 TESTS = HERE.parent  # for support.engine_on_cpu
-TOPOLOGIES: list[dict[str, Any]] = tomllib.loads((SCRIPTS / "topologies.toml").read_text())["topology"]
+TOPOLOGIES: list[dict[str, Any]] = tomllib.loads((SCRIPTS / "topologies.toml").read_text())[
+    "topology"
+]
 LIMIT_S = 240.0
 
 pytestmark = pytest.mark.engines
@@ -94,7 +97,9 @@ def test_the_table_is_what_real_decode_managers_answer() -> None:
 
 
 def every_topology() -> list[dict[str, Any]]:
-    """All ranks of all decode engines for TP up to 16, and of prefill for CP and PP up to 4, with MLA and without."""
+    """All ranks of all decode engines for TP up to 16, and of prefill for CP and PP up to 4, with
+    MLA and without.
+    """
     questions = []
     widths = (1, 2, 4, 8, 16)
     for ptp, dtp, cp, pp, mla in product(widths, widths, (1, 2, 4), (1, 2, 3), (False, True)):
@@ -107,14 +112,18 @@ def test_every_rank_of_every_topology_is_mapped_or_refused_alike() -> None:
     questions = every_topology()
     found = answers("resolve.py", questions)
     different = [
-        (question, theirs) for question, theirs in zip(questions, found, strict=True) if ours(question) != theirs
+        (question, theirs)
+        for question, theirs in zip(questions, found, strict=True)
+        if ours(question) != theirs
     ]
     assert different == []
     assert len(questions) > 1_000
 
 
 def every_pair() -> list[list[int]]:
-    """Each prefill rank with each decode rank that contacts it, for TP up to 16 and up to 16 KV heads."""
+    """Each prefill rank with each decode rank that contacts it, for TP up to 16 and up to 16 KV
+    heads.
+    """
     questions = []
     for ptp, dtp, heads in product((1, 2, 4, 8, 16), (1, 2, 4, 8, 16), (1, 2, 4, 8, 16)):
         for rank in range(dtp):
@@ -124,7 +133,9 @@ def every_pair() -> list[list[int]]:
 
 
 def test_each_pair_of_ranks_shares_the_heads_that_sglang_slices() -> None:
-    """Ours differ in one thing only: copies of one head divide the tokens of a page, so that each byte has one writer."""
+    """Ours differ in one thing only: copies of one head divide the tokens of a page, so that each
+    byte has one writer.
+    """
     questions = every_pair()
     page_tokens = 16
     for question, theirs in zip(questions, answers("slices.py", questions), strict=True):

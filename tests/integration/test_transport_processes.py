@@ -1,4 +1,6 @@
-"""shm between real processes that fork: a child must not stand between its parent's death and the owner."""
+"""shm between real processes that fork: a child must not stand between its parent's death and the
+owner.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,9 @@ WRITER = """
 class Owner:
     def __init__(self) -> None:
         self.deaths: list[tuple[str, int]] = []
-        self.transport = ShmTransport("decode0", 1, lambda: None, lambda *life: self.deaths.append(life))
+        self.transport = ShmTransport(
+            "decode0", 1, lambda: None, lambda *life: self.deaths.append(life)
+        )
         self.pool = allocate(1 << 16)
         as_array(self.pool)[:] = 9
         self.descriptor = self.transport.register([self.pool])
@@ -61,10 +65,14 @@ def test_a_forked_child_of_a_killed_writer_hides_nothing_and_holds_no_pool(owner
         processes.python("-c", textwrap.dedent(WRITER), owner.descriptor.hex()), forked=True
     ) as writer:
         word, pools, child = writer.read_line().split()
-        assert word == "child" and int(pools) == 1, "the child maps its own pool, and nothing of the owner's"
+        assert word == "child" and int(pools) == 1, (
+            "the child maps its own pool, and nothing of the owner's"
+        )
         assert not as_array(owner.pool).any()
         writer.kill()
-        until(lambda: owner.deaths == [("prefill0", 1)], "the death is seen although the child lives")
+        until(
+            lambda: owner.deaths == [("prefill0", 1)], "the death is seen although the child lives"
+        )
         assert not processes.has_ended(int(child))
 
 
@@ -87,4 +95,7 @@ def test_another_user_is_refused_even_with_the_secret(owner: Owner) -> None:
     address = listener.address.replace("\0", "@")
     told = processes.run(processes.python("-c", textwrap.dedent(STRANGER), address, hello.hex()))
     answer, files = told.stdout.split()
-    assert msgspec.msgpack.decode(bytes.fromhex(answer)) == ["the process belongs to another user", 0] and files == "0"
+    assert (
+        msgspec.msgpack.decode(bytes.fromhex(answer)) == ["the process belongs to another user", 0]
+        and files == "0"
+    )

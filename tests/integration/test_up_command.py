@@ -1,4 +1,6 @@
-"""`kvpoll up` and `kvpoll run --real` as a user runs them: real processes, really killed; nothing is left of them."""
+"""`kvpoll up` and `kvpoll run --real` as a user runs them: real processes, really killed; nothing
+is left of them.
+"""
 
 from __future__ import annotations
 
@@ -26,11 +28,29 @@ def up(*words: str) -> list[str]:
 @pytest.mark.slow
 def test_decode0_is_killed_and_the_cluster_keeps_its_word(tmp_path: Path) -> None:
     trace = tmp_path / "up.jsonl"
-    deeds = ("--kill", "decode0", "--at", "1", "--for", "1", "--stop", "prefill1", "--at", "1", "--for", "1")
-    told = json.loads(
-        processes.run(up(*deeds, "--minutes", "0.1", "--record", str(trace), "--json"), forked=True).stdout
+    deeds = (
+        "--kill",
+        "decode0",
+        "--at",
+        "1",
+        "--for",
+        "1",
+        "--stop",
+        "prefill1",
+        "--at",
+        "1",
+        "--for",
+        "1",
     )
-    assert told["verdict"] == "holds" and [fault["fired"] for fault in told["faults"]] == [True, True]
+    told = json.loads(
+        processes.run(
+            up(*deeds, "--minutes", "0.1", "--record", str(trace), "--json"), forked=True
+        ).stdout
+    )
+    assert told["verdict"] == "holds" and [fault["fired"] for fault in told["faults"]] == [
+        True,
+        True,
+    ]
     assert told["succeeded"] + sum(told["failed_by_first_cause"].values()) == told["requests"]
     assert told["failed_by_first_cause"] and told["succeeded"] >= 5
     assert main(["validate", str(trace)]) == 0
@@ -60,7 +80,9 @@ def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everythin
         killed, below, signals = False, set[int](), 0
         while True:
             try:
-                shown += re.sub(r"\x1b\[[0-9;?]*[A-Za-z]", "", os.read(ours, 65536).decode(errors="replace"))
+                shown += re.sub(
+                    r"\x1b\[[0-9;?]*[A-Za-z]", "", os.read(ours, 65536).decode(errors="replace")
+                )
             except OSError:  # the terminal's other side is closed: the command is over
                 break
             row = re.search(r"D1 +(\d+) +0 +up ", shown)
@@ -79,10 +101,14 @@ def test_on_a_terminal_a_pid_can_be_read_and_killed_and_two_ctrl_c_end_everythin
 
 
 @pytest.mark.slow
-def test_a_race_is_reproduced_for_real_beside_its_simulation(capsys: pytest.CaptureFixture[str]) -> None:
-    """sglang#27028: later pipeline stages kept aborted requests for ever; so do real processes under those rules.
+def test_a_race_is_reproduced_for_real_beside_its_simulation(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    """sglang#27028: later pipeline stages kept aborted requests for ever; so do real processes
+    under those rules.
 
-    A stage leaks only if an abort reaches it after the ring has. The low speed keeps the ring ahead on a busy machine.
+    A stage leaks only if an abort reaches it after the ring has. The low speed keeps the ring ahead
+    on a busy machine.
     """
     profile = "before-sglang-27028"
     words = ["reproduce", "sglang-26912", "--profile", profile, "--real", "--speed", "2"]

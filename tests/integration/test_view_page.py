@@ -30,19 +30,26 @@ def browser():
 
 @pytest.fixture
 def view(browser, tmp_path):
-    """Runs the command and opens its page. No page may raise, log an error, open a dialog or fetch anything."""
+    """Runs the command and opens its page. No page may raise, log an error, open a dialog or fetch
+    anything.
+    """
     problems, contexts = [], []
 
     def opened(*words, width=1280, scheme="light"):
         out = tmp_path / f"page{len(contexts)}.html"
         assert main(["view", *map(str, words), "--out", str(out)]) == 0
         contexts.append(
-            browser.new_context(viewport={"width": width, "height": 800}, color_scheme=scheme, offline=True)
+            browser.new_context(
+                viewport={"width": width, "height": 800}, color_scheme=scheme, offline=True
+            )
         )
         page = contexts[-1].new_page()
         for event in ("pageerror", "console", "dialog"):
             page.on(event, lambda problem: problems.append(problem))
-        page.on("request", lambda request: request.url.startswith(out.as_uri()) or problems.append(request.url))
+        page.on(
+            "request",
+            lambda request: request.url.startswith(out.as_uri()) or problems.append(request.url),
+        )
         page.goto(out.as_uri())
         page.wait_for_selector(".row, .empty")
         return page
@@ -75,7 +82,11 @@ def pixels(pane, colour):
 
 def test_a_race_opens_at_its_violation_and_steps_through_table_rows(view):
     page = view(
-        "sglang-24772", "--profile", "sglang-0.5.23+set-up-overwrites-failed", "--compare", "after-sglang-24772"
+        "sglang-24772",
+        "--profile",
+        "sglang-0.5.23+set-up-overwrites-failed",
+        "--compare",
+        "after-sglang-24772",
     )
     before, _ = panes(page)
     expect(before.locator(".headline")).to_contain_text(
@@ -85,10 +96,13 @@ def test_a_race_opens_at_its_violation_and_steps_through_table_rows(view):
     expect(before.locator(SELECTED)).to_be_in_viewport()
     expect(before.locator(".lane b")).to_have_text(["R", "B0", "P0", "D0"])
     expect(before.locator(".table-row")).to_contain_text("Added by defect set-up-overwrites-failed")
-    assert min(pixels(before, "F0E442"), pixels(before, "D55E00"), pixels(before, "56B4E9")) > 50  # the three states
+    # the three states
+    assert min(pixels(before, "F0E442"), pixels(before, "D55E00"), pixels(before, "56B4E9")) > 50
 
     press(page, "ArrowUp")
-    expect(before.locator(".table-row code")).to_have_text("SetupFinished: Failed -> WaitingForInput")
+    expect(before.locator(".table-row code")).to_have_text(
+        "SetupFinished: Failed -> WaitingForInput"
+    )
     press(page, "ArrowLeft")
     expect(before.locator(".detail")).to_contain_text("PollBootstrapping → Failed")
     expect(before.locator(".lane .poll").last).to_have_attribute("title", "poll: Failed")
@@ -105,9 +119,15 @@ def test_a_race_opens_at_its_violation_and_steps_through_table_rows(view):
 def test_two_profiles_stand_side_by_side_and_move_together(view):
     page = view("sglang-24772", width=800, scheme="dark")
     before, after = panes(page)
-    assert before.bounding_box()["x"] + before.bounding_box()["width"] <= after.bounding_box()["x"] < 410
+    assert (
+        before.bounding_box()["x"] + before.bounding_box()["width"]
+        <= after.bounding_box()["x"]
+        < 410
+    )
     assert page.evaluate("document.documentElement.scrollWidth") == 800
-    expect(after.locator(".headline")).to_have_text("No invariant is violated; 4 of 5 requests succeed.")
+    expect(after.locator(".headline")).to_have_text(
+        "No invariant is violated; 4 of 5 requests succeed."
+    )
     expect(after.locator(".table-row.defect")).to_have_count(0)
     expect(after.locator(SELECTED)).to_have_text("Cleared: Failed → Absent")  # where the runs part
     expect(after.locator(".row[aria-selected=true] .only")).to_have_text("+")
@@ -170,7 +190,9 @@ def test_a_late_write_is_shown_with_both_requests(view):
         "kv page 1 went to r1 while write 1 of P0 for r0 could still be in flight"
     )
     assert set(page.locator(".tag").all_inner_texts()) == {"r0", "r1"}
-    expect(page.locator(".table-row code")).to_have_text("Failed with Exposed -> Released: ReleasePages")
+    expect(page.locator(".table-row code")).to_have_text(
+        "Failed with Exposed -> Released: ReleasePages"
+    )
 
 
 def test_a_violation_without_a_request_opens_on_the_events_of_its_node(view):
@@ -180,9 +202,12 @@ def test_a_violation_without_a_request_opens_on_the_events_of_its_node(view):
     expect(page.get_by_text("PUT /route: refused").first).to_be_in_viewport()
     assert pixels(panes(page)[0], "F0E442") == 0  # no request's Bootstrapping bar
 
-    page.select_option("#request", label=page.locator("#request option", has_text="r338 ").inner_text())
+    page.select_option(
+        "#request", label=page.locator("#request option", has_text="r338 ").inner_text()
+    )
     press(page, "Tab", "Home")
-    expect(page.locator(".lane .poll[title]")).to_have_count(0)  # it has no state before it is admitted
+    # it has no state before it is admitted
+    expect(page.locator(".lane .poll[title]")).to_have_count(0)
     page.click(".headline")
     expect(page.locator("#request option:checked")).to_contain_text("node P0")
 
@@ -191,7 +216,11 @@ def test_text_stays_text_and_a_truncated_trace_shows_what_it_has(view, tmp_path)
     header, *lines = (RELEASED / "endpoint-decode.jsonl").read_text().splitlines()
     text = "\n".join([json.dumps({**json.loads(header), "title": MARKUP}), *lines[:12]])
     trace = tmp_path / "cut.jsonl"
-    trace.write_text(text.replace('"decode0"', json.dumps(MARKUP)).replace("GET /route", json.dumps(MARKUP)[1:-1])[:-9])
+    trace.write_text(
+        text.replace('"decode0"', json.dumps(MARKUP)).replace(
+            "GET /route", json.dumps(MARKUP)[1:-1]
+        )[:-9]
+    )
     page = view(trace)
     assert page.locator("h1").text_content() == f"cut.jsonl: {MARKUP}"
     assert MARKUP in page.locator(".lane b").all_text_contents()

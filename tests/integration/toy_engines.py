@@ -16,30 +16,44 @@ from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 
 class Correct(EngineCluster):
-    """One page holds a whole prompt. Prefill never frees its pages, and decode reuses the lowest free one."""
+    """One page holds a whole prompt. Prefill never frees its pages, and decode reuses the lowest
+    free one.
+    """
 
     title, targets, faults = "toy 1.0", ("prefill", "decode"), ("pause", *LIBRARY_FAULTS)
     is_prefill_first, has_rooms = True, False
 
     def __init__(self, case, processes):
         super().__init__(case, processes)
-        self.arrived, self.offers, self.holders, self.aborted = {"prefill": [], "decode": []}, {}, {}, set()
+        self.arrived, self.offers, self.holders, self.aborted = (
+            {"prefill": [], "decode": []},
+            {},
+            {},
+            set(),
+        )
 
     @classmethod
     def accepts(cls, topology):
         return len(topology.nodes()) == 3
 
     def start(self, node):
-        agent, pool = import_module("nixl._api").nixl_agent(secrets.token_hex(4)), np.zeros((64, PROMPT_MAX), np.int64)
+        agent, pool = (
+            import_module("nixl._api").nixl_agent(secrets.token_hex(4)),
+            np.zeros((64, PROMPT_MAX), np.int64),
+        )
         self.register(agent, pool)
         if node.side == "decode":
-            self.memory.watch("kv", self.holders.get, [(pool.ctypes.data, pool.strides[0], len(pool))])
+            self.memory.watch(
+                "kv", self.holders.get, [(pool.ctypes.data, pool.strides[0], len(pool))]
+            )
 
         def loop():
             running, arrived = [], self.arrived[node.side]
             while True:
                 self.await_turn(lambda: running or arrived)
-                running.extend(getattr(self, node.side)(agent, pool, arrived.pop(0)) for _ in list(arrived))
+                running.extend(
+                    getattr(self, node.side)(agent, pool, arrived.pop(0)) for _ in list(arrived)
+                )
                 running[:] = [each for each in running if next(each, False)]
 
         return loop
@@ -59,7 +73,10 @@ class Correct(EngineCluster):
         peer = ""
         try:
             peer = agent.add_remote_agent(metadata)
-            rows = [agent.get_xfer_descs([(each.ctypes.data, each.nbytes, 0)], "DRAM") for each in (pool[page], source)]
+            rows = [
+                agent.get_xfer_descs([(each.ctypes.data, each.nbytes, 0)], "DRAM")
+                for each in (pool[page], source)
+            ]
             agent.transfer(handle := agent.initialize_xfer("READ", *rows, peer, b"read"))
             while agent.check_xfer_state(handle) == "PROC" and self.waits_for(job):
                 yield True
@@ -128,7 +145,9 @@ class FreesEarly(Correct):
 
 
 class ReportsEarly(Correct):
-    """One mistake with two symptoms: each abort breaks a rule, and only a slow transfer lands in a free page."""
+    """One mistake with two symptoms: each abort breaks a rule, and only a slow transfer lands in a
+    free page.
+    """
 
     polls = 0
 
@@ -140,7 +159,11 @@ class ReportsEarly(Correct):
         yield from super().decode(agent, pool, job)
         if ("decode", job) in self.aborted:
             self.calls.breach(
-                self.calls.now(), job, "reporting a load that has not ended", "FINISHED", "decode (toy.py:1)"
+                self.calls.now(),
+                job,
+                "reporting a load that has not ended",
+                "FINISHED",
+                "decode (toy.py:1)",
             )
 
 

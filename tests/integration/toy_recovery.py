@@ -1,10 +1,14 @@
-"""A toy engine whose mistake is in one step of a long recovery, with functions of each kind that run or do not."""
+"""A toy engine whose mistake is in one step of a long recovery, with functions of each kind that
+run or do not.
+"""
 
 from toy_engines import Correct
 
 
 class LeaksInOneStep(Correct):
-    """After a failed transfer, decode recomputes for 30 steps. An abort in the one that swaps buffers leaks one."""
+    """After a failed transfer, decode recomputes for 30 steps. An abort in the one that swaps
+    buffers leaks one.
+    """
 
     title, faults, buffers = "toy 1.0, recovery", ("transfer_fail",), 0
 

@@ -1,4 +1,5 @@
-"""Draw mechanical mutants of statemachine/, and count how many the simulations, explorations and unit tests catch.
+"""Draw mechanical mutants of statemachine/, and count how many the simulations, explorations and
+unit tests catch.
 
 The exit status is 1 if a survivor has no entry in tests/mutation/survivors.toml.
 """
@@ -39,7 +40,9 @@ def instrumented() -> Switches:
 
 
 class Campaign:
-    """Tries some mutants. results: mutant -> its class, and the check that caught it or the reason why none did."""
+    """Tries some mutants. results: mutant -> its class, and the check that caught it or the reason
+    why none did.
+    """
 
     def __init__(self, switches: Switches, drawn: list[int], budget_s: float, out: Path) -> None:
         self.switches, self.drawn, self.budget_s, self.out = switches, drawn, budget_s, out
@@ -47,30 +50,52 @@ class Campaign:
         self.reach: list[str] = []
 
     def baselines(self, checks: Mapping[str, trials.Check]) -> dict[str, trials.Baseline]:
-        """What each check reaches. Passing ones are stored until statemachine/ changes; they only select checks."""
-        digest = hashlib.sha256(repr([each.name for each in self.switches.mutants.values()]).encode()).hexdigest()
+        """What each check reaches. Passing ones are stored until statemachine/ changes; they only
+        select checks.
+        """
+        digest = hashlib.sha256(
+            repr([each.name for each in self.switches.mutants.values()]).encode()
+        ).hexdigest()
         with (self.out / f"baselines-{digest[:12]}.jsonl").open("a+", buffering=1) as store:
             store.seek(0)
-            known = {name: trials.Baseline("", cpu_s, int(bits, 16)) for name, cpu_s, bits in map(json.loads, store)}
+            known = {
+                name: trials.Baseline("", cpu_s, int(bits, 16))
+                for name, cpu_s, bits in map(json.loads, store)
+            }
             new = [name for name in checks if name not in known]
-            for done, result in enumerate(trials.baselines(self.switches, [checks[name] for name in new])):
+            for done, result in enumerate(
+                trials.baselines(self.switches, [checks[name] for name in new])
+            ):
                 print(f"\runchanged code: check {done + 1} of {len(new)}", end="", file=sys.stderr)
                 problem, cpu_s, reached = known[new[done]] = result
                 if problem:
-                    print(f"\rleft out, because it fails on the unchanged code: {new[done]}: {problem}", flush=True)
+                    print(
+                        f"\rleft out, because it fails on the unchanged code: {new[done]}: {problem}",
+                        flush=True,
+                    )
                 else:
                     print(json.dumps([new[done], cpu_s, hex(reached)]), file=store)
         print(file=sys.stderr)
         return {name: known[name] for name in checks if not known[name].problem}
 
     def try_checks(self, checks: Mapping[str, trials.Check], kind: str, if_caught: str) -> None:
-        """Try the mutants that are left, and list those of the whole package that no check of this kind reaches."""
+        """Try the mutants that are left, and list those of the whole package that no check of this
+        kind reaches.
+        """
         gc.freeze()
         baselines, mutants = self.baselines(checks), self.switches.mutants
-        unreached = [each for each in mutants if not any(known.reached >> each & 1 for known in baselines.values())]
+        unreached = [
+            each
+            for each in mutants
+            if not any(known.reached >> each & 1 for known in baselines.values())
+        ]
         listing = "".join(f"{mutants[each].name}\n" for each in unreached)
-        (self.out / f"unreached-by-{kind.split(maxsplit=1)[0]}.txt").write_text(listing, encoding="utf-8")
-        self.reach.append(f"{len(baselines):,} {kind} reach {len(mutants) - len(unreached):,} of them.")
+        (self.out / f"unreached-by-{kind.split(maxsplit=1)[0]}.txt").write_text(
+            listing, encoding="utf-8"
+        )
+        self.reach.append(
+            f"{len(baselines):,} {kind} reach {len(mutants) - len(unreached):,} of them."
+        )
         left = [each for each in self.drawn if each not in self.results]
         for done, mutant in enumerate(left, 1):
             names = trials.chosen(mutant, baselines, self.budget_s)
@@ -88,38 +113,83 @@ class Campaign:
         known = {name: (EQUIVALENT, why) for name, why in reasons["equivalent"].items()}
         known |= {name: (MISSED, why) for name, why in reasons["missed"].items()}
         for mutant in self.drawn:
-            self.results.setdefault(mutant, known.get(self.switches.mutants[mutant].name, (UNEXPLAINED, "")))
+            self.results.setdefault(
+                mutant, known.get(self.switches.mutants[mutant].name, (UNEXPLAINED, ""))
+            )
 
     def report(self, command: str) -> str:
         """The results as Markdown."""
         counts, mutants = Counter(kind for kind, _ in self.results.values()), self.switches.mutants
-        kinds = [each for each in (SIMULATED, TESTED, TIMED, EQUIVALENT, MISSED, UNEXPLAINED) if counts[each]]
-        lines = ["# Mechanical mutants", "", f"`{command}` tried {len(self.drawn)} of the {len(mutants):,} mutants of"]
-        lines += [f"`statemachine/`. {' '.join(self.reach)}", "The survivors are model-labelled.", ""]
-        lines += ["| Result | Mutants |", "|---|---|", *(f"| {each} | {counts[each]} |" for each in kinds)]
+        kinds = [
+            each
+            for each in (SIMULATED, TESTED, TIMED, EQUIVALENT, MISSED, UNEXPLAINED)
+            if counts[each]
+        ]
+        lines = [
+            "# Mechanical mutants",
+            "",
+            f"`{command}` tried {len(self.drawn)} of the {len(mutants):,} mutants of",
+        ]
+        lines += [
+            f"`statemachine/`. {' '.join(self.reach)}",
+            "The survivors are model-labelled.",
+            "",
+        ]
+        lines += [
+            "| Result | Mutants |",
+            "|---|---|",
+            *(f"| {each} | {counts[each]} |" for each in kinds),
+        ]
         for kind in (each for each in reversed(kinds) if each != SIMULATED):
-            rows = sorted((mutants[each].name, why) for each, (its, why) in self.results.items() if its == kind)
-            lines += ["", f"## {kind}", "", "```text", *(f"{name}\n    {why}" for name, why in rows), "```"]
+            rows = sorted(
+                (mutants[each].name, why)
+                for each, (its, why) in self.results.items()
+                if its == kind
+            )
+            lines += [
+                "",
+                f"## {kind}",
+                "",
+                "```text",
+                *(f"{name}\n    {why}" for name, why in rows),
+                "```",
+            ]
         return "\n".join(lines) + "\n"
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--count", type=int, default=100, help="the size of the sample")
-    parser.add_argument("--seed", type=int, default=random.randrange(10**6), help="selects it (default: a fresh one)")
     parser.add_argument(
-        "--only", action="append", metavar="TEXT", help="draw from the mutants whose name has this text"
+        "--seed",
+        type=int,
+        default=random.randrange(10**6),
+        help="selects it (default: a fresh one)",
     )
-    parser.add_argument("--budget", type=float, default=20, help="CPU seconds for each mutant and kind of check")
+    parser.add_argument(
+        "--only",
+        action="append",
+        metavar="TEXT",
+        help="draw from the mutants whose name has this text",
+    )
+    parser.add_argument(
+        "--budget", type=float, default=20, help="CPU seconds for each mutant and kind of check"
+    )
     parser.add_argument("--no-unit-tests", action="store_true", help="only simulate and explore")
-    parser.add_argument("--out", type=Path, default=Path("out/mutants"), help="the folder for the results")
+    parser.add_argument(
+        "--out", type=Path, default=Path("out/mutants"), help="the folder for the results"
+    )
     given, switches = parser.parse_args(), instrumented()
     from mutation import simulated  # imports statemachine/
 
     names = {each.name: number for number, each in switches.mutants.items()}
-    pool = [names[name] for name in sorted(names) if any(text in name for text in given.only or [""])]
+    pool = [
+        names[name] for name in sorted(names) if any(text in name for text in given.only or [""])
+    ]
     if not pool or given.count < 1:
-        parser.error("no mutant is selected; use a positive --count, and a text like 'Rank.abort' for --only")
+        parser.error(
+            "no mutant is selected; use a positive --count, and a text like 'Rank.abort' for --only"
+        )
     given.out.mkdir(parents=True, exist_ok=True)
     drawn = random.Random(given.seed).sample(pool, min(given.count, len(pool)))
     campaign = Campaign(switches, drawn, given.budget, given.out)
@@ -129,7 +199,9 @@ def main() -> int:
         (unit_tests.IN_REAL_TIME, "real-time tests", TIMED),
     ):
         if not given.no_unit_tests and len(campaign.results) < len(drawn):
-            unit_tests.with_checks(patterns, partial(campaign.try_checks, kind=kind, if_caught=if_caught))
+            unit_tests.with_checks(
+                patterns, partial(campaign.try_checks, kind=kind, if_caught=if_caught)
+            )
     campaign.explain_survivors()
     options = sys.argv[1:] + ["--seed", str(given.seed)] * ("--seed" not in sys.argv)
     report = campaign.report(f'make mutants ARGS="{" ".join(options)}"')

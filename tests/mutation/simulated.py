@@ -1,7 +1,7 @@
 """The simulations and explorations that mutants are tried against.
 
-One fails only by a violated invariant, a missed expectation of its scenario, a crash or a hang. Traces and state counts
-are not compared, and a fault that no longer fires is no catch.
+One fails only by a violated invariant, a missed expectation of its scenario, a crash or a hang.
+Traces and state counts are not compared, and a fault that no longer fires is no catch.
 """
 
 from __future__ import annotations
@@ -54,7 +54,8 @@ def _script(case: cases.Case) -> str:
 
 def _explore(scenario: Scenario) -> str:
     return "; ".join(
-        f"{name} broke" for name in explore(scenario, PROTOCOL, PROTOCOL.profile(scenario.profile), EXPLORED).broken
+        f"{name} broke"
+        for name in explore(scenario, PROTOCOL, PROTOCOL.profile(scenario.profile), EXPLORED).broken
     )
 
 
@@ -69,13 +70,18 @@ def _explore_part(model) -> str:
 def _defect(name: str, scenario: Scenario) -> str:
     profile = PROTOCOL.profile(f"{REFERENCE}+{name}")
     broken = Run(PROTOCOL, scenario, profile, 0, faults=scenario.schedule(0))().violations
-    return "" if broken.keys() & set(profile.defects[-1].breaks) else "the defect breaks none of its invariants"
+    return (
+        ""
+        if broken.keys() & set(profile.defects[-1].breaks)
+        else "the defect breaks none of its invariants"
+    )
 
 
 def checks() -> Iterator[tuple[str, Check]]:
     """Every check with its name."""
     for folder in ("", "engines", "field", "small", "clock"):
-        for name in sorted(set(names_available(folder)) - {"main", "storm"}):  # the swarms are shorter forms of these
+        # the swarms are shorter forms of these
+        for name in sorted(set(names_available(folder)) - {"main", "storm"}):
             scenario = load_scenario(find(name), PROTOCOL)
             for expected in scenario.expectations or [HOLDS]:
                 yield f"run {name} under {expected.profile.name}", partial(_run, scenario, expected)
@@ -85,9 +91,18 @@ def checks() -> Iterator[tuple[str, Check]]:
                 yield f"explore {name}", partial(_explore, scenario)
     yield from ((f"run '{name}'", partial(_run, mutants.scenario(name))) for name in mutants.SMALL)
     for defect, name in DEFECTS.items():
-        yield f"run {name} with {defect}", partial(_defect, defect, load_scenario(find(name), PROTOCOL))
-    yield from ((f"explore the part {each.__name__}", partial(_explore_part, each)) for each in part_models.MODELS)
+        yield (
+            f"run {name} with {defect}",
+            partial(_defect, defect, load_scenario(find(name), PROTOCOL)),
+        )
+    yield from (
+        (f"explore the part {each.__name__}", partial(_explore_part, each))
+        for each in part_models.MODELS
+    )
     for family in FAMILIES:
         yield from ((f"script '{case.name}'", partial(_script, case)) for case in family())
     yield from ((f"run swarm {number}", partial(_swarm, number)) for number in range(SWARMS))
-    yield from ((f"explore path proofs, {name}", partial(_explore_proofs, name)) for name in proof_model.SETUPS)
+    yield from (
+        (f"explore path proofs, {name}", partial(_explore_proofs, name))
+        for name in proof_model.SETUPS
+    )

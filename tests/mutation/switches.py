@@ -1,8 +1,10 @@
-"""Puts a switch on each condition and call statement of ``statemachine/`` while it is imported. No file is changed.
+"""Puts a switch on each condition and call statement of ``statemachine/`` while it is imported. No
+file is changed.
 
-A condition is an operand of the test of an ``if``, a conditional expression or a comprehension, or of a boolean that
-is returned or assigned to a name like ``is_ready``. It has two mutants: always true and always false. A call statement
-has one: removed. Calls that only log, mark or trace have none, nor do the methods that only the checkers call.
+A condition is an operand of the test of an ``if``, a conditional expression or a comprehension, or
+of a boolean that is returned or assigned to a name like ``is_ready``. It has two mutants: always
+true and always false. A call statement has one: removed. Calls that only log, mark or trace have
+none, nor do the methods that only the checkers call.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ BOOLEAN_NAMES = ("is_", "has_", "may_", "was_", "can_")
 
 
 class Mutant(NamedTuple):
-    """One change. name: "module Class.function: code -> change", which survives edits elsewhere in the file."""
+    """One change. name: "module Class.function: code -> change", which survives edits elsewhere in
+    the file.
+    """
 
     name: str
     line: int
@@ -29,7 +33,8 @@ class Mutant(NamedTuple):
 class Switches:
     """The mutants of the instrumented code, by number.
 
-    active: the one that is applied, or None. reached: those that would have changed a value or skipped a call so far.
+    active: the one that is applied, or None. reached: those that would have changed a value or
+    skipped a call so far.
     """
 
     def __init__(self) -> None:
@@ -49,7 +54,9 @@ class Switches:
         site = len(self.mutants)
         self._repeats[place] += 1
         place += f" (#{self._repeats[place]})" * (self._repeats[place] > 1)
-        self.mutants |= {number: Mutant(f"{place} -> {each}", line) for number, each in enumerate(changes, site)}
+        self.mutants |= {
+            number: Mutant(f"{place} -> {each}", line) for number, each in enumerate(changes, site)
+        }
         return site
 
     def execute(self, source: str, path: str, module: str, namespace: dict[str, Any]) -> None:
@@ -65,7 +72,12 @@ class Switches:
 
         class Loader(SourceFileLoader):
             def exec_module(self, module):
-                switches.execute(self.get_source(self.name), self.path, self.name.removeprefix(PACKAGE), vars(module))
+                switches.execute(
+                    self.get_source(self.name),
+                    self.path,
+                    self.name.removeprefix(PACKAGE),
+                    vars(module),
+                )
 
         class Finder:
             @staticmethod
@@ -89,8 +101,12 @@ class _Instrumenter(ast.NodeTransformer):
 
     def _switch(self, node, value, *changes):
         scope = ".".join(getattr(each, "name", "lambda") for each in self.scopes)
-        site = self.switches.add(f"{self.module} {scope}: {ast.unparse(node)}", node.lineno, changes)
-        call = ast.Call(ast.Name("_switch", ast.Load()), [ast.Constant(site), self.visit(value)], [])
+        site = self.switches.add(
+            f"{self.module} {scope}: {ast.unparse(node)}", node.lineno, changes
+        )
+        call = ast.Call(
+            ast.Name("_switch", ast.Load()), [ast.Constant(site), self.visit(value)], []
+        )
         return ast.copy_location(call, node)
 
     def _condition(self, node):
@@ -125,7 +141,10 @@ class _Instrumenter(ast.NodeTransformer):
             case ast.If() | ast.IfExp():
                 return self._with_condition(node, "test")
             case ast.comprehension():
-                node.iter, node.ifs = self.visit(node.iter), [self._condition(each) for each in node.ifs]
+                node.iter, node.ifs = (
+                    self.visit(node.iter),
+                    [self._condition(each) for each in node.ifs],
+                )
                 return node
             case ast.Return() if getattr(self.scopes[-1].returns, "id", "") == "bool":
                 return self._with_condition(node, "value")

@@ -55,7 +55,11 @@ def test_only_a_check_that_passes_unchanged_and_fails_with_the_mutant_catches_it
     baselines = dict(zip(checks, trials.baselines(switches, list(checks.values())), strict=True))
     assert sorted(trials.chosen(3, baselines, 60)) == ["blind", "odd"]
     everything = {name: (check, baselines[name]) for name, check in checks.items()}
-    assert [trials.first_catch(switches, mutant, everything) for mutant in (1, 3, 4)] == ["", "odd: kept", "even: hang"]
+    assert [trials.first_catch(switches, mutant, everything) for mutant in (1, 3, 4)] == [
+        "",
+        "odd: kept",
+        "even: hang",
+    ]
 
 
 def test_a_check_that_only_runs_out_of_wall_time_catches_nothing(monkeypatch):
@@ -69,5 +73,9 @@ def test_a_check_that_only_runs_out_of_wall_time_catches_nothing(monkeypatch):
 def test_each_unit_test_of_the_package_is_used_or_has_a_reason():
     patterns = [*unit_tests.IN_VIRTUAL_TIME, *unit_tests.IN_REAL_TIME, *unit_tests.LEFT_OUT]
     assert [each for each in patterns if not unit_tests.files([each])] == []
-    others = set(unit_tests.files(["cover/**/test_*.py", "quality/test_*.py"])) - set(unit_tests.files(patterns))
-    assert [each.name for each in others if "kvpoll.statemachine" in each.read_text(encoding="utf-8")] == []
+    others = set(unit_tests.files(["cover/**/test_*.py", "quality/test_*.py"])) - set(
+        unit_tests.files(patterns)
+    )
+    assert [
+        each.name for each in others if "kvpoll.statemachine" in each.read_text(encoding="utf-8")
+    ] == []

@@ -1,4 +1,6 @@
-"""Runs checks in forked processes: once unchanged, to see which mutants each reaches, and then against a mutant."""
+"""Runs checks in forked processes: once unchanged, to see which mutants each reaches, and then
+against a mutant.
+"""
 
 from __future__ import annotations
 
@@ -23,14 +25,20 @@ Check = Callable[[], str]
 
 WALL_S = 180
 BLOCKED = "blocked"
-"""A check that takes longer is blocked. A busy machine can cause that, so only a limit of CPU time proves a hang."""
+"""A check that takes longer is blocked. A busy machine can cause that, so only a limit of CPU time
+proves a hang.
+"""
 
 BATCH, DIVERSE, CHEAP_S = 20, 40, 0.05
-"""How many checks share a process, how many are chosen by the code they reach, and below which costs count as equal."""
+"""How many checks share a process, how many are chosen by the code they reach, and below which
+costs count as equal.
+"""
 
 
 class Baseline(NamedTuple):
-    """A check on the unchanged code: what is wrong, its CPU time, and the mutants that it reaches as a bit set."""
+    """A check on the unchanged code: what is wrong, its CPU time, and the mutants that it reaches
+    as a bit set.
+    """
 
     problem: str
     cpu_s: float
@@ -70,7 +78,9 @@ def _problem_of(check: Check, cpu_s: float) -> str:
 
 
 def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]:
-    """Run checks unchanged. A few share a process, since a fork costs as much as a small simulation."""
+    """Run checks unchanged. A few share a process, since a fork costs as much as a small
+    simulation.
+    """
 
     def measured(batch: Sequence[Check]) -> Iterator[Baseline]:
         for check in batch:
@@ -89,10 +99,15 @@ def baselines(switches: Switches, checks: Sequence[Check]) -> Iterator[Baseline]
 def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> list[str]:
     """The passing checks that reach a mutant, up to a CPU budget.
 
-    First come those that reach most new code for their time. The others follow by their cost, with the variants of one
-    case (equal names before the first comma) ever later, because they have the same expectations.
+    First come those that reach most new code for their time. The others follow by their cost, with
+    the variants of one case (equal names before the first comma) ever later, because they have the
+    same expectations.
     """
-    left = {name: each for name, each in baselines.items() if each.reached >> mutant & 1 and not each.problem}
+    left = {
+        name: each
+        for name, each in baselines.items()
+        if each.reached >> mutant & 1 and not each.problem
+    }
     names, covered = [], 0
     queue = sorted((-each.reached.bit_count() / each.cpu_s, name) for name, each in left.items())
     while queue and len(names) < DIVERSE:  # a gain only falls, so it is updated when it comes first
@@ -112,18 +127,23 @@ def chosen(mutant: int, baselines: Mapping[str, Baseline], budget_s: float) -> l
     return [name for name, before_s in zip(names, spent, strict=False) if before_s < budget_s]
 
 
-def first_catch(switches: Switches, mutant: int, checks: Mapping[str, tuple[Check, Baseline]]) -> str:
-    """The first of these checks that fails with a mutant, as "check: problem"; or "" if the mutant survives.
+def first_catch(
+    switches: Switches, mutant: int, checks: Mapping[str, tuple[Check, Baseline]]
+) -> str:
+    """The first of these checks that fails with a mutant, as "check: problem"; or "" if the mutant
+    survives.
 
-    A failure counts only if the check also fails alone, and passes again without the mutant. Alone it gets more
-    time, since it may have to import what others had imported for its baseline.
+    A failure counts only if the check also fails alone, and passes again without the mutant. Alone
+    it gets more time, since it may have to import what others had imported for its baseline.
     """
 
     def problems(names: list[str], active: int | None) -> Iterator[str]:
         def run() -> Iterator[str]:
             switches.active = active
             for check, unchanged in map(checks.get, names):
-                if problem := _problem_of(check, (20 if len(names) == 1 else 3) + 10 * unchanged.cpu_s):
+                if problem := _problem_of(
+                    check, (20 if len(names) == 1 else 3) + 10 * unchanged.cpu_s
+                ):
                     yield problem
                     return
                 yield ""
@@ -133,10 +153,15 @@ def first_catch(switches: Switches, mutant: int, checks: Mapping[str, tuple[Chec
 
     left = list(checks)
     while left:
-        name = next((name for name, problem in zip(left, problems(left, mutant), strict=False) if problem), None)
+        name = next(
+            (name for name, problem in zip(left, problems(left, mutant), strict=False) if problem),
+            None,
+        )
         if name is None:
             break
-        if (problem := next(problems([name], mutant))) not in ("", BLOCKED) and not next(problems([name], None)):
+        if (problem := next(problems([name], mutant))) not in ("", BLOCKED) and not next(
+            problems([name], None)
+        ):
             return f"{name}: {problem}"
         left = left[left.index(name) + 1 :]
     return ""

@@ -1,4 +1,6 @@
-"""The unit tests that the survivors of simulation and exploration are tried against. One check is one test function."""
+"""The unit tests that the survivors of simulation and exploration are tried against. One check is
+one test function.
+"""
 
 from __future__ import annotations
 
@@ -74,13 +76,22 @@ def with_checks(patterns: Iterable[str], use: Callable[[Mapping[str, Check]], No
         def pytest_runtestloop(session: pytest.Session) -> bool:
             functions: dict[str, list[pytest.Item]] = {}
             for case in session.items:
-                functions.setdefault(case.nodeid.partition("[")[0].rpartition("/")[2], []).append(case)
+                functions.setdefault(case.nodeid.partition("[")[0].rpartition("/")[2], []).append(
+                    case
+                )
             session.config._tmp_path_factory.getbasetemp()  # one folder for all processes
             use({name: partial(_run, cases) for name, cases in functions.items()})
             return True
 
     if status := pytest.main(
-        ["-qs", "--disable-warnings", "--tb=line", "-m", "not slow and not engines", *map(str, files(patterns))],
+        [
+            "-qs",
+            "--disable-warnings",
+            "--tb=line",
+            "-m",
+            "not slow and not engines",
+            *map(str, files(patterns)),
+        ],
         [Plugin],
     ):
         raise SystemExit(status)

@@ -1,4 +1,5 @@
-"""Transfers one request between two processes and compares the bytes: ``python byte_transfer.py tcp|shm``.
+"""Transfers one request between two processes and compares the bytes:
+``python byte_transfer.py tcp|shm``.
 
 Needs only an installed kvpoll. Prints one JSON line with what was used.
 """
@@ -12,7 +13,14 @@ import threading
 
 import numpy as np
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.spec.protocol import load
 
 LAYOUT = Layout(layers=(0, 1), pages=64, page_tokens=16, heads=8, head_dim=128, rows=4)
@@ -33,10 +41,15 @@ def prefill(transport: str, address: str) -> None:
         endpoint.wait_registered(LIMIT_S)
         print("registered", flush=True)
         source = endpoint.admit(ROOM)
-        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, source.failure
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            source.failure
+        )
         source.send(list(SOURCE), last=True)
         assert source.wait(timeout_s=LIMIT_S) == KVPoll.Success, source.failure
-        print(json.dumps([each.name for each in threading.enumerate() if "-to-" in each.name]), flush=True)
+        print(
+            json.dumps([each.name for each in threading.enumerate() if "-to-" in each.name]),
+            flush=True,
+        )
         sys.stdin.read()
 
 
@@ -52,7 +65,9 @@ def decode(transport: str) -> dict[str, object]:
     ):
         assert other.stdout is not None and other.stdout.readline() == b"registered\n"
         target = endpoint.admit(ROOM, server.address)
-        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, target.failure
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            target.failure
+        )
         target.publish(list(TARGET))
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
         is_same = all(

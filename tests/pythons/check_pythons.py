@@ -1,9 +1,10 @@
-"""Installs the wheel into conda-forge's Pythons, which are built against an old C library, and uses it there.
+"""Installs the wheel into conda-forge's Pythons, which are built against an old C library, and uses
+it there.
 
     PYTHONPATH=tests python tests/pythons/check_pythons.py [--keep DIR] [VERSION ...]
 
-Needs setuptools, a C compiler, and micromamba, mamba or conda. All versions install the same wheel, which this Python
-builds for the stable ABI.
+Needs setuptools, a C compiler, and micromamba, mamba or conda. All versions install the same wheel,
+which this Python builds for the stable ABI.
 """
 
 from __future__ import annotations
@@ -37,14 +38,22 @@ class Failed(Exception):
 def run(*command: object, cwd: Path) -> str:
     """The output of a command, which sees no packages but those of its own environment."""
     words = [str(word) for word in command]
-    environment = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "PYTHONHOME")}
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if name not in ("PYTHONPATH", "PYTHONHOME")
+    }
     environment["PYTHONNOUSERSITE"] = "1"
     try:
-        done = subprocess.run(words, cwd=cwd, env=environment, capture_output=True, text=True, timeout=LIMIT_S)
+        done = subprocess.run(
+            words, cwd=cwd, env=environment, capture_output=True, text=True, timeout=LIMIT_S
+        )
     except subprocess.TimeoutExpired:
         raise Failed(f"{' '.join(words)}: not finished after {LIMIT_S} s") from None
     if done.returncode:
-        raise Failed(f"{' '.join(words)}: exit status {done.returncode}\n{done.stdout}{done.stderr}")
+        raise Failed(
+            f"{' '.join(words)}: exit status {done.returncode}\n{done.stdout}{done.stderr}"
+        )
     return done.stdout
 
 
@@ -54,11 +63,24 @@ def expect(what: str, found: Any, wanted: Any) -> None:
 
 
 def create(conda: str, version: str, folder: Path) -> Path:
-    """The interpreter of an environment with this version; one from an earlier run is used again."""
+    """The interpreter of an environment with this version; one from an earlier run is
+    used again.
+    """
     python = folder / version / "bin" / "python"
     if not python.exists():
         channel = ("--override-channels", "-c", "conda-forge")
-        run(conda, "create", "-q", "-y", "-p", folder / version, *channel, f"python={version}", "pip", cwd=folder)
+        run(
+            conda,
+            "create",
+            "-q",
+            "-y",
+            "-p",
+            folder / version,
+            *channel,
+            f"python={version}",
+            "pip",
+            cwd=folder,
+        )
     found = run(python, "-c", "import sys; print(*sys.version_info[:2], sep='.')", cwd=folder)
     expect(f"the version of {python}", found.strip(), version)
     return python
@@ -70,33 +92,61 @@ def check(python: Path, wheel: Path, folder: Path) -> None:
     run(*pip, "uninstall", "-y", "kvpoll", cwd=folder)
     run(*pip, "install", "--no-compile", wheel, cwd=folder)
     for transport, seals in (("tcp", []), ("shm", [SEALED])):
-        found = json.loads(run(python, "-P", Path(__file__).with_name("byte_transfer.py"), transport, cwd=folder))
-        wanted = {"same_bytes": True, "transport": transport, "writer_threads": [f"kvpoll-{transport}-to-D"]}
-        expect(f"a transfer over {transport}", found, {**wanted, "seals": seals, "inherited": False, "defects": []})
+        found = json.loads(
+            run(python, "-P", Path(__file__).with_name("byte_transfer.py"), transport, cwd=folder)
+        )
+        wanted = {
+            "same_bytes": True,
+            "transport": transport,
+            "writer_threads": [f"kvpoll-{transport}-to-D"],
+        }
+        expect(
+            f"a transfer over {transport}",
+            found,
+            {**wanted, "seals": seals, "inherited": False, "defects": []},
+        )
     findings = json.loads(run(kvpoll, "doctor", "--json", cwd=folder))["findings"]
     usable = {each["name"]: each["note"] for each in findings if each["usable"]}
     expect("the usable transports of kvpoll doctor, and its notes", usable, {"shm": "", "tcp": ""})
     run(*pip, "install", "--no-compile", f"{wheel}[sim]", cwd=folder)
     result = json.loads(run(kvpoll, "run", SCENARIO, "--real", "--json", cwd=folder))
-    expect(f"{SCENARIO} --real: verdict, any success", (result["verdict"], result["succeeded"] > 0), ("holds", True))
+    expect(
+        f"{SCENARIO} --real: verdict, any success",
+        (result["verdict"], result["succeeded"] > 0),
+        ("holds", True),
+    )
     run(*pip, "install", "--no-compile", f"{wheel}[sim,testing]", cwd=folder)
-    never_ran = json.loads(run(kvpoll, "fuzz", TOY_ENGINE, "--cases", 3, "--json", cwd=folder))["never_ran"]
+    never_ran = json.loads(run(kvpoll, "fuzz", TOY_ENGINE, "--cases", 3, "--json", cwd=folder))[
+        "never_ran"
+    ]
     listed = {name for names in never_ran.values() for name in names}
     unused = {"LeaksInOneStep.held.unused", "LeaksInOneStep.shut_down"}
     used = {"LeaksInOneStep.held", "LeaksInOneStep.decode", "Correct.decode"}
-    expect("the functions that the fuzzer's tracer lists as never run", listed & (used | unused), unused)
+    expect(
+        "the functions that the fuzzer's tracer lists as never run",
+        listed & (used | unused),
+        unused,
+    )
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument(
-        "versions", nargs="*", metavar="VERSION", default=VERSIONS, help=f"default: {' '.join(VERSIONS)}"
+        "versions",
+        nargs="*",
+        metavar="VERSION",
+        default=VERSIONS,
+        help=f"default: {' '.join(VERSIONS)}",
     )
-    parser.add_argument("--keep", metavar="DIR", type=Path, help="keep the environments here, for the next run")
+    parser.add_argument(
+        "--keep", metavar="DIR", type=Path, help="keep the environments here, for the next run"
+    )
     arguments = parser.parse_args()
     conda = next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None)
     if conda is None:
-        sys.exit("none of micromamba, mamba and conda is on PATH; install one of them to get conda-forge's Pythons")
+        sys.exit(
+            "none of micromamba, mamba and conda is on PATH; install one of them to get conda-forge's Pythons"
+        )
     failures = 0
     with tempfile.TemporaryDirectory(prefix="kvpoll-pythons-") as name:
         folder = Path(name)

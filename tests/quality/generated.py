@@ -1,6 +1,8 @@
-"""Run generated scenarios and swarm seeds with each adapter's settings; exit status 1 if any invariant breaks.
+"""Run generated scenarios and swarm seeds with each adapter's settings; exit status 1 if any
+invariant breaks.
 
-Half of the runs have faults that may outlast every timeout. Each run that breaks an invariant is saved as a scenario.
+Half of the runs have faults that may outlast every timeout. Each run that breaks an invariant is
+saved as a scenario.
 """
 
 import argparse
@@ -33,8 +35,17 @@ def scenarios(count, first_seed):
     drawn, topology = [], strategies.topologies(max_engines=2)
 
     @seed(first_seed)
-    @settings(max_examples=count or 1, database=None, phases=[Phase.generate], suppress_health_check=list(HealthCheck))
-    @given(st.one_of([strategies.scenarios(topology=topology, longest_s=each) for each in (0, LONGEST_S)]))
+    @settings(
+        max_examples=count or 1,
+        database=None,
+        phases=[Phase.generate],
+        suppress_health_check=list(HealthCheck),
+    )
+    @given(
+        st.one_of(
+            [strategies.scenarios(topology=topology, longest_s=each) for each in (0, LONGEST_S)]
+        )
+    )
     def collect(scenario):
         drawn.append(scenario)
 
@@ -53,7 +64,11 @@ def swarm_topology(draw):
         topology["decode"] |= {"tp": draw.choice([1, 2])}
         topology["mla"] = draw.random() < 0.2
     if draw.random() < 0.25:
-        draft = {"optional": True, "last_stage": True, "on": draw.choice(["both", "prefill", "decode"])}
+        draft = {
+            "optional": True,
+            "last_stage": True,
+            "on": draw.choice(["both", "prefill", "decode"]),
+        }
         topology["groups"] = {"window": {"tokens": 2048}, "state": {"tokens": 1}, "draft": draft}
     if draw.random() < 0.25:  # a pool for two to six prompts
         topology[draw.choice(["prefill", "decode"])]["kv_pages"] = 50
@@ -61,7 +76,9 @@ def swarm_topology(draw):
 
 
 def swarm(number):
-    """The cluster, traffic and faults of one swarm seed. Under an odd seed, traffic thins out and faults last long."""
+    """The cluster, traffic and faults of one swarm seed. Under an odd seed, traffic thins out and
+    faults last long.
+    """
     draw = random.Random(number)
     topology, tokens = (
         swarm_topology(draw),
@@ -73,15 +90,24 @@ def swarm(number):
     faults = draw_swarm(number, read(scenario, load())).faults
     if number % 2:
         share = draw.choice([0.1, 0.3, 1.0])
-        faults = [prolonged(draw, each, LONGEST_S) if draw.random() < share else each for each in faults]
-        until_s = scenario["timing"]["hostile_s"] = max(BUSY_S, *(each.at_s + each.for_s for each in faults)) + 10
+        faults = [
+            prolonged(draw, each, LONGEST_S) if draw.random() < share else each for each in faults
+        ]
+        until_s = scenario["timing"]["hostile_s"] = (
+            max(BUSY_S, *(each.at_s + each.for_s for each in faults)) + 10
+        )
         times += [BUSY_S * (until_s / BUSY_S) ** draw.random() for _ in range(10)]
-    scenario["workload"]["requests"] = [{"at_s": round(at_s, 3), **tokens} for at_s in sorted(times)]
+    scenario["workload"]["requests"] = [
+        {"at_s": round(at_s, 3), **tokens} for at_s in sorted(times)
+    ]
     return scenario | {"fault": list(map(fault_entry, faults))}
 
 
 def runs(generated, swarms, first_seed):
-    cases = {f"scenario-{first_seed}-{number}": each for number, each in enumerate(scenarios(generated, first_seed))}
+    cases = {
+        f"scenario-{first_seed}-{number}": each
+        for number, each in enumerate(scenarios(generated, first_seed))
+    }
     cases |= {f"swarm-{number}": number for number in range(first_seed, first_seed + swarms)}
     return [(name, case, adapter) for name, case in cases.items() for adapter in ADAPTERS]
 
@@ -102,16 +128,27 @@ def violations(out, run):
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("scenarios", type=int, nargs="?", default=2000, help="generated scenarios per adapter")
+    parser.add_argument(
+        "scenarios", type=int, nargs="?", default=2000, help="generated scenarios per adapter"
+    )
     parser.add_argument("swarms", type=int, nargs="?", default=2000, help="swarm seeds per adapter")
-    parser.add_argument("--first-seed", type=int, default=0, help="selects the scenarios, and is the first swarm seed")
+    parser.add_argument(
+        "--first-seed",
+        type=int,
+        default=0,
+        help="selects the scenarios, and is the first swarm seed",
+    )
     parser.add_argument("--jobs", type=int, help="processes (default: one per core)")
-    parser.add_argument("--out", type=Path, default=Path("out/generated"), help="folder for the runs that break")
+    parser.add_argument(
+        "--out", type=Path, default=Path("out/generated"), help="folder for the runs that break"
+    )
     given = parser.parse_args()
     given.out.mkdir(parents=True, exist_ok=True)
     todo, broken = runs(given.scenarios, given.swarms, given.first_seed), 0
     with multiprocessing.get_context("fork").Pool(given.jobs) as pool:
-        for done, found in enumerate(pool.imap_unordered(partial(violations, given.out), todo, 10), 1):
+        for done, found in enumerate(
+            pool.imap_unordered(partial(violations, given.out), todo, 10), 1
+        ):
             broken += bool(found)
             print("".join(f"\r{line}\n" for line in found), end="", flush=True)
             print(f"\r{done} of {len(todo)}", end="", file=sys.stderr)

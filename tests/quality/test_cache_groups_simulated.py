@@ -1,4 +1,6 @@
-"""Cache groups in the simulator, in the explorer and on real processes, with a failure in any one of them."""
+"""Cache groups in the simulator, in the explorer and on real processes, with a failure in any one
+of them.
+"""
 
 from __future__ import annotations
 
@@ -27,8 +29,14 @@ def test_a_write_fails_in_every_group_that_is_written_and_nothing_breaks(adapter
     for seed in range(2):
         events = []
         assert not sim.run("cache-groups", seed=seed, adapter=adapter, events=events).violations
-        groups = {each.write: each.target_pages[0] // 64 for each in events if isinstance(each, WritePosted)}
-        failed |= {groups[each.write] for each in events if isinstance(each, WriteSettled) and not each.ok}
+        groups = {
+            each.write: each.target_pages[0] // 64
+            for each in events
+            if isinstance(each, WritePosted)
+        }
+        failed |= {
+            groups[each.write] for each in events if isinstance(each, WriteSettled) and not each.ok
+        }
     assert failed == set(groups.values()) == {0, 1, 2, 3}, "all but decode's own draft"
 
 
@@ -41,18 +49,28 @@ def test_every_order_of_two_groups_holds_unless_success_waits_for_only_one():
         self.rank.deliver("WriteCompleted", arguments[0].incarnation)
 
     with mock.patch.object(Chunks, "post", post_uncounted):
-        assert "S5" in {each.invariant for each in sim.explore(small(write_late=1), only=["S5"]).violations}
+        assert "S5" in {
+            each.invariant for each in sim.explore(small(write_late=1), only=["S5"]).violations
+        }
 
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 def test_a_required_group_on_one_side_fails_every_request(side):
-    scenario = {"title": "", "topology": {"groups": {"window": {"on": side}}}, "workload": ONE, "timing": {"probes": 0}}
+    scenario = {
+        "title": "",
+        "topology": {"groups": {"window": {"on": side}}},
+        "workload": ONE,
+        "timing": {"probes": 0},
+    }
     result = sim.run(scenario)
-    assert [(each.invariant, "(layout_mismatch)" in each.text) for each in result.violations] == [("L8", True)]
+    assert [(each.invariant, "(layout_mismatch)" in each.text) for each in result.violations] == [
+        ("L8", True)
+    ]
 
 
 @pytest.mark.parametrize(
-    ("group", "reason"), [({"on": "decoder"}, "unknown side 'decoder'"), ({"token": 1}, "tokens"), (3, "table")]
+    ("group", "reason"),
+    [({"on": "decoder"}, "unknown side 'decoder'"), ({"token": 1}, "tokens"), (3, "table")],
 )
 def test_a_malformed_group_is_refused(group, reason):
     with pytest.raises(BadInput, match=reason):
@@ -61,7 +79,12 @@ def test_a_malformed_group_is_refused(group, reason):
 
 @pytest.mark.slow
 def test_real_processes_move_the_bytes_of_every_group(tmp_path, capsys):
-    text = find("cache-groups").read_text().replace("rate_per_s = 3", "rate_per_s = 1").replace("0.04", "0.1")
+    text = (
+        find("cache-groups")
+        .read_text()
+        .replace("rate_per_s = 3", "rate_per_s = 1")
+        .replace("0.04", "0.1")
+    )
     (tmp_path / "groups.toml").write_text(text.replace("share = 0.05", "share = 0.2"))
     assert main(["run", str(tmp_path / "groups.toml"), "--real", "--transport", "tcp"]) == 0
     assert "exactly as groups expects" in capsys.readouterr().out

@@ -1,4 +1,6 @@
-"""Without a fault nothing fails: any cluster serves what its topology says that it can hold at once (L8)."""
+"""Without a fault nothing fails: any cluster serves what its topology says that it can hold at once
+(L8).
+"""
 
 from __future__ import annotations
 
@@ -43,7 +45,10 @@ def bursts(rng: random.Random, longest: int) -> list[Arrival]:
     """Some requests at once, and some time later again."""
     found, t = [], 1.0
     for _ in range(rng.randint(1, 6)):
-        found += [Arrival(t, rng.randint(1, longest), rng.choice((1, 16, 300))) for _ in range(rng.randint(1, 12))]
+        found += [
+            Arrival(t, rng.randint(1, longest), rng.choice((1, 16, 300)))
+            for _ in range(rng.randint(1, 12))
+        ]
         t += rng.uniform(0.1, 30)
     return found
 

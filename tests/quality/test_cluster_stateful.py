@@ -1,10 +1,13 @@
-"""Hypothesis makes up the story: requests, clients that leave, and every kind of fault, at moments of its choosing.
+"""Hypothesis makes up the story: requests, clients that leave, and every kind of fault, at moments
+of its choosing.
 
-One rule for each kind of `spec/faults.toml`, with values from the ranges that the kind declares; time passes by a
-rule, too. All invariants are asked after every rule, and at the end the cluster is healed, left alone and surveyed.
+One rule for each kind of `spec/faults.toml`, with values from the ranges that the kind declares;
+time passes by a rule, too. All invariants are asked after every rule, and at the end the cluster is
+healed, left alone and surveyed.
 
-What happened is known at any moment. A failure writes it as a scenario and names the `kvpoll run` line that
-repeats it. Times are multiples of 1/64 s, which floats hold exactly, so the scenario repeats every moment exactly.
+What happened is known at any moment. A failure writes it as a scenario and names the `kvpoll run`
+line that repeats it. Times are multiples of 1/64 s, which floats hold exactly, so the scenario
+repeats every moment exactly.
 """
 
 from __future__ import annotations
@@ -48,12 +51,18 @@ from kvpoll.statemachine.ranks.engine import EngineShape
 
 PROTOCOL = load()
 TOPOLOGY = Topology(
-    prefill=EngineShape(sizes=Sizes(dp=2, pp=2)), decode=EngineShape(count=2, sizes=Sizes(tp=1), kv_pages=128, rows=8)
+    prefill=EngineShape(sizes=Sizes(dp=2, pp=2)),
+    decode=EngineShape(count=2, sizes=Sizes(tp=1), kv_pages=128, rows=8),
 )
 TICK_S = 1 / 64
-"""Between any two things that happen, so that none of them share a moment and their order cannot be lost."""
+"""Between any two things that happen, so that none of them share a moment and their order cannot be
+lost.
+"""
 
-RANKS = {side: list(rank_names(side, getattr(TOPOLOGY, name))) for side, name in (("P", "prefill"), ("D", "decode"))}
+RANKS = {
+    side: list(rank_names(side, getattr(TOPOLOGY, name)))
+    for side, name in (("P", "prefill"), ("D", "decode"))
+}
 PREFILL, DECODE = ["P0"], ["D0", "D1"]
 TARGETS = {
     "server": ["B0"],
@@ -101,7 +110,11 @@ class ClusterMachine(RuleBasedStateMachine):
         self.begin()
         self.pass_time(ticks * TICK_S)
 
-    @rule(input_tokens=st.integers(1, 40_000), output_tokens=st.integers(1, 64), more=st.integers(0, 3))
+    @rule(
+        input_tokens=st.integers(1, 40_000),
+        output_tokens=st.integers(1, 64),
+        more=st.integers(0, 3),
+    )
     def submit(self, input_tokens: int, output_tokens: int, more: int) -> None:
         """A request, or several in quick succession."""
         self.begin()
@@ -120,12 +133,16 @@ class ClusterMachine(RuleBasedStateMachine):
         self.pass_time(TICK_S)
 
     def strike(self, kind: Kind, node: str, values: dict[str, Any]) -> None:
-        """A fault begins now; one whose moment is fixed begins with the run, before anything is up."""
+        """A fault begins now; one whose moment is fixed begins with the run, before anything
+        is up.
+        """
         given = {name: value for name, value in values.items() if name in kind.parameters}
         if "at_s" not in kind.draw:
             self.begin()
         name = f"{kind.name}-{len(self.faults)}"
-        fault = Fault(name, kind, node, self.world.now, values["for_s"], {**kind.parameters, **given})
+        fault = Fault(
+            name, kind, node, self.world.now, values["for_s"], {**kind.parameters, **given}
+        )
         self.faults.append(fault)
         if "at_s" in kind.draw:
             self.world.after(fault.at_s, self.injector.begin, fault)
@@ -142,10 +159,18 @@ class ClusterMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Heal, let everything come to rest, survey, and judge what had to come true in the end."""
-        STRUCK.update(mark.removeprefix("fault:") for mark in self.world.marks if mark.startswith("fault:"))
+        STRUCK.update(
+            mark.removeprefix("fault:") for mark in self.world.marks if mark.startswith("fault:")
+        )
         if self.started and not self.world.watch.first:
             self.hostile_s = self.world.now
-            settle(self.world, self.cluster, self.injector, Timing(), lambda t: self.world.env.run(until=t))
+            settle(
+                self.world,
+                self.cluster,
+                self.injector,
+                Timing(),
+                lambda t: self.world.env.run(until=t),
+            )
             self.every_invariant_holds()
 
     def fail(self) -> None:
@@ -165,7 +190,9 @@ class ClusterMachine(RuleBasedStateMachine):
         path = Path(tempfile.gettempdir()) / f"kvpoll-stateful-{self.profile}-{os.getpid()}.toml"
         path.write_text(write(document), encoding="utf-8")
         line = shlex.join(["kvpoll", "run", str(path), "--profile", self.profile])
-        raise AssertionError(f"{violated.invariant} broke at {violated.t!r} s: {violated.text}; to repeat it:\n{line}")
+        raise AssertionError(
+            f"{violated.invariant} broke at {violated.t!r} s: {violated.text}; to repeat it:\n{line}"
+        )
 
 
 STRUCK: set[str] = set()
@@ -193,7 +220,9 @@ def fault_rule(kind: Kind) -> Callable[..., None]:
     if kind.parameters.get("peer") == "required":
         values["peer"] = st.sampled_from(DECODE)
 
-    def strike(self: ClusterMachine, node: str, values: dict[str, Any], there: bool, asked: int) -> None:
+    def strike(
+        self: ClusterMachine, node: str, values: dict[str, Any], there: bool, asked: int
+    ) -> None:
         if there:
             self.strike(kind, node, values)
         if asked:
@@ -235,17 +264,23 @@ BOUNDED = settings(
 
 @pytest.mark.slow
 def test_the_reference_holds_whatever_happens() -> None:
-    """And nearly every kind of fault did something meanwhile; a pipeline stage, say, is not aborted in each story."""
+    """And nearly every kind of fault did something meanwhile; a pipeline stage, say, is not aborted
+    in each story.
+    """
     STRUCK.clear()
     run_state_machine_as_test(ClusterMachine, settings=BOUNDED)
     assert len(STRUCK) >= 20, sorted(kinds().keys() - STRUCK)
 
 
-def test_what_is_shipped_breaks_and_the_printed_line_repeats_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_what_is_shipped_breaks_and_the_printed_line_repeats_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     found_only = settings(BOUNDED, phases=[Phase.generate])
     with pytest.raises(AssertionError) as failure:
         run_state_machine_as_test(ShippedMachine, settings=found_only)
-    told = re.match(r"(\w+) broke at (\S+) s: .*; to repeat it:\n(kvpoll run .*)", str(failure.value))
+    told = re.match(
+        r"(\w+) broke at (\S+) s: .*; to repeat it:\n(kvpoll run .*)", str(failure.value)
+    )
     assert told is not None
     name, t, line = told.groups()
     capsys.readouterr()

@@ -37,9 +37,11 @@ def explored(name: str, profile: str = "reference") -> Explored:
 
 @pytest.mark.slow
 def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() -> None:
-    """Prefill never said so: where decode failed after that, the client waited for ever (L1) for a leg that was over.
+    """Prefill never said so: where decode failed after that, the client waited for ever (L1) for a
+    leg that was over.
 
-    What the defect breaks is L2: a request that prefill has given up, while decode waits for memory and has not spoken.
+    What the defect breaks is L2: a request that prefill has given up, while decode waits for memory
+    and has not spoken.
     """
     profile = "reference+router-waits-for-both-legs"
     assert explored("one-room-small", profile).broken == {}
@@ -47,7 +49,9 @@ def test_a_router_that_waits_for_both_legs_hears_of_the_one_that_ended_well() ->
 
 
 @pytest.mark.parametrize(("name", "profile"), quick([*BROKEN, BROKEN_GROUP], BROKEN[0]))
-def test_every_counterexample_breaks_the_same_invariant_in_the_simulator(name: str, profile: str) -> None:
+def test_every_counterexample_breaks_the_same_invariant_in_the_simulator(
+    name: str, profile: str
+) -> None:
     found = explored(name, profile)
     assert len(found.broken) > 4
     for invariant, broken in found.broken.items():
@@ -79,7 +83,11 @@ FIRST_FILES = {
 
 def first_file(name: str, profile: str) -> Explored:
     text = f'title = "{name}"\n[workload]\nkind = "requests"\n{FIRST_FILES[name]}\n'
-    return explore(parse_scenario(Source("here.toml", text), PROTOCOL, "here"), PROTOCOL, PROTOCOL.profile(profile))
+    return explore(
+        parse_scenario(Source("here.toml", text), PROTOCOL, "here"),
+        PROTOCOL,
+        PROTOCOL.profile(profile),
+    )
 
 
 @pytest.mark.parametrize("name", quick(FIRST_FILES, *list(FIRST_FILES)[:4]))
@@ -96,7 +104,11 @@ def test_an_order_says_which_of_two_servers_answers() -> None:
     assert all(write(PROTOCOL, found, broken) is not None for broken in found.broken.values())
 
 
-SHAPES = {"plain": "", "tensor ranks": "[topology.decode]\ntp = 2", "pipeline stages": "[topology.prefill]\npp = 2"}
+SHAPES = {
+    "plain": "",
+    "tensor ranks": "[topology.decode]\ntp = 2",
+    "pipeline stages": "[topology.prefill]\npp = 2",
+}
 SHAPES |= {"a stage aborts": SHAPES["pipeline stages"], "a late server": ""}
 LARGER_WITHOUT = {
     "answered": "plain", "commands": "plain", "repeats": "plain", "retired": "plain", "silent": "plain",
@@ -114,8 +126,13 @@ class Verdict(NamedTuple):
 
 @functools.cache
 def of_shape(shape: str, profile: str, reductions: frozenset[str]) -> Verdict:
-    """One request, which a client may leave if each side has a single rank, and a pipeline stage may abort."""
-    faults = {"plain": "[faults]\nclient_abort = 1", "a stage aborts": "[faults]\npp_abort = 1"}.get(shape, "")
+    """One request, which a client may leave if each side has a single rank, and a pipeline stage
+    may abort.
+    """
+    faults = {
+        "plain": "[faults]\nclient_abort = 1",
+        "a stage aborts": "[faults]\npp_abort = 1",
+    }.get(shape, "")
     faults = "[faults]\nbootstrap_late = 1" if shape == "a late server" else faults
     text = f"""
 title = "{shape}"
@@ -128,7 +145,11 @@ probes = 0
 {faults}"""
     scenario = parse_scenario(Source("here.toml", text), PROTOCOL, shape)
     found = explore(
-        scenario, PROTOCOL, PROTOCOL.profile(profile), Limits(breadth_first=math.inf), reductions=reductions
+        scenario,
+        PROTOCOL,
+        PROTOCOL.profile(profile),
+        Limits(breadth_first=math.inf),
+        reductions=reductions,
     )
     return Verdict(found.states, found.stopped, set(found.broken))
 
@@ -144,26 +165,37 @@ def test_a_reduction_leaves_states_out_and_changes_no_verdict(reduction: str) ->
 
 
 @pytest.mark.slow
-def test_a_decode_rank_that_refuses_late_writes_needs_no_proof_unless_it_lies(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_decode_rank_that_refuses_late_writes_needs_no_proof_unless_it_lies(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The fence was neither explored nor simulated: both hosts said that they cannot refuse."""
-    scenario, reference = load_scenario(find("refused-write"), PROTOCOL), PROTOCOL.profile("reference")
+    scenario, reference = (
+        load_scenario(find("refused-write"), PROTOCOL),
+        PROTOCOL.profile("reference"),
+    )
     scenario = dataclasses.replace(scenario, budget={"write_late": 1, "total": 1})
     honest = explore(scenario, PROTOCOL, reference)
     assert honest.holds and not honest.stopped and "S1" not in honest.unjudged
     monkeypatch.setattr(Host, "refuse", lambda host, node, own: True)
     lying = explore(scenario, PROTOCOL, reference, Limits(liveness=False))
     assert "S1" in lying.broken
-    assert write(PROTOCOL, lying, lying.broken["S1"]) is None, "the simulator refuses what the explorer let through"
+    assert write(PROTOCOL, lying, lying.broken["S1"]) is None, (
+        "the simulator refuses what the explorer let through"
+    )
     monkeypatch.setattr(World, "refuse", lambda world, node, own: True)
     assert write(PROTOCOL, lying, lying.broken["S1"]) is not None
 
 
 @pytest.mark.slow
 def test_a_request_may_fail_where_the_bootstrap_server_came_late() -> None:
-    """The monitors were not told that this is a fault: after 290,000 states L8 said that nothing had been done to it."""
+    """The monitors were not told that this is a fault: after 290,000 states L8 said that nothing
+    had been done to it.
+    """
     scenario = load_scenario(find("bootstrap-late"), PROTOCOL)
     scenario = dataclasses.replace(
-        scenario, budget={"bootstrap_late": 1, "total": 1}, timing=dataclasses.replace(scenario.timing, probes=0)
+        scenario,
+        budget={"bootstrap_late": 1, "total": 1},
+        timing=dataclasses.replace(scenario.timing, probes=0),
     )
     found = explore(scenario, PROTOCOL, PROTOCOL.profile("reference"))
     assert found.holds and not found.stopped
@@ -183,30 +215,53 @@ OPTIONS = {
 }  # fmt: skip
 
 
-@pytest.mark.parametrize(("said", "defect"), [(said, each) for said, defects in OPTIONS.items() for each in defects])
+@pytest.mark.parametrize(
+    ("said", "defect"), [(said, each) for said, defects in OPTIONS.items() for each in defects]
+)
 @pytest.mark.slow
-def test_an_option_that_was_not_taken_breaks_what_its_decision_says(said: tuple[str, str, str], defect: str) -> None:
-    """The pages had tables of what an earlier explorer had found; some of it was not true any more."""
+def test_an_option_that_was_not_taken_breaks_what_its_decision_says(
+    said: tuple[str, str, str], defect: str
+) -> None:
+    """The pages had tables of what an earlier explorer had found; some of it was not true
+    any more.
+    """
     page, name, invariant = said
-    text = (Path(__file__).parents[2] / "docs" / "decisions" / f"{page}.md").read_text(encoding="utf-8")
+    text = (Path(__file__).parents[2] / "docs" / "decisions" / f"{page}.md").read_text(
+        encoding="utf-8"
+    )
     assert f"kvpoll explore {name} " in text and f"`{defect}`" in text and invariant in text
     others = "router-waits-for-both-legs," if name == "notices" else ""
     profile = PROTOCOL.profile(f"reference+{others}{defect}")
-    assert invariant in explore(load_scenario(find(name), PROTOCOL), PROTOCOL, profile, Limits(states=20_000)).broken
+    assert (
+        invariant
+        in explore(
+            load_scenario(find(name), PROTOCOL), PROTOCOL, profile, Limits(states=20_000)
+        ).broken
+    )
 
 
 def test_what_cannot_be_explored_is_refused() -> None:
     text = 'title = "x"\n[workload]\nkind = "synthetic"\n'
     scenario = parse_scenario(Source("here.toml", text), PROTOCOL, "here")
-    with pytest.raises(BadInput, match=r"^here\.toml:3: only requests that are listed one by one can be explored"):
+    with pytest.raises(
+        BadInput, match=r"^here\.toml:3: only requests that are listed one by one can be explored"
+    ):
         explore(scenario, PROTOCOL, PROTOCOL.profile("reference"))
 
 
 @pytest.mark.parametrize(
-    ("stopped", "limits"), [("limit", Limits(states=500)), ("memory", Limits(memory_bytes=1_500_000))]
+    ("stopped", "limits"),
+    [("limit", Limits(states=500)), ("memory", Limits(memory_bytes=1_500_000))],
 )
-def test_a_search_that_reaches_its_limit_says_so_and_judges_no_promise(stopped: str, limits: Limits) -> None:
+def test_a_search_that_reaches_its_limit_says_so_and_judges_no_promise(
+    stopped: str, limits: Limits
+) -> None:
     """Where its memory was full, all that it had found was lost."""
-    found = explore(load_scenario(find("one-room"), PROTOCOL), PROTOCOL, PROTOCOL.profile("sglang-0.5.23"), limits)
+    found = explore(
+        load_scenario(find("one-room"), PROTOCOL),
+        PROTOCOL,
+        PROTOCOL.profile("sglang-0.5.23"),
+        limits,
+    )
     assert found.stopped == stopped and "did not end" in found.unjudged["L1"]
     assert stopped == "limit" or "S4" in found.broken

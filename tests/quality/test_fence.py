@@ -1,4 +1,6 @@
-"""Generations, reads and grants in every interleaving, and the mistakes in them that the explorer must find."""
+"""Generations, reads and grants in every interleaving, and the mistakes in them that the explorer
+must find.
+"""
 
 import pytest
 
@@ -42,20 +44,36 @@ total = 1
 
 
 def explored(transport, fault, more=""):
-    source = Source("here.toml", TWO_REQUESTS_ONE_PAGE.format(transport=transport, fault=fault, more=more))
-    return explore(parse_scenario(source, PROTOCOL, "here"), PROTOCOL, PROTOCOL.profile("reference"))
+    source = Source(
+        "here.toml", TWO_REQUESTS_ONE_PAGE.format(transport=transport, fault=fault, more=more)
+    )
+    return explore(
+        parse_scenario(source, PROTOCOL, "here"), PROTOCOL, PROTOCOL.profile("reference")
+    )
 
 
 def test_a_fence_returns_the_pages_of_a_write_that_never_settles():
-    fenced, unfenced = (explored(transport, "write_unsettled") for transport in ("nixl", "unfenced"))
-    assert not fenced.stopped and not fenced.broken and {"generation_closed", "write_dropped"} <= set(fenced.marks)
-    assert not unfenced.stopped and unfenced.broken.keys() == {"R1"}, "they leak, and are never reused unsafely"
-    assert write(PROTOCOL, unfenced, unfenced.broken["R1"]) is not None, "the simulator leaks in the same order"
+    fenced, unfenced = (
+        explored(transport, "write_unsettled") for transport in ("nixl", "unfenced")
+    )
+    assert (
+        not fenced.stopped
+        and not fenced.broken
+        and {"generation_closed", "write_dropped"} <= set(fenced.marks)
+    )
+    assert not unfenced.stopped and unfenced.broken.keys() == {"R1"}, (
+        "they leak, and are never reused unsafely"
+    )
+    assert write(PROTOCOL, unfenced, unfenced.broken["R1"]) is not None, (
+        "the simulator leaks in the same order"
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["prefill_abort", "quick_restart"])
-@pytest.mark.parametrize(("more", "proof"), [("", "reads_ended"), ("ends_reads = false", "generation_closed")])
+@pytest.mark.parametrize(
+    ("more", "proof"), [("", "reads_ended"), ("ends_reads = false", "generation_closed")]
+)
 def test_a_late_read_harms_nobody_and_all_pages_come_back(fault, more, proof):
     found = explored("nvlink", fault, more)
     assert not found.stopped and not found.broken and {"late_landing", proof} <= set(found.marks)
@@ -63,7 +81,9 @@ def test_a_late_read_harms_nobody_and_all_pages_come_back(fault, more, proof):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "mutant", [each for each in mutants.MUTANTS if " read" in each.scenario], ids=lambda each: each.says
+    "mutant",
+    [each for each in mutants.MUTANTS if " read" in each.scenario],
+    ids=lambda each: each.says,
 )
 def test_a_mistake_in_the_read_path_is_found(mutant):
     with mutants.made(mutant):
@@ -73,8 +93,13 @@ def test_a_mistake_in_the_read_path_is_found(mutant):
 
 def unsettled(**topology):
     fault = {"kind": "write_unsettled", "target": "P0", "share": 1.0, "for_s": 2}
-    workload = {"kind": "requests", "requests": [{"at_s": 1, "input_tokens": 4000, "output_tokens": 2}]}
-    return sim.run({"topology": {"transport": "nvlink", **topology}, "workload": workload, "fault": [fault]}).outcome
+    workload = {
+        "kind": "requests",
+        "requests": [{"at_s": 1, "input_tokens": 4000, "output_tokens": 2}],
+    }
+    return sim.run(
+        {"topology": {"transport": "nvlink", **topology}, "workload": workload, "fault": [fault]}
+    ).outcome
 
 
 def test_a_room_with_two_kinds_of_path_waits_for_its_reads_and_for_the_fence():
@@ -83,8 +108,14 @@ def test_a_room_with_two_kinds_of_path_waits_for_its_reads_and_for_the_fence():
 
 
 def test_a_fence_frees_nothing_that_an_old_prefill_has_mapped(monkeypatch):
-    monkeypatch.setattr(Simulated, "path_to", lambda self, peer, epoch: Path(may_be_mapped=True, can_offer=False))
-    monkeypatch.setattr(Simulated, "close_generation", lambda self, *generation: self.after(0.2, generation[-1], True))
+    monkeypatch.setattr(
+        Simulated, "path_to", lambda self, peer, epoch: Path(may_be_mapped=True, can_offer=False)
+    )
+    monkeypatch.setattr(
+        Simulated,
+        "close_generation",
+        lambda self, *generation: self.after(0.2, generation[-1], True),
+    )
     outcome = unsettled()
     assert outcome.violations.keys() == {"R1"} and outcome.marks["generation_closed"] == 1
 
@@ -102,9 +133,15 @@ def closes_the_wrong_generation(self, is_done):
         ("nixl", "write_unsettled", Dropped, "has", lambda self, node, theirs: False),
         ("unfenced", "write_unsettled", Chunks, "_has_grants", lambda self, entry: True),
     ],
-    ids=["another generation is closed", "a dropped write is acknowledged", "prefill writes without a grant"],
+    ids=[
+        "another generation is closed",
+        "a dropped write is acknowledged",
+        "prefill writes without a grant",
+    ],
 )
-def test_a_mistake_lets_bytes_land_in_the_next_request(monkeypatch, transport, fault, owner, method, mistake):
+def test_a_mistake_lets_bytes_land_in_the_next_request(
+    monkeypatch, transport, fault, owner, method, mistake
+):
     monkeypatch.setattr(mistake, "__name__", method)
     monkeypatch.setattr(owner, method, mistake)
     found = explored(transport, fault)

@@ -1,4 +1,6 @@
-"""Every race of a public report breaks what its file says under its defect, and holds under the reference."""
+"""Every race of a public report breaks what its file says under its defect, and holds under the
+reference.
+"""
 
 import json
 from pathlib import Path
@@ -39,8 +41,14 @@ def test_races_are_found_by_words_invariants_and_reports(words, found, not_found
 
 
 def test_reproduce_all_takes_in_the_field_races(capsys):
-    assert main(["reproduce", "--all", "--profile", "reference+router-waits-for-both-legs", "--json"]) == 0
-    assert [row["scenario"] for row in json.loads(capsys.readouterr().out)["rows"]] == ["sglang-28651", "sglang-36033"]
+    assert (
+        main(["reproduce", "--all", "--profile", "reference+router-waits-for-both-legs", "--json"])
+        == 0
+    )
+    assert [row["scenario"] for row in json.loads(capsys.readouterr().out)["rows"]] == [
+        "sglang-28651",
+        "sglang-36033",
+    ]
     assert main(["reproduce", "--all", "happy"]) == 2
 
 

@@ -8,7 +8,12 @@ from kvpoll.sim.schedulers import deep_queues
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.statemachine.ranks import timers
 
-SHAPES = [({}, {}), ({"tp": 2}, {"tp": 2}), ({"tp": 2, "pp": 2}, {}), ({"dp": 2, "pp": 2}, {"pp": 2})]
+SHAPES = [
+    ({}, {}),
+    ({"tp": 2}, {"tp": 2}),
+    ({"tp": 2, "pp": 2}, {}),
+    ({"dp": 2, "pp": 2}, {"pp": 2}),
+]
 CASES = [(seed, adapter) for seed in range(len(SHAPES)) for adapter in ("sglang", "vllm")]
 
 
@@ -16,7 +21,12 @@ def overloaded(seed, adapter, **options):
     prefill, decode = SHAPES[seed % len(SHAPES)]
     scenario = {
         "topology": {"prefill": {**prefill, "kv_pages": 60}, "decode": {**decode, "slots": 6}},
-        "workload": {"kind": "poisson", "rate_per_s": 10, "input_tokens": 9000, "output_tokens": 40},
+        "workload": {
+            "kind": "poisson",
+            "rate_per_s": 10,
+            "input_tokens": 9000,
+            "output_tokens": 40,
+        },
         "timing": {"hostile_s": 15},
     }
     return sim.run(scenario, adapter=adapter, faults="swarm", seed=seed, **options)
@@ -33,16 +43,24 @@ def test_the_index_of_deep_queues_changes_no_event(monkeypatch, seed, adapter):
     monkeypatch.setattr(deep_queues, "DEEP", 3)
     monkeypatch.setattr(deep_queues.DeepQueues, "keep", lambda *given: used.append(keep(*given)))
     overloaded(seed, adapter, events=indexed)
-    assert used and next((pair for pair in zip(plain, indexed, strict=True) if pair[0] != pair[1]), None) is None
+    assert (
+        used
+        and next((pair for pair in zip(plain, indexed, strict=True) if pair[0] != pair[1]), None)
+        is None
+    )
 
 
-@pytest.mark.parametrize(("seed", "adapter"), quick(CASES, (0, "vllm"), (1, "sglang"), (3, "sglang")))
+@pytest.mark.parametrize(
+    ("seed", "adapter"), quick(CASES, (0, "vllm"), (1, "sglang"), (3, "sglang"))
+)
 def test_other_events_may_come_between_the_slices_of_a_mass_event(monkeypatch, seed, adapter):
     next_slice, postponed = timers.Timers._next_slice, []
     monkeypatch.setattr(timers, "SLICE", 1)
     monkeypatch.setattr(timers, "SLICE_PAUSE_S", 0.005)
     monkeypatch.setattr(
-        timers.Timers, "_next_slice", lambda self: postponed.extend(self._unfinished) or next_slice(self)
+        timers.Timers,
+        "_next_slice",
+        lambda self: postponed.extend(self._unfinished) or next_slice(self),
     )
     assert not overloaded(seed, adapter).violations and postponed
 
@@ -51,4 +69,8 @@ def test_other_events_may_come_between_the_slices_of_a_mass_event(monkeypatch, s
 @pytest.mark.parametrize("adapter", ["sglang", "vllm"])
 def test_a_fleet_with_thousands_queued_holds_while_engines_are_replaced(adapter):
     result = sim.run("fleet-queued", adapter=adapter)
-    assert not result.violations and result.outcome.succeeded > 2000 and result.outcome.marks["peer_died"] > 32
+    assert (
+        not result.violations
+        and result.outcome.succeeded > 2000
+        and result.outcome.marks["peer_died"] > 32
+    )

@@ -1,4 +1,6 @@
-"""Hooks: the examples of public reports, every step under every kind of change, and a user's mistakes."""
+"""Hooks: the examples of public reports, every step under every kind of change, and a user's
+mistakes.
+"""
 
 import functools
 import inspect
@@ -44,7 +46,11 @@ def kvpoll(capsys):
 
 def write_hooks(body, part="DecodeHooks"):
     """A file whose class begins on line 2, and its body on line 3."""
-    lines = ["from kvpoll.sim.hooks import *", f"class Mine({part}):", *(f"    {line}" for line in body.split("\n"))]
+    lines = [
+        "from kvpoll.sim.hooks import *",
+        f"class Mine({part}):",
+        *(f"    {line}" for line in body.split("\n")),
+    ]
     Path("mine.py").write_text("\n".join(lines) + "\n", encoding="utf-8")
     return "mine.py"
 
@@ -64,7 +70,9 @@ def write_hooks(body, part="DecodeHooks"):
 )
 def test_a_report_breaks_with_its_hooks_and_holds_without(name, first, text, kvpoll):
     scenario, code = str(EXAMPLES / f"{name}.toml"), EXAMPLES / f"{name.replace('-', '_')}.py"
-    assert set(re.findall(r"^(?:from|import) (\S+)", code.read_text(encoding="utf-8"), re.M)) == {"kvpoll.sim.hooks"}
+    assert set(re.findall(r"^(?:from|import) (\S+)", code.read_text(encoding="utf-8"), re.M)) == {
+        "kvpoll.sim.hooks"
+    }
     for more, wanted in (([], 0), (["--hooks", str(code)], 1)):
         status, printed = kvpoll("run", scenario, *more)
         assert status == wanted and f"exactly as {name} expects" in printed
@@ -78,30 +86,40 @@ def test_the_example_of_the_manual_leaks(kvpoll):
     Path("leak.py").write_text(re.search(r"```python\n(.*?)```", page, re.S)[1], encoding="utf-8")
     words = shlex.split(re.search(r"^kvpoll (run .*--hooks leak.py)", page, re.M)[1])
     status, printed = kvpoll(*words)
-    assert status == 1 and re.search(r"^- .* \(R1\)$", printed, re.M) and kvpoll(*words[:-2])[0] == 0
+    assert (
+        status == 1 and re.search(r"^- .* \(R1\)$", printed, re.M) and kvpoll(*words[:-2])[0] == 0
+    )
 
 
 def test_hooks_survive_recording_shrinking_viewing_and_worker_processes(kvpoll):
     assert kvpoll("run", SCENARIO, "--hooks", CODE, "--record", "t.jsonl")[0] == 1
     assert kvpoll("replay", "t.jsonl", "--hooks", CODE)[0] == 0
     assert re.search(r"^explained by .* S1 ", kvpoll("validate", "t.jsonl")[1], re.M)
-    status, printed = kvpoll("shrink", "t.jsonl", "--hooks", CODE, "--budget", "0.3", "--out", "small.toml")
+    status, printed = kvpoll(
+        "shrink", "t.jsonl", "--hooks", CODE, "--budget", "0.3", "--out", "small.toml"
+    )
     assert status == 0 and "every invariant holds under reference" in printed
     assert kvpoll(*shlex.split(printed.splitlines()[-1])[1:])[0] == 1
     shown = json.loads(kvpoll("view", SCENARIO, "--hooks", CODE, "--json")[1])["runs"]
     assert [each["profile"] for each in shown] == ["reference+resubmits-failed-write", "reference"]
     assert ["S1" in each["summary"] for each in shown] == [True, False]
-    status, printed = kvpoll("run", SCENARIO, "--hooks", CODE, "--seeds", "2", "--jobs", "2", "--json")
+    status, printed = kvpoll(
+        "run", SCENARIO, "--hooks", CODE, "--seeds", "2", "--jobs", "2", "--json"
+    )
     assert status == 1 and json.loads(printed)["broken"] == 2
 
 
 def test_pytest_runs_each_expectation_with_the_hooks_that_it_lists():
-    Path("pytest.ini").write_text(f"[pytest]\nkvpoll_scenarios = *.toml\nkvpoll_hooks = {CODE}\n", encoding="utf-8")
+    Path("pytest.ini").write_text(
+        f"[pytest]\nkvpoll_scenarios = *.toml\nkvpoll_hooks = {CODE}\n", encoding="utf-8"
+    )
     for name in ("mooncake-4228.toml", "trtllm-18819.toml"):
         Path(name).write_bytes((EXAMPLES / name).read_bytes())
     command = processes.python("-m", "pytest", "-q", "-p", "kvpoll.testing.plugin")
     printed = processes.run(command, status=1, forked=True).stdout
-    assert "1 failed, 3 passed" in printed and re.search("needs the Python class TrustsAuxRow.*kvpoll_hooks", printed)
+    assert "1 failed, 3 passed" in printed and re.search(
+        "needs the Python class TrustsAuxRow.*kvpoll_hooks", printed
+    )
 
 
 def test_the_generated_tables_are_current():
@@ -124,7 +142,9 @@ def test_no_scenario_or_trace_runs_code(kvpoll):
     assert [kvpoll(verb, "t.jsonl")[0] for verb in ("validate", "view")] == [0, 0]
     for words in (["run"], ["run", "--seeds", "2"], ["shrink"], ["view"]):
         status, printed = kvpoll(*words, SCENARIO, "--defect", "resubmits-failed-write")
-        assert status == 2 and re.search(r"4228.toml:\d+: .* class ResubmitsFailedWrite; .* pass --hooks", printed)
+        assert status == 2 and re.search(
+            r"4228.toml:\d+: .* class ResubmitsFailedWrite; .* pass --hooks", printed
+        )
     assert not Path("ran").exists()
 
 
@@ -153,13 +173,31 @@ def test_what_cannot_apply_hooks_refuses_them(words, error, kvpoll):
         ("def admit(self, job):\n    1 / 0", "mine.py:4: in admit: ZeroDivisionError"),
         ("def admit(self, job):\n    raise SystemExit", "mine.py:4: in admit: SystemExit"),
         ("def admit(self, job):\n    self.admit(job)", "mine.py:4: in admit: RecursionError"),
-        ("def admit(self, job):\n    self.after(1, super().admit)", "mine.py:4: in admit: TypeError"),
-        ("def admit(self, job):\n    self.after(1, super().admit(job))", "mine.py:4: .* takes a function"),
+        (
+            "def admit(self, job):\n    self.after(1, super().admit)",
+            "mine.py:4: in admit: TypeError",
+        ),
+        (
+            "def admit(self, job):\n    self.after(1, super().admit(job))",
+            "mine.py:4: .* takes a function",
+        ),
         ("def admit(self, job):\n    self.after(-1, print)", "mine.py:4: .* must not be negative"),
-        ("def __init__(self):\n    self.jobs = 1\ndef admit(self, job): pass", "mine.py:4: in __init__"),
-        ("def poll(self, job):\n    super().poll(job)", "mine.py:3: Mine.poll must return one of .* got None"),
-        ("def admitt(self, job): pass", "mine.py:3: Mine.admitt is not a step .did you mean 'admit'"),
-        ("def admit(self): pass", r"mine.py:3: Mine.admit must be a method that takes \(self, job\)"),
+        (
+            "def __init__(self):\n    self.jobs = 1\ndef admit(self, job): pass",
+            "mine.py:4: in __init__",
+        ),
+        (
+            "def poll(self, job):\n    super().poll(job)",
+            "mine.py:3: Mine.poll must return one of .* got None",
+        ),
+        (
+            "def admitt(self, job): pass",
+            "mine.py:3: Mine.admitt is not a step .did you mean 'admit'",
+        ),
+        (
+            "def admit(self): pass",
+            r"mine.py:3: Mine.admit must be a method that takes \(self, job\)",
+        ),
         ("def admit(self, job): yield", "mine.py:3: Mine.admit must be a plain method"),
         ("def fail(self, job, cause): pass", "mine.py:3: Mine.fail replaces a member"),
         ("seen = set()\ndef admit(self, job): pass", "mine.py:4: Mine.seen would keep its content"),
@@ -179,16 +217,24 @@ def test_an_exception_in_a_worker_process_ends_the_campaign(kvpoll):
     assert status == 2 and printed.count("mine.py:4: in send: LookupError") == 1
 
 
-@pytest.mark.parametrize("command", ["run", "run --json", "run --seeds 2 --jobs 1", "view --out page.html"])
+@pytest.mark.parametrize(
+    "command", ["run", "run --json", "run --seeds 2 --jobs 1", "view --out page.html"]
+)
 def test_hooks_that_never_ran_are_pointed_out(kvpoll, command):
     words, idle = (*command.split(), "happy", "--hooks"), "def preempt(self, job): pass"
     assert kvpoll(*words, write_hooks(idle))[1].count("no step of Mine was called") == 1
-    assert "Mine.preempt was never called" in kvpoll(*words, write_hooks(f"{idle}\ndef end_turn(self): pass"))[1]
+    assert (
+        "Mine.preempt was never called"
+        in kvpoll(*words, write_hooks(f"{idle}\ndef end_turn(self): pass"))[1]
+    )
     assert "kvpoll: warning" not in kvpoll(*words, write_hooks("def end_turn(self): pass"))[1]
 
 
 def test_reproduce_names_the_classes_that_it_leaves_out(kvpoll):
-    assert "Mine does not run" in kvpoll("reproduce", "happy", "--hooks", write_hooks("def end_turn(self): pass"))[1]
+    assert (
+        "Mine does not run"
+        in kvpoll("reproduce", "happy", "--hooks", write_hooks("def end_turn(self): pass"))[1]
+    )
 
 
 def failing_when(condition, module="kvpoll.runtime"):
@@ -212,7 +258,13 @@ def test_a_poll_equals_its_name_and_its_number(module, condition):
 
 
 @pytest.mark.parametrize(
-    "condition", ["poll is KVPoll.Success", "poll in {KVPoll.Success}", "poll == 'success'", "job.queue == 'Transfers'"]
+    "condition",
+    [
+        "poll is KVPoll.Success",
+        "poll in {KVPoll.Success}",
+        "poll == 'success'",
+        "job.queue == 'Transfers'",
+    ],
 )
 def test_a_comparison_that_cannot_hold_is_pointed_out(condition):
     with pytest.warns(hooks.HookWarning, match=r"mine.py:5: .* never"):
@@ -223,12 +275,20 @@ def test_a_comparison_that_cannot_hold_is_pointed_out(condition):
 
 
 def requests(*sizes):
-    listed = [{"at_s": 1 + 0.01 * n, "input_tokens": size, "output_tokens": 16} for n, size in enumerate(sizes)]
+    listed = [
+        {"at_s": 1 + 0.01 * n, "input_tokens": size, "output_tokens": 16}
+        for n, size in enumerate(sizes)
+    ]
     return {"format": 3, "title": "steps", "workload": {"kind": "requests", "requests": listed}}
 
 
 EVERY_STEP = requests(4000, 4000, 9000, 4000, 4000, 4000, 4000) | {
-    "model": {"cached_tokens": 1024, "staging_slots": 4, "max_prompt_tokens": 8000, "async_steps": True},
+    "model": {
+        "cached_tokens": 1024,
+        "staging_slots": 4,
+        "max_prompt_tokens": 8000,
+        "async_steps": True,
+    },
     "timing": {"hostile_s": 3, "probes": 1},
     "fault": [
         {"kind": "preemption", "target": "P0"},
@@ -242,13 +302,17 @@ EVERY_STEP = requests(4000, 4000, 9000, 4000, 4000, 4000, 4000) | {
 
 
 def changed(part, name, how):
-    """Hooks that skip, repeat or delay one step. A step that returns something is carried out once at least."""
+    """Hooks that skip, repeat or delay one step. A step that returns something is carried out once
+    at least.
+    """
 
     def step(self, *arguments):
         usual = getattr(super(made, self), name)
         if how == "delay":
             self.after(0.2, usual, *arguments)
-        results = [usual(*arguments) for _ in range({"skip": 0, "delay": 0, "repeat": 2, "keep": 1}[how])]
+        results = [
+            usual(*arguments) for _ in range({"skip": 0, "delay": 0, "repeat": 2, "keep": 1}[how])
+        ]
         return results[-1] if results else None
 
     made = type("Changed", (part,), {name: step})
@@ -284,7 +348,8 @@ def test_every_step_can_be_kept_skipped_repeated_and_delayed(part, name):
     assert kept == usual_trace(bundled)
     returns = name in ("poll", "allocate", "load_prefix", "check_row")
     leaves_no_trace = (
-        name in ("begin_turn", "end_turn", "launched", "malformed", "clear_row") or (part, name) == DECODE_PREEMPTS
+        name in ("begin_turn", "end_turn", "launched", "malformed", "clear_row")
+        or (part, name) == DECODE_PREEMPTS
     )
     assert sim.run(scenario, hooks=[changed(part, name, "repeat")]).outcome.requests
     for how in [] if returns else ["skip", "delay"]:
@@ -307,7 +372,10 @@ def test_hooks_allocate_memory_and_choose_what_to_retry():
     [leak] = sim.run(scenario, hooks=[KeepsScratchPages]).violations
     assert leak.invariant == "R1" and "3 in kv_pages" in leak.text
     failing = scenario | {"fault": [{"kind": "write_error", "target": "P0"}]}
-    assert [sim.run(failing, hooks=own).outcome.succeeded for own in ([], [RetriesWrites])] == [0, 1]
+    assert [sim.run(failing, hooks=own).outcome.succeeded for own in ([], [RetriesWrites])] == [
+        0,
+        1,
+    ]
     with pytest.raises(BadInput, match="the explorer does not support hooks"):
         sim.explore(hooks=[RetriesWrites])
 
@@ -315,9 +383,18 @@ def test_hooks_allocate_memory_and_choose_what_to_retry():
 def test_every_engine_decision_outside_pull_is_written_as_hooks_that_a_user_could_write():
     protocol = load()
     names = [name for name in protocol.profile("reference").engine if name not in PULL_SETTINGS]
-    assert set(HOOKS_OF) == {f"{name}={each}" for name in names for each in list(protocol.decisions[name].answers)[1:]}
+    assert set(HOOKS_OF) == {
+        f"{name}={each}" for name in names for each in list(protocol.decisions[name].answers)[1:]
+    }
     assert all(checked(each) for classes in HOOKS_OF.values() for each in classes)
-    methods = [method for classes in HOOKS_OF.values() for each in classes for method in vars(each).values()]
-    used = {name for method in filter(inspect.isfunction, methods) for name in method.__code__.co_names}
+    methods = [
+        method
+        for classes in HOOKS_OF.values()
+        for each in classes
+        for method in vars(each).values()
+    ]
+    used = {
+        name for method in filter(inspect.isfunction, methods) for name in method.__code__.co_names
+    }
     private = {name for name in inspect.get_annotations(hooks.Hooks) if name.startswith("_")}
     assert private and not used & private

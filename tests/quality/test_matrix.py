@@ -1,7 +1,8 @@
 """The committed matrix describes the protocol as it is.
 
-The whole matrix takes an hour. So a digest checks the tables, and a few cells, computed again, check the code: an edit
-that changes no behaviour leaves their state counts and verdicts as they are.
+The whole matrix takes an hour. So a digest checks the tables, and a few cells, computed again,
+check the code: an edit that changes no behaviour leaves their state counts and verdicts as they
+are.
 """
 
 from __future__ import annotations
@@ -53,8 +54,12 @@ SLOW_CELLS = [
 
 
 def counts_and_verdicts(result):
-    """The parts of a cell that only a change of behaviour changes. Its time and its wording are left out."""
-    compared = {key: result.get(key) for key in ("states", "whole", "broken", "not_played", "judged")}
+    """The parts of a cell that only a change of behaviour changes. Its time and its wording are
+    left out.
+    """
+    compared = {
+        key: result.get(key) for key in ("states", "whole", "broken", "not_played", "judged")
+    }
     compared["unjudged"] = sorted(result.get("unjudged", ()))
     return compared
 
@@ -74,26 +79,54 @@ def test_a_cell_has_its_committed_counts_and_verdicts(task):
 
 def test_a_change_of_the_code_that_leaves_the_tables_alone_changes_a_cell():
     task = Task("explored", "dp-plain-replicas", "reference")
-    [mutant] = [each for each in MUTANTS if each.says == "a finished transfer keeps its source pages"]
+    [mutant] = [
+        each for each in MUTANTS if each.says == "a finished transfer keeps its source pages"
+    ]
     with made(mutant):
         assert counts_and_verdicts(matrix.perform(task)) != counts_and_verdicts(RESULTS[task])
 
 
 def test_the_matrix_is_of_these_tables_and_the_reference_breaks_in_no_cell() -> None:
-    assert COMMITTED["spec"] == matrix.profile_digests(load()), "the tables have changed: run make matrix"
+    assert COMMITTED["spec"] == matrix.profile_digests(load()), (
+        "the tables have changed: run make matrix"
+    )
     assert not COMMITTED["left"]
-    missing = [name for name in names_available("small") if Task("explored", name, "reference") not in RESULTS]
+    missing = [
+        name
+        for name in names_available("small")
+        if Task("explored", name, "reference") not in RESULTS
+    ]
     assert not missing, "the matrix lacks these scenarios: run make matrix"
-    of_reference = [each for each in COMMITTED["found"] if each["profile"] == "reference" and not each["transport"]]
+    of_reference = [
+        each
+        for each in COMMITTED["found"]
+        if each["profile"] == "reference" and not each["transport"]
+    ]
     assert not any(each["broken"] for each in of_reference)
-    assert not [each for each in COMMITTED["found"] if each.get("not_played")], "every counterexample replays"
+    assert not [each for each in COMMITTED["found"] if each.get("not_played")], (
+        "every counterexample replays"
+    )
     assert matrix.page(COMMITTED) == (REPORTS / "matrix.md").read_text(encoding="utf-8")
 
 
 def test_the_reference_is_explored_to_the_end_and_checked_for_every_invariant_that_applies():
     may_not_apply = {"L2", "S2", "S7", "L3", "L4", "L5", "L6", "L7", "L10", "L11", "R2", "R3"}
-    names = ["one-room-small", "notices", "shared-room-small", "two-rooms-small", "peer-restart-small", "drain"]
-    names += ["dp-plain-replicas", "prefill-first", "false-suspicion", "write-unsettled", "any-call", "stale-resume"]
+    names = [
+        "one-room-small",
+        "notices",
+        "shared-room-small",
+        "two-rooms-small",
+        "peer-restart-small",
+        "drain",
+    ]
+    names += [
+        "dp-plain-replicas",
+        "prefill-first",
+        "false-suspicion",
+        "write-unsettled",
+        "any-call",
+        "stale-resume",
+    ]
     for name in names:
         result = RESULTS[Task("explored", name, "reference")]
         has_no_failure = name == "dp-plain-replicas"
@@ -105,15 +138,28 @@ def test_no_transport_costs_safety_and_only_those_without_proof_leak_pages() -> 
     broken = {each["transport"]: set() for each in COMMITTED["found"] if each["transport"]}
     for each in COMMITTED["found"]:
         broken.get(each["transport"], set()).update(each["broken"])
-    assert broken == {"shm": set(), "tcp": set(), "nixl": set(), "unfenced": {"R1"}, "nvlink": set()}
+    assert broken == {
+        "shm": set(),
+        "tcp": set(),
+        "nixl": set(),
+        "unfenced": {"R1"},
+        "nvlink": set(),
+    }
 
 
 def test_every_invariant_that_a_defect_is_said_to_break_is_broken_where_it_is() -> None:
     protocol = load()
     for defect in protocol.defects.values():
-        having = {profile.name for profile in protocol.profiles.values() if defect in profile.defects}
+        having = {
+            profile.name for profile in protocol.profiles.values() if defect in profile.defects
+        }
         having &= COMMITTED["spec"].keys()
-        broken = {name for each in COMMITTED["found"] if each["profile"] in having for name in each["broken"]}
+        broken = {
+            name
+            for each in COMMITTED["found"]
+            if each["profile"] in having
+            for name in each["broken"]
+        }
         assert not having or set(defect.breaks) <= broken, defect.name
 
 
@@ -124,15 +170,30 @@ def test_every_scenario_has_a_task_for_each_adapter_and_equal_settings_are_explo
         assert matrix.Task("run", "sglang-21299", "reference", adapter=adapter) in todo
     batches = matrix.batches(todo, {("notices", "reference"): 100.0})
     assert sorted(task for batch in batches for task in batch) == sorted(todo)
-    assert [matrix.Task("explored", "late-write", "reference", name) for name in ("", "shm")] in batches
+    assert [
+        matrix.Task("explored", "late-write", "reference", name) for name in ("", "shm")
+    ] in batches
     assert [batch[0].scenario for batch in batches[:3]] == ["notices"] * 3, "the longest come first"
 
 
 def test_the_page_shows_each_adapter() -> None:
-    todo = [matrix.Task("explored", "one-room-small", "reference", adapter=name) for name in ("", *ADAPTERS)]
-    found = [RESULTS[task] for task in (*todo, matrix.Task("run", "sglang-24772", "reference", adapter="vllm"))]
-    page = matrix.page({"spec": {"reference": ""}, "found": found, "seconds": 1, "jobs": 1, "left": 0})
+    todo = [
+        matrix.Task("explored", "one-room-small", "reference", adapter=name)
+        for name in ("", *ADAPTERS)
+    ]
+    found = [
+        RESULTS[task]
+        for task in (*todo, matrix.Task("run", "sglang-24772", "reference", adapter="vllm"))
+    ]
+    page = matrix.page(
+        {"spec": {"reference": ""}, "found": found, "seconds": 1, "jobs": 1, "left": 0}
+    )
     assert len({each["states"] for each in found[:3]}) == 3
     assert "| | reference | as vLLM | as SGLang |" in page
-    assert "| one-room-small | " + " | ".join(f"holds ({each['states']:,})" for each in found[:3]) + " |" in page
+    assert (
+        "| one-room-small | "
+        + " | ".join(f"holds ({each['states']:,})" for each in found[:3])
+        + " |"
+        in page
+    )
     assert "| sglang-24772 (simulated) | - | holds | - |" in page

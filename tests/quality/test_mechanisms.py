@@ -31,7 +31,13 @@ def altered(target, message, field, **more):
 
 def one_request(*faults):
     workload = {"kind": "requests", "requests": [request(1.0)]}
-    return {"format": 3, "title": "one request", "workload": workload, "timing": {"probes": 0}, "fault": list(faults)}
+    return {
+        "format": 3,
+        "title": "one request",
+        "workload": workload,
+        "timing": {"probes": 0},
+        "fault": list(faults),
+    }
 
 
 def broken(scenario, **options):
@@ -58,15 +64,30 @@ def test_the_reference_holds_with_a_feature_under_random_faults(model, mark):
 def test_sglangs_decode_must_not_publish_pages_under_a_step():
     safe = sim.run("vllm-45357", adapter="sglang")
     assert safe.holds and safe.outcome.marks["publish_waited"] and not safe.outcome.causes
-    assert broken("vllm-45357", adapter="sglang", profile="reference+step_publish=at_once") == {"S1"}
+    assert broken("vllm-45357", adapter="sglang", profile="reference+step_publish=at_once") == {
+        "S1"
+    }
 
 
 @pytest.mark.parametrize(
     ("activity", "before", "after"),
-    [("scheduler", "Delivered", "Queued"), ("listener", "Queued", "Computed"), ("transfer", "Computed", "WritePosted")],
+    [
+        ("scheduler", "Delivered", "Queued"),
+        ("listener", "Queued", "Computed"),
+        ("transfer", "Computed", "WritePosted"),
+    ],
 )
 def test_a_paused_activity_waits_while_the_rest_of_its_process_runs(activity, before, after):
-    events, pause = [], {"kind": "activity_pause", "target": "P0", "activity": activity, "at_s": 0.5, "for_s": 19.5}
+    events, pause = (
+        [],
+        {
+            "kind": "activity_pause",
+            "target": "P0",
+            "activity": activity,
+            "at_s": 0.5,
+            "for_s": 19.5,
+        },
+    )
     result = sim.run(one_request(pause), events=events)
     first_t = {type(each).__name__: each.t for each in reversed(events) if each.node == "P0"}
     assert first_t[before] < 2 and 20 <= first_t[after] < 21
@@ -86,7 +107,11 @@ def test_a_paused_activity_waits_while_the_rest_of_its_process_runs(activity, be
 )
 def test_an_altered_field_reaches_its_receiver(fault, violated, causes):
     outcome = sim.run(one_request(fault)).outcome
-    assert (set(outcome.violations), list(outcome.causes), outcome.unfired) == (violated, causes, [])
+    assert (set(outcome.violations), list(outcome.causes), outcome.unfired) == (
+        violated,
+        causes,
+        [],
+    )
 
 
 def test_the_defects_of_a_label_are_separated_by_plus_or_comma():
@@ -102,7 +127,9 @@ def test_the_reference_holds_on_a_production_topology_under_random_faults(name):
     assert result.violations == () and result.outcome.faults and result.outcome.succeeded > 4
 
 
-@pytest.mark.parametrize(("seed", "mark"), [(20, "successor_listed"), (23, "successor_told"), (231, "successor_told")])
+@pytest.mark.parametrize(
+    ("seed", "mark"), [(20, "successor_listed"), (23, "successor_told"), (231, "successor_told")]
+)
 def test_a_restarted_prefill_hears_of_a_request_that_failed_on_its_old_route(seed, mark):
     result = sim.run("fleet-prefill-first", faults="swarm", seed=seed)
     assert result.violations == () and result.outcome.marks[mark]
@@ -112,10 +139,15 @@ def test_a_restarted_prefill_hears_of_a_request_that_failed_on_its_old_route(see
     ("reaper", "is_overdue"), [("scans_all", False), ("stops_at_live", True), ("on_traffic", True)]
 )
 def test_only_a_reaper_that_scans_all_leases_frees_one_behind_a_live_one(reaper, is_overdue):
-    """r1 waits for decode's memory to the end and is renewed; r2 is rejected in silence, so its lease expires."""
+    """r1 waits for decode's memory to the end and is renewed; r2 is rejected in silence, so its
+    lease expires.
+    """
     scenario = {
         "title": "an expired lease behind a live one",
-        "workload": {"kind": "requests", "requests": [request(1.0, 100_000), request(2.0), request(3.0)]},
+        "workload": {
+            "kind": "requests",
+            "requests": [request(1.0, 100_000), request(2.0), request(3.0)],
+        },
         "topology": {"decode": {"kv_pages": 8}},
         "timing": {"probes": 0, "quiet_s": 60},
         "fault": [{"kind": "rejection", "target": "D0", "at_s": 2.5}],
@@ -127,7 +159,10 @@ def test_only_a_reaper_that_scans_all_leases_frees_one_behind_a_live_one(reaper,
 def test_vllm_reads_recycled_blocks_when_heartbeats_stop_for_longer_than_the_lease():
     scenario = {
         "title": "a partition while a request waits",
-        "workload": {"kind": "requests", "requests": [request(1.0, 1600), request(2.0), request(3.0)]},
+        "workload": {
+            "kind": "requests",
+            "requests": [request(1.0, 1600), request(2.0), request(3.0)],
+        },
         "topology": {"prefill": {"kv_pages": 8}, "decode": {"kv_pages": 8}},
         "timing": {"hostile_s": 60},
         "fault": [{"kind": "partition", "target": "P0", "peer": "D0", "at_s": 4.0, "for_s": 35.0}],
@@ -139,8 +174,14 @@ def test_vllm_reads_recycled_blocks_when_heartbeats_stop_for_longer_than_the_lea
 @pytest.mark.parametrize(
     ("words", "error"),
     [
-        (["explore", "sglang-31473"], "the explorer does not support optimistic_prefill, leg_delay"),
-        (["explore", "--profile", "vllm-0.32"], "with transfer=pull the explorer does not support allocation_failure"),
+        (
+            ["explore", "sglang-31473"],
+            "the explorer does not support optimistic_prefill, leg_delay",
+        ),
+        (
+            ["explore", "--profile", "vllm-0.32"],
+            "with transfer=pull the explorer does not support allocation_failure",
+        ),
         (["explore", "pull-lease", "--set", "kv_lease_s=2"], "set kv_lease_s to 6 or more"),
         (["run", "sglang-30322", "--real"], "real processes does not support cached_tokens"),
         (["run", "pp4", "--profile", "vllm-0.32"], "needs pp = tp = cp = 1 on prefill"),
@@ -158,11 +199,23 @@ def test_what_lacks_a_mechanism_refuses_it(words, error, capsys, tmp_path, monke
         ({"model": {"cached_token": 1}}, "did you mean 'cached_tokens'"),
         ({"model": {"staging_slots": -1}}, "staging_slots"),
         ({"fault": [{"kind": "rejection", "target": "P0"}]}, "needs a decode node"),
-        ({"fault": [{"kind": "message_loss", "target": "P0", "message": "Statsu"}]}, "unknown message 'Statsu'"),
-        ({"fault": [{"kind": "activity_pause", "target": "P0", "activity": "listen"}]}, "did you mean 'listener'"),
-        ({"fault": [{"kind": "activity_pause", "target": "D0", "activity": "transfer"}]}, "needs a prefill node"),
+        (
+            {"fault": [{"kind": "message_loss", "target": "P0", "message": "Statsu"}]},
+            "unknown message 'Statsu'",
+        ),
+        (
+            {"fault": [{"kind": "activity_pause", "target": "P0", "activity": "listen"}]},
+            "did you mean 'listener'",
+        ),
+        (
+            {"fault": [{"kind": "activity_pause", "target": "D0", "activity": "transfer"}]},
+            "needs a prefill node",
+        ),
         ({"fault": [altered("D0", "Metadata", "page")]}, "did you mean 'pages'"),
-        ({"fault": [altered("D0", "Metadata", "pages", value=3)]}, "must be a list of page numbers"),
+        (
+            {"fault": [altered("D0", "Metadata", "pages", value=3)]},
+            "must be a list of page numbers",
+        ),
         ({"fault": [altered("D0", "Ping", "room")]}, "Ping has no fields"),
         ({"fault": [altered("D0", "Metadata", "node")]}, "cannot go on with this value of `node`"),
     ],
@@ -173,7 +226,11 @@ def test_a_mistake_in_a_scenario_is_named(more, error):
 
 
 def test_a_deadlock_survives_recording_validation_and_shrinking(tmp_path, capsys):
-    name, label, trace = "sglang-31473", "reference+optimistic_holder=holds", str(tmp_path / "t.jsonl")
+    name, label, trace = (
+        "sglang-31473",
+        "reference+optimistic_holder=holds",
+        str(tmp_path / "t.jsonl"),
+    )
     assert main(["run", name, "--profile", label, "--record", trace]) == 1
     assert main(["replay", trace]) == 0
     capsys.readouterr()
@@ -188,5 +245,11 @@ def test_every_switch_is_documented_and_leaves_the_reference_digest_alone():
     reference = load().profile("reference")
     names = [*reference.engine, *engine_kinds(), *(each.name for each in fields(Model))]
     assert [name for name in names if not re.search(rf"`(--set )?{name}\b", page)] == []
-    values = {name: value for name, value in reference.values.items() if name not in reference.engine}
-    assert replace(reference, values=values, engine={}).digest == reference.digest != load().profile("vllm-0.32").digest
+    values = {
+        name: value for name, value in reference.values.items() if name not in reference.engine
+    }
+    assert (
+        replace(reference, values=values, engine={}).digest
+        == reference.digest
+        != load().profile("vllm-0.32").digest
+    )

@@ -1,4 +1,6 @@
-"""Every invariant catches its mutants (``sim/campaigns/mutants.py``), in runs in which the unchanged code breaks nothing."""
+"""Every invariant catches its mutants (``sim/campaigns/mutants.py``), in runs in which the
+unchanged code breaks nothing.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ def table() -> Iterator[list[str]]:
 def as_case(mutant: Mutant):
     """One mutant needs thousands of requests. Its invariant has a second mutant, which is quick."""
     is_slow = mutant.says == "aborted rooms keep their quota"
-    return pytest.param(mutant, id=f"{mutant.invariant}: {mutant.says}", marks=[pytest.mark.slow] if is_slow else [])
+    return pytest.param(
+        mutant, id=f"{mutant.invariant}: {mutant.says}", marks=[pytest.mark.slow] if is_slow else []
+    )
 
 
 @pytest.mark.parametrize("mutant", [as_case(mutant) for mutant in MUTANTS])
@@ -30,7 +34,9 @@ def test_a_mutant_is_caught(mutant: Mutant, table: list[str]) -> None:
     assert (sound.violations, sound.unfired) == ({}, [])
     found = caught_by(mutant)
     assert found is not None
-    table.append(f"{mutant.invariant:4} {mutant.says:62} {found.t:7.1f} s  {found.node}: {found.text}")
+    table.append(
+        f"{mutant.invariant:4} {mutant.says:62} {found.t:7.1f} s  {found.node}: {found.text}"
+    )
 
 
 def test_every_invariant_that_is_judged_has_a_mutant() -> None:

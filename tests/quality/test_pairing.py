@@ -1,4 +1,6 @@
-"""Whole clusters with a reused room or a second decode replica: what needs a digest, and what does not."""
+"""Whole clusters with a reused room or a second decode replica: what needs a digest, and what does
+not.
+"""
 
 import tomllib
 
@@ -44,7 +46,9 @@ def test_a_prefill_that_does_not_wait_for_another_replica_fails_a_healthy_reques
 @pytest.mark.long
 @pytest.mark.parametrize("fault", ["drain", "engine_call"])
 def test_the_explorer_finds_wrong_kv_only_if_a_second_replica_is_renumbered(fault):
-    """Two attempts have too many states for a whole search, so this one ends just below the counterexample."""
+    """Two attempts have too many states for a whole search, so this one ends just below the
+    counterexample.
+    """
     scenario = read("failover") | {"faults": {fault: 1}, "defect": {"renumbers": RENUMBERS}}
     scenario["workload"]["requests"] *= 2
     limits = {"only": ["S5"], "first": True, "liveness": False, "states": 30_000_000}

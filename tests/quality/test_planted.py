@@ -1,4 +1,6 @@
-"""A planted violation is reported wherever it occurs: no seed, adapter, load or unrelated fault excuses it."""
+"""A planted violation is reported wherever it occurs: no seed, adapter, load or unrelated fault
+excuses it.
+"""
 
 import math
 
@@ -30,12 +32,16 @@ class WriteFails(TransportHooks):
 
 class DecodeGivesUp(DecodeHooks):
     def admit(self, job):
-        self.fail(job, "allocation_failed") if plant(self, job.pair[0] == ROOM) else super().admit(job)
+        self.fail(job, "allocation_failed") if plant(self, job.pair[0] == ROOM) else super().admit(
+            job
+        )
 
 
 class WriteWaits(TransportHooks):
     def post(self, write):
-        self.after(40, super().post, write) if plant(self, write.pair[0] == ROOM) else super().post(write)
+        self.after(40, super().post, write) if plant(self, write.pair[0] == ROOM) else super().post(
+            write
+        )
 
 
 class StatusIsNotSent(TransportHooks):
@@ -56,7 +62,9 @@ class LegIsNotCancelled(RouterHooks):
 
 class PagesComeBackLate(PrefillHooks):
     def free(self, pair, pages):
-        self.after(15, super().free, pair, pages) if plant(self, pair[0] == ROOM) else super().free(pair, pages)
+        self.after(15, super().free, pair, pages) if plant(self, pair[0] == ROOM) else super().free(
+            pair, pages
+        )
 
 
 class AnswerIsLost(RouterHooks):
@@ -67,7 +75,11 @@ class AnswerIsLost(RouterHooks):
 
 class CauseIsReplaced(RouterHooks):
     def answered(self, request, side, cause):
-        super().answered(request, side, "waiting_timeout" if plant(self, request.pair[0] == ROOM and cause) else cause)
+        super().answered(
+            request,
+            side,
+            "waiting_timeout" if plant(self, request.pair[0] == ROOM and cause) else cause,
+        )
 
 
 PLANTS = {
@@ -85,7 +97,10 @@ def cluster(faults=(), others=2, **decode):
     """The router takes turns, so an even number of other requests sends the last one to D0."""
     before = [{"at_s": 14.9, "input_tokens": 4000, "output_tokens": 30}] * others
     requests = [*before, {"at_s": 15.0, "input_tokens": 4000, "output_tokens": 16, "room": ROOM}]
-    topology, timing = {"decode": {"count": 2, **decode}}, {"hostile_s": 60, "probes": 0, "quiet_s": 600}
+    topology, timing = (
+        {"decode": {"count": 2, **decode}},
+        {"hostile_s": 60, "probes": 0, "quiet_s": 600},
+    )
     return {
         "topology": topology,
         "workload": {"kind": "requests", "requests": requests},
@@ -101,7 +116,9 @@ SETTINGS = {
     "after a burst of aborts": cluster(
         [{"kind": "abort_storm", "at_s": 14, "for_s": 0.95, "share": 1.0, "after_s": 0.01}], 8
     ),
-    "another link is cut": cluster([{"kind": "partition", "target": "P0", "peer": "D1", "at_s": 14}]),
+    "another link is cut": cluster(
+        [{"kind": "partition", "target": "P0", "peer": "D1", "at_s": 14}]
+    ),
     "another engine keeps pausing": cluster(
         [{"kind": "pause", "target": "D1", "at_s": at_s, "for_s": 4} for at_s in range(14, 60, 5)]
     ),
@@ -110,9 +127,16 @@ DISTURBED = list(SETTINGS)[2:]
 
 
 def missed(invariant, hooks, setting, adapter, seeds):
-    runs = [sim.run(SETTINGS[setting], adapter=adapter, hooks=hooks, seed=seed).outcome for seed in seeds]
+    runs = [
+        sim.run(SETTINGS[setting], adapter=adapter, hooks=hooks, seed=seed).outcome
+        for seed in seeds
+    ]
     assert all(run.marks.get("planted") and not run.unfired for run in runs), hooks
-    return [run.seed for run in runs if invariant not in run.violations or run.violations[invariant].pair[0] != ROOM]
+    return [
+        run.seed
+        for run in runs
+        if invariant not in run.violations or run.violations[invariant].pair[0] != ROOM
+    ]
 
 
 SEEDS = [
@@ -128,7 +152,9 @@ SEEDS = [
 def test_each_planted_bug_is_reported_on_every_seed(setting, adapter, seeds):
     assert all(sim.run(SETTINGS[setting], adapter=adapter, seed=seed).holds for seed in seeds)
     plants = PLANTS | (
-        {"isolation": ("L10", [WriteFails]), "a write waits": ("L10", [WriteWaits])} if setting in DISTURBED else {}
+        {"isolation": ("L10", [WriteFails]), "a write waits": ("L10", [WriteWaits])}
+        if setting in DISTURBED
+        else {}
     )
     found = {name: missed(*each, setting, adapter, seeds) for name, each in plants.items()}
     assert {name: each for name, each in found.items() if each} == {}
@@ -138,19 +164,30 @@ def elsewhere(until_s):
     """Faults that come and go on engines, and on a link of P0, that no request uses."""
     for number in range(math.ceil(until_s / 1.5)):
         t, name = number * 1.5, f"elsewhere-{number}"
-        kinds = [("D9", "pause", ("D9",), "*"), ("P0", "partition", ("P0",), "D9"), ("P9", "slow_rank", (), "*")]
+        kinds = [
+            ("D9", "pause", ("D9",), "*"),
+            ("P0", "partition", ("P0",), "D9"),
+            ("P9", "slow_rank", (), "*"),
+        ]
         yield from (trace.FaultBegan(t, node, name, *rest) for node, *rest in kinds)
         yield from (trace.NodeStopped(t, "P9", number), trace.HealthReported(t, "P8", False))
         yield from (trace.FaultEnded(t + 1.4, node, name, kind) for node, kind, *_ in kinds)
-        yield from (trace.NodeStarted(t + 1.4, "P9", number + 1), trace.HealthReported(t + 1.4, "P8", True))
+        yield from (
+            trace.NodeStarted(t + 1.4, "P9", number + 1),
+            trace.HealthReported(t + 1.4, "P8", True),
+        )
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mutant", MUTANTS, ids=[f"{mutant.invariant}: {mutant.says}" for mutant in MUTANTS])
+@pytest.mark.parametrize(
+    "mutant", MUTANTS, ids=[f"{mutant.invariant}: {mutant.says}" for mutant in MUTANTS]
+)
 def test_faults_elsewhere_neither_hide_nor_delay_a_mutant(mutant):
     events, protocol = [], load()
     with made(mutant):
-        run = Run(protocol, scenario(mutant.scenario), protocol.profile("reference"), collect=events)
+        run = Run(
+            protocol, scenario(mutant.scenario), protocol.profile("reference"), collect=events
+        )
         first = run().violations[mutant.invariant]
     bounds = run.scenario.topology.bounds(protocol.bounds_of(run.profile))
     events = [each for each in events if each.t <= first.t and type(each) is not trace.Violated]

@@ -1,4 +1,6 @@
-"""The proof of a read path holds in every interleaving of two requests, and a mutant of each of its guards does not."""
+"""The proof of a read path holds in every interleaving of two requests, and a mutant of each of its
+guards does not.
+"""
 
 import pytest
 from support.emulated_cuda.mutants import mutated
@@ -42,12 +44,24 @@ def test_the_differences_of_two_withdrawn_offers_do_not_add_up():
         (Proof.closed, "if self._has_claim", "if False", "successor", "healthy path given up"),
         (Proof.closed, "self._facts.stays_mapped", "False", "cached successor", "wrong bytes"),
         (Proof.answer, "if shortest <", "if False and shortest <", "short ranges", "emulated read"),
-        (Proof._prove, "regions <= self._proved", "self._proved", "one stale region", "wrong bytes"),
+        (
+            Proof._prove,
+            "regions <= self._proved",
+            "self._proved",
+            "one stale region",
+            "wrong bytes",
+        ),
         (Proof._prove, "samples is None and repeats", "False", "one stale region", "wrong bytes"),
         (Proof._prove, " and repeats", "", "old prefill", "failed without a fault"),
         (Proof._prove, "self._path.differs(samples)", "False", "unreported key", "wrong bytes"),
         (Proof._prove, "if offer in self._differed", "if True", "healthy", "healthy path given up"),
-        (Proof._prove, "if offer in self._differed", "if False", "one stale region", "repeats for ever"),
+        (
+            Proof._prove,
+            "if offer in self._differed",
+            "if False",
+            "one stale region",
+            "repeats for ever",
+        ),
         (Proof._take_claim, " or self._has_claim", "", "successor", "healthy path given up"),
         (Proof._take_claim, "if self._facts.leak", "if False", "never unmapped", "mapped for ever"),
         (Proof._take_claim, "self._claims.take(claim)", "None", "replicas", "wrong bytes"),

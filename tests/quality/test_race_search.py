@@ -47,7 +47,9 @@ def test_a_fitting_race_is_among_the_first_five(searched, half, found):
     assert total - len(missed) >= found
 
 
-@pytest.mark.parametrize("text", ["late server start", '"late* AND (server: NOT ^start', "/late - server . start?"])
+@pytest.mark.parametrize(
+    "text", ["late server start", '"late* AND (server: NOT ^start', "/late - server . start?"]
+)
 def test_quoting_punctuation_and_operators_change_nothing(searched, text):
     matches, nearest = searched(text)
     assert "sglang-25125" in matches

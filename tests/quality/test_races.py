@@ -1,8 +1,9 @@
 """Every known race is found, looks as its report said, and does not happen under the reference.
 
-The first test runs each scenario under each profile that it speaks of and compares all that its file says. The
-stories after it assert what an engineer would have *seen*: who addressed whom, which gauge stood still, what the
-client was told. One sentence of history each; `sim/scenarios/` tells them at length.
+The first test runs each scenario under each profile that it speaks of and compares all that its
+file says. The stories after it assert what an engineer would have *seen*: who addressed whom, which
+gauge stood still, what the client was told. One sentence of history each; `sim/scenarios/` tells
+them at length.
 """
 
 from __future__ import annotations
@@ -31,11 +32,19 @@ from kvpoll.spec.protocol import Profile, load
 from kvpoll.spec.trace import Pair
 
 PROTOCOL = load()
-SCENARIOS = {name: load_scenario(find(name), PROTOCOL) for name in names_available() + names_available("engines")}
+SCENARIOS = {
+    name: load_scenario(find(name), PROTOCOL)
+    for name in names_available() + names_available("engines")
+}
 DRAWN = "main"
 """The scenario whose faults are drawn by seed; it is ten minutes long and has tests of its own."""
 
-SAID = [(name, said) for name, scenario in SCENARIOS.items() if name != DRAWN for said in scenario.expectations]
+SAID = [
+    (name, said)
+    for name, scenario in SCENARIOS.items()
+    if name != DRAWN
+    for said in scenario.expectations
+]
 
 
 class Played(NamedTuple):
@@ -49,7 +58,8 @@ class Played(NamedTuple):
         return [
             event
             for event in self.events
-            if type(event) is event_type and all(getattr(event, name) == value for name, value in fields.items())
+            if type(event) is event_type
+            and all(getattr(event, name) == value for name, value in fields.items())
         ]
 
     def admitted(self, rid: str) -> trace.Admitted:
@@ -74,16 +84,24 @@ class Played(NamedTuple):
     def polls(self, node: str, pair: Pair) -> list[str]:
         """The polls that a node went through for one request, from Absent on."""
         steps = self.of_pair(trace.Stepped, pair, node=node)
-        return ["Absent", *(step.poll_after for step in steps if step.poll_after != step.poll_before)]
+        return [
+            "Absent",
+            *(step.poll_after for step in steps if step.poll_after != step.poll_before),
+        ]
 
     def left(self) -> dict[str, dict[str, int]]:
         """What the survey of the idle cluster found, by node; empty tables are left out."""
-        found = {event.node: {name: n for name, n in event.tables if n} for event in self.of(trace.Surveyed)}
+        found = {
+            event.node: {name: n for name, n in event.tables if n}
+            for event in self.of(trace.Surveyed)
+        }
         return {node: tables for node, tables in found.items() if tables}
 
     def length(self, node: str, queue: str, until_s: float) -> int:
         """How many requests stood in a queue at a time."""
-        return sum(event.delta(queue) for event in self.of(trace.Queued, node=node) if event.t <= until_s)
+        return sum(
+            event.delta(queue) for event in self.of(trace.Queued, node=node) if event.t <= until_s
+        )
 
     def gauge(self, queue: str) -> dict[str, int]:
         """What a queue gauge says at the end, by node, counted from what entered and left."""
@@ -118,7 +136,7 @@ def play_changed(scenario: Scenario, said: Expectation, **fields: Any) -> Played
     return Played(Run(PROTOCOL, scenario, said.profile, collect=events, **fields)(), events)
 
 
-# ------------------------------------------------------------------------------- what the scenario files say
+# ---------------------------------------------------------------------- what the scenario files say
 
 
 BUSY = {"storm", "unheard-request", "sglang-21299", "sglang-34572"}
@@ -126,7 +144,12 @@ BUSY = {"storm", "unheard-request", "sglang-21299", "sglang-34572"}
 
 
 def as_case(name: str, said: Expectation) -> Any:
-    return pytest.param(name, said, id=f"{name}: {said.profile.name}", marks=[pytest.mark.slow] if name in BUSY else [])
+    return pytest.param(
+        name,
+        said,
+        id=f"{name}: {said.profile.name}",
+        marks=[pytest.mark.slow] if name in BUSY else [],
+    )
 
 
 @pytest.mark.parametrize("name, said", [as_case(name, said) for name, said in SAID])
@@ -142,7 +165,11 @@ def test_a_race_is_exactly_what_its_file_says_whether_watched_or_not(
     assert [cause for cause in said.causes if not outcome.causes.get(cause)] == []
     assert outcome.unfired == []
     assert not outcome.interrupted
-    assert outcome.requests == len({event.rid for event in events if type(event) is trace.Admitted}) > 0
+    assert (
+        outcome.requests
+        == len({event.rid for event in events if type(event) is trace.Admitted})
+        > 0
+    )
     # What nobody records is left out of the stream; what an invariant needs may not be (S12, R2).
     unwatched = Run(PROTOCOL, SCENARIOS[name], said.profile)()
     for seen in ("violations", "counts", "marks", "causes", "ttft_s", "events"):
@@ -152,7 +179,9 @@ def test_a_race_is_exactly_what_its_file_says_whether_watched_or_not(
 
 
 def assert_the_judge_agrees(path: Path, profile: Profile, outcome: Outcome) -> None:
-    """The trace is explained by its own profile, with the same violations. The reference explains no defect."""
+    """The trace is explained by its own profile, with the same violations. The reference explains
+    no defect.
+    """
     verdict = judge(Trace(str(path)), PROTOCOL, profile)
     assert verdict.first is None, verdict.first
     assert verdict.lines == path.read_text(encoding="utf-8").count("\n")
@@ -162,7 +191,9 @@ def assert_the_judge_agrees(path: Path, profile: Profile, outcome: Outcome) -> N
     reference = PROTOCOL.profile("reference")
     if profile != reference:
         is_explained_by_reference = judge(Trace(str(path)), PROTOCOL, reference).first is None
-        assert is_explained_by_reference == profile.name.startswith("reference"), "dp_lookup is no rule of a room"
+        assert is_explained_by_reference == profile.name.startswith("reference"), (
+            "dp_lookup is no rule of a room"
+        )
 
 
 def test_every_race_that_is_drawn_is_one_that_its_file_speaks_of() -> None:
@@ -174,11 +205,15 @@ def test_every_race_breaks_somewhere_and_the_reference_holds_everywhere() -> Non
     """Otherwise the test above could pass because every file expects nothing."""
     broken = {name for name, said in SAID if said.violates}
     assert broken == {name for name in SCENARIOS if SCENARIOS[name].race is not None}
-    assert {said.violates for name, said in SAID if said.profile.name.startswith("reference")} == {()}
-    assert {name for name, said in SAID if said.profile.name == "reference"} == SCENARIOS.keys() - {DRAWN}
+    assert {said.violates for name, said in SAID if said.profile.name.startswith("reference")} == {
+        ()
+    }
+    assert {name for name, said in SAID if said.profile.name == "reference"} == SCENARIOS.keys() - {
+        DRAWN
+    }
 
 
-# ----------------------------------------------------------------------------------------------------- #24772
+# ------------------------------------------------------------------------------------------- #24772
 
 
 def test_24772_before_only_the_status_goes_back_as_in_sglang_0_5_11() -> None:
@@ -189,12 +224,18 @@ def test_24772_before_only_the_status_goes_back_as_in_sglang_0_5_11() -> None:
 
 
 def test_24772_a_receiver_that_polls_the_overwritten_status_stops_its_scheduler() -> None:
-    """sglang#24772: the set-up call returned early with bootstrap_infos = None and WaitingForInput stored."""
+    """sglang#24772: the set-up call returned early with bootstrap_infos = None and WaitingForInput
+    stored.
+    """
     run = play("sglang-24772", "sglang-0.5.23+set-up-overwrites-failed")
     pair = run.admitted("r0").pair
     assert run.polls("D0", pair) == ["Absent", "Bootstrapping", "Failed", "WaitingForInput"]
     (revival,) = run.of_pair(trace.Stepped, pair, node="D0", fact="SetupFinished")
-    assert (revival.poll_before, revival.poll_after, revival.cause) == ("Failed", "WaitingForInput", "route_refused")
+    assert (revival.poll_before, revival.poll_after, revival.cause) == (
+        "Failed",
+        "WaitingForInput",
+        "route_refused",
+    )
     assert run.outcome.violations["S3"].t == revival.t
     (illegal,) = run.of(trace.IllegalFactRaised)
     assert (illegal.node, illegal.fact, illegal.state) == ("D0", "MetadataSent", "WaitingForInput")
@@ -203,8 +244,11 @@ def test_24772_a_receiver_that_polls_the_overwritten_status_stops_its_scheduler(
     (stopped,) = run.of(trace.LoopStopped)
     assert (stopped.node, stopped.loop, stopped.t) == ("D0", "scheduler", illegal.t)
     assert run.of_pair(trace.Addressed, pair) == []
-    request = dict.fromkeys(("rooms", "requests", "by_pair", "leases", "aux_rows", "waiting"), 1) | {"kv_pages": 8}
-    assert run.left() == {"D0": request | {"commands": 4}}  # the loop that has ended never reads of the probes
+    request = dict.fromkeys(
+        ("rooms", "requests", "by_pair", "leases", "aux_rows", "waiting"), 1
+    ) | {"kv_pages": 8}
+    # the loop that has ended never reads of the probes
+    assert run.left() == {"D0": request | {"commands": 4}}
     assert run.of(trace.Resulted) == []  # the client of r0 and every later one waits
 
 
@@ -213,7 +257,11 @@ def test_24772_after_the_receiver_stays_failed_and_nothing_is_left() -> None:
     run = play("sglang-24772", "after-sglang-24772")
     pair = run.admitted("r0").pair
     assert run.polls("D0", pair) == ["Absent", "Bootstrapping", "Failed", "Absent"]
-    causes = {step.cause for step in run.of_pair(trace.Stepped, pair, node="D0") if step.poll_after == "Failed"}
+    causes = {
+        step.cause
+        for step in run.of_pair(trace.Stepped, pair, node="D0")
+        if step.poll_after == "Failed"
+    }
     assert causes == {"route_refused"}
     assert run.of_pair(trace.Addressed, pair) == []
     assert run.of_pair(trace.Reserved, pair) == []
@@ -235,14 +283,16 @@ def test_24772_reference_tells_the_client_at_once() -> None:
     assert run.resulted("r0").t - run.admitted("r0").t < 0.1
 
 
-# ------------------------------------------------------------------------------------------ #26912 and #34572
+# -------------------------------------------------------------------------------- #26912 and #34572
 
 BOOTSTRAP_QUEUE = "num_prefill_bootstrap_queue_reqs"
 STAGES = [f"P0/pp{stage}" for stage in range(4)]
 
 
 def test_26912_before_the_gauge_of_later_stages_never_comes_back() -> None:
-    """sglang#26912: aborted requests stay in num_prefill_bootstrap_queue_reqs of the later stages until a restart."""
+    """sglang#26912: aborted requests stay in num_prefill_bootstrap_queue_reqs of the later stages
+    until a restart.
+    """
     run = play("sglang-26912", "before-sglang-27028")
     kept = run.gauge(BOOTSTRAP_QUEUE)
     assert 0 == kept["P0/pp0"] < kept["P0/pp1"] <= kept["P0/pp2"] <= kept["P0/pp3"]
@@ -261,13 +311,17 @@ def test_26912_before_the_gauge_of_later_stages_never_comes_back() -> None:
 def test_26912_before_an_abort_that_reaches_the_stages_in_step_orphans_nothing() -> None:
     """As in SGLang 0.5.12."""
     scenario = SCENARIOS["sglang-26912"]
-    outcome = Run(PROTOCOL, scenario, PROTOCOL.profile("before-sglang-27028"), faults=scenario.faults[:1])()
+    outcome = Run(
+        PROTOCOL, scenario, PROTOCOL.profile("before-sglang-27028"), faults=scenario.faults[:1]
+    )()
     assert outcome.causes == {"decode_abort": 5} and outcome.violations == {}
 
 
 @pytest.mark.parametrize("label", ["after-sglang-27028", "reference"])
 def test_26912_after_every_stage_is_back_at_zero(label: str) -> None:
-    """sglang#27028: every stage drops what has failed locally (now: what stage 0 says has failed)."""
+    """sglang#27028: every stage drops what has failed locally (now: what stage 0 says
+    has failed).
+    """
     run = play("sglang-26912", label)
     assert run.gauge(BOOTSTRAP_QUEUE) == dict.fromkeys(STAGES, 0)
     assert run.outcome.causes == {"decode_abort": 5}
@@ -275,7 +329,9 @@ def test_26912_after_every_stage_is_back_at_zero(label: str) -> None:
 
 
 def test_34572_after_the_pipeline_splits_before_anything_hangs() -> None:
-    """sglang#31030, #34572: the drain of #27028 lets a stage drop what stage 0 goes on to compute."""
+    """sglang#31030, #34572: the drain of #27028 lets a stage drop what stage 0 goes on
+    to compute.
+    """
     run = play("sglang-34572", "after-sglang-27028")
     first = {name: violated.t for name, violated in run.outcome.violations.items()}
     assert "L1" in first
@@ -284,7 +340,9 @@ def test_34572_after_the_pipeline_splits_before_anything_hangs() -> None:
     here = run.of(trace.CollectiveEntered, kind="forward", node=mismatch.node)[-1]
     assert here.t == mismatch.t
     rids = {event.pair: event.rid for event in run.of(trace.Admitted)}
-    missed = next(rids[c.incarnation.pair] for c in run.of(trace.Computed, node="P0/pp0") if c.t > mismatch.t)
+    missed = next(
+        rids[c.incarnation.pair] for c in run.of(trace.Computed, node="P0/pp0") if c.t > mismatch.t
+    )
     assert missed not in here.shape
     (dropped,) = run.of(trace.Decided, node=mismatch.node, rid=missed)
     assert dropped.outcome == "drop"  # what stage 0 has admitted and computes
@@ -296,7 +354,9 @@ def test_34572_after_the_pipeline_splits_before_anything_hangs() -> None:
 
 
 def test_34572_reference_satisfies_both_at_once() -> None:
-    """R1 and O1 pull one way, S7 the other: the reference has to hold all three in both scenarios."""
+    """R1 and O1 pull one way, S7 the other: the reference has to hold all three in
+    both scenarios.
+    """
     storm, aborts = play("sglang-34572", "reference"), play("sglang-26912", "reference")
     for run in (storm, aborts):
         assert run.outcome.violations == {}
@@ -307,11 +367,13 @@ def test_34572_reference_satisfies_both_at_once() -> None:
     assert storm.outcome.succeeded > 50
 
 
-# ----------------------------------------------------------------------------------------------------- #22901
+# ------------------------------------------------------------------------------------------- #22901
 
 
 def test_22901_before_decode_addresses_a_rank_that_has_no_request() -> None:
-    """sglang#22901: the router had chosen DP 2, decode derived room mod 4; both sides hung to their timeouts."""
+    """sglang#22901: the router had chosen DP 2, decode derived room mod 4; both sides hung to their
+    timeouts.
+    """
     run = play("sglang-22901", "before-sglang-22901")
     admitted = run.admitted("r1")
     (pair, (right,)) = admitted.pair, admitted.prefill
@@ -322,7 +384,8 @@ def test_22901_before_decode_addresses_a_rank_that_has_no_request() -> None:
         for step in run.of_pair(trace.Stepped, pair)
         if step.poll_after == "Failed" != step.poll_before
     ]
-    assert ends == [  # the right rank's own timeout; the router then cancels decode, and decode the wrong rank
+    # the right rank's own timeout; the router then cancels decode, and decode the wrong rank
+    assert ends == [
         (right, "DeadlineReached", "bootstrap", 300.0),
         ("D0", "AbortRequested", "bootstrap_timeout", 300.0),
         (addressed.peer, "PeerAborted", (0, "bootstrap_timeout"), 300.0),
@@ -335,7 +398,9 @@ def test_22901_before_decode_addresses_a_rank_that_has_no_request() -> None:
 
 @pytest.mark.parametrize("label", ["after-sglang-22901", "reference"])
 def test_22901_after_the_client_is_told_both_ranks_and_the_switch(label: str) -> None:
-    """sglang#22901 as merged: the rank that decode will not find says so, and names the environment switch."""
+    """sglang#22901 as merged: the rank that decode will not find says so, and names the environment
+    switch.
+    """
     run = play("sglang-22901", label)
     admitted, resulted = run.admitted("r1"), run.resulted("r1")
     assert not resulted.ok
@@ -349,15 +414,23 @@ def test_22901_after_the_client_is_told_both_ranks_and_the_switch(label: str) ->
     assert run.left() == {}
 
 
-@pytest.mark.parametrize("label", ["after-sglang-22901+dp_lookup=query", "reference+dp_lookup=query"])
+@pytest.mark.parametrize(
+    "label", ["after-sglang-22901+dp_lookup=query", "reference+dp_lookup=query"]
+)
 def test_22901_query_pays_a_round_trip_and_succeeds(label: str) -> None:
-    """The switch of sglang#22901: decode asks the bootstrap server, at the price of the added HTTP round trip."""
-    name, alone = "sglang-22901", [Arrival(1.0, 4000, 16)]  # alone: nobody else's decode step hides the trip
+    """The switch of sglang#22901: decode asks the bootstrap server, at the price of the added HTTP
+    round trip.
+    """
+    # alone: nobody else's decode step hides the trip
+    name, alone = "sglang-22901", [Arrival(1.0, 4000, 16)]
     asking = play_changed(SCENARIOS[name], expectation(name, label), arrivals=alone)
-    deriving = play_changed(SCENARIOS[name], expectation(name, "reference"), arrivals=alone, faults=())
+    deriving = play_changed(
+        SCENARIOS[name], expectation(name, "reference"), arrivals=alone, faults=()
+    )
     (addressed,) = asking.of_pair(trace.Addressed, asking.admitted("r0").pair)
     assert (addressed.peer,) == asking.admitted("r0").prefill
-    assert asking.admitted("r0").prefill != deriving.admitted("r0").prefill  # the router overrode the room
+    # the router overrode the room
+    assert asking.admitted("r0").prefill != deriving.admitted("r0").prefill
     http_s = SCENARIOS[name].topology.http_latency_s
     assert http_s <= asking.ttft_s("r0") - deriving.ttft_s("r0") < 0.05
     assert deriving.of(trace.Requested, route="POST /query_dp_ranks") == []
@@ -366,19 +439,27 @@ def test_22901_query_pays_a_round_trip_and_succeeds(label: str) -> None:
 
 
 def test_29725_plain_replicas_were_refused_although_decode_finds_them() -> None:
-    """sglang#29725: the check of #22901 compared room mod dp with the attention-DP rank, always 0 here."""
+    """sglang#29725: the check of #22901 compared room mod dp with the attention-DP rank, always 0
+    here.
+    """
     run = play("sglang-29725", "sglang-0.5.23")
     refused = {event.rid for event in run.of(trace.Resulted) if not event.ok}
-    assert refused == {event.rid for event in run.of(trace.Admitted) if event.prefill == ("P0/dp1",)}
+    assert refused == {
+        event.rid for event in run.of(trace.Admitted) if event.prefill == ("P0/dp1",)
+    }
     assert len(refused) == 4
     for rid in refused:
         told = run.resulted(rid).cause
         assert str(told).startswith("dp_conflict: runs on dp 0, decode will look on dp 1;")
-        assert {step.peer for step in run.of_pair(trace.Addressed, run.admitted(rid).pair)} == {"P0/dp1"}
+        assert {step.peer for step in run.of_pair(trace.Addressed, run.admitted(rid).pair)} == {
+            "P0/dp1"
+        }
 
 
 def test_29725_the_switch_that_the_error_names_makes_it_worse() -> None:
-    """With the query switch every replica registers as rank 0, and decode is sent to the wrong one."""
+    """With the query switch every replica registers as rank 0, and decode is sent to the
+    wrong one.
+    """
     run = play("sglang-29725", "sglang-0.5.23+dp_lookup=query")
     misled = [event for event in run.of(trace.Admitted) if event.prefill == ("P0/dp1",)]
     assert len(misled) == 4
@@ -393,14 +474,18 @@ def test_29725_reference_has_one_notion_of_rank(label: str) -> None:
     run = play("sglang-29725", label)
     assert run.outcome.succeeded == run.outcome.requests
     for admitted in run.of(trace.Admitted):
-        assert {step.peer for step in run.of_pair(trace.Addressed, admitted.pair)} == set(admitted.prefill)
+        assert {step.peer for step in run.of_pair(trace.Addressed, admitted.pair)} == set(
+            admitted.prefill
+        )
 
 
-# ------------------------------------------------------------------------------------------ #25125 and C1
+# ------------------------------------------------------------------------------------ #25125 and C1
 
 
 def late(label: str, lateness_s: float) -> Played:
-    """sglang-25125 with a server that listens after ``lateness_s``; two requests long after that."""
+    """sglang-25125 with a server that listens after ``lateness_s``; two requests long
+    after that.
+    """
     scenario = SCENARIOS["sglang-25125"]
     (fault,) = scenario.faults
     scenario = dataclasses.replace(
@@ -418,7 +503,9 @@ def registrations(run: Played, node: str) -> list[float]:
 
 @pytest.mark.parametrize("lateness_s", [0.1, 3.0, 8.0, 60.0])
 def test_25125_before_one_refusal_is_for_ever(lateness_s: float) -> None:
-    """sglang#25125: a rank that was refused once never registered, the server said 503, and health said OK."""
+    """sglang#25125: a rank that was refused once never registered, the server said 503, and health
+    said OK.
+    """
     run = late("before-sglang-25125", lateness_s)
     assert {"L1", "L4", "O2"} <= run.outcome.violations.keys()
     assert [len(registrations(run, f"P0/tp{tp}")) for tp in (0, 1)] == [1, 1]
@@ -430,7 +517,9 @@ def test_25125_before_one_refusal_is_for_ever(lateness_s: float) -> None:
 @pytest.mark.parametrize("label", ["after-sglang-25125", "reference"])
 @pytest.mark.parametrize("lateness_s", [0.1, 3.0, 8.0, 11.0])
 def test_25125_after_a_late_server_is_met_by_the_back_off(label: str, lateness_s: float) -> None:
-    """sglang#25125 as merged: five attempts, one, two, four and eight seconds apart, less a jitter of a quarter."""
+    """sglang#25125 as merged: five attempts, one, two, four and eight seconds apart, less a jitter
+    of a quarter.
+    """
     run = late(label, lateness_s)
     assert run.outcome.violations == {}
     assert run.outcome.succeeded == run.outcome.requests == 4
@@ -444,7 +533,9 @@ def test_25125_after_a_late_server_is_met_by_the_back_off(label: str, lateness_s
 
 
 def test_25125_after_five_refusals_it_serves_unregistered() -> None:
-    """What the merged retry leaves open: exhausted, the rank logs an error and serves nobody (O2, L4)."""
+    """What the merged retry leaves open: exhausted, the rank logs an error and serves nobody (O2,
+    L4).
+    """
     run = late("after-sglang-25125", 60.0)
     assert {"L1", "L4", "O2"} <= run.outcome.violations.keys()
     assert [len(registrations(run, f"P0/tp{tp}")) for tp in (0, 1)] == [5, 5]
@@ -453,7 +544,9 @@ def test_25125_after_five_refusals_it_serves_unregistered() -> None:
 
 
 def test_25125_reference_says_so_and_recovers() -> None:
-    """Exhausted is not the end: report unhealthy, try every thirty seconds, and be healthy again when registered."""
+    """Exhausted is not the end: report unhealthy, try every thirty seconds, and be healthy again
+    when registered.
+    """
     run = late("reference", 60.0)
     assert run.outcome.violations == {}
     assert run.outcome.succeeded == 4
@@ -467,11 +560,14 @@ def test_25125_reference_says_so_and_recovers() -> None:
 
 
 def test_c1_a_repeated_put_is_counted_twice() -> None:
-    """C1, the neighbour of sglang#25125: readiness counted PUTs, so a retry made the server ready without tp1."""
+    """C1, the neighbour of sglang#25125: readiness counted PUTs, so a retry made the server ready
+    without tp1.
+    """
     run = play("bootstrap-double-put", "sglang-0.5.23")
     asked = run.of(trace.Answered, route="GET /route")
     ready_s = next(event.t for event in asked if event.status == 200)
-    assert run.of(trace.Answered, node="P0/tp1", status=200)[0].t > ready_s  # it registers only later
+    # it registers only later
+    assert run.of(trace.Answered, node="P0/tp1", status=200)[0].t > ready_s
     assert {event.node for event in asked if event.status == 404} == {"D0/tp1"}
     assert not run.resulted("r0").ok
 
@@ -484,7 +580,7 @@ def test_c1_reference_is_ready_when_every_rank_is_there() -> None:
     assert run.resulted("r0").ok
 
 
-# ----------------------------------------------------------------------------------------------------- #21299
+# ------------------------------------------------------------------------------------------- #21299
 
 
 PREALLOCATION, TRANSFER = "num_decode_prealloc_queue_reqs", "num_decode_transfer_queue_reqs"
@@ -500,7 +596,9 @@ def shapes(run: Played, group: str) -> dict[int, set[tuple[str, Any]]]:
 
 
 def test_21299_before_the_queues_of_the_ranks_differ_and_the_group_hangs() -> None:
-    """sglang#21299 (#21297, #21680): each rank queued a request when it had itself learned the DP rank."""
+    """sglang#21299 (#21297, #21680): each rank queued a request when it had itself learned the DP
+    rank.
+    """
     run = play("sglang-21299", "before-sglang-21299")
     (mismatch,) = run.of(trace.Marked, mark="collective_mismatch")
     assert run.outcome.violations["S7"].t == mismatch.t
@@ -517,7 +615,9 @@ def test_21299_before_the_queues_of_the_ranks_differ_and_the_group_hangs() -> No
 
 @pytest.mark.parametrize("label", ["after-sglang-21299", "reference"])
 def test_21299_after_every_rank_queues_the_same_requests_in_the_same_order(label: str) -> None:
-    """sglang#21299 as merged: queued at once on every rank, set up later, so that queues move in step."""
+    """sglang#21299 as merged: queued at once on every rank, set up later, so that queues move in
+    step.
+    """
     run = play("sglang-21299", label)
     assert all(len(seen) == 1 for seen in shapes(run, "D0/dp0").values())
     moves = {
@@ -526,22 +626,27 @@ def test_21299_after_every_rank_queues_the_same_requests_in_the_same_order(label
     }
     assert len(moves["D0/tp0"]) >= 4 * run.outcome.requests
     first, *others = (
-        [move for move in moves[node] if {*move[1:]} & {PREALLOCATION, TRANSFER}] for node in DECODE_RANKS
+        [move for move in moves[node] if {*move[1:]} & {PREALLOCATION, TRANSFER}]
+        for node in DECODE_RANKS
     )
     assert others == [first] * 3
-    resolved = [len(run.of(trace.Stepped, node=node, fact="SetupFinished")) for node in DECODE_RANKS]
+    resolved = [
+        len(run.of(trace.Stepped, node=node, fact="SetupFinished")) for node in DECODE_RANKS
+    ]
     assert resolved == [run.outcome.requests] * 4
     assert run.outcome.succeeded == run.outcome.requests == 40
 
 
-# --------------------------------------------------------------------------------- faults drawn by a seed
+# --------------------------------------------------------------------------- faults drawn by a seed
 
 
 @functools.cache
 def minute(profile: str, seed: int) -> Outcome:
     """A minute of `main` with one fault of every kind."""
     scenario = SCENARIOS[DRAWN]
-    scenario = dataclasses.replace(scenario, timing=dataclasses.replace(scenario.timing, hostile_s=60.0))
+    scenario = dataclasses.replace(
+        scenario, timing=dataclasses.replace(scenario.timing, hostile_s=60.0)
+    )
     faults = tuple(draw_faults(random.Random(f"{seed}/draw"), scenario.topology, 60.0))
     return Run(PROTOCOL, scenario, PROTOCOL.profile(profile), seed, faults=faults)()
 
@@ -557,13 +662,15 @@ def test_reference_holds_under_one_fault_of_every_kind(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", quick([0, 1], 1))
 def test_the_same_faults_break_what_sglang_ships(seed: int) -> None:
-    """The invariants are not blind: on the same seeds they see safety violations of today's protocol."""
+    """The invariants are not blind: on the same seeds they see safety violations of today's
+    protocol.
+    """
     outcome = minute("sglang-0.5.23", seed)
     assert [name for name in outcome.violations if name.startswith("S")] != []
     assert "L1" in outcome.violations
 
 
-# ------------------------------------------------------------------------------------------- determinism
+# -------------------------------------------------------------------------------------- determinism
 
 REPEATED: Sequence[tuple[str, str]] = [
     ("sglang-34572", "after-sglang-27028"),
@@ -598,6 +705,7 @@ def test_a_repeat_is_byte_identical(name: str, label: str) -> None:
 def test_a_fresh_process_with_other_hashes_writes_the_same_bytes(hash_seed: str) -> None:
     name, label = REPEATED[0]
     done = processes.run(
-        processes.python("-c", IN_A_FRESH_PROCESS, name, label), variables={"PYTHONHASHSEED": hash_seed}
+        processes.python("-c", IN_A_FRESH_PROCESS, name, label),
+        variables={"PYTHONHASHSEED": hash_seed},
     )
     assert done.stdout.strip() == digest(name, label)

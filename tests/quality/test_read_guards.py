@@ -1,7 +1,8 @@
 """Every guard of the read path has a mutant that is caught.
 
-The explorer catches those that corrupt or leak pages, with two requests that want the same pages. The others only
-change what prefill is answered for a request that has failed, or repeat a fence; one story of the table catches them.
+The explorer catches those that corrupt or leak pages, with two requests that want the same pages.
+The others only change what prefill is answered for a request that has failed, or repeat a fence;
+one story of the table catches them.
 """
 
 import os
@@ -90,21 +91,31 @@ a failed write of P0 lands: chunk 0 of room 1001/0 to D0"""
 
 def scenario_of(model):
     pages, *faults = model
-    text = SCENARIO.format(pages=pages, tokens=512 * pages, faults=", ".join(f"{each} = 1" for each in faults))
+    text = SCENARIO.format(
+        pages=pages, tokens=512 * pages, faults=", ".join(f"{each} = 1" for each in faults)
+    )
     return parse_scenario(Source("here.toml", text), PROTOCOL, "here")
 
 
 def explored(model, **limits):
     if model is EXIT and "TWO_FAULTS" not in os.environ:
         pytest.skip("takes a minute; run `make read-guards`")
-    return explore(scenario_of(model), PROTOCOL, PROTOCOL.profile("reference"), Limits(states=20_000_000, **limits))
+    return explore(
+        scenario_of(model),
+        PROTOCOL,
+        PROTOCOL.profile("reference"),
+        Limits(states=20_000_000, **limits),
+    )
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("model", [FAILURE, TWO_READS, EXIT], ids=str)
 def test_the_unchanged_code_holds_with_late_offers_and_late_reads(model):
     found = explored(model)
-    assert not (found.stopped or found.broken or found.unfired) and {"late_landing", "offer_refused"} <= found.marks
+    assert (
+        not (found.stopped or found.broken or found.unfired)
+        and {"late_landing", "offer_refused"} <= found.marks
+    )
 
 
 @pytest.mark.slow
@@ -118,7 +129,9 @@ def test_the_explorer_finds_it_and_the_simulator_repeats_it(mistake):
 
 def test_the_counterexample_for_prefills_exit_needs_the_mutant():
     def violations(order):
-        return Run(PROTOCOL, replace(scenario_of(EXIT), order=order), PROTOCOL.profile("reference"))().violations
+        return Run(
+            PROTOCOL, replace(scenario_of(EXIT), order=order), PROTOCOL.profile("reference")
+        )().violations
 
     order = tuple(EXIT_ORDER.splitlines())
     assert not violations(order)
@@ -129,7 +142,9 @@ def test_the_counterexample_for_prefills_exit_needs_the_mutant():
 def story():
     """Two rooms on two generations, with every call of the table."""
     old, new, log = Incarnation(1, 0, 0), Incarnation(2, 0, 0), []
-    reads = Reads(lambda *answer: log.append(answer), lambda read, reason: log.append(f"cancel {read}"))
+    reads = Reads(
+        lambda *answer: log.append(answer), lambda read, reason: log.append(f"cancel {read}")
+    )
 
     def gives(*expected):
         assert log == list(expected)
@@ -157,7 +172,11 @@ def story():
     reads.stop(new, lambda: log.append("drained"))
     gives("drained")
     assert not reads.rooms and reads.refusal(new) == REVOKED
-    assert [frees_source(*each) for each in ((True, True), (False, True), (False, False))] == [True, False, True]
+    assert [frees_source(*each) for each in ((True, True), (False, True), (False, False))] == [
+        True,
+        False,
+        True,
+    ]
 
 
 @pytest.mark.parametrize(

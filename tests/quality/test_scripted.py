@@ -32,7 +32,11 @@ def test_each_part_keeps_its_promises_in_every_order(model):
 def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():
     case = Case("a request", [P(), D()])
     assert problems(case) == []
-    for change in ({"legs": [P("aborted"), D()]}, {"legs": [P(), D(by=0.001)]}, {"most": {"Status": 0}}):
+    for change in (
+        {"legs": [P("aborted"), D()]},
+        {"legs": [P(), D(by=0.001)]},
+        {"most": {"Status": 0}},
+    ):
         assert len(problems(replace(case, **change))) == 1
 
 
@@ -40,8 +44,22 @@ def test_a_wrong_result_a_late_one_and_an_extra_message_are_reported():
     ("change", "problem"),
     [
         ({"sends": [("D0", "Metadata", 0, 1, 2)]}, "expected 2 from"),
-        ({"calls": [on("D0", 1, lambda rank: rank.notify_prefill(*rank.rooms[FIRST_ROOM][:1], False))]}, "needless"),
-        ({"calls": [on("P0", 1, lambda rank: rank.inbox.working.add(7))]}, "rooms that the engine works on"),
+        (
+            {
+                "calls": [
+                    on(
+                        "D0",
+                        1,
+                        lambda rank: rank.notify_prefill(*rank.rooms[FIRST_ROOM][:1], False),
+                    )
+                ]
+            },
+            "needless",
+        ),
+        (
+            {"calls": [on("P0", 1, lambda rank: rank.inbox.working.add(7))]},
+            "rooms that the engine works on",
+        ),
         ({"calls": [on("D0", 1, lambda rank: rank.finder._queried.update(P0=1))]}, "is not empty"),
     ],
 )

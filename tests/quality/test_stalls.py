@@ -16,7 +16,10 @@ from kvpoll.testing import assert_holds
 
 
 def requests(count=1, **more):
-    return {"kind": "requests", "requests": [{"at_s": 1.0, "input_tokens": 3000, "output_tokens": 16} | more] * count}
+    return {
+        "kind": "requests",
+        "requests": [{"at_s": 1.0, "input_tokens": 3000, "output_tokens": 16} | more] * count,
+    }
 
 
 def losing(target, message, **topology):
@@ -45,7 +48,10 @@ def test_generated_scenarios_and_swarm_seeds_break_nothing(tmp_path):
 @pytest.mark.parametrize(
     ("seed", "adapter"),
     [(101231, "vllm"), (100552, "sglang")],
-    ids=["prefill is found just before its timeout", "a late write joins two requests with one room"],
+    ids=[
+        "prefill is found just before its timeout",
+        "a late write joins two requests with one room",
+    ],
 )
 def test_rare_harmless_runs_raise_no_alarm(seed, adapter, tmp_path):
     assert violations(tmp_path, ("swarm", seed, adapter)) == []
@@ -53,38 +59,59 @@ def test_rare_harmless_runs_raise_no_alarm(seed, adapter, tmp_path):
 
 def test_a_number_that_is_set_wins_over_the_adapters_even_if_it_is_the_default():
     profile = sim.run("happy", adapter="vllm", values={"bootstrap_timeout_s": 120}).prepared.profile
-    assert (profile.number("bootstrap_timeout_s"), profile.number("admission_timeout_s")) == (120, 45)
+    assert (profile.number("bootstrap_timeout_s"), profile.number("admission_timeout_s")) == (
+        120,
+        45,
+    )
 
 
 @pytest.mark.parametrize(("target", "message"), LOST)
 def test_a_lost_message_is_repaired_within_a_heartbeat(target, message):
     outcome = sim.run(losing(target, message, transport="unfenced")).outcome
-    assert (outcome.violations, outcome.unfired, outcome.succeeded) == ({}, [], 1) and outcome.ttft_s[0] < 2.5
+    assert (outcome.violations, outcome.unfired, outcome.succeeded) == (
+        {},
+        [],
+        1,
+    ) and outcome.ttft_s[0] < 2.5
 
 
 @pytest.mark.parametrize(("target", "message"), LOST)
 def test_without_the_repair_it_is_a_stall_and_no_keep_alive_prolongs_it(target, message):
     events = []
-    result = sim.run(losing(target, message, transport="unfenced"), defects=["lost-messages-stay-lost"], events=events)
+    result = sim.run(
+        losing(target, message, transport="unfenced"),
+        defects=["lost-messages-stay-lost"],
+        events=events,
+    )
     (answer,) = [each for each in events if type(each) is trace.Resulted]
     assert result.outcome.violations["L9"].t <= 12 and not answer.ok and answer.t < 125
 
 
 def test_a_leak_that_a_lease_ends_later_is_caught():
-    skipped = {"title": "decode is skipped", "router": {"ClientLeft": ["+ Waiting -> Answered: AnswerClient(failed)"]}}
+    skipped = {
+        "title": "decode is skipped",
+        "router": {"ClientLeft": ["+ Waiting -> Answered: AnswerClient(failed)"]},
+    }
     scenario = {
         "topology": {"dispatch": "prefill_first"},
         "workload": requests(input_tokens=40000, leaves_at_s=1.2),
         "defect": {"skipped": skipped},
     }
     assert_holds(sim.run(scenario, values={"transfer": "pull"}))
-    assert sim.run(scenario, profile="reference+skipped", values={"transfer": "pull"}).outcome.violations["R1"].t < 15
+    assert (
+        sim.run(scenario, profile="reference+skipped", values={"transfer": "pull"})
+        .outcome.violations["R1"]
+        .t
+        < 15
+    )
 
 
 @pytest.mark.parametrize(("count", "output_tokens"), [(32, 400), (8, 12_000)])
 def test_load_alone_raises_no_alarm(count, output_tokens):
     decode = {"slots": 4, "iteration_s": 0.05}
-    result = sim.run({"topology": {"decode": decode}, "workload": requests(count, output_tokens=output_tokens)})
+    result = sim.run(
+        {"topology": {"decode": decode}, "workload": requests(count, output_tokens=output_tokens)}
+    )
     assert_holds(result)
     assert result.outcome.succeeded == count + 4 and max(result.outcome.ttft_s[-4:]) > 60
 
@@ -108,7 +135,12 @@ def test_remembered_room_numbers_are_bounded_and_expire(monkeypatch):
 
 
 def test_two_requests_with_one_room_on_two_dp_ranks_both_end_at_once():
-    topology = {"adapter": "sglang", "load_balance": "total_requests", "prefill": {"dp": 2}, "decode": {"dp": 2}}
+    topology = {
+        "adapter": "sglang",
+        "load_balance": "total_requests",
+        "prefill": {"dp": 2},
+        "decode": {"dp": 2},
+    }
     for seed in range(5):
         result = sim.run({"topology": topology, "workload": requests(2, room=7)}, seed=seed)
         assert_holds(result)
@@ -127,7 +159,9 @@ def test_the_dp_table_keeps_a_tp_group_together_and_a_stale_entry_from_a_later_r
     assert [table.rank((8, 0), "D0", 2.1), table.rank((8, 1), "D0", 30.0)] == [1, None]
 
 
-@pytest.mark.parametrize(("stall_s", "causes"), [(120, {"waiting_timeout": 1, "admission_timeout": 1}), (0, {})])
+@pytest.mark.parametrize(
+    ("stall_s", "causes"), [(120, {"waiting_timeout": 1, "admission_timeout": 1}), (0, {})]
+)
 def test_the_requests_of_a_paused_scheduler_time_out_after_engine_stall_s(stall_s, causes):
     outcome = sim.run("scheduler-hangs", values={"engine_stall_s": stall_s}).outcome
     assert (outcome.violations, outcome.unfired, outcome.causes) == ({}, [], causes)
@@ -135,7 +169,8 @@ def test_the_requests_of_a_paused_scheduler_time_out_after_engine_stall_s(stall_
 
 def test_a_scheduler_that_goes_on_renews_its_requests_again():
     pause = {"kind": "scheduler_pause", "target": "D0", "at_s": 2, "for_s": 130}
-    workload = requests(2, output_tokens=20_000)  # the second waits ten minutes for the memory of the first
+    # the second waits ten minutes for the memory of the first
+    workload = requests(2, output_tokens=20_000)
     topology = {"decode": {"kv_pages": 8}}
     outcome = sim.run(
         {"topology": topology, "workload": workload, "fault": [pause], "timing": {"hostile_s": 140}}
@@ -145,10 +180,18 @@ def test_a_scheduler_that_goes_on_renews_its_requests_again():
 
 def test_decode_finds_a_successor_at_another_address_after_one_missed_heartbeat():
     crash = {"kind": "rank_crash", "target": "P0", "at_s": 1.5, "for_s": 0.1}
-    scenario = {"model": {"ephemeral_ports": True}, "workload": requests(input_tokens=80_000), "fault": [crash]}
+    scenario = {
+        "model": {"ephemeral_ports": True},
+        "workload": requests(input_tokens=80_000),
+        "fault": [crash],
+    }
     events = []
     outcome = sim.run(scenario | {"topology": {"transport": "tcp"}}, events=events).outcome
-    marked = {each.mark: each.t for each in reversed(events) if type(each) is trace.Marked and each.node == "D0"}
+    marked = {
+        each.mark: each.t
+        for each in reversed(events)
+        if type(each) is trace.Marked and each.node == "D0"
+    }
     assert outcome.holds and marked["successor_listed"] == marked["peer_died"] < 3.6
 
 
@@ -161,7 +204,10 @@ def test_the_explorer_runs_the_lookup_after_a_missed_heartbeat(monkeypatch):
         real(self, node, epoch, status, body)
 
     monkeypatch.setattr(Successors, "_checked", _checked)
-    scenario = {"workload": requests(input_tokens=512), "faults": {"total": 1, "rank_crash": 1, "false_suspicion": 1}}
+    scenario = {
+        "workload": requests(input_tokens=512),
+        "faults": {"total": 1, "rank_crash": 1, "false_suspicion": 1},
+    }
     assert sim.explore(scenario | {"timing": {"probes": 0}}).holds and answers == {200, "refused"}
 
 
@@ -170,4 +216,7 @@ def test_a_slow_link_that_has_recovered_no_longer_delays_a_write_with_a_fault(fa
     slow = {"kind": "slow_link", "target": "P0", "for_s": 5, "factor": 1e6}
     faults = [slow, fault | {"target": "P0", "for_s": 5, "share": 1.0}]
     outcome = sim.run({"workload": requests(), "fault": faults}).outcome
-    assert (outcome.violations, outcome.unfired) == ({}, []) and "transfer_timeout" not in outcome.causes
+    assert (outcome.violations, outcome.unfired) == (
+        {},
+        [],
+    ) and "transfer_timeout" not in outcome.causes

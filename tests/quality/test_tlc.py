@@ -25,5 +25,7 @@ def test_both_find_the_same(label: str, tmp_path: Path) -> None:
     protocol = load()
     profile = protocol.profile(label)
     found = by_tlc(profile, FAULTS, tmp_path)
-    assert found.broken.keys() == by_explorer(protocol, profile, FAULTS).broken.keys() == BROKEN[label]
+    assert (
+        found.broken.keys() == by_explorer(protocol, profile, FAULTS).broken.keys() == BROKEN[label]
+    )
     assert found.states > 100  # not a model that stands still

@@ -1,4 +1,6 @@
-"""The commands of docs/reproduce.md and the example of docs/mechanisms.md do what those pages say."""
+"""The commands of docs/reproduce.md and the example of docs/mechanisms.md do what those
+pages say.
+"""
 
 import re
 import shlex
@@ -15,18 +17,25 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 def blocks(page, language):
     return re.findall(
-        rf"^```{language}\n(.*?)^```$", (DOCS / page).read_text(encoding="utf-8"), re.MULTILINE | re.DOTALL
+        rf"^```{language}\n(.*?)^```$",
+        (DOCS / page).read_text(encoding="utf-8"),
+        re.MULTILINE | re.DOTALL,
     )
 
 
 @pytest.mark.slow
-def test_the_tutorial_goes_from_a_report_to_a_small_counterexample_and_a_picture(tmp_path, monkeypatch, capsys):
+def test_the_tutorial_goes_from_a_report_to_a_small_counterexample_and_a_picture(
+    tmp_path, monkeypatch, capsys
+):
     monkeypatch.chdir(tmp_path)
     Path("report.toml").write_text(*blocks("reproduce.md", "toml"))
     for line in "".join(blocks("reproduce.md", "sh")).splitlines():
         assert main(shlex.split(line)[1:]) == 0, line
     assert len(tomllib.loads(Path("small.toml").read_text())["workload"]["requests"]) <= 3
-    assert "(S1)" in Path("race.html").read_text(encoding="utf-8") and Path("race.png").stat().st_size > 10_000
+    assert (
+        "(S1)" in Path("race.html").read_text(encoding="utf-8")
+        and Path("race.png").stat().st_size > 10_000
+    )
 
 
 def test_the_example_of_a_mechanism_leaks():

@@ -1,6 +1,8 @@
-"""Compares the depth-first search, with all its reductions, to the breadth-first search without the newer ones.
+"""Compares the depth-first search, with all its reductions, to the breadth-first search without the
+newer ones.
 
-``make reductions`` runs this file, for every profile and every mutant. ``test_explore_proof.py`` runs a few cases.
+``make reductions`` runs this file, for every profile and every mutant. ``test_explore_proof.py``
+runs a few cases.
 """
 
 from __future__ import annotations
@@ -28,7 +30,11 @@ CLUSTERS = {
     "two requests": (2, "[topology.decode]\nkv_pages = 2", "decode_abort slow_rank"),
     "two stages": (1, "[topology.prefill]\npp = 2", "pp_abort slow_rank"),
     "a stage aborts": (1, "[topology.prefill]\npp = 2", "pp_abort"),
-    "two stages, one page": (2, "[topology.prefill]\npp = 2\n[topology.decode]\nkv_pages = 1", "decode_abort"),
+    "two stages, one page": (
+        2,
+        "[topology.prefill]\npp = 2\n[topology.decode]\nkv_pages = 1",
+        "decode_abort",
+    ),
     "two decode ranks": (1, "[topology.decode]\ntp = 2", "prefill_abort slow_rank"),
     "a late server": (1, "", "bootstrap_late bootstrap_amnesia slow_rank"),
 }
@@ -38,24 +44,38 @@ CLUSTERS = {
 def scenario_of(cluster: str, adapter: str = "") -> Scenario:
     count, topology, faults = CLUSTERS[cluster]
     requests = ", ".join(["{ at_s = 1, input_tokens = 512, output_tokens = 2 }"] * count)
-    lines = [f'title = "{cluster}"', topology, '[workload]\nkind = "requests"', f"requests = [{requests}]"]
-    lines += ["[timing]\nprobes = 0", "[faults]\ntotal = 1", *(f"{kind} = 1" for kind in faults.split())]
+    lines = [
+        f'title = "{cluster}"',
+        topology,
+        '[workload]\nkind = "requests"',
+        f"requests = [{requests}]",
+    ]
+    lines += [
+        "[timing]\nprobes = 0",
+        "[faults]\ntotal = 1",
+        *(f"{kind} = 1" for kind in faults.split()),
+    ]
     scenario = parse_scenario(Source("here.toml", "\n".join(lines)), PROTOCOL, cluster)
     return scenario.as_adapter(adapter) if adapter else scenario
 
 
 def compared(scenario: Scenario, label: str) -> tuple[set[str], set[str], bool]:
-    """What the plain search finds broken, what the depth-first search does, and whether the plain one has ended.
+    """What the plain search finds broken, what the depth-first search does, and whether the plain
+    one has ended.
 
-    The depth-first search stops at its first violation, so it is asked for each of those invariants alone, and once
-    for all the others.
+    The depth-first search stops at its first violation, so it is asked for each of those invariants
+    alone, and once for all the others.
     """
     profile = PROTOCOL.profile(label)
-    plain = explore(scenario, PROTOCOL, profile, Limits(STATES, breadth_first=math.inf), reductions=PLAIN)
+    plain = explore(
+        scenario, PROTOCOL, profile, Limits(STATES, breadth_first=math.inf), reductions=PLAIN
+    )
     others = tuple(PROTOCOL.invariants.keys() - plain.broken.keys())
     found = set()
     for only in [(name,) for name in plain.broken] + [others] * (not plain.stopped):
-        found |= explore(scenario, PROTOCOL, profile, Limits(10 * STATES, only=only, breadth_first=0)).broken.keys()
+        found |= explore(
+            scenario, PROTOCOL, profile, Limits(10 * STATES, only=only, breadth_first=0)
+        ).broken.keys()
     return set(plain.broken), found, not plain.stopped
 
 
@@ -64,7 +84,12 @@ def cases() -> Iterator[tuple[str, Scenario, str, contextlib.AbstractContextMana
     distinct = {digest: name for name, digest in reversed(profile_digests(PROTOCOL).items())}
     for cluster in CLUSTERS:
         for adapter in ("", *ADAPTERS):
-            yield f"{cluster} {adapter}", scenario_of(cluster, adapter), "reference", contextlib.nullcontext()
+            yield (
+                f"{cluster} {adapter}",
+                scenario_of(cluster, adapter),
+                "reference",
+                contextlib.nullcontext(),
+            )
     for label in sorted(set(distinct.values()) - {"reference"}):
         yield f"a pair, {label}", scenario_of("a pair"), label, contextlib.nullcontext()
     for mutant in MUTANTS:

@@ -21,7 +21,9 @@ if not os.environ.get("RDMA_DEVICES"):
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--part", action="append", choices=PARTS, help="run only this part of the RDMA tests")
+    parser.addoption(
+        "--part", action="append", choices=PARTS, help="run only this part of the RDMA tests"
+    )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -34,13 +36,21 @@ def part_of(item: pytest.Item) -> str:
     if item.path.stem == "test_rdma_conformance":
         kind = "fences" if item.name.startswith(("test_fences", "test_control")) else "conformance"
     else:
-        kind = "soak" if item.path.stem == "test_rdma_soak" else "reads" if "-reads" in item.name else "writes"
+        kind = (
+            "soak"
+            if item.path.stem == "test_rdma_soak"
+            else "reads"
+            if "-reads" in item.name
+            else "writes"
+        )
     return f"{kind}-{'mooncake' if 'mooncake' in item.nodeid.lower() else 'nixl'}"
 
 
 @pytest.fixture(scope="session", autouse=True)
 def fork_server() -> Iterator[None]:
-    """Start the process from which all others are forked, and a network namespace with only loopback for them."""
+    """Start the process from which all others are forked, and a network namespace with only
+    loopback for them.
+    """
     from fabric import LOGS
     from support.host_network import Namespace
 

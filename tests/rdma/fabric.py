@@ -1,7 +1,8 @@
 """The RDMA devices that the tests use, their counters, and the switch between them.
 
-RDMA_DEVICES names two devices of this machine that reach each other: prefill's and decode's. RDMA_SWITCH names a program
-with the commands of switch.sh. Tests that need to slow down or break the link are skipped without one.
+RDMA_DEVICES names two devices of this machine that reach each other: prefill's and decode's.
+RDMA_SWITCH names a program with the commands of switch.sh. Tests that need to slow down or break
+the link are skipped without one.
 """
 
 import os
@@ -16,7 +17,9 @@ LOGS = Path(__file__).resolve().parents[2] / "out" / "rdma" / "logs"
 PACKET_BYTES_MAX = 4096
 
 TRANSPORTS = pytest.mark.parametrize("transport", ["nixl", "mooncake"])
-NEEDS_SWITCH = pytest.mark.skipif(not SWITCH, reason="RDMA_SWITCH names no program that controls the link")
+NEEDS_SWITCH = pytest.mark.skipif(
+    not SWITCH, reason="RDMA_SWITCH names no program that controls the link"
+)
 
 
 def packets() -> int:

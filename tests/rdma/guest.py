@@ -2,8 +2,9 @@
 
     python tests/rdma/guest.py [PYTEST ARGUMENTS]
 
-The guest is Debian's kernel and busybox under software emulation. It sees /usr, this checkout and this interpreter
-read-only at their usual paths, and can write only to out/rdma/logs. Nothing here needs root.
+The guest is Debian's kernel and busybox under software emulation. It sees /usr, this checkout and
+this interpreter read-only at their usual paths, and can write only to out/rdma/logs. Nothing here
+needs root.
 """
 
 import lzma
@@ -20,7 +21,15 @@ LOGS = CHECKOUT / "out" / "rdma" / "logs"
 IMAGE = Path(sys.prefix) / "guest"
 
 PACKAGES = "qemu-system-x86 cpio kmod iproute2 ibverbs-providers libibverbs-dev gcc"
-NEEDED = ("qemu-system-x86_64", "cpio", "depmod", "rdma", "gcc", "/etc/libibverbs.d", "/usr/include/infiniband/verbs.h")
+NEEDED = (
+    "qemu-system-x86_64",
+    "cpio",
+    "depmod",
+    "rdma",
+    "gcc",
+    "/etc/libibverbs.d",
+    "/usr/include/infiniband/verbs.h",
+)
 KERNELS = ("linux-image-6.12-amd64", "linux-image-amd64")
 """The first that apt knows is taken: Debian 12 offers 6.12 under its own name."""
 MODULES = (
@@ -30,9 +39,15 @@ MODULES = (
 CPU = "max,erms=off,fsrm=off,smap=off,la57=off,pku=off"
 """Without what QEMU emulates slowly. With the first two, memory would be copied byte by byte."""
 COUNTED_CLOCK = ("-icount", "shift=2")
-"""The guest's clock advances by 4 ns for each instruction, so a busy host causes no timeout. It costs more CPU time."""
-BOOT_OPTIONS = "console=ttyS0 quiet panic=-1 tsc=reliable mitigations=off init_on_alloc=0 norandmaps"
-"""The last three are for speed. With random addresses QEMU would translate each library again for every process."""
+"""The guest's clock advances by 4 ns for each instruction, so a busy host causes no timeout. It
+costs more CPU time.
+"""
+BOOT_OPTIONS = (
+    "console=ttyS0 quiet panic=-1 tsc=reliable mitigations=off init_on_alloc=0 norandmaps"
+)
+"""The last three are for speed. With random addresses QEMU would translate each library again for
+every process.
+"""
 PATH = "/usr/sbin:/usr/bin"
 
 ENVIRONMENT = {
@@ -53,7 +68,9 @@ ENVIRONMENT = {
 def main(arguments: list[str]) -> int:
     os.environ["PATH"] += f":{PATH}"
     if missing := [
-        each for each in NEEDED if not (shutil.which(each) or (Path(each).is_absolute() and Path(each).exists()))
+        each
+        for each in NEEDED
+        if not (shutil.which(each) or (Path(each).is_absolute() and Path(each).exists()))
     ]:
         print(f"{', '.join(missing)} not found: apt-get install {PACKAGES}", file=sys.stderr)
         return 2
@@ -61,14 +78,35 @@ def main(arguments: list[str]) -> int:
     if not stamp.exists() or stamp.read_text() != repr(MODULES):
         unpack_kernel()
         stamp.write_text(repr(MODULES))
-    shim = [str(HERE / "finite_retries.c"), "-Wl,--no-as-needed", "-libverbs", "-o", ENVIRONMENT["LD_PRELOAD"]]
+    shim = [
+        str(HERE / "finite_retries.c"),
+        "-Wl,--no-as-needed",
+        "-libverbs",
+        "-o",
+        ENVIRONMENT["LD_PRELOAD"],
+    ]
     output("gcc", "-O2", "-shared", "-fPIC", *shim)
-    sources = [CHECKOUT / each for each in ("src", "spec", "statemachine", "runtime", "tests/support", "tests/rdma")]
+    sources = [
+        CHECKOUT / each
+        for each in ("src", "spec", "statemachine", "runtime", "tests/support", "tests/rdma")
+    ]
     linked = [each for each in (CHECKOUT / "src" / "kvpoll").iterdir() if each.is_symlink()]
-    output(sys.executable, "-m", "compileall", "-q", *map(str, sources + linked))  # slow under emulation
+    # slow under emulation
+    output(sys.executable, "-m", "compileall", "-q", *map(str, sources + linked))
     shutil.rmtree(LOGS, ignore_errors=True)
     LOGS.mkdir(parents=True)
-    boot([sys.executable, "-P", "-m", "pytest", "-p", "no:cacheprovider", f"--confcutdir={HERE}", *arguments])
+    boot(
+        [
+            sys.executable,
+            "-P",
+            "-m",
+            "pytest",
+            "-p",
+            "no:cacheprovider",
+            f"--confcutdir={HERE}",
+            *arguments,
+        ]
+    )
     status = LOGS / "status"
     return int(status.read_text()) if status.exists() else 1
 
@@ -94,7 +132,9 @@ def unpack_kernel() -> None:
     output("depmod", "-b", base, version)
     listed = output("modprobe", "-d", base, "-S", version, "--show-depends", "-a", *MODULES).split()
     for number, module in enumerate(dict.fromkeys(Path(word) for word in listed if ".ko" in word)):
-        content = lzma.decompress(module.read_bytes()) if module.suffix == ".xz" else module.read_bytes()
+        content = (
+            lzma.decompress(module.read_bytes()) if module.suffix == ".xz" else module.read_bytes()
+        )
         (initial / "modules" / f"{number:03}.ko").write_bytes(content)
     shutil.copy(next(unpacked.glob("**/bin/busybox")), initial)
     shutil.move(next(unpacked.glob("boot/vmlinuz-*")), IMAGE / "kernel")
@@ -102,12 +142,18 @@ def unpack_kernel() -> None:
 
 
 def boot(command: list[str]) -> None:
-    """Run a command in the guest, from the checkout. Its exit status is left in the file ``status`` of ``LOGS``."""
-    wanted = {Path(each) for each in ("/usr", "/etc/libibverbs.d", CHECKOUT, sys.prefix, sys.base_prefix)}
+    """Run a command in the guest, from the checkout. Its exit status is left in the file ``status``
+    of ``LOGS``.
+    """
+    wanted = {
+        Path(each) for each in ("/usr", "/etc/libibverbs.d", CHECKOUT, sys.prefix, sys.base_prefix)
+    }
     shared = [*sorted(each for each in wanted if wanted.isdisjoint(each.parents)), LOGS]
     initial = IMAGE / "initial"
     shutil.copy(HERE / "init.sh", initial / "init")
-    (initial / "shares").write_text("".join(f"{'mmap' if each == LOGS else 'loose'} {each}\n" for each in shared))
+    (initial / "shares").write_text(
+        "".join(f"{'mmap' if each == LOGS else 'loose'} {each}\n" for each in shared)
+    )
     variables = [f"{name}={value}" for name, value in ENVIRONMENT.items()]
     (initial / "job").write_text(
         f"cd {shlex.quote(str(CHECKOUT))} && {shlex.quote(ENVIRONMENT['RDMA_SWITCH'])} build &&\n"
@@ -142,7 +188,10 @@ def boot(command: list[str]) -> None:
     ]
     for number, folder in enumerate(shared):
         access = "" if folder == LOGS else ",readonly=on"
-        qemu += ["-virtfs", f"local,path={folder},mount_tag=share{number},security_model=none,multidevs=remap{access}"]
+        qemu += [
+            "-virtfs",
+            f"local,path={folder},mount_tag=share{number},security_model=none,multidevs=remap{access}",
+        ]
     subprocess.run(qemu, stdin=subprocess.DEVNULL, check=True)
 
 

@@ -1,4 +1,6 @@
-"""The hosts of ``host_network``, each with an RDMA device. Their Ethernet carries only control messages."""
+"""The hosts of ``host_network``, each with an RDMA device. Their Ethernet carries only control
+messages.
+"""
 
 import os
 import signal
@@ -12,7 +14,14 @@ from fabric import LOGS, NICS, switch
 from support import host_engine, host_soak
 from support.host_network import Host, Network
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.runtime.pools.pool import bytes_of
 from kvpoll.runtime.transports.nixl import agent as nixl
 from kvpoll.spec.protocol import load
@@ -23,7 +32,9 @@ NUMBERS = {
     "heartbeat_interval_s": 2, "heartbeat_max_failure": 2, "heartbeat_max_silent": 8, "drain_timeout_s": 2,
     "http_timeout_s": 20, "topology_attempts": 100, "bootstrap_timeout_s": 60, "admission_timeout_s": 50,
 }  # fmt: skip
-"""A silent peer is lost after 16 s. Less would mistake an emulated process that starts an agent for a lost one."""
+"""A silent peer is lost after 16 s. Less would mistake an emulated process that starts an agent for
+a lost one.
+"""
 
 host_soak.PAUSE_S = 0.25  # asking more often would leave the emulated CPU no time for the work
 
@@ -39,7 +50,10 @@ class Engine(host_engine.HostEngine):
         self.stepped_s, self.stall_s = time.monotonic(), 0.0
 
     def step(self) -> None:
-        self.stall_s, self.stepped_s = max(self.stall_s, time.monotonic() - self.stepped_s), time.monotonic()
+        self.stall_s, self.stepped_s = (
+            max(self.stall_s, time.monotonic() - self.stepped_s),
+            time.monotonic(),
+        )
         super().step()
 
     def longest_stall_s(self) -> float:
@@ -61,23 +75,37 @@ class Engine(host_engine.HostEngine):
 class Group:
     """All TP ranks of an engine in one process. It reports once they have started."""
 
-    def __init__(self, report: Report, side: str, transport: str, size: int, options: dict[str, bool]) -> None:
+    def __init__(
+        self, report: Report, side: str, transport: str, size: int, options: dict[str, bool]
+    ) -> None:
         tune_nixl()
-        common = host_engine.guide_settings(transport, NICS[side])["common"] | {"numbers": NUMBERS, "epoch": 1}
+        common = host_engine.guide_settings(transport, NICS[side])["common"] | {
+            "numbers": NUMBERS,
+            "epoch": 1,
+        }
         common["options"] = common.get("options", {}) | options
         self.is_prefill, self.bootstrap = side == "prefill", "10.0.0.1:8998"
         if self.is_prefill:
-            self.server = BootstrapServer(load(), load().profile("reference"), "0.0.0.0", 8998, common["token"]).start()
+            self.server = BootstrapServer(
+                load(), load().profile("reference"), "0.0.0.0", 8998, common["token"]
+            ).start()
         common |= {"bootstrap": self.bootstrap} if self.is_prefill else {"name": "decode"}
         endpoint = PrefillEndpoint if self.is_prefill else DecodeEndpoint
         layouts = [replace(WHOLE, tp_rank=tp, tp_size=size) for tp in range(size)]
-        self.group = [endpoint(Settings(each, sizes=Sizes(tp=size), tp=each.tp_rank, **common)) for each in layouts]
+        self.group = [
+            endpoint(Settings(each, sizes=Sizes(tp=size), tp=each.tp_rank, **common))
+            for each in layouts
+        ]
         report(None)
 
     def transfer_in_group(self, count: int) -> list[tuple[str, int]]:
-        """One request of this many pages. For each rank: how it has ended, and how many elements of its pool are wrong."""
+        """One request of this many pages. For each rank: how it has ended, and how many elements of
+        its pool are wrong.
+        """
         pages = np.random.default_rng(self.is_prefill + 1).permutation(WHOLE.pages)[:count].tolist()
-        prompt = np.random.default_rng(0).integers(1, 1 << 16, (4, count, 16, WHOLE.heads, 64), np.uint16)
+        prompt = np.random.default_rng(0).integers(
+            1, 1 << 16, (4, count, 16, WHOLE.heads, 64), np.uint16
+        )
         transfers, pools = [], []
         for rank, heads in zip(self.group, np.split(prompt, len(self.group), axis=3), strict=True):
             expected = np.zeros((4, WHOLE.pages, *heads.shape[2:]), np.uint16)
@@ -93,14 +121,20 @@ class Group:
         while any(each.poll() not in (KVPoll.Success, KVPoll.Failed) for each in transfers):
             time.sleep(0.05)
         wrong = [int((memory != expected).sum()) for memory, expected in pools]
-        return [(transfer.failure or "ok", count) for transfer, count in zip(transfers, wrong, strict=True)]
+        return [
+            (transfer.failure or "ok", count)
+            for transfer, count in zip(transfers, wrong, strict=True)
+        ]
 
 
 def tune_nixl() -> None:
-    """Adapt this process to a network namespace and to emulation. Call it before a transport is made."""
+    """Adapt this process to a network namespace and to emulation. Call it before a transport is
+    made.
+    """
     if NICS["decode"].startswith("rxe"):
         nixl.PROGRESS_PAUSE_US = 20_000  # idle progress threads would take half of the guest
-    os.environ["UCX_IB_ROCE_REACHABILITY_MODE"] = "all"  # the NICs' addresses stay in the first namespace
+    # the NICs' addresses stay in the first namespace
+    os.environ["UCX_IB_ROCE_REACHABILITY_MODE"] = "all"
 
 
 class RdmaHost(Host):
@@ -109,7 +143,9 @@ class RdmaHost(Host):
     def __init__(self, network: Network, number: int) -> None:
         super().__init__(network, number)
         environment = os.environ | self.environment  # with the guest's UCX variables
-        self.worker.place = self.worker.place._replace(environment=environment, log=LOGS / f"host{number}.log")
+        self.worker.place = self.worker.place._replace(
+            environment=environment, log=LOGS / f"host{number}.log"
+        )
         self.worker.step_s = 0.1
 
     def start(self, side: str, transport: str, **settings: Any) -> None:

@@ -30,15 +30,21 @@ class OverRdma(TransportConformance):
     limit_s: ClassVar[float] = 60.0
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        enter_namespace(int(os.environ["RDMA_LOOPBACK"]))  # NIXL and Mooncake listen on all interfaces
+        # NIXL and Mooncake listen on all interfaces
+        enter_namespace(int(os.environ["RDMA_LOOPBACK"]))
         tune_nixl()
         common: dict[str, Any] = {"options": {}}
         nic = NICS["prefill" if node == WRITER else "decode"]
-        exec(host_engine.from_guide("For RDMA"), {"transport": self.transport, "nic": nic, "common": common})
+        exec(
+            host_engine.from_guide("For RDMA"),
+            {"transport": self.transport, "nic": nic, "common": common},
+        )
         return make(self.transport, node, epoch, wake, on_death, **common["options"])
 
     def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        """Mooncake cannot be interrupted within a part, so parts are as much smaller as the link is slower."""
+        """Mooncake cannot be interrupted within a part, so parts are as much smaller as the link is
+        slower.
+        """
         transport: Any = self.make(node, epoch, wake, on_death)
         if os.environ.get("RDMA_SWITCH"):
             transport.part_bytes, transport.growth_max = 256 << 10, 1
@@ -75,11 +81,14 @@ class OverRdma(TransportConformance):
             descriptor, _ = owner.call("begin", OWNER, 1, [nbytes], None, False)
             switch("limit", 3000)
             struck = 0
-            for generation in range(2 * FENCES):  # on a busy machine a write can be over before its fence
+            # on a busy machine a write can be over before its fence
+            for generation in range(2 * FENCES):
                 following = owner.call("open_generation", generation + 1)
                 peer = writer.call("connect", descriptor, OWNER, 1)
                 copies = self.scattered(nbytes, 1.0, page_bytes=64 << 10)
-                handle = writer.call("post", peer, copies, Incarnation(1, generation, 1), generation)
+                handle = writer.call(
+                    "post", peer, copies, Incarnation(1, generation, 1), generation
+                )
                 assert owner.call("await_changed", 1, self.limit_s), writer.call("poll", handle)
                 owner.call("close_generation", generation)
                 self.let_time_pass()
@@ -120,7 +129,8 @@ class FencingParty(Party):
             if agent._engine.batch_transfer_sync_write(body.session, *_columns(part)):
                 raise Broken("the batch has failed")
 
-        pytest.MonkeyPatch().setattr(MooncakeAgent, "start", write)  # which fails if there is no such method
+        # which fails if there is no such method
+        pytest.MonkeyPatch().setattr(MooncakeAgent, "start", write)
 
     def keep_handshake_port(self) -> None:
         pytest.MonkeyPatch().setattr(MooncakeAgent, "_end_handshakes", lambda agent, port: None)

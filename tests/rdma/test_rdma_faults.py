@@ -1,6 +1,8 @@
-"""Prefill and decode with the deployment guide's RDMA settings, and faults in the middle of a write.
+"""Prefill and decode with the deployment guide's RDMA settings, and faults in the middle of a
+write.
 
-"Recovers" means: every page of both sides comes back clean without ``declare_dead``, and the next request succeeds.
+"Recovers" means: every page of both sides comes back clean without ``declare_dead``, and the next
+request succeeds.
 """
 
 import itertools
@@ -22,17 +24,27 @@ class Pair:
         self.options = {"reads": True} if path else {}
         if path and transport == "nixl":
             self.options["progress_thread"] = False
-        self.transport, self.prefill, self.decode = transport, network.add_host(), network.add_host()
+        self.transport, self.prefill, self.decode = (
+            transport,
+            network.add_host(),
+            network.add_host(),
+        )
         self.rooms, self.is_healthy = itertools.count(1), False
         self.ended: dict[Any, dict[int, str]] = {self.prefill: {}, self.decode: {}}
 
     def start(self, *sides: str, **options: Any) -> None:
-        """Start engines, unless the last test has left healthy ones: starting takes longer than most faults."""
+        """Start engines, unless the last test has left healthy ones: starting takes longer than
+        most faults.
+        """
         is_reused, self.is_healthy = self.is_healthy and not sides and not options, False
         for side in () if is_reused else sides or ("prefill", "decode"):
             getattr(self, side).kill()
             getattr(self, side).start(
-                side, self.transport, numbers=NUMBERS, monitored=True, options=self.options | options
+                side,
+                self.transport,
+                numbers=NUMBERS,
+                monitored=True,
+                options=self.options | options,
             )
 
     def admit(self, pages: int) -> int:
@@ -43,7 +55,10 @@ class Pair:
 
     def end_of(self, room: int, side: str = "decode") -> str:
         host = getattr(self, side)
-        return until(lambda: self.ended[host].update(host.call("collect")) or self.ended[host].get(room), "no end")
+        return until(
+            lambda: self.ended[host].update(host.call("collect")) or self.ended[host].get(room),
+            "no end",
+        )
 
     def serve(self, pages: int) -> None:
         """One request succeeds, and its bytes cross the RDMA device and not Ethernet."""
@@ -59,7 +74,10 @@ class Pair:
         self.start(**options)
         self.decode.limit(mbit)
         before, room = packets(), self.admit(LONG)
-        until(lambda: packets() > before + 100 and self.decode.call("arrived", room), "the first bytes")
+        until(
+            lambda: packets() > before + 100 and self.decode.call("arrived", room),
+            "the first bytes",
+        )
         return room
 
     def recovers(self) -> None:
@@ -112,7 +130,9 @@ def test_nixl_without_a_progress_thread_on_prefill_as_on_a_gpu(pair: Pair) -> No
 
 
 def pause_the_writer_until_its_request_fails(pair: Pair, **options: Any) -> None:
-    """Its device goes on with what was posted. The link is so slow that this outlasts the request."""
+    """Its device goes on with what was posted. The link is so slow that this outlasts
+    the request.
+    """
     room = pair.in_the_middle_of_a_write(**options)
     pair.prefill.pause()
     pair.decode.limit(0.15)
@@ -146,7 +166,9 @@ def test_decode_aborts_a_write_that_goes_on(pair: Pair) -> None:
 
 
 @NEEDS_SWITCH
-@pytest.mark.parametrize(("killed", "other"), [("prefill", "decode"), ("decode", "prefill")], ids=["prefill", "decode"])
+@pytest.mark.parametrize(
+    ("killed", "other"), [("prefill", "decode"), ("decode", "prefill")], ids=["prefill", "decode"]
+)
 def test_a_process_is_killed(pair: Pair, killed: str, other: str) -> None:
     room = pair.in_the_middle_of_a_write()
     getattr(pair, killed).kill()
@@ -176,7 +198,9 @@ def test_both_networks_are_cut(pair: Pair) -> None:
     pair.decode.reconnect()
     pair.recovers()
     if pair.transport == "mooncake":
-        assert pair.prefill.call("longest_stall_s") < 10, "its destructor held the GIL while it waited 10 s for the NIC"
+        assert pair.prefill.call("longest_stall_s") < 10, (
+            "its destructor held the GIL while it waited 10 s for the NIC"
+        )
 
 
 def generations_opened(pair: Pair) -> int:

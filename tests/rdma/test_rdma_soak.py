@@ -10,7 +10,9 @@ PACE = Pace(NUMBERS, link_mbit=40, fault_s=(2, 22), start_s=10)
 
 @NEEDS_SWITCH
 @TRANSPORTS
-def test_2000_requests_and_20_faults_leave_no_wrong_byte_and_every_page_free(transport: str) -> None:
+def test_2000_requests_and_20_faults_leave_no_wrong_byte_and_every_page_free(
+    transport: str,
+) -> None:
     before = packets()
     found = soak(transport, requests=2000, faults=20, make_network=RdmaNetwork, pace=PACE)
     print(found)

@@ -1,7 +1,10 @@
-"""Runs every suite that CI leaves out, one part after the other, and records each result in reports/release.md.
+"""Runs every suite that CI leaves out, one part after the other, and records each result in
+reports/release.md.
 
-A part that has passed on the same code is skipped, so the command resumes after a failure or an interruption.
-The exit status is 0 if every selected part has passed or lacks its hardware, 1 if one has failed, and 2 for bad input.
+A part that has passed on the same code is skipped, so the command resumes after a failure or an
+interruption.
+The exit status is 0 if every selected part has passed or lacks its hardware, 1 if one has failed,
+and 2 for bad input.
 """
 
 import argparse
@@ -85,7 +88,9 @@ def read_rows(root):
         if line.startswith("| `"):
             name, *cells = (cell.strip(" `") for cell in line.strip().strip("|").split("|"))
             if len(cells) != len(Row._fields):
-                raise BadInput(f"{TABLE}:{number}: this row is damaged; restore the file from git, or delete the row")
+                raise BadInput(
+                    f"{TABLE}:{number}: this row is damaged; restore the file from git, or delete the row"
+                )
             rows[name] = Row(*cells)
     return rows
 
@@ -103,13 +108,19 @@ def git(root, *words):
 
 
 def is_code(path):
-    """Whether a change of this file calls for a new run. The parts themselves write pages and reports."""
-    is_report = path.startswith("reports/") and not path.endswith((".py", ".toml", ".html", ".css", ".js"))
+    """Whether a change of this file calls for a new run. The parts themselves write pages and
+    reports.
+    """
+    is_report = path.startswith("reports/") and not path.endswith(
+        (".py", ".toml", ".html", ".css", ".js")
+    )
     return not (is_report or path.endswith(".md"))
 
 
 def code_changed_since(root, commit):
-    """Return the files of code that differ from a commit, or None if the checkout does not have that commit."""
+    """Return the files of code that differ from a commit, or None if the checkout does not have
+    that commit.
+    """
     changed = git(root, "diff", "--name-only", "-z", f"{commit}^{{commit}}", "--")
     if changed is None:
         return None
@@ -121,7 +132,9 @@ def current_commit(root):
     """Return the commit whose code the checkout holds. Raises BadInput if there is none."""
     commit = git(root, "rev-parse", "--short=8", "HEAD")
     if commit is None:
-        raise BadInput(f"{root} is no git checkout, so a result would have no commit; run this in a clone")
+        raise BadInput(
+            f"{root} is no git checkout, so a result would have no commit; run this in a clone"
+        )
     if changed := code_changed_since(root, "HEAD"):
         more = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
         raise BadInput(
@@ -141,12 +154,18 @@ def run(root, part):
     log = root / LOGS / f"{part.name}.log"
     log.parent.mkdir(parents=True, exist_ok=True)
     # Make would pass the ARGS of `make check-release` on to the part, through these variables.
-    environment = {name: value for name, value in os.environ.items() if name not in ("ARGS", "MAKEFLAGS")}
+    environment = {
+        name: value for name, value in os.environ.items() if name not in ("ARGS", "MAKEFLAGS")
+    }
     command = f"{shlex.join(['make', '--no-print-directory', *part.make])} 2>&1 | tee {shlex.quote(str(log))}"
     began_s = time.monotonic()
-    done = subprocess.run(["bash", "-o", "pipefail", "-c", command], cwd=root, env=environment, check=False)
+    done = subprocess.run(
+        ["bash", "-o", "pipefail", "-c", command], cwd=root, env=environment, check=False
+    )
     minutes = (time.monotonic() - began_s) / 60
-    return Row(result=PASSED if done.returncode == 0 else FAILED, commit=commit, minutes=f"{minutes:.1f}")
+    return Row(
+        result=PASSED if done.returncode == 0 else FAILED, commit=commit, minutes=f"{minutes:.1f}"
+    )
 
 
 def select(parts, names):
@@ -154,12 +173,16 @@ def select(parts, names):
     for name in names:
         if name not in parts:
             nearest = difflib.get_close_matches(name, parts, n=1, cutoff=0)[0]
-            raise BadInput(f"there is no part {name!r}; the nearest is {nearest!r}, and {PARTS} lists them all")
+            raise BadInput(
+                f"there is no part {name!r}; the nearest is {nearest!r}, and {PARTS} lists them all"
+            )
     return [part for part in parts.values() if not names or part.name in names]
 
 
 def check(root, names, again):
-    """Run the selected parts that are not done, and print a summary. Returns the names of those that have failed."""
+    """Run the selected parts that are not done, and print a summary. Returns the names of those
+    that have failed.
+    """
     parts = read_parts(root)
     selected = select(parts, names)
     rows = read_rows(root)
@@ -180,7 +203,9 @@ def check(root, names, again):
             if row.result == FAILED:
                 failed.append(part.name)
     left = [name for name in parts if not is_done(root, rows.get(name, Row()))]
-    print(f"{len(parts) - len(left)} of {len(parts)} parts have passed on this code. {TABLE} has the results.")
+    print(
+        f"{len(parts) - len(left)} of {len(parts)} parts have passed on this code. {TABLE} has the results."
+    )
     for name in failed:
         print(f"{name} has failed; see {LOGS / name}.log")
     return failed
@@ -189,8 +214,12 @@ def check(root, names, again):
 def main(root, arguments):
     parser = argparse.ArgumentParser("make check-release ARGS=", description=__doc__)
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"run only these parts of {PARTS}")
-    parser.add_argument("--again", action="store_true", help="also run the parts that have passed on this code")
-    parser.add_argument("--table", action="store_true", help="run nothing; only fit the table to the list of parts")
+    parser.add_argument(
+        "--again", action="store_true", help="also run the parts that have passed on this code"
+    )
+    parser.add_argument(
+        "--table", action="store_true", help="run nothing; only fit the table to the list of parts"
+    )
     given = parser.parse_args(arguments)
     try:
         if given.table:

@@ -1,4 +1,6 @@
-"""The runner of `make check-release`, on a small repository whose parts only write down that they ran."""
+"""The runner of `make check-release`, on a small repository whose parts only write down that they
+ran.
+"""
 
 import os
 import signal
@@ -43,7 +45,14 @@ class Checkout:
         self.commit()
 
     def git(self, *words):
-        identity = ("-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false")
+        identity = (
+            "-c",
+            "user.name=test",
+            "-c",
+            "user.email=test@example.org",
+            "-c",
+            "commit.gpgsign=false",
+        )
         return processes.run(["git", *identity, *words], cwd=self.root).stdout.strip()
 
     def commit(self):
@@ -69,10 +78,17 @@ def checkout(tmp_path):
     return Checkout(tmp_path)
 
 
-def test_a_failure_is_recorded_does_not_stop_the_other_parts_and_is_all_that_runs_again(checkout, capfd):
+def test_a_failure_is_recorded_does_not_stop_the_other_parts_and_is_all_that_runs_again(
+    checkout, capfd
+):
     (checkout.root / "broken").touch()
     assert checkout.check(status=1) == ["first two words", "second", "slow"]
-    assert checkout.results() == {"first": "passed", "second": "failed", "gpu": "not run", "slow": "passed"}
+    assert checkout.results() == {
+        "first": "passed",
+        "second": "failed",
+        "gpu": "not run",
+        "slow": "passed",
+    }
     assert "its last words" in (checkout.root / "out/release/second.log").read_text()
     printed = capfd.readouterr().out
     assert "second has failed; see out/release/second.log" in printed
@@ -99,18 +115,27 @@ def test_a_new_commit_repeats_the_parts_only_if_it_changes_code(checkout):
 def test_a_result_of_a_commit_that_the_clone_lacks_does_not_count(checkout):
     checkout.check()
     table = checkout.root / check_release.TABLE
-    table.write_text(table.read_text().replace(checkout.git("rev-parse", "--short=8", "HEAD"), "0123abcd", 1))
+    table.write_text(
+        table.read_text().replace(checkout.git("rev-parse", "--short=8", "HEAD"), "0123abcd", 1)
+    )
     assert checkout.check() == ["first two words"]
 
 
 def test_ctrl_c_keeps_the_finished_parts_and_records_no_failure(checkout):
     (checkout.root / "stuck").touch()
     (checkout.root / "ran").touch()
-    with processes.Process(["make", "check-release", "ARGS=second slow"], cwd=checkout.root) as make:
+    with processes.Process(
+        ["make", "check-release", "ARGS=second slow"], cwd=checkout.root
+    ) as make:
         until(lambda: "slow" in checkout.ran(), make.describe)
         os.killpg(make.pid, signal.SIGINT)
         assert "the same command resumes" in make.finish(status=None).stderr
-    assert checkout.results() == {"first": "not run", "second": "passed", "gpu": "not run", "slow": "not run"}
+    assert checkout.results() == {
+        "first": "not run",
+        "second": "passed",
+        "gpu": "not run",
+        "slow": "not run",
+    }
 
 
 @pytest.mark.parametrize(
@@ -118,11 +143,21 @@ def test_ctrl_c_keeps_the_finished_parts_and_records_no_failure(checkout):
     [
         (["frist"], "ran", "", "there is no part 'frist'; the nearest is 'first'"),
         ([], "new.py", "", "uncommitted changes (new.py); commit them"),
-        ([], "reports/release.md", "| `first` | passed |\n", "reports/release.md:1: this row is damaged"),
+        (
+            [],
+            "reports/release.md",
+            "| `first` | passed |\n",
+            "reports/release.md:1: this row is damaged",
+        ),
         ([], "tests/release/parts.toml", "oops", "parts.toml: Expected '='"),
         ([], "tests/release/parts.toml", "", "parts.toml lists no part"),
         ([], "tests/release/parts.toml", "[parts]\nfirst = 1", "the part first is no string"),
-        ([], "tests/release/parts.toml", "[parts]\nfirst = 'first ARGS=\"a'", "has an unclosed quote"),
+        (
+            [],
+            "tests/release/parts.toml",
+            "[parts]\nfirst = 'first ARGS=\"a'",
+            "has an unclosed quote",
+        ),
     ],
 )
 def test_bad_input_is_refused_before_any_part_runs(checkout, capfd, arguments, file, text, problem):

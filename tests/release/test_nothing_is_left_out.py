@@ -1,6 +1,7 @@
 """Every test and every suite runs in CI or in `make check-release`.
 
-Make prints what each step of CI and each part would run, and these tests read the pytest commands in that text.
+Make prints what each step of CI and each part would run, and these tests read the pytest commands
+in that text.
 """
 
 import argparse
@@ -50,7 +51,9 @@ sys.exit(pytest.main(["--collect-only", "-m", ""], [Listing()]))
 
 
 class Command(NamedTuple):
-    """A call of pytest. is_plain: whether it runs in .venv as it is, where the tests of the engines are not collected."""
+    """A call of pytest. is_plain: whether it runs in .venv as it is, where the tests of the engines
+    are not collected.
+    """
 
     paths: list[Path]
     markers: str
@@ -66,26 +69,38 @@ class Command(NamedTuple):
 def all_steps():
     """The arguments of each call of make, in .ci/run and in the parts."""
     lines = (ROOT / ".ci" / "run").read_text(encoding="utf-8").splitlines()
-    calls = [shlex.split(line.removesuffix("&"), comments=True) for line in lines if line.lstrip().startswith("run ")]
+    calls = [
+        shlex.split(line.removesuffix("&"), comments=True)
+        for line in lines
+        if line.lstrip().startswith("run ")
+    ]
     return [words[1:] for words in calls] + [part.make for part in PARTS.values()]
 
 
 @functools.cache
 def printed_by_make(*arguments):
-    """What make would run. It runs the lines that call make even with -n, so it gets a shell that does nothing."""
+    """What make would run. It runs the lines that call make even with -n, so it gets a shell that
+    does nothing.
+    """
     inherited = dict.fromkeys(["MAKEFLAGS", "ARGS", "TESTS", "MARKERS", "PART", "RDMA_DEVICES"])
-    return processes.run(["make", "-n", "SHELL=true", *arguments], cwd=ROOT, variables=inherited).stdout
+    return processes.run(
+        ["make", "-n", "SHELL=true", *arguments], cwd=ROOT, variables=inherited
+    ).stdout
 
 
 def pytest_commands(steps):
-    """The calls of pytest in some steps. One that selects tests by name is left out: it covers no file."""
+    """The calls of pytest in some steps. One that selects tests by name is left out: it covers no
+    file.
+    """
     parser = argparse.ArgumentParser()
     parser.add_argument("-m", default="not engines")
     parser.add_argument("-k")
     lines = "".join(printed_by_make(*step) for step in steps).replace("\\\n", " ")
     # These two scripts call pytest: one on its arguments, and one on itself.
     lines = lines.replace("tests/rdma/guest.py", "-m pytest")
-    lines = lines.replace("tests/conformance/sglang_backends.py", "-m pytest tests/conformance/sglang_backends.py")
+    lines = lines.replace(
+        "tests/conformance/sglang_backends.py", "-m pytest tests/conformance/sglang_backends.py"
+    )
     for before, arguments in re.findall(r"([^;\n]*)-m pytest([^;|&\n]*)", lines):
         options, others = parser.parse_known_args(shlex.split(arguments))
         patterns = [word for word in others if word.startswith("tests/")] or ["tests"]
@@ -95,23 +110,38 @@ def pytest_commands(steps):
 
 
 def files_with_tests():
-    """Every file that defines a test, or the file that runs it. The programs of earlier releases are data."""
-    files = [path for path in (ROOT / "tests").rglob("*.py") if "programs" not in path.relative_to(ROOT).parts]
-    files = [path for path in files if re.search(r"^(def test_|class Test)", path.read_text("utf-8"), re.MULTILINE)]
+    """Every file that defines a test, or the file that runs it. The programs of earlier releases
+    are data.
+    """
+    files = [
+        path
+        for path in (ROOT / "tests").rglob("*.py")
+        if "programs" not in path.relative_to(ROOT).parts
+    ]
+    files = [
+        path
+        for path in files
+        if re.search(r"^(def test_|class Test)", path.read_text("utf-8"), re.MULTILINE)
+    ]
     for inner, outer in RUN_BY_A_TEST.items():
         files = [ROOT / outer if path.is_relative_to(ROOT / inner) else path for path in files]
     return files
 
 
 def left_out(collected, steps):
-    """The tests that none of the steps runs. collected: the markers of each test that pytest finds in .venv."""
+    """The tests that none of the steps runs. collected: the markers of each test that pytest finds
+    in .venv.
+    """
     commands = list(pytest_commands(steps))
     missing = []
-    selections = {(test.partition("::")[0], frozenset(markers)): test for test, markers in collected.items()}
+    selections = {
+        (test.partition("::")[0], frozenset(markers)): test for test, markers in collected.items()
+    }
     for (file, markers), test in selections.items():
         if not any(command.runs(ROOT / file, markers) for command in commands):
             missing.append(test)
-    # The other files cannot be imported here, so their markers are not known. Each must be run whole.
+    # The other files cannot be imported here, so their markers are not known. Each must be run
+    # whole.
     for file in set(files_with_tests()) - {ROOT / file for file, _ in selections}:
         markers = {"long", "engines"} if "mark.engines" in file.read_text("utf-8") else {"long"}
         able = [command for command in commands if not command.is_plain or file in command.paths]
@@ -132,20 +162,31 @@ def test_every_test_runs_in_ci_or_before_a_release(tmp_path):
     # The same check notices a test that no marker selects, and a file that no command names.
     unselected = {"tests/quality/test_races.py::test_new": ["slow", "engines"]}
     without_dynamo = [[word for word in step if "dynamo" not in word] for step in steps]
-    assert left_out(collected | unselected, without_dynamo) == ["tests/engines/test_dynamo.py", *unselected]
+    assert left_out(collected | unselected, without_dynamo) == [
+        "tests/engines/test_dynamo.py",
+        *unselected,
+    ]
 
 
 @pytest.mark.slow
 def test_every_suite_of_make_help_runs_in_ci_or_before_a_release():
-    """Some suites are scripts, of which pytest knows nothing. A suite may run as its parts, such as test-dynamo-vllm."""
-    listed = set(re.findall(r"^  make ([\w-]+)", processes.run(["make", "help"], cwd=ROOT).stdout, re.MULTILINE))
+    """Some suites are scripts, of which pytest knows nothing. A suite may run as its parts, such as
+    test-dynamo-vllm.
+    """
+    listed = set(
+        re.findall(
+            r"^  make ([\w-]+)", processes.run(["make", "help"], cwd=ROOT).stdout, re.MULTILINE
+        )
+    )
     exempt = " ".join(NOT_SUITES.values()).split()
     # The other test checks the suites that are divided by their files.
     called = {word for step in all_steps() for word in step} | {"test-deployments"}
     commands = {line for step in all_steps() for line in printed_by_make(*step).splitlines()}
     assert set(exempt) <= listed
     suites = listed - set(exempt) - called
-    assert [name for name in sorted(suites) if not set(printed_by_make(name).splitlines()) <= commands] == []
+    assert [
+        name for name in sorted(suites) if not set(printed_by_make(name).splitlines()) <= commands
+    ] == []
 
 
 def test_the_parts_run_every_release_that_test_newest_does():
@@ -153,14 +194,26 @@ def test_the_parts_run_every_release_that_test_newest_does():
         return set(" ".join(re.findall(r"for release in (.*?);", printed_by_make(*step))).split())
 
     steps = [part.make for part in PARTS.values() if "test-newest" in part.make]
-    assert {release for step in steps for release in releases(*step)} == releases("test-newest") != set()
+    assert (
+        {release for step in steps for release in releases(*step)}
+        == releases("test-newest")
+        != set()
+    )
 
 
 def test_the_parts_divide_all_of_the_rdma_tests():
     """Their conftest.py puts each of them into one kind for each library."""
-    kinds = re.search(r"^KINDS = (.*)", (ROOT / "tests/rdma/conftest.py").read_text("utf-8"), re.MULTILINE)[1]
-    expected = [f"{kind}-{library}" for kind in re.findall(r"\w+", kinds) for library in ("nixl", "mooncake")]
-    printed = "".join(printed_by_make(*part.make) for part in PARTS.values() if "test-rdma" in part.make)
+    kinds = re.search(
+        r"^KINDS = (.*)", (ROOT / "tests/rdma/conftest.py").read_text("utf-8"), re.MULTILINE
+    )[1]
+    expected = [
+        f"{kind}-{library}"
+        for kind in re.findall(r"\w+", kinds)
+        for library in ("nixl", "mooncake")
+    ]
+    printed = "".join(
+        printed_by_make(*part.make) for part in PARTS.values() if "test-rdma" in part.make
+    )
     assert sorted(re.findall(r"--part=(\S+)", printed)) == sorted(expected)
 
 

@@ -1,4 +1,6 @@
-"""The recorder sees threads, forks and killed processes. ``make sameness-simulations`` runs this; it needs coverage.py."""
+"""The recorder sees threads, forks and killed processes. ``make sameness-simulations`` runs this;
+it needs coverage.py.
+"""
 
 from __future__ import annotations
 
@@ -29,4 +31,7 @@ def test_a_thread_of_a_forked_process_that_is_killed_is_recorded() -> None:
         Branch(finish, CALLED),
         Branch(finish, "if self.has_claimed(room, rid): false"),
     }
-    assert measured.status == 0 and Branch("room_choice.py RoomChoice.offer", CALLED) not in measured.ran
+    assert (
+        measured.status == 0
+        and Branch("room_choice.py RoomChoice.offer", CALLED) not in measured.ran
+    )

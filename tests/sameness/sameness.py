@@ -1,10 +1,13 @@
-"""Which branches of ``statemachine/`` do the real-engine tests execute that no simulation or exploration does?
+"""Which branches of ``statemachine/`` do the real-engine tests execute that no simulation or
+exploration does?
 
-    sameness.py measure FILE COMMAND...   run a command under coverage.py, and store the branches that it executes
-    sameness.py report FILE               compare the simulations in FILE with the engines in reports/sameness/
+    sameness.py measure FILE COMMAND...   run a command under coverage.py, and store the branches
+                                          that it executes
+    sameness.py report FILE               compare the simulations in FILE with the engines in
+                                          reports/sameness/
 
-``make sameness`` runs both (``tests/README.md``). The report fails for a branch without a reason in ``reasons.toml``, and
-for a reason without a branch.
+``make sameness`` runs both (``tests/README.md``). The report fails for a branch without a reason in
+``reasons.toml``, and for a reason without a branch.
 """
 
 from __future__ import annotations
@@ -30,7 +33,9 @@ ENGINES = ROOT / "reports" / "sameness"
 
 
 class Measured(NamedTuple):
-    """One measuring step: the arguments of its command, its exit status, and the branches that it executed."""
+    """One measuring step: the arguments of its command, its exit status, and the branches that it
+    executed.
+    """
 
     arguments: str
     status: int
@@ -40,7 +45,9 @@ class Measured(NamedTuple):
         by_function = defaultdict(list)
         for function, source in sorted(self.ran):
             by_function[function].append(source)
-        rows = ",\n".join(f"{json.dumps(function)}: {json.dumps(each)}" for function, each in by_function.items())
+        rows = ",\n".join(
+            f"{json.dumps(function)}: {json.dumps(each)}" for function, each in by_function.items()
+        )
         head = f'"arguments": {json.dumps(self.arguments)}, "status": {self.status}'
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(f'{{{head}, "ran": {{\n{rows}\n}}}}\n', encoding="utf-8")
@@ -48,12 +55,17 @@ class Measured(NamedTuple):
     @staticmethod
     def load(path: Path) -> Measured:
         stored = json.loads(path.read_text(encoding="utf-8"))
-        ran = {Branch(function, source) for function, each in stored["ran"].items() for source in each}
+        ran = {
+            Branch(function, source) for function, each in stored["ran"].items() for source in each
+        }
         return Measured(stored["arguments"], stored["status"], ran)
 
 
 def sources() -> dict[str, str]:
-    return {path.relative_to(CODE).as_posix(): path.read_text(encoding="utf-8") for path in sorted(CODE.rglob("*.py"))}
+    return {
+        path.relative_to(CODE).as_posix(): path.read_text(encoding="utf-8")
+        for path in sorted(CODE.rglob("*.py"))
+    }
 
 
 def measure(command: list[str]) -> Measured:
@@ -61,12 +73,16 @@ def measure(command: list[str]) -> Measured:
     before = sources()
     with tempfile.TemporaryDirectory() as folder:
         path = os.pathsep.join(filter(None, [str(HERE / "startup"), os.environ.get("PYTHONPATH")]))
-        status = subprocess.call(command, env=os.environ | {"PYTHONPATH": path, "KVPOLL_SAMENESS_ARCS": folder})
+        status = subprocess.call(
+            command, env=os.environ | {"PYTHONPATH": path, "KVPOLL_SAMENESS_ARCS": folder}
+        )
         ran = _analyse(Path(folder))
     if sources() != before:
         raise SystemExit("statemachine/ was edited during the measurement; run it again")
     if not ran:
-        raise SystemExit(f"{command[0]} executed nothing of {CODE}; is kvpoll installed there from this checkout?")
+        raise SystemExit(
+            f"{command[0]} executed nothing of {CODE}; is kvpoll installed there from this checkout?"
+        )
     found = {branch for name, each in ran.items() for branch in branches(name, before[name], each)}
     return Measured(shlex.join(command[1:]), status, found)
 
@@ -88,7 +104,9 @@ def _analyse(folder: Path) -> dict[str, Ran]:
     analysis.json_report(outfile=str(folder / "report.json"))
     files = json.loads((folder / "report.json").read_text(encoding="utf-8"))["files"]
     return {
-        Path(name).resolve().relative_to(CODE).as_posix(): Ran(set(each["executed_lines"]), each["executed_branches"])
+        Path(name).resolve().relative_to(CODE).as_posix(): Ran(
+            set(each["executed_lines"]), each["executed_branches"]
+        )
         for name, each in files.items()
     }
 
@@ -96,25 +114,40 @@ def _analyse(folder: Path) -> dict[str, Ran]:
 def only_on_engines(on_engines: set[Branch], simulated: set[Branch]) -> list[Branch]:
     """The difference. A function that no simulation calls is one entry, whatever its branches."""
     return sorted(
-        each for each in on_engines - simulated if each.source == CALLED or Branch(each.function, CALLED) in simulated
+        each
+        for each in on_engines - simulated
+        if each.source == CALLED or Branch(each.function, CALLED) in simulated
     )
 
 
 def read_reasons(text: str) -> dict[Branch, str]:
     """``reasons.toml``: a table for each function, with a key for each branch."""
     tables = tomllib.loads(text)
-    return {Branch(function, source): why for function, table in tables.items() for source, why in table.items()}
+    return {
+        Branch(function, source): why
+        for function, table in tables.items()
+        for source, why in table.items()
+    }
 
 
 def complaints(entries: list[Branch], reasons: Mapping[Branch, str]) -> list[str]:
     """Entries without a reason, and reasons without an entry."""
-    missing = [("no simulation runs this, and it has no reason", each) for each in entries if not reasons.get(each)]
+    missing = [
+        ("no simulation runs this, and it has no reason", each)
+        for each in entries
+        if not reasons.get(each)
+    ]
     stale = [("this reason has no entry", each) for each in reasons if each not in entries]
-    return [f"{what}: [{json.dumps(each.function)}] {json.dumps(each.source)}" for what, each in missing + stale]
+    return [
+        f"{what}: [{json.dumps(each.function)}] {json.dumps(each.source)}"
+        for what, each in missing + stale
+    ]
 
 
 def _table(head: str, rows: Iterable[Iterable[object]]) -> list[str]:
-    lines = ["| " + " | ".join(str(cell).replace("|", "\\|") for cell in row) + " |" for row in rows]
+    lines = [
+        "| " + " | ".join(str(cell).replace("|", "\\|") for cell in row) + " |" for row in rows
+    ]
     return [head, "|---" * (head.count("|") - 1) + "|", *lines, ""]
 
 
@@ -127,7 +160,11 @@ def report(
     entries = only_on_engines(measured & present, simulations.ran)
     steps = {**engines, "simulations": simulations}
     wrong = complaints(entries, reasons)
-    wrong += [f"{name}: its command ended with status {each.status}" for name, each in steps.items() if each.status]
+    wrong += [
+        f"{name}: its command ended with status {each.status}"
+        for name, each in steps.items()
+        if each.status
+    ]
     wrong += [] if engines else ["no engine has been measured"]
     lines = [
         "# Branches that only real engines execute",
@@ -143,11 +180,17 @@ def report(
         "",
         *_table(
             "| Measurement | Arguments of Python | Exit status | Branches |",
-            ((name, f"`{each.arguments}`", each.status, len(each.ran & present)) for name, each in steps.items()),
+            (
+                (name, f"`{each.arguments}`", each.status, len(each.ran & present))
+                for name, each in steps.items()
+            ),
         ),
         *_table(
             "| Function | Branch | Why no simulation runs it |",
-            ((f"`{each.function}`", f"`{each.source}`", reasons.get(each) or "**No reason.**") for each in entries),
+            (
+                (f"`{each.function}`", f"`{each.source}`", reasons.get(each) or "**No reason.**")
+                for each in entries
+            ),
         ),
     ]
     return "\n".join(lines), wrong

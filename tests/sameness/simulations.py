@@ -1,6 +1,6 @@
-"""What ``make sameness`` counts as simulated: the reference protocol in every shipped scenario, a few swarm seeds, and
-the beginning of some explorations, each with the scenario's own settings and as both adapters; and the exploration of
-path proofs. No unit test is run.
+"""What ``make sameness`` counts as simulated: the reference protocol in every shipped scenario, a
+few swarm seeds, and the beginning of some explorations, each with the scenario's own settings and
+as both adapters; and the exploration of path proofs. No unit test is run.
 """
 
 from __future__ import annotations
@@ -44,7 +44,9 @@ LIMITS = Limits(states=1_000, liveness=False)
 def variants(name: str) -> Iterator[Scenario]:
     scenario = load_scenario(find(name), PROTOCOL)
     if name == SWARM:
-        scenario = dataclasses.replace(scenario, timing=dataclasses.replace(scenario.timing, hostile_s=HOSTILE_S))
+        scenario = dataclasses.replace(
+            scenario, timing=dataclasses.replace(scenario.timing, hostile_s=HOSTILE_S)
+        )
     yield scenario
     yield from () if scenario.order else map(scenario.as_adapter, ADAPTERS)
 
@@ -52,7 +54,9 @@ def variants(name: str) -> Iterator[Scenario]:
 def with_lookups_and_reads(scenario: Scenario) -> Scenario:
     """Decode asks for each request's DP rank, and reads from all of that replica's ranks."""
     settings = TRANSPORTS["nvlink"] | {"load_balance": "total_requests"}
-    return dataclasses.replace(scenario, topology=dataclasses.replace(scenario.topology, **settings))
+    return dataclasses.replace(
+        scenario, topology=dataclasses.replace(scenario.topology, **settings)
+    )
 
 
 def main() -> None:
@@ -64,9 +68,13 @@ def main() -> None:
         for each in variants(name)
     ]
     runs += [(mutants.scenario(name), 0) for name in mutants.SMALL]  # without their mistakes
-    runs += [(each, seed) for each in variants("any-call") for seed in range(1, 6)]  # its calls come in a drawn order
+    # its calls come in a drawn order
+    runs += [(each, seed) for each in variants("any-call") for seed in range(1, 6)]
     for each in (*variants(SWARM), with_lookups_and_reads(next(variants(SWARM)))):
-        runs += [(dataclasses.replace(each, faults=draw_swarm(seed, each).faults), seed) for seed in range(SWARM_SEEDS)]
+        runs += [
+            (dataclasses.replace(each, faults=draw_swarm(seed, each).faults), seed)
+            for seed in range(SWARM_SEEDS)
+        ]
     for scenario, seed in runs:
         Run(PROTOCOL, scenario, PROFILE, seed)()
     explored = [each for name in EXPLORED for each in variants(name)]
@@ -74,7 +82,9 @@ def main() -> None:
         explore(scenario, PROTOCOL, PROFILE, LIMITS)
     for name in proof_model.SETUPS:
         proof_model.marks_of(name)
-    sys.stdout.write(f"{len(runs)} simulations, {len(explored) + len(proof_model.SETUPS)} explorations\n")
+    sys.stdout.write(
+        f"{len(runs)} simulations, {len(explored) + len(proof_model.SETUPS)} explorations\n"
+    )
 
 
 if __name__ == "__main__":

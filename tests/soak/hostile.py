@@ -1,8 +1,9 @@
 """Bytes that nobody should send: real frames and requests, cut, doubled and overwritten by a seed.
 
-They come from a stranger, who says what would do most harm, were he heard, or from a member, who knows the secret, the token
-and the cookie, but whose bytes are damaged. What he says would be refused if it were whole, so that damage does not make it
-true: he speaks of rooms that nobody has, as a rank of another engine, of long ago.
+They come from a stranger, who says what would do most harm, were he heard, or from a member, who
+knows the secret, the token and the cookie, but whose bytes are damaged. What he says would be
+refused if it were whole, so that damage does not make it true: he speaks of rooms that nobody has,
+as a rank of another engine, of long ago.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ from kvpoll.spec.vocabulary import Incarnation
 CONNECTIONS: Final = 4
 """That are open at once: fewer than any port has places for who waits to be accepted."""
 
-RANK: Final = RankInfo(rank_ip="127.0.0.1", rank_port=9, page_size=4, kv_cache_dtype="float16").as_json()
+RANK: Final = RankInfo(
+    rank_ip="127.0.0.1", rank_port=9, page_size=4, kv_cache_dtype="float16"
+).as_json()
 
 
 def whole(
@@ -32,13 +35,14 @@ def whole(
 ) -> dict[str, list[bytes]]:
     """What is damaged then, for each kind of port: "control", "transport", "bootstrap", "metrics".
 
-    node, epoch: of the rank whose control plane is spoken to. decode_epoch, cookie: of the rank whose transport is. token:
-    of the bootstrap server; a stranger has none.
+    node, epoch: of the rank whose control plane is spoken to. decode_epoch, cookie: of the rank
+    whose transport is. token: of the bootstrap server; a stranger has none.
     """
     is_member = token is not None
     room, speaker, life = (1 << 60, "M", 1) if is_member else (1, "D", 2**62)
     letters = _letters(
-        Incarnation(room, 0, epoch), messages.Envelope(speaker, life, "tcp://127.0.0.1:9", 1, node, epoch)
+        Incarnation(room, 0, epoch),
+        messages.Envelope(speaker, life, "tcp://127.0.0.1:9", 1, node, epoch),
     )
     if not is_member:  # as one without a key, and as one with a wrong key
         wrong_key = b"\x04\xc8\x05HELLO\x01\x00" + bytes(72) + random.Random(0).randbytes(120)
@@ -53,13 +57,17 @@ def whole(
 
 def _letters(own: Incarnation, envelope: messages.Envelope) -> list[bytes]:
     told: list[messages.Message] = [
-        messages.Metadata(own, 0, 1, own, messages.pack_pages(range(8)), 0, b"descriptor", b"layout"),
+        messages.Metadata(
+            own, 0, 1, own, messages.pack_pages(range(8)), 0, b"descriptor", b"layout"
+        ),
         messages.Abort(own, 0, own, "gone"),
         messages.Goodbye("closed"),
         messages.Ping(1),
         messages.Missed(3),
     ]
-    return [messages.encode(envelope, [message]) for message in told] + [messages.encode(envelope, told)]
+    return [messages.encode(envelope, [message]) for message in told] + [
+        messages.encode(envelope, told)
+    ]
 
 
 def _spoken(letter: bytes) -> bytes:
@@ -88,7 +96,12 @@ def _requests(epoch: int, token: str | None) -> list[bytes]:
     return [
         _http("PUT", "/route", info | {"process_epoch": life}, token),
         _http("DELETE", f"/route?{place}", None, token),
-        _http("POST", "/register_dp_rank", {"bootstrap_room": 1 << 60, "dp_rank": 0, "attempt": 0}, token),
+        _http(
+            "POST",
+            "/register_dp_rank",
+            {"bootstrap_room": 1 << 60, "dp_rank": 0, "attempt": 0},
+            token,
+        ),
         _http("POST", "/query_dp_ranks", {"bootstrap_rooms": [1, 2], "attempts": [0, 0]}),
         _http("GET", f"/route?{place}"),
     ]
@@ -106,7 +119,9 @@ def _http(method: str, path: str, body: Any = None, token: str | None = None) ->
 
 
 def damaged(rng: random.Random, data: bytes) -> bytes:
-    """One to three places are overwritten, cut out, doubled, filled with noise, or the end is missing."""
+    """One to three places are overwritten, cut out, doubled, filled with noise, or the end is
+    missing.
+    """
     changed = bytearray(data)
     for _ in range(rng.randint(1, 3)):
         at, count = rng.randrange(len(changed) + 1), rng.choice((1, 1, 1, 4, 30))
@@ -125,12 +140,16 @@ def damaged(rng: random.Random, data: bytes) -> bytes:
 
 
 def deliver(port: int, sent: list[bytes], limit_s: float) -> None:
-    """Each on a connection of its own, until the other side has ended it: then it has dealt with it. Raises TimeoutError."""
+    """Each on a connection of its own, until the other side has ended it: then it has dealt with
+    it. Raises TimeoutError.
+    """
     for first in range(0, len(sent), CONNECTIONS):
         with contextlib.ExitStack() as stack:
             made = []
             for data in sent[first : first + CONNECTIONS]:
-                made.append(stack.enter_context(socket.create_connection(("127.0.0.1", port), limit_s)))
+                made.append(
+                    stack.enter_context(socket.create_connection(("127.0.0.1", port), limit_s))
+                )
                 with contextlib.suppress(OSError):  # it has heard enough
                     made[-1].sendall(data)
                     made[-1].shutdown(socket.SHUT_WR)

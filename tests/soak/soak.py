@@ -2,15 +2,16 @@
 
     python tests/soak/soak.py [--requests 100000] [--seed 0] [--transport tcp]
 
-Two prefill engines, each with its own bootstrap server, and two decode engines run as separate processes. The first of
-each kind is paused now and then but never killed, and shows whether memory stays flat; the second is killed and
-restarted again and again. A rank's connections are cut, the disk of its trace fills up, and an unauthenticated client
-keeps sending malformed frames to every port.
+Two prefill engines, each with its own bootstrap server, and two decode engines run as separate
+processes. The first of each kind is paused now and then but never killed, and shows whether memory
+stays flat; the second is killed and restarted again and again. A rank's connections are cut, the
+disk of its trace fills up, and an unauthenticated client keeps sending malformed frames to every
+port.
 
-Checked: every invariant on the merged traces as they are written, those that a monitored endpoint checks alone, every
-byte, that requests succeed after the last fault, and that nothing is left. Ctrl-C ends the run early, with a verdict.
-Ranks report every failure to each other; the router only reports a killed process, which a broken connection would show
-it.
+Checked: every invariant on the merged traces as they are written, those that a monitored endpoint
+checks alone, every byte, that requests succeed after the last fault, and that nothing is left.
+Ctrl-C ends the run early, with a verdict. Ranks report every failure to each other; the router only
+reports a killed process, which a broken connection would show it.
 """
 
 from __future__ import annotations
@@ -61,28 +62,39 @@ FIRST_FAULT_S, FAULT_EVERY_S = 3.0, (1.0, 4.0)
 DEEDS: Final = {"kill": (0.2, 2.0), "stop": (0.3, 4.0), "cut": (1.0, 1.0), "fill": (0.0, 0.0)}
 """The faults, and the range of their duration in seconds. fill: the disk of the process's trace."""
 PESTER_S, PATIENCE_S = 0.05, 1.0
-"""The pause between two rounds of malformed frames, and how long their sender waits for a paused process."""
+"""The pause between two rounds of malformed frames, and how long their sender waits for a paused
+process.
+"""
 TELL_S, LAG_S, TOLD_S = 0.3, 6.0, 5.0
-"""So long the router waits before it gives up the other leg; so old is an event when it is judged, since a process that was
-stopped between reading the clock and writing its line is the longest that one can be late.
+"""So long the router waits before it gives up the other leg; so old is an event when it is judged,
+since a process that was stopped between reading the clock and writing its line is the longest that
+one can be late.
 """
 READY_S, QUIET_S = 60.0, 150.0
 GROWTH_MAX, OPENED_MAX = 0.05, 4
-"""Of its memory, so much may a process that lived through it all gain over the second half; and so many files or threads."""
+"""Of its memory, so much may a process that lived through it all gain over the second half; and so
+many files or threads.
+"""
 
 NUMBERS: Final = {
     "bootstrap_timeout_s": 25, "waiting_timeout_s": 25, "admission_timeout_s": 12, "announced_timeout_s": 30,
     "tombstone_timeout_s": 35, "decode_tombstone_timeout_s": 5, "drain_timeout_s": 3, "register_slow_retry_s": 5,
     "heartbeat_interval_s": 1,
 }  # fmt: skip
-"""The deadlines of ``reference`` in their order, shorter, so that a soak sees each of them many times."""
+"""The deadlines of ``reference`` in their order, shorter, so that a soak sees each of them many
+times.
+"""
 
 END_S, PROPAGATE_S = 80.0, 6.0
-"""Bounds of L1 and L2 for these: the longest chain of deadlines with a stop of 4 s, and room for a slow machine."""
+"""Bounds of L1 and L2 for these: the longest chain of deadlines with a stop of 4 s, and room for a
+slow machine.
+"""
 
 
 class Member(Worker):
-    """One process of the soak. state: "down", "starting", "up" or "stopped". node: its name in the trace."""
+    """One process of the soak. state: "down", "starting", "up" or "stopped". node: its name in the
+    trace.
+    """
 
     def __init__(self, name: str, side: str, folder: Path, **settings: Any) -> None:
         super().__init__(name, Place(log=folder / "stderr.log"))
@@ -102,14 +114,21 @@ class Soak:
         self.addresses = [f"127.0.0.1:{port}" for port in ports]
         members = [
             *(Member(f"bootstrap{i}", "server", folder, port=ports[i]) for i in range(2)),
-            *(Member(f"prefill{i}", "prefill", folder, bootstrap=self.addresses[i]) for i in range(2)),
+            *(
+                Member(f"prefill{i}", "prefill", folder, bootstrap=self.addresses[i])
+                for i in range(2)
+            ),
             *(Member(f"decode{i}", "decode", folder) for i in range(2)),
         ]
         self.members = {member.name: member for member in members}
         self.judge = LiveJudge(load().bounds._replace(end_s=END_S, propagate_s=PROPAGATE_S))
         self.owing: dict[tuple[int, int], set[str]] = {}
         self.unanswered: set[tuple[int, int]] = set()
-        self.outcomes, self.told_by_router, self.probed = Counter[str](), Counter[str](), Counter[str]()
+        self.outcomes, self.told_by_router, self.probed = (
+            Counter[str](),
+            Counter[str](),
+            Counter[str](),
+        )
         self.faults: list[dict[str, Any]] = []
         self.samples: list[dict[str, Any]] = []
         self.problems: list[str] = []
@@ -129,7 +148,11 @@ class Soak:
             member.start(SoakServer, member.settings["port"])
             return
         settings = member.settings | ({"name": member.name} if member.side == "decode" else {})
-        settings |= {"epoch": number + 1, "numbers": NUMBERS, "trace": self.folder / f"{member.name}.{number}"}
+        settings |= {
+            "epoch": number + 1,
+            "numbers": NUMBERS,
+            "trace": self.folder / f"{member.name}.{number}",
+        }
         member.start(SoakEngine, member.side, self.seed, settings | {"transport": self.transport})
 
     def kill(self, member: Member) -> None:
@@ -170,7 +193,9 @@ class Soak:
 
     # -- reports
 
-    def on_report(self, member: Member, report: Ready | Ended | Overwritten | Over | Survey) -> None:
+    def on_report(
+        self, member: Member, report: Ready | Ended | Overwritten | Over | Survey
+    ) -> None:
         """Handle one report of a process."""
         match report:
             case Ready(node, origin, ports):
@@ -182,11 +207,20 @@ class Soak:
                 self.answer(pair, cause)
             case Ended(pair, None, t, intact, has_row) if member.side == "decode":  # for S5
                 source, own = self._sources[pair], Incarnation(*pair, member.epoch + 1)
-                tags = tuple(PageTag(pair, source, part, 0) if right else None for part, right in enumerate(intact))
-                self.judge.add(Committed(t, member.node, own, (source,), {source: tags}, pair if has_row else None))
+                tags = tuple(
+                    PageTag(pair, source, part, 0) if right else None
+                    for part, right in enumerate(intact)
+                )
+                self.judge.add(
+                    Committed(
+                        t, member.node, own, (source,), {source: tags}, pair if has_row else None
+                    )
+                )
                 self.answer(pair, None)
             case Overwritten(pair):
-                self.problems.append(f"{member.name}: free pages were written to before {pair} got them")
+                self.problems.append(
+                    f"{member.name}: free pages were written to before {pair} got them"
+                )
             case Over(pair):
                 self.settle(pair, member.name)
             case Survey(left, wrong, texts):
@@ -200,7 +234,9 @@ class Soak:
         if pair in self.unanswered:
             self.unanswered.discard(pair)
             rid = f"{pair[0]}/{pair[1]}"
-            self.judge.add(Resulted(time.monotonic(), ROUTER, rid, pair, cause is None, cause, None))
+            self.judge.add(
+                Resulted(time.monotonic(), ROUTER, rid, pair, cause is None, cause, None)
+            )
 
     def settle(self, pair: tuple[int, int], name: str) -> None:
         """One side is through with a request; when both are, the request is over."""
@@ -220,15 +256,28 @@ class Soak:
         self.owing[pair], self._sources[pair] = {prefill.name, decode.name}, prefill.node
         self.unanswered.add(pair)
         self.judge.add(
-            Admitted(time.monotonic(), ROUTER, f"{pair[0]}/{pair[1]}", pair, (prefill.node,), (decode.node,))
+            Admitted(
+                time.monotonic(),
+                ROUTER,
+                f"{pair[0]}/{pair[1]}",
+                pair,
+                (prefill.node,),
+                (decode.node,),
+            )
         )
         for member in (prefill, decode):
             member.post("admit", *pair, prefill.settings["bootstrap"])
 
     def route(self) -> None:
-        """Admit as many requests as the window has room for; a twentieth reuse the number of an earlier room."""
+        """Admit as many requests as the window has room for; a twentieth reuse the number of an
+        earlier room.
+        """
         up = [
-            [each for each in self.members.values() if each.side == side and each.state in ("up", "stopped")]
+            [
+                each
+                for each in self.members.values()
+                if each.side == side and each.state in ("up", "stopped")
+            ]
             for side in ("prefill", "decode")
         ]
         while len(self.owing) < WINDOW and self.admitted < self.requests and all(up):
@@ -242,7 +291,9 @@ class Soak:
             self.admit(pair, *map(self.rng.choice, up))
 
     def probe(self) -> None:
-        """The faults are over: from here on every request must succeed (L4). All pairs of engines get some."""
+        """The faults are over: from here on every request must succeed (L4). All pairs of engines
+        get some.
+        """
         self.is_healed = True
         self.judge.add(Healed(time.monotonic(), ROUTER))
         for number in range(PROBES):
@@ -257,7 +308,11 @@ class Soak:
     def strike(self) -> None:
         """One fault, drawn. The first member of each kind is never killed."""
         deed = self.rng.choice(list(DEEDS))
-        up = [each for each in self.members.values() if each.state == "up" and (deed != "kill" or each.name[-1] == "1")]
+        up = [
+            each
+            for each in self.members.values()
+            if each.state == "up" and (deed != "kill" or each.name[-1] == "1")
+        ]
         if deed in ("cut", "fill"):
             up = [each for each in up if each.side != "server"]
         if not up:
@@ -265,7 +320,9 @@ class Soak:
         member, now, name = self.rng.choice(up), time.monotonic(), f"f{len(self.faults)}"
         for_s = self.rng.uniform(*DEEDS[deed])
         at_s = now - self.began_s
-        self.faults.append({"deed": deed, "whom": member.name, "at_s": round(at_s, 2), "for_s": round(for_s, 2)})
+        self.faults.append(
+            {"deed": deed, "whom": member.name, "at_s": round(at_s, 2), "for_s": round(for_s, 2)}
+        )
         kind = {"stop": PAUSE, "cut": CUT}.get(deed, OUTAGE if member.side == "server" else None)
         if kind is not None:  # NodeStopped covers a killed rank, and a full disk excuses nothing
             self.judge.add(FaultBegan(now, member.node, name, kind, (member.node,)))
@@ -278,10 +335,14 @@ class Soak:
         else:
             member.post(deed)
         if kind is not None:
-            self.due.append((now + for_s, self._go_on, (member, FaultEnded(0.0, member.node, name, kind))))
+            self.due.append(
+                (now + for_s, self._go_on, (member, FaultEnded(0.0, member.node, name, kind)))
+            )
 
     def _go_on(self, member: Member, ended: FaultEnded) -> None:
-        """Resume a paused process. A server's outage ends once its engine's rank has registered again."""
+        """Resume a paused process. A server's outage ends once its engine's rank has registered
+        again.
+        """
         if member.state == "stopped" and ended.kind == PAUSE:
             member.resume()
             member.state = "up"
@@ -298,21 +359,29 @@ class Soak:
                 sent = whole(member.node or "nobody", max(0, member.epoch) + 1)
                 for kind, port in member.ports.items():
                     with contextlib.suppress(OSError):  # it is down or paused
-                        deliver(port, [damaged(rng, rng.choice(sent[kind])) for _ in range(4)], PATIENCE_S)
+                        deliver(
+                            port,
+                            [damaged(rng, rng.choice(sent[kind])) for _ in range(4)],
+                            PATIENCE_S,
+                        )
                         self.hostile += 4
             time.sleep(PESTER_S)
 
     # -- the run
 
     def run(self, tell: Callable[[str], None]) -> None:
-        """Serve all requests, then wait until idle. ``tell`` receives a progress line now and then."""
+        """Serve all requests, then wait until idle. ``tell`` receives a progress line now
+        and then.
+        """
         self.began_s = time.monotonic()
         for side in ("server", "prefill", "decode"):
             for member in self.members.values():
                 if member.side == side:
                     self.launch(member)
             self.wait(
-                lambda side=side: all(each.state == "up" for each in self.members.values() if each.side == side),
+                lambda side=side: all(
+                    each.state == "up" for each in self.members.values() if each.side == side
+                ),
                 READY_S,
             )
         threading.Thread(target=self.pester, daemon=True).start()
@@ -334,10 +403,16 @@ class Soak:
         self.heal()
 
     def heal(self) -> None:
-        """No more requests or faults: everybody is up and idle until nothing is left, or the limit is over."""
+        """No more requests or faults: everybody is up and idle until nothing is left, or the limit
+        is over.
+        """
         self.interrupted = False  # the next Ctrl-C ends the quiet, too
         self.wait(
-            lambda: not self.owing and not self.due and all(each.state == "up" for each in self.members.values()),
+            lambda: (
+                not self.owing
+                and not self.due
+                and all(each.state == "up" for each in self.members.values())
+            ),
             QUIET_S,
         )
         self.probe()
@@ -350,12 +425,17 @@ class Soak:
                 asked_s = time.monotonic()
                 for member in self.members.values():
                     member.post("survey")
-            return all(each.left is not None and not any(each.left.values()) for each in self.members.values())
+            return all(
+                each.left is not None and not any(each.left.values())
+                for each in self.members.values()
+            )
 
         self.wait(is_empty, QUIET_S)
         for member in self.members.values():
             tables = tuple(({"answer": 1} if member.left is None else member.left).items())
-            gauges = tuple((name, float(count)) for name, count in tables if name.startswith("kvpoll_"))
+            gauges = tuple(
+                (name, float(count)) for name, count in tables if name.startswith("kvpoll_")
+            )
             self.judge.add(Surveyed(time.monotonic(), member.node, tables, gauges, 0))
         self.judge.look(float("inf"))
         self.judge.watch.finish(time.monotonic())
@@ -368,9 +448,15 @@ class Soak:
 
     def sample(self) -> None:
         """Record the memory, files and threads of every process."""
-        weights = {name: weight(each.pid) for name, each in self.members.items() if each.pid and each.state != "down"}
+        weights = {
+            name: weight(each.pid)
+            for name, each in self.members.items()
+            if each.pid and each.state != "down"
+        }
         over = sum(self.outcomes.values())
-        self.samples.append({"t_s": round(time.monotonic() - self.began_s, 2), "over": over, "processes": weights})
+        self.samples.append(
+            {"t_s": round(time.monotonic() - self.began_s, 2), "over": over, "processes": weights}
+        )
 
     def line(self) -> str:
         """Progress in one line."""
@@ -406,7 +492,8 @@ def verdict(soak: Soak) -> dict[str, Any]:
     """All figures, "holds", and the one "line"."""
     over, deeds = sum(soak.outcomes.values()), Counter(fault["deed"] for fault in soak.faults)
     steady = [name for name, member in soak.members.items() if member.epoch == 0]
-    is_settled = soak.traffic_s / 2 > NUMBERS["tombstone_timeout_s"]  # until then tables and memory grow as they should
+    # until then tables and memory grow as they should
+    is_settled = soak.traffic_s / 2 > NUMBERS["tombstone_timeout_s"]
     broken = [
         f"invariant {each.invariant} at {each.t:.3f}, {each.node}: {each.text}"
         for each in soak.judge.watch.violations[:9]
@@ -455,20 +542,28 @@ def verdict(soak: Soak) -> dict[str, Any]:
 
 
 def grown(samples: list[dict[str, Any]], name: str, is_settled: bool) -> list[str]:
-    """Memory that a process has in the end above its most in the first half, and files or threads that it has more of in the end
-    than at most in the first third: peers that died and came back, however often, may not have left any.
+    """Memory that a process has in the end above its most in the first half, and files or threads
+    that it has more of in the end than at most in the first third: peers that died and came back,
+    however often, may not have left any.
     """
     seen = [sample["processes"][name] for sample in samples if name in sample["processes"]]
     if len(seen) < 12:
         return []
     tenth = max(1, len(seen) // 10)
-    half = max(each[0] for each in seen[: len(seen) // 2])  # it goes up and down by a twentieth, with the tombstones
+    # it goes up and down by a twentieth, with the tombstones
+    half = max(each[0] for each in seen[: len(seen) // 2])
     end = median(each[0] for each in seen[-tenth:])
-    told = [f"{name} grew by {end / half - 1:.1%}"] if is_settled and end / half - 1 > GROWTH_MAX else []
+    told = (
+        [f"{name} grew by {end / half - 1:.1%}"]
+        if is_settled and end / half - 1 > GROWTH_MAX
+        else []
+    )
     for place, what in ((1, "open files"), (2, "threads")):
         early = max(each[place] for each in seen[: len(seen) // 3])
         if seen[-1][place] > early + OPENED_MAX:
-            told.append(f"{name} has {seen[-1][place]} {what}, and had {early} at most in the first third")
+            told.append(
+                f"{name} has {seen[-1][place]} {what}, and had {early} at most in the first third"
+            )
     return told
 
 
@@ -477,10 +572,21 @@ def main(words: list[str]) -> int:
     parser = argparse.ArgumentParser(
         prog="soak", description="Real processes under aborts, stops and kills, and judged."
     )
-    parser.add_argument("--requests", type=int, default=100_000, metavar="N", help="how many requests (100,000)")
-    parser.add_argument("--seed", type=int, default=0, metavar="N", help="draws aborts, faults and routes (0)")
-    parser.add_argument("--out", type=argparse.FileType("w"), metavar="FILE", help="write the figures to FILE, as JSON")
-    parser.add_argument("--transport", choices=("shm", "tcp"), default="shm", help="what moves the bytes (shm)")
+    parser.add_argument(
+        "--requests", type=int, default=100_000, metavar="N", help="how many requests (100,000)"
+    )
+    parser.add_argument(
+        "--seed", type=int, default=0, metavar="N", help="draws aborts, faults and routes (0)"
+    )
+    parser.add_argument(
+        "--out",
+        type=argparse.FileType("w"),
+        metavar="FILE",
+        help="write the figures to FILE, as JSON",
+    )
+    parser.add_argument(
+        "--transport", choices=("shm", "tcp"), default="shm", help="what moves the bytes (shm)"
+    )
     given = parser.parse_args(words)
     with tempfile.TemporaryDirectory(prefix="kvpoll-soak-") as folder:
         soak = Soak(given.requests, given.seed, Path(folder), given.transport)

@@ -1,6 +1,7 @@
 """The processes of the soak: bootstrap servers, and engines that abort some of their requests.
 
-What happens to a request follows from the seed, the room and the attempt alone, so both sides know it.
+What happens to a request follows from the seed, the room and the attempt alone, so both sides know
+it.
 """
 
 from __future__ import annotations
@@ -21,21 +22,30 @@ from kvpoll.staging.harness.engine import Engine, Moment, Script
 from kvpoll.staging.harness.worker import Report
 
 SLOTS, PAGES_EACH, PAGE_BYTES = 192, 4, 256
-LAYOUT: Final = Layout((0, 1), pages=SLOTS * PAGES_EACH, page_tokens=1, heads=1, head_dim=128, rows=SLOTS)
+LAYOUT: Final = Layout(
+    (0, 1), pages=SLOTS * PAGES_EACH, page_tokens=1, heads=1, head_dim=128, rows=SLOTS
+)
 REQUEST_BYTES: Final = PAGES_EACH * PAGE_BYTES * len(LAYOUT.planes)
 NO_ROOM: Final = os.strerror(errno.ENOSPC)
 SHARE: Final = 0.04
-"""The share of requests that prefill aborts; as many are aborted by decode, and as many by their client
-on both sides.
+"""The share of requests that prefill aborts; as many are aborted by decode, and as many by their
+client on both sides.
 """
 
-LEFT: Final = ("kvpoll_rooms", "kvpoll_transfers_live", "kvpoll_pages_quarantined", "kvpoll_writes_unsettled")
+LEFT: Final = (
+    "kvpoll_rooms",
+    "kvpoll_transfers_live",
+    "kvpoll_pages_quarantined",
+    "kvpoll_writes_unsettled",
+)
 WRONG: Final = ("kvpoll_violations", "kvpoll_defects", "kvpoll_callback_errors")
 """Metrics that must be zero on an idle endpoint, and those that must always be zero."""
 
 
 class Ready(NamedTuple):
-    """A process is up. node: its name in the trace. origin: the ``time.monotonic()`` from which its trace counts."""
+    """A process is up. node: its name in the trace. origin: the ``time.monotonic()`` from which its
+    trace counts.
+    """
 
     node: str
     origin: float
@@ -64,14 +74,21 @@ class Fate(NamedTuple):
 
 
 def fate(seed: int, room: int, attempt: int) -> Fate:
-    """The same on both sides. A client's abort reaches both; a side that aborts alone must notify the other itself."""
+    """The same on both sides. A client's abort reaches both; a side that aborts alone must notify
+    the other itself.
+    """
     rng = random.Random(f"{seed}/{room}/{attempt}")
-    client, *sides = (rng.choice(("admitted", "waiting", "given")) if rng.random() < SHARE else None for _ in range(3))
+    client, *sides = (
+        rng.choice(("admitted", "waiting", "given")) if rng.random() < SHARE else None
+        for _ in range(3)
+    )
     return Fate(*(client or side for side in sides), chunks=1 + (rng.random() < 0.3))
 
 
 class SoakEngine(Engine):
-    """A monitored endpoint and its engine, with the faults that can only be injected from inside the process."""
+    """A monitored endpoint and its engine, with the faults that can only be injected from inside
+    the process.
+    """
 
     def __init__(self, report: Report, side: str, seed: int, settings: dict[str, Any]) -> None:
         logging.disable(logging.ERROR)  # a fault every second is intended
@@ -87,18 +104,24 @@ class SoakEngine(Engine):
     def admit(self, room: int, attempt: int, bootstrap: str) -> None:
         """Admit a request that was routed here, with this side's part of its fate."""
         given = fate(self.seed, room, attempt)
-        script = Script(PAGES_EACH, given.chunks, given.prefill if self.is_prefill else given.decode)
+        script = Script(
+            PAGES_EACH, given.chunks, given.prefill if self.is_prefill else given.decode
+        )
         self.admit_request(room, attempt, bootstrap, script)
 
     def cut(self) -> None:
         """Shut down every TCP connection of this process. Bytes in flight are lost."""
         for path in filter(Path.is_socket, Path("/proc/self/fd").iterdir()):
             with contextlib.suppress(OSError), socket.socket(fileno=os.dup(int(path.name))) as copy:
-                if copy.family != socket.AF_UNIX and not copy.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+                if copy.family != socket.AF_UNIX and not copy.getsockopt(
+                    socket.SOL_SOCKET, socket.SO_ACCEPTCONN
+                ):
                     copy.shutdown(socket.SHUT_RDWR)
 
     def fill(self) -> None:
-        """Make the trace's disk full, which ends the trace. The checker needs one, so a new one continues the file."""
+        """Make the trace's disk full, which ends the trace. The checker needs one, so a new one
+        continues the file.
+        """
         self.endpoint.do(self._fill)
 
     def _fill(self) -> None:
@@ -111,8 +134,14 @@ class SoakEngine(Engine):
     def survey(self) -> None:
         """Report a ``Survey``. The errors that ``fill`` has caused do not count."""
         read, node = self.endpoint.metrics.registry.get_sample_value, {"node": self.endpoint.node}
-        left, wrong = ({name: int(read(name, node) or 0) for name in names} for names in (LEFT, WRONG))
-        defects = {text: count for text, count in self.endpoint.host.loop.failed.items() if NO_ROOM not in text}
+        left, wrong = (
+            {name: int(read(name, node) or 0) for name in names} for names in (LEFT, WRONG)
+        )
+        defects = {
+            text: count
+            for text, count in self.endpoint.host.loop.failed.items()
+            if NO_ROOM not in text
+        }
         wrong["kvpoll_defects"] = sum(defects.values())
         texts = [str(text) for text in (*self.endpoint.violations[:3], *list(defects)[:3])]
         self.report(Survey(left | {"requests": len(self.requests)}, wrong, texts))
@@ -124,7 +153,10 @@ class SoakServer:
     def __init__(self, report: Report, port: int) -> None:
         logging.disable(logging.ERROR)
         protocol = load()
-        self.report, self.server = report, BootstrapServer(protocol, protocol.profile("reference"), port=port).start()
+        self.report, self.server = (
+            report,
+            BootstrapServer(protocol, protocol.profile("reference"), port=port).start(),
+        )
         report(Ready(self.server.address, 0.0, {"bootstrap": self.server.port}))
 
     def survey(self) -> None:
@@ -136,7 +168,10 @@ class SoakServer:
 
 def weight(pid: int) -> list[int]:
     """Resident bytes, open files and threads of a process."""
-    status = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines())
+    status = dict(
+        line.split(":", 1)
+        for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines()
+    )
     return [
         int(status["VmRSS"].split()[0]) * 1024,
         len(list(Path(f"/proc/{pid}/fd").iterdir())),

@@ -1,6 +1,8 @@
-"""10,000 damaged frames and requests against each kind of port of a cluster that is at work: nothing changes.
+"""10,000 damaged frames and requests against each kind of port of a cluster that is at work:
+nothing changes.
 
-One process has a bootstrap server, a prefill and a decode rank. What is sent, and by whom, ``hostile`` says.
+One process has a bootstrap server, a prefill and a decode rank. What is sent, and by whom,
+``hostile`` says.
 """
 
 from __future__ import annotations
@@ -24,7 +26,14 @@ import zmq
 from hostile import damaged, deliver, whole
 from support.waiting import until
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.runtime.control import messages, plane
 from kvpoll.spec.protocol import load
 
@@ -34,7 +43,9 @@ FRAMES = 10_000
 SHARES = {"control": 0.5, "transport": 0.2, "bootstrap": 0.2, "metrics": 0.1}
 """Of the frames, so many go to each port."""
 GROWTH_MAX = 4 << 20
-"""Bytes that the process may gain over the last three quarters: an allocator keeps some. 600 bytes a frame are more."""
+"""Bytes that the process may gain over the last three quarters: an allocator keeps some. 600 bytes
+a frame are more.
+"""
 SECRET, TOKEN = b"of the cluster", "of-the-server"
 
 
@@ -42,14 +53,22 @@ SECRET, TOKEN = b"of the cluster", "of-the-server"
 
 
 class Cluster:
-    """Both ranks and their server, with a request that has published its pages, and one that decodes from them."""
+    """Both ranks and their server, with a request that has published its pages, and one that
+    decodes from them.
+    """
 
     def __init__(self) -> None:
         protocol = load()
-        self.server = BootstrapServer(protocol, protocol.profile("reference"), port=0, token=TOKEN).start()
+        self.server = BootstrapServer(
+            protocol, protocol.profile("reference"), port=0, token=TOKEN
+        ).start()
         both: dict[str, Any] = {"transport": "tcp", "secret": SECRET, "token": TOKEN}
         # Nobody is to be suspected or given up because this process waits for a core.
-        both["numbers"] = {"heartbeat_interval_s": 600, "waiting_timeout_s": 3600, "tombstone_timeout_s": 4000}
+        both["numbers"] = {
+            "heartbeat_interval_s": 600,
+            "waiting_timeout_s": 3600,
+            "tombstone_timeout_s": 4000,
+        }
         self.prefill = PrefillEndpoint(Settings(LAYOUT, bootstrap=self.server.address, **both))
         self.decode = DecodeEndpoint(Settings(LAYOUT, name="D", **both))
         self.prefill.wait_registered(LIMIT_S)
@@ -62,20 +81,30 @@ class Cluster:
 
     def publish(self, room: int, pages: range) -> Any:
         source, target = self.prefill.admit(room), self.decode.admit(room, self.server.address)
-        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, target.failure
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            target.failure
+        )
         target.publish(pages)
-        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, source.failure
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            source.failure
+        )
         return source, target, pages
 
     def send(self, request: Any) -> None:
         source, target, pages = request
         source.send(pages, last=True, first_token=7)
-        assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
+        assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success, (
+            target.failure
+        )
         for page in pages:
-            assert all((self.decode.pool.get(*plane_, page) == page + 1).all() for plane_ in LAYOUT.planes)
+            assert all(
+                (self.decode.pool.get(*plane_, page) == page + 1).all() for plane_ in LAYOUT.planes
+            )
 
     def ports(self) -> dict[str, int]:
-        """Of the prefill rank's control plane, of the decode rank's transport, and both that speak HTTP."""
+        """Of the prefill rank's control plane, of the decode rank's transport, and both that speak
+        HTTP.
+        """
         transport: Any = self.decode.transport
         return {
             "control": int(self.prefill._plane.endpoint.rpartition(":")[2]),
@@ -94,18 +123,26 @@ class Cluster:
         return bytes(transport._receiver.cookie)
 
     def state(self) -> dict[str, Any]:
-        """Everything that may not change: ranks, rooms, pages and what is in them, peers, and no defect."""
+        """Everything that may not change: ranks, rooms, pages and what is in them, peers, and no
+        defect.
+        """
         ends = (self.prefill, self.decode)
         memory = [
-            self.decode.pool.get(*plane_, page).tobytes() for plane_ in LAYOUT.planes for page in range(LAYOUT.pages)
+            self.decode.pool.get(*plane_, page).tobytes()
+            for plane_ in LAYOUT.planes
+            for page in range(LAYOUT.pages)
         ]
         return {
-            "ranks": json.dumps(self.server.table.topology().as_json()) + str(self.server.table._rows),
+            "ranks": json.dumps(self.server.table.topology().as_json())
+            + str(self.server.table._rows),
             "polls": [each.poll().name for each in (*self.waiting[:2], *self.kept[:2])],
             "rooms": [sorted(end.rank.rooms) for end in ends],
             "pages": [dict(end.rank.held) for end in ends],
             "bytes": zlib.crc32(b"".join(memory)),
-            "peers": [[(peer.name, peer.epoch, peer.address) for peer in end.rank.peers.instances()] for end in ends],
+            "peers": [
+                [(peer.name, peer.epoch, peer.address) for peer in end.rank.peers.instances()]
+                for end in ends
+            ],
             "health": [end.health() for end in ends],
         }
 
@@ -115,7 +152,9 @@ class Cluster:
 
     def resident(self) -> int:
         """Bytes."""
-        return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        return int(Path("/proc/self/statm").read_text(encoding="ascii").split()[1]) * os.sysconf(
+            "SC_PAGE_SIZE"
+        )
 
     def serve_more(self) -> str:
         """The request that waited, and a new one."""
@@ -159,14 +198,22 @@ def ask(tmp_path: Path) -> Iterator[Callable[[str], Any]]:
 
 @pytest.mark.parametrize("is_member", [False, True], ids=["a stranger", "a damaged member"])
 @pytest.mark.slow
-def test_damaged_bytes_change_nothing(ask: Callable[[str], Any], tmp_path: Path, is_member: bool) -> None:
+def test_damaged_bytes_change_nothing(
+    ask: Callable[[str], Any], tmp_path: Path, is_member: bool
+) -> None:
     ports, rng = ask("ports"), random.Random(0)
     real = whole(*ask("lives"), *((ask("cookie"), TOKEN) if is_member else ()))
-    before, heard, log = ask("state"), ask("heard"), len((tmp_path / "log").read_text().splitlines())
+    before, heard, log = (
+        ask("state"),
+        ask("heard"),
+        len((tmp_path / "log").read_text().splitlines()),
+    )
     resident = []
     for _ in range(4):
         for name, port in ports.items():
-            sent = [damaged(rng, rng.choice(real[name])) for _ in range(int(FRAMES * SHARES[name] / 4))]
+            sent = [
+                damaged(rng, rng.choice(real[name])) for _ in range(int(FRAMES * SHARES[name] / 4))
+            ]
             if name == "control" and is_member:
                 sent = [each for each in sent if not is_whole(each)]
                 heard += len(sent)
@@ -177,7 +224,9 @@ def test_damaged_bytes_change_nothing(ask: Callable[[str], Any], tmp_path: Path,
         resident.append(ask("resident"))
     assert ask("state") == before
     assert resident[-1] - resident[0] < GROWTH_MAX, resident
-    kinds = Counter(re.sub(r"\d+", "#", line) for line in (tmp_path / "log").read_text().splitlines()[log:])
+    kinds = Counter(
+        re.sub(r"\d+", "#", line) for line in (tmp_path / "log").read_text().splitlines()[log:]
+    )
     assert 0 < len(kinds) < 9 and max(kinds.values()) == 1, kinds
     assert ask("serve_more") == "served"
 

@@ -1,4 +1,6 @@
-"""The soak finds what it is there to find: a wrong byte, memory that grows; and a small one comes to a verdict."""
+"""The soak finds what it is there to find: a wrong byte, memory that grows; and a small one comes
+to a verdict.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,11 @@ HOUSE = Path(__file__).resolve().parents[2]
 
 def test_a_request_has_the_same_fate_on_both_sides_and_many_have_none() -> None:
     fates = [fate(0, room, 0) for room in range(1, 500)]
-    assert fates == [fate(0, room, 0) for room in range(1, 500)] != [fate(1, room, 0) for room in range(1, 500)]
+    assert (
+        fates
+        == [fate(0, room, 0) for room in range(1, 500)]
+        != [fate(1, room, 0) for room in range(1, 500)]
+    )
     assert {each.decode for each in fates} == {None, "admitted", "waiting", "given"}
     assert sum(each.is_good for each in fates) > 350
 
@@ -28,7 +34,11 @@ def test_decode_finds_a_wrong_byte_and_a_byte_written_to_free_pages() -> None:
     pages = Pages(pool)
     own, free = pages.take(PAGES_EACH), pages.take(PAGES_EACH)
     pages.fill(own, (7, 0))
-    assert all(pages.intact(own, (7, 0))) and not any(pages.intact(own, (7, 1))) and not any(pages.intact(free, (7, 0)))
+    assert (
+        all(pages.intact(own, (7, 0)))
+        and not any(pages.intact(own, (7, 1)))
+        and not any(pages.intact(free, (7, 0)))
+    )
     assert not any(pages.intact(own[::-1], (7, 0))) and not any(pages.intact(own, (8, 0)))
     pool.get(1, "v", own[3])[255] ^= 1
     assert pages.intact(own, (7, 0)) == [True, True, True, False]
@@ -39,7 +49,10 @@ def test_decode_finds_a_wrong_byte_and_a_byte_written_to_free_pages() -> None:
 
 
 def samples(growth: float, files: int = 0) -> list[dict[str, Any]]:
-    return [{"processes": {"prefill0": [int(1e8 * (1 + growth * i / 60)), 20 + files * i // 10, 7]}} for i in range(61)]
+    return [
+        {"processes": {"prefill0": [int(1e8 * (1 + growth * i / 60)), 20 + files * i // 10, 7]}}
+        for i in range(61)
+    ]
 
 
 def test_memory_that_grows_and_files_that_pile_up_are_told() -> None:
@@ -58,7 +71,9 @@ QUICK = {
 
 
 @pytest.mark.slow
-def test_a_small_soak_loses_a_process_and_comes_to_a_verdict(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_small_soak_loses_a_process_and_comes_to_a_verdict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(soak, "NUMBERS", soak.NUMBERS | QUICK)
     made = soak.Soak(300, 0, tmp_path)
 
@@ -77,12 +92,20 @@ def test_a_small_soak_loses_a_process_and_comes_to_a_verdict(tmp_path: Path, mon
         made.close()
     found = soak.verdict(made)
     assert found["holds"], found["problems"]
-    assert found["lives"]["decode1"] == 2 and found["requests"] == 300 and found["outcomes"]["ok"] > 150
+    assert (
+        found["lives"]["decode1"] == 2
+        and found["requests"] == 300
+        and found["outcomes"]["ok"] > 150
+    )
     assert found["judged"] > 3000 and found["probes"] == {"ok": soak.PROBES}
     assert found["line"].endswith("nothing violated, nothing leaked, too short to judge memory")
 
 
 def test_the_committed_soak_is_whole_and_the_page_says_what_it_said() -> None:
     found = json.loads((HOUSE / "reports" / "soak.json").read_text(encoding="utf-8"))
-    assert found["requests"] == found["asked_for"] >= 100_000 and found["holds"] and not found["problems"]
+    assert (
+        found["requests"] == found["asked_for"] >= 100_000
+        and found["holds"]
+        and not found["problems"]
+    )
     assert found["line"] in (HOUSE / "docs" / "benchmarks.md").read_text(encoding="utf-8")

@@ -1,4 +1,6 @@
-"""A real bootstrap server in a thread, and the requests that SGLang's ranks send to it, for the tests beside this file."""
+"""A real bootstrap server in a thread, and the requests that SGLang's ranks send to it, for the
+tests beside this file.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,9 @@ class Clock:
 class Client:
     """A ``BootstrapClient`` whose calls wait for their replies."""
 
-    def __init__(self, address: str, profile: Profile = REFERENCE, token: str | None = None) -> None:
+    def __init__(
+        self, address: str, profile: Profile = REFERENCE, token: str | None = None
+    ) -> None:
         self._client = client.BootstrapClient(address, profile, token)
 
     def __getattr__(self, name: str) -> Callable[..., client.Reply]:
@@ -45,7 +49,9 @@ class Client:
 
 def server(profile: Profile = REFERENCE, **options: Any) -> BootstrapServer:
     """A server on any free port of the loopback address, open to anyone unless it has a token."""
-    return BootstrapServer(PROTOCOL, profile, port=0, **{"is_open": "token" not in options, **options})
+    return BootstrapServer(
+        PROTOCOL, profile, port=0, **{"is_open": "token" not in options, **options}
+    )
 
 
 def rank(tp: int = 0, tp_size: int = 2, **fields: Any) -> RankInfo:
@@ -65,7 +71,8 @@ def rank(tp: int = 0, tp_size: int = 2, **fields: Any) -> RankInfo:
 def ask(target: BootstrapServer, method: str, path: str, **options: Any) -> requests.Response:
     """One request, without our client in between."""
     with requests.Session() as session:
-        session.trust_env = False  # searching the environment for proxies takes longer than the request
+        # searching the environment for proxies takes longer than the request
+        session.trust_env = False
         return session.request(method, f"http://{target.address}{path}", timeout=WAIT_S, **options)
 
 
@@ -82,18 +89,27 @@ def route(target: BootstrapServer, tp: int = -1, **others: int) -> requests.Resp
 def leave(target: BootstrapServer, tp: int, epoch: int | None = None) -> requests.Response:
     """DELETE /route of one rank."""
     place = {"prefill_dp_rank": 0, "prefill_cp_rank": 0, "target_tp_rank": tp, "target_pp_rank": 0}
-    return ask(target, "DELETE", "/route", params=place if epoch is None else {**place, "process_epoch": epoch})
+    return ask(
+        target,
+        "DELETE",
+        "/route",
+        params=place if epoch is None else {**place, "process_epoch": epoch},
+    )
 
 
 def gauges(target: BootstrapServer) -> dict[str, float]:
     """What /metrics says, by name with labels."""
     lines = ask(target, "GET", "/metrics").text.splitlines()
-    return {name: float(value) for name, _, value in (line.rpartition(" ") for line in lines if line[:1] != "#")}
+    return {
+        name: float(value)
+        for name, _, value in (line.rpartition(" ") for line in lines if line[:1] != "#")
+    }
 
 
 @contextmanager
 def answering(*parts: bytes, gap_s: float = 0.0) -> Iterator[str]:
-    """The address of a server that sends these bytes to everyone, with a pause before each part but the first.
+    """The address of a server that sends these bytes to everyone, with a pause before each part but
+    the first.
 
     Without parts it takes connections and never answers.
     """

@@ -1,4 +1,6 @@
-"""Memory in several regions, random copies between them, and the slow, obvious way to carry them out."""
+"""Memory in several regions, random copies between them, and the slow, obvious way to carry them
+out.
+"""
 
 from __future__ import annotations
 
@@ -16,12 +18,15 @@ WHOLE = sum(SIZES)
 
 
 class Memory:
-    """Regions of ``SIZES`` in one allocation each, in an order that is not that of their addresses."""
+    """Regions of ``SIZES`` in one allocation each, in an order that is not that of
+    their addresses.
+    """
 
     def __init__(self, seed: int | None) -> None:
         rng = np.random.default_rng(seed)
         self.regions = [
-            np.zeros(size, np.uint8) if seed is None else rng.integers(1, 256, size, np.uint8) for size in SIZES
+            np.zeros(size, np.uint8) if seed is None else rng.integers(1, 256, size, np.uint8)
+            for size in SIZES
         ]
         self.space = Space(SIZES, [region.ctypes.data for region in self.regions])
 
@@ -45,13 +50,20 @@ def expected(source: np.ndarray, copies: Copies) -> np.ndarray:
 
 PLACES = st.integers(0, len(SIZES) - 1)
 DRAWN = st.tuples(
-    PLACES, PLACES, st.integers(0, 4096), st.integers(0, 40), st.sampled_from([1, 16, 64, 250, 1024]), st.booleans()
+    PLACES,
+    PLACES,
+    st.integers(0, 4096),
+    st.integers(0, 40),
+    st.sampled_from([1, 16, 64, 250, 1024]),
+    st.booleans(),
 )
 
 
 @st.composite
 def disjoint_copies(draw: st.DrawFn) -> Copies:
-    """Ranges that lie within regions on both sides and do not overlap in the target; some continue the one before."""
+    """Ranges that lie within regions on both sides and do not overlap in the target; some continue
+    the one before.
+    """
     ranges: list[tuple[int, int, int]] = []
     starts = np.cumsum((0, *SIZES)).tolist()
     free = starts[:-1]
@@ -59,7 +71,9 @@ def disjoint_copies(draw: st.DrawFn) -> Copies:
         at, begin = free[into] + gap * 16, starts[origin] + start % (SIZES[origin] - nbytes + 1)
         if follows and ranges:
             at, begin = ranges[-1][1] + ranges[-1][2], ranges[-1][0] + ranges[-1][2]
-            into, origin = (int(np.searchsorted(starts, side, side="right")) - 1 for side in (at, begin))
+            into, origin = (
+                int(np.searchsorted(starts, side, side="right")) - 1 for side in (at, begin)
+            )
         inside = max(into, origin) < len(SIZES) and at + nbytes <= starts[into + 1]
         if inside and begin + nbytes <= starts[origin + 1] and at >= free[into]:
             ranges.append((begin, at, nbytes))

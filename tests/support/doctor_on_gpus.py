@@ -1,7 +1,8 @@
-"""Importing this puts the test processes of ``kvpoll doctor --hosts`` on the mock CUDA driver, as nodes of one rack.
+"""Importing this puts the test processes of ``kvpoll doctor --hosts`` on the mock CUDA driver, as
+nodes of one rack.
 
-It adds what the mock lacks: a stand-in for vLLM's allocator of fabric memory, copies that take time, and a GPU's free
-memory, which is less by what decode has mapped.
+It adds what the mock lacks: a stand-in for vLLM's allocator of fabric memory, copies that take
+time, and a GPU's free memory, which is less by what decode has mapped.
 """
 
 import os
@@ -46,7 +47,8 @@ def pace(role):
 
 
 def start(rank, report, setup, *arguments, construct=Rank.__init__):
-    os.environ.update(VARIABLES)  # a test process starts with those of the command, without the driver's
+    # a test process starts with those of the command, without the driver's
+    os.environ.update(VARIABLES)
     threading.Thread(target=pace, args=(setup.role,), daemon=True).start()
     construct(rank, report, setup, *arguments)
 

@@ -1,4 +1,6 @@
-"""Real endpoints in one process, with a real bootstrap server between them, for the tests beside this file."""
+"""Real endpoints in one process, with a real bootstrap server between them, for the tests beside
+this file.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ SOON = {
     "topology_retry_s": 0.1,
     "topology_attempts": 400,
 }
-"""Numbers of a cluster that notices things sooner. A peer may be silent for a second: it may wait for a core."""
+"""Numbers of a cluster that notices things sooner. A peer may be silent for a second: it may wait
+for a core.
+"""
 
 
 class PumpedFabric(Fabric):
@@ -50,14 +54,20 @@ class PumpedFabric(Fabric):
 
 
 class Stage:
-    """A bootstrap server, a prefill and a decode endpoint. While ``moving`` is False, nothing is written.
+    """A bootstrap server, a prefill and a decode endpoint. While ``moving`` is False, nothing is
+    written.
 
-    The transport is "memory": its fabric is stepped by a callback in the loop of prefill, so writes can be held.
-    ``one_sided`` False makes its owner place the bytes.
+    The transport is "memory": its fabric is stepped by a callback in the loop of prefill, so writes
+    can be held. ``one_sided`` False makes its owner place the bytes.
     """
 
     def __init__(
-        self, moving: bool = True, prefill: Any = None, decode: Any = None, one_sided: bool = True, **both: Any
+        self,
+        moving: bool = True,
+        prefill: Any = None,
+        decode: Any = None,
+        one_sided: bool = True,
+        **both: Any,
     ) -> None:
         self._moving = moving
         self.server = BootstrapServer(PROTOCOL, REFERENCE, port=0)
@@ -66,9 +76,14 @@ class Stage:
         self.fabric: Fabric | None = None
         if "transport" not in both:
             self.fabric = PumpedFabric(self._pump_soon)
-            both |= {"transport": MemoryTransport, "options": {"fabric": self.fabric, "one_sided": one_sided}}
+            both |= {
+                "transport": MemoryTransport,
+                "options": {"fabric": self.fabric, "one_sided": one_sided},
+            }
         given = {"layout": LAYOUT, **both}
-        self.prefill = PrefillEndpoint(Settings(**{**given, "bootstrap": self.address, **(prefill or {})}))
+        self.prefill = PrefillEndpoint(
+            Settings(**{**given, "bootstrap": self.address, **(prefill or {})})
+        )
         self.decode = DecodeEndpoint(Settings(**{**given, "name": "D", **(decode or {})}))
         self.prefill.wait_registered(LIMIT_S)
         self.rooms = iter(range(1, 1 << 40))
@@ -95,20 +110,29 @@ class Stage:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        at: TracebackType | None,
+    ) -> None:
         self.moving = True
         self.prefill.close()
         self.decode.close()
         self.server.close()
 
     def restart_prefill(self) -> None:
-        """Prefill ends, whatever is under way, and another life of it registers at the same address."""
+        """Prefill ends, whatever is under way, and another life of it registers at the same
+        address.
+        """
         self.prefill.close()
         self.prefill = PrefillEndpoint(self.prefill.settings)
         self.prefill.wait_registered(LIMIT_S)
 
     def one_range(self) -> None:
-        """The write that is under way places one range, and is then paused: nobody can say that it is quiet."""
+        """The write that is under way places one range, and is then paused: nobody can say that it
+        is quiet.
+        """
         done = threading.Event()
         assert self.fabric is not None
         fabric = self.fabric
@@ -122,14 +146,22 @@ class Stage:
     ) -> tuple[PrefillTransfer, DecodeTransfer]:
         """One request on both sides."""
         number = next(self.rooms) if room is None else room
-        return self.prefill.admit(number, attempt), self.decode.admit(number, self.address, attempt, **decode)
+        return self.prefill.admit(number, attempt), self.decode.admit(
+            number, self.address, attempt, **decode
+        )
 
-    def ready(self, pages: tuple[int, ...] = (0, 1), **given: Any) -> tuple[PrefillTransfer, DecodeTransfer]:
+    def ready(
+        self, pages: tuple[int, ...] = (0, 1), **given: Any
+    ) -> tuple[PrefillTransfer, DecodeTransfer]:
         """A request whose decode has published and whose prefill may send."""
         source, target = self.admit(**given)
-        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, target.failure
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            target.failure
+        )
         target.publish(pages)
-        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, source.failure
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            source.failure
+        )
         return source, target
 
     def served(self, pages: tuple[int, ...] = (0, 1), **given: Any) -> None:
@@ -159,7 +191,9 @@ def fill(endpoint: PrefillEndpoint, pages: tuple[int, ...], seed: int) -> None:
     rng = np.random.default_rng(seed)
     for page in pages:
         for plane in endpoint.pool.layout.planes:
-            endpoint.pool.put(*plane, page, rng.integers(0, 256, endpoint.pool.layout.page_bytes, np.uint8))
+            endpoint.pool.put(
+                *plane, page, rng.integers(0, 256, endpoint.pool.layout.page_bytes, np.uint8)
+            )
 
 
 def same_bytes(stage: Stage, source: tuple[int, ...], target: tuple[int, ...]) -> bool:

@@ -1,7 +1,9 @@
-"""The unmodified prefill/decode classes of SGLang on a CPU, in one process, for the witness scripts and benchmarks.
+"""The unmodified prefill/decode classes of SGLang on a CPU, in one process, for the witness scripts
+and benchmarks.
 
-Everything below ``sglang`` is the installed package. Ours are: a stand-in for torchvision (its wheel wants CUDA), the
-ranks and options that a launcher would have set, a little memory, and a transport that copies with memmove.
+Everything below ``sglang`` is the installed package. Ours are: a stand-in for torchvision (its
+wheel wants CUDA), the ranks and options that a launcher would have set, a little memory, and a
+transport that copies with memmove.
 """
 
 from __future__ import annotations
@@ -20,11 +22,17 @@ from typing import Any, NoReturn
 from kvpoll.staging.harness.ports import free_port
 from support.waiting import until
 
-os.environ |= {"SGLANG_HOST_IP": "127.0.0.1", "SGLANG_ENABLE_FAILED_SESSION_PROBE": "0", "CUDA_VISIBLE_DEVICES": ""}
+os.environ |= {
+    "SGLANG_HOST_IP": "127.0.0.1",
+    "SGLANG_ENABLE_FAILED_SESSION_PROBE": "0",
+    "CUDA_VISIBLE_DEVICES": "",
+}
 
 
 class _AnyName(type):
-    """A class of which every public attribute is again such a class: good as a base, an annotation and an enum."""
+    """A class of which every public attribute is again such a class: good as a base, an annotation
+    and an enum.
+    """
 
     def __getattr__(cls, name: str) -> type:
         if name.startswith("__"):
@@ -62,7 +70,11 @@ import requests  # noqa: E402
 import torch  # noqa: E402
 from sglang.srt.disaggregation.base.conn import KVArgs, KVPoll  # noqa: E402
 from sglang.srt.disaggregation.common.conn import CommonKVBootstrapServer  # noqa: E402
-from sglang.srt.disaggregation.mooncake.conn import MooncakeKVManager, MooncakeKVReceiver, MooncakeKVSender  # noqa: E402
+from sglang.srt.disaggregation.mooncake.conn import (
+    MooncakeKVManager,
+    MooncakeKVReceiver,
+    MooncakeKVSender,
+)  # noqa: E402
 from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers  # noqa: E402
 from sglang.srt.runtime_context import get_context, get_device, get_parallel  # noqa: E402
 
@@ -70,7 +82,9 @@ LAYERS, PAGES, PAGE_BYTES, SLOTS = 1, 16, 64, 8
 
 
 def tell(candidate: str, seen: dict[str, Any]) -> NoReturn:
-    """The one line that the test reads; then leave without waiting for threads that SGLang never ends."""
+    """The one line that the test reads; then leave without waiting for threads that SGLang never
+    ends.
+    """
     print(json.dumps({"candidate": candidate, "seen": seen}), flush=True)
     os._exit(0)
 
@@ -101,7 +115,9 @@ def configure(port: int, **more: str) -> Any:
     ranks |= dict.fromkeys(("attn_tp_rank", "attn_dp_rank", "attn_cp_rank", "attn_dcp_rank"), 0)
     arguments = options.install()
     get_parallel().clear_stamp()
-    get_parallel().override_permanently(**ranks, pp_group=SimpleNamespace(world_size=1, rank_in_group=0))
+    get_parallel().override_permanently(
+        **ranks, pp_group=SimpleNamespace(world_size=1, rank_in_group=0)
+    )
     get_device()._set("gpu_id", 0)
     return arguments
 
@@ -114,7 +130,9 @@ def lonely_group() -> Any:
 
 
 class Copier:
-    """The transport that the managers see as Mooncake's engine; all engines live in this process."""
+    """The transport that the managers see as Mooncake's engine; all engines live in
+    this process.
+    """
 
     everyone: dict[str, Copier] = {}  # noqa: RUF012  (one world, on purpose)
     lost: set[int] = set()  # noqa: RUF012
@@ -130,7 +148,9 @@ class Copier:
     def batch_register(self, addresses: list[int], lengths: list[int]) -> int:
         return 0
 
-    def batch_transfer_sync(self, session: str, sources: list[int], targets: list[int], lengths: list[int]) -> int:
+    def batch_transfer_sync(
+        self, session: str, sources: list[int], targets: list[int], lengths: list[int]
+    ) -> int:
         for source, target, length in zip(sources, targets, lengths, strict=True):
             if int(target) not in self.lost:
                 ctypes.memmove(int(target), int(source), int(length))
@@ -138,7 +158,9 @@ class Copier:
 
 
 class Memory:
-    """Keys and values of each layer, and the real metadata buffers, as a manager wants them described."""
+    """Keys and values of each layer, and the real metadata buffers, as a manager wants them
+    described.
+    """
 
     def __init__(self) -> None:
         self.pages = [np.zeros((PAGES, PAGE_BYTES), dtype=np.uint8) for _ in range(2 * LAYERS)]
@@ -146,10 +168,20 @@ class Memory:
 
     def described(self) -> KVArgs:
         args = KVArgs()
-        zeros = ("engine_rank", "pp_rank", "system_dp_rank", "num_draft_entries", "gpu_id", "prefill_start_layer")
+        zeros = (
+            "engine_rank",
+            "pp_rank",
+            "system_dp_rank",
+            "num_draft_entries",
+            "gpu_id",
+            "prefill_start_layer",
+        )
         ones = ("kv_head_num", "total_kv_head_num", "page_size")
         states = ("types", "data_ptrs", "data_lens", "item_lens", "layer_ids", "dim_per_tensor")
-        lists = ("kv_layer_ids", *(f"state_{name}" for name in (*states, "slice_outer_counts", "conv_shard_groups")))
+        lists = (
+            "kv_layer_ids",
+            *(f"state_{name}" for name in (*states, "slice_outer_counts", "conv_shard_groups")),
+        )
         nones = ("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_compression_ratios")
         for names, value in ((zeros, 0), (ones, 1), (nones, None)):
             for name in names:
@@ -185,8 +217,12 @@ class Pair:
         arguments = configure(self.port)
         self.server = start_bootstrap(self.port)
         self.prefill_memory, self.decode_memory = Memory(), Memory()
-        self.prefill = CopyingManager(self.prefill_memory.described(), DisaggregationMode.PREFILL, arguments)
-        self.decode = CopyingManager(self.decode_memory.described(), DisaggregationMode.DECODE, arguments)
+        self.prefill = CopyingManager(
+            self.prefill_memory.described(), DisaggregationMode.PREFILL, arguments
+        )
+        self.decode = CopyingManager(
+            self.decode_memory.described(), DisaggregationMode.DECODE, arguments
+        )
         assert self.decode.try_ensure_parallel_info(self.address)
 
     def receiver(self, room: int) -> MooncakeKVReceiver:
@@ -195,19 +231,26 @@ class Pair:
         return made
 
     def handshake(self, room: int, slot: int) -> tuple[MooncakeKVSender, MooncakeKVReceiver]:
-        """Both ends of a room that waits for prefill's pages. Its metadata row is ``slot`` on both sides."""
+        """Both ends of a room that waits for prefill's pages. Its metadata row is ``slot`` on both
+        sides.
+        """
         sender, receiver = MooncakeKVSender(self.prefill, self.address, room), self.receiver(room)
         receiver.send_metadata(np.array([slot], dtype=np.int32), aux_index=slot)
         until(lambda: sender.poll() == KVPoll.WaitingForInput, "the handshake")
-        self.prefill_memory.metadata.bootstrap_room[slot, 0] = room  # as MetadataBuffers.set_buf does
+        # as MetadataBuffers.set_buf does
+        self.prefill_memory.metadata.bootstrap_room[slot, 0] = room
         sender.init(1, aux_index=slot)
         return sender, receiver
 
 
 def send(sender: MooncakeKVSender, page: int) -> None:
-    """Queue the only page of a request: the worker writes it and the metadata row, and tells decode."""
+    """Queue the only page of a request: the worker writes it and the metadata row, and tells
+    decode.
+    """
     sender.send(np.array([page], dtype=np.int32))
 
 
 def name(status: int) -> str:
-    return {0: "Failed", 1: "Bootstrapping", 2: "WaitingForInput", 3: "Transferring", 4: "Success"}[int(status)]
+    return {0: "Failed", 1: "Bootstrapping", 2: "WaitingForInput", 3: "Transferring", 4: "Success"}[
+        int(status)
+    ]

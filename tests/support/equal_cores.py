@@ -8,7 +8,9 @@ from kvpoll.staging.servers.process_tree import family_of
 
 
 def require_all_cores(servers):
-    """Raise RuntimeError unless every thread of these servers may run on the same cores as this process."""
+    """Raise RuntimeError unless every thread of these servers may run on the same cores as this
+    process.
+    """
     expected = os.sched_getaffinity(0)
     for server in servers:
         for thread, cores in cores_by_thread(server.pid).items():

@@ -1,6 +1,8 @@
-"""Several prefill and decode processes in network namespaces, on any transport, whose data paths can be cut.
+"""Several prefill and decode processes in network namespaces, on any transport, whose data paths
+can be cut.
 
-``shm`` and ``cuda_ipc`` reach only one host, so their processes share a namespace. The GPU is emulated.
+``shm`` and ``cuda_ipc`` reach only one host, so their processes share a namespace. The GPU is
+emulated.
 """
 
 import copy
@@ -31,12 +33,19 @@ ONE_HOST = ("shm", "cuda_ipc")
 NUMBERS = {
     "heartbeat_interval_s": 0.2, "heartbeat_max_failure": 10, "heartbeat_max_silent": 40, "drain_timeout_s": 0.3,
 }  # fmt: skip
-"""A peer is lost after 2 s if its connection is closed, and else after 8 s. Requests have their default timeouts."""
+"""A peer is lost after 2 s if its connection is closed, and else after 8 s. Requests have their
+default timeouts.
+"""
 
 MIDWAY = "midway"
 """In place of a condition: the packets that follow the first part of a long write."""
 
-LIMITS = {"LIMIT_S": silences, "REMEMBERED_S": outages, "LOST_AFTER_S": agent_peer, "STALL_S": tcp_owner}
+LIMITS = {
+    "LIMIT_S": silences,
+    "REMEMBERED_S": outages,
+    "LOST_AFTER_S": agent_peer,
+    "STALL_S": tcp_owner,
+}
 
 
 class FleetEngine(HostEngine):
@@ -66,12 +75,16 @@ class FleetEngine(HostEngine):
         return set(listeners())
 
     def answer_writers(self, does):
-        """Block the thread that gives writers the shared memory, or let it go on. A Unix socket drops no packets."""
+        """Block the thread that gives writers the shared memory, or let it go on. A Unix socket
+        drops no packets.
+        """
         lock = self.endpoint.transport._listener._admitting
         lock.release() if does else lock.acquire()
 
     def usage(self):
-        """What this process holds. heap_kib: allocated by malloc, also by the libraries, without free bounce buffers."""
+        """What this process holds. heap_kib: allocated by malloc, also by the libraries, without
+        free bounce buffers.
+        """
         gc.collect()
         status, rank = Path("/proc/self/status").read_text(), self.endpoint.rank
         bounces = getattr(self.endpoint.transport, "bounces", None)
@@ -82,12 +95,15 @@ class FleetEngine(HostEngine):
             "objects": sum(issubclass(type(each), Peer | Write) for each in gc.get_objects()),
             "peers": len(rank.peers.instances()),
             "quota": len(rank.inbox.backlog.announced) if self.is_prefill else 0,
-            "heap_kib": (_heap_bytes() - (bounces.nbytes * len(bounces._free) if bounces else 0)) >> 10,
+            "heap_kib": (_heap_bytes() - (bounces.nbytes * len(bounces._free) if bounces else 0))
+            >> 10,
         }
 
 
 def _pool_on_gpu():
-    """Give this process an emulated GPU. The engine, which has no kernels, uses the pool's bytes directly."""
+    """Give this process an emulated GPU. The engine, which has no kernels, uses the pool's bytes
+    directly.
+    """
     from support.emulated_cuda import memory, torch_api
 
     torch_api.install()
@@ -117,12 +133,17 @@ class Member(Host):
         return other
 
     def drop(self, match):
-        chain = "add table inet cut; add chain inet cut input { type filter hook input priority 0; }"
+        chain = (
+            "add table inet cut; add chain inet cut input { type filter hook input priority 0; }"
+        )
         self.sh(f"nft '{chain}; add rule inet cut input {match} counter drop'")
 
     def has_dropped(self):
         command = [*self.enter, "nft", "list", "table", "inet", "cut"]
-        return "counter packets 0 " not in subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        return (
+            "counter packets 0 "
+            not in subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        )
 
     def heal(self):
         self.sh("nft delete table inet cut")
@@ -140,30 +161,46 @@ class Fleet(Network):
             require_cpu_torch()
         super().__init__()
         self.transport, self.numbers, self.limits = transport, NUMBERS | (numbers or {}), limits
-        self.rooms, self._ports, self.control_ports = itertools.count(1), itertools.count(7000), set()
+        self.rooms, self._ports, self.control_ports = (
+            itertools.count(1),
+            itertools.count(7000),
+            set(),
+        )
         self.members, self.ended = [], {}
 
     def add(self, side, prefill=None):
-        """Start a process on a host of its own. prefill: the one that a decode process uses first."""
+        """Start a process on a host of its own. prefill: the one that a decode process
+        uses first.
+        """
         if self.transport in ONE_HOST and self.hosts:
             member = self.hosts[0].beside()
         else:
             member = self.add_host()
-            member.sh("echo 15 > /proc/sys/net/ipv4/tcp_retries2")  # Linux's default: a quarter of an hour
+            # Linux's default: a quarter of an hour
+            member.sh("echo 15 > /proc/sys/net/ipv4/tcp_retries2")
         self.members.append(member)
         member.address = "127.0.0.1" if self.transport in ONE_HOST else f"10.0.0.{len(self.hosts)}"
         port, http_port = next(self._ports), next(self._ports)
         self.control_ports |= {port, http_port}
         member.bootstrap = f"{member.address}:{http_port}" if prefill is None else prefill.bootstrap
         member.start(
-            side, self.transport, port=port, bootstrap=member.bootstrap, numbers=self.numbers, limits=self.limits
+            side,
+            self.transport,
+            port=port,
+            bootstrap=member.bootstrap,
+            numbers=self.numbers,
+            limits=self.limits,
         )
         return member
 
     def cut_data_path(self, member, condition=""):
-        """Drop the packets to a process that meet an nftables condition, except those of the control plane and HTTP."""
+        """Drop the packets to a process that meet an nftables condition, except those of the
+        control plane and HTTP.
+        """
         if condition == MIDWAY:  # cuda_ipc sends only the offsets
-            condition = "quota over 6 kbytes" if self.transport == "cuda_ipc" else "quota over 1 mbytes"
+            condition = (
+                "quota over 6 kbytes" if self.transport == "cuda_ipc" else "quota over 1 mbytes"
+            )
         if self.transport == "shm":
             member.call("answer_writers", False)
         elif self.transport in ONE_HOST:
@@ -193,7 +230,10 @@ class Fleet(Network):
         return Counter(self.ended[room].partition(":")[0] for room in rooms if room in self.ended)
 
     def finish(self, decode, rooms):
-        until(lambda: self.outcomes(decode, rooms).total() == len(rooms), lambda: self.outcomes(decode, rooms))
+        until(
+            lambda: self.outcomes(decode, rooms).total() == len(rooms),
+            lambda: self.outcomes(decode, rooms),
+        )
         return self.outcomes(decode, rooms)
 
     def serve(self, prefill, decode, count=1, pages=3):

@@ -1,16 +1,19 @@
-"""Runs a Python command in a copy of a process that has imported kvpoll, for ``support.processes`` with ``forked``.
+"""Runs a Python command in a copy of a process that has imported kvpoll, for ``support.processes``
+with ``forked``.
 
-The copy has its own streams, environment, folder and process group. It ends as Python does, after its threads and its
-``atexit`` functions. It differs from a new interpreter in three ways:
+The copy has its own streams, environment, folder and process group. It ends as Python does, after
+its threads and its ``atexit`` functions. It differs from a new interpreter in three ways:
 
-- ``PRELOAD`` is imported already, so it cannot show what a program imports, or hide a module from kvpoll.
-- Python has read its own variables. Only ``STARTUP_VARIABLES`` and ``PYTHONPATH`` have an effect, and the latter cannot
-  replace kvpoll with another release.
+- ``PRELOAD`` is imported already, so it cannot show what a program imports, or hide a module from
+  kvpoll.
+- Python has read its own variables. Only ``STARTUP_VARIABLES`` and ``PYTHONPATH`` have an effect,
+  and the latter cannot replace kvpoll with another release.
 - It is not a child of the test's process.
 
-A test process starts a server on first use, which costs more than one new interpreter. It has one for each combination
-of ``STARTUP_VARIABLES``. The server forks a monitor for each command, and the monitor forks the command and reports its
-id and exit status. When the test process ends, however it ends, so do all of them.
+A test process starts a server on first use, which costs more than one new interpreter. It has one
+for each combination of ``STARTUP_VARIABLES``. The server forks a monitor for each command, and the
+monitor forks the command and reports its id and exit status. When the test process ends, however it
+ends, so do all of them.
 """
 
 import atexit
@@ -46,20 +49,30 @@ START_LIMIT_S = 120.0
 MESSAGE_BYTES = 1 << 20
 
 _ENVIRONMENT = dict(os.environ)
-"""The server's variables, from before any test. The first test that forks must not pass its own on to all later ones."""
+"""The server's variables, from before any test. The first test that forks must not pass its own on
+to all later ones.
+"""
 
 
 class Child:
     """A forked command, with the ``pid`` and the ``poll`` of ``subprocess.Popen``."""
 
     def __init__(self, command, *, env, cwd, stdin, stdout, stderr):
-        if command[:2] != [sys.executable, "-P"] or (command[2].startswith("-") and command[2] not in ("-c", "-m")):
-            raise ValueError(f"only a script, -c or -m after processes.python() can be forked, not {command}")
+        if command[:2] != [sys.executable, "-P"] or (
+            command[2].startswith("-") and command[2] not in ("-c", "-m")
+        ):
+            raise ValueError(
+                f"only a script, -c or -m after processes.python() can be forked, not {command}"
+            )
         self._status = None
         self._monitor, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
         # The server may decode the arguments with another locale.
         arguments = [os.fsencode(word).hex() for word in command[2:]]
-        request = {"arguments": arguments, "environment": env, "folder": str(Path(cwd or ".").resolve())}
+        request = {
+            "arguments": arguments,
+            "environment": env,
+            "folder": str(Path(cwd or ".").resolve()),
+        }
         startup = tuple((name, env[name]) for name in STARTUP_VARIABLES if name in env)
         with far_end:
             files = [file.fileno() for file in (far_end, stdin, stdout, stderr)]
@@ -78,17 +91,24 @@ class Child:
 
 @functools.cache
 def _server(owner_pid, startup):
-    """Start the server of a test process, and return the connection to it. A fork of that process gets another."""
+    """Start the server of a test process, and return the connection to it. A fork of that process
+    gets another.
+    """
     connection, far_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
-    environment = {name: value for name, value in _ENVIRONMENT.items() if name not in STARTUP_VARIABLES} | dict(startup)
+    environment = {
+        name: value for name, value in _ENVIRONMENT.items() if name not in STARTUP_VARIABLES
+    } | dict(startup)
     with far_end:
         command = [sys.executable, "-P", __file__]
-        server = subprocess.Popen(command, stdin=far_end, stdout=subprocess.DEVNULL, env=environment, process_group=0)
+        server = subprocess.Popen(
+            command, stdin=far_end, stdout=subprocess.DEVNULL, env=environment, process_group=0
+        )
 
     @atexit.register
     def stop():
         if os.getpid() == owner_pid:
-            # Unlike close(), this reaches the server even if a fork of this process still has the socket.
+            # Unlike close(), this reaches the server even if a fork of this process still has the
+            # socket.
             connection.shutdown(socket.SHUT_RDWR)
             server.wait(START_LIMIT_S)
             connection.close()
@@ -97,7 +117,9 @@ def _server(owner_pid, startup):
 
 
 def _serve():
-    """Fork for each request until the test process ends. Only the process of a command returns, with its request."""
+    """Fork for each request until the test process ends. Only the process of a command returns,
+    with its request.
+    """
     for name in PRELOAD:
         importlib.import_module(name)
     # Otherwise each copy would visit, and so copy, all of these objects when it collects garbage.
@@ -119,7 +141,9 @@ def _serve():
 
 
 def _fork_and_monitor(report, *streams):
-    """Fork, and return in the new process. This process reports the new one's id and exit status, and ends."""
+    """Fork, and return in the new process. This process reports the new one's id and exit status,
+    and ends.
+    """
     _end_with_parent()
     pid = os.fork()
     if pid == 0:
@@ -150,9 +174,14 @@ def _run(arguments, environment, folder):
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
-    sys.path[:0] = [str(Path(path).resolve()) for path in environment.get("PYTHONPATH", "").split(os.pathsep) if path]
+    sys.path[:0] = [
+        str(Path(path).resolve())
+        for path in environment.get("PYTHONPATH", "").split(os.pathsep)
+        if path
+    ]
     sys.orig_argv = [sys.executable, "-P", *arguments]
-    # Python remembers whether it could seek in the server's streams, and whether they were terminals.
+    # Python remembers whether it could seek in the server's streams, and whether they were
+    # terminals.
     sys.stdout = sys.__stdout__ = _reopened(sys.stdout, buffering=-1)
     sys.stderr = sys.__stderr__ = _reopened(sys.stderr, buffering=1)
     if arguments[0] == "-c":

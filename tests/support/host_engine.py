@@ -1,4 +1,6 @@
-"""The engine on one host of ``host_network``. It starts its endpoint with the code in docs/deployment.md."""
+"""The engine on one host of ``host_network``. It starts its endpoint with the code in
+docs/deployment.md.
+"""
 
 import ctypes
 import re
@@ -15,7 +17,11 @@ LAYOUT = Layout((0, 1), pages=2048, page_tokens=16, heads=2, head_dim=64, rows=4
 
 
 def from_guide(title):
-    [code] = [code for code in re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL) if code.startswith(f"# {title}")]
+    [code] = [
+        code
+        for code in re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+        if code.startswith(f"# {title}")
+    ]
     return code
 
 
@@ -29,19 +35,27 @@ def guide_settings(transport, nic=None):
 
 
 class HostEngine(Engine):
-    """Its requests have no attempt numbers and are known by their rooms. Its first report is its name and epoch."""
+    """Its requests have no attempt numbers and are known by their rooms. Its first report is its
+    name and epoch.
+    """
 
     layout = LAYOUT
 
     def __init__(self, report, side, transport, settings):
         self.bootstrap = settings.pop("bootstrap", "10.0.0.1:8998")
         names = guide_settings(transport, settings.pop("nic", None)) | {"layout": self.layout}
-        names["common"] |= settings | {"options": names["common"].get("options", {}) | settings.get("options", {})}
+        names["common"] |= settings | {
+            "options": names["common"].get("options", {}) | settings.get("options", {})
+        }
         code = from_guide(f"On the {side} host").replace("10.0.0.1:8998", self.bootstrap)
         code = code.replace("port=8998", f"port={self.bootstrap.rpartition(':')[2]}")
         exec(code.replace("0.0.0.0", names["common"]["host"]), names)
         self.names, self.ended = names, {}  # the names keep the guide's bootstrap server alive
-        super().__init__(names[side], self._note, np.random.default_rng(0).permutation(self.layout.pages).tolist())
+        super().__init__(
+            names[side],
+            self._note,
+            np.random.default_rng(0).permutation(self.layout.pages).tolist(),
+        )
         report((self.endpoint.name, self.endpoint.epoch))
 
     def _note(self, event):

@@ -1,6 +1,8 @@
-"""Hosts on one machine: network namespaces with their own state folders, joined by veth pairs and a bridge.
+"""Hosts on one machine: network namespaces with their own state folders, joined by veth pairs and a
+bridge.
 
-Everything lives in a user namespace of its own, so it needs no privilege and reaches nothing outside.
+Everything lives in a user namespace of its own, so it needs no privilege and reaches nothing
+outside.
 """
 
 import os
@@ -49,14 +51,19 @@ class Host(Namespace):
         self.sh(
             f"ip link set lo up; ip addr add 10.0.0.{number}/24 dev eth0; ip addr add fd00::{number}/64 dev eth0 nodad;"
             "ip link set eth0 up; ip route add default dev eth0; ip -6 route add default dev eth0;"
-            "echo 2 > /proc/sys/net/ipv4/tcp_retries2"  # a cut breaks connections within seconds, as it does over RDMA
+            # a cut breaks connections within seconds, as it does over RDMA
+            "echo 2 > /proc/sys/net/ipv4/tcp_retries2"
         )
         own = {
             "XDG_STATE_HOME": str(network.folder / f"state{number}"),
             "PYTHONPATH": str(Path(kvpoll.__file__).parents[1]),
         }
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("UCX_")} | own
-        self.worker = Worker(f"host {number}", Place(self.holder.pid, self.environment, network.folder), LIMIT_S)
+        self.environment = {
+            name: value for name, value in os.environ.items() if not name.startswith("UCX_")
+        } | own
+        self.worker = Worker(
+            f"host {number}", Place(self.holder.pid, self.environment, network.folder), LIMIT_S
+        )
 
     def start(self, side, transport, **settings):
         """Start an engine with the deployment guide's settings, and these on top."""
@@ -69,7 +76,9 @@ class Host(Namespace):
     def run(self, *arguments):
         """Run the command line on this host."""
         command = [*self.enter, *processes.kvpoll(*arguments)]
-        return processes.run(command, status=None, limit_s=LIMIT_S, env=self.environment, cwd=self.network.folder)
+        return processes.run(
+            command, status=None, limit_s=LIMIT_S, env=self.environment, cwd=self.network.folder
+        )
 
     def kill(self):
         self.worker.kill()
@@ -88,15 +97,19 @@ class Host(Namespace):
         self.network.sh(f"ip link set {self.port} master switch")
 
     def await_connections(self):
-        """Wait until a connection attempt that began during a cut is over, and the next one has started.
+        """Wait until a connection attempt that began during a cut is over, and the next one has
+        started.
 
-        That can take longer than the tests' short timeouts allow a peer to be silent; the default ones allow 30 s.
+        That can take longer than the tests' short timeouts allow a peer to be silent; the default
+        ones allow 30 s.
         """
         time.sleep((CONNECT_LIMIT_MS + RECONNECT_MAX_MS) / 1000)
 
     def limit(self, mbit):
         """Slow down what this host receives, so that a write can be struck in its middle."""
-        self.network.sh(f"tc qdisc replace dev {self.port} root tbf rate {mbit}mbit burst 256k latency 100ms")
+        self.network.sh(
+            f"tc qdisc replace dev {self.port} root tbf rate {mbit}mbit burst 256k latency 100ms"
+        )
 
 
 class Network(Namespace):

@@ -1,9 +1,10 @@
-"""The two-host soak: requests between two hosts whose processes are killed, paused and cut off in the middle of writes.
+"""The two-host soak: requests between two hosts whose processes are killed, paused and cut off in
+the middle of writes.
 
     PYTHONPATH=tests python -P -m support.host_soak TRANSPORT [--requests 10000] [--faults 50] [--seed 0] [--reads]
 
-It passes if no page ever held a wrong byte, requests succeed after the last fault, and both sides end with every page
-and aux row free. Nobody calls ``declare_dead``.
+It passes if no page ever held a wrong byte, requests succeed after the last fault, and both sides
+end with every page and aux row free. Nobody calls ``declare_dead``.
 """
 
 import argparse
@@ -24,15 +25,17 @@ QUICK = {
     "topology_retry_s": 0.1, "topology_attempts": 400, "bootstrap_timeout_s": 20, "admission_timeout_s": 10,
     "waiting_timeout_s": 20,
 }  # fmt: skip
-"""Timeouts by which a peer is lost after 1.6 s, so that some faults are shorter than that and some longer."""
+"""Timeouts by which a peer is lost after 1.6 s, so that some faults are shorter than that and some
+longer.
+"""
 
 FAULTS = [(side, kind) for kind in ("kill", "stop", "cut") for side in ("prefill", "decode")]
 WINDOW, PROBES, LONG = 24, 24, 400
 
 
 class Pace(NamedTuple):
-    """The timeouts, the speed of the link to decode, the shortest and longest pause or cut, and how long a fault waits
-    for a write to start.
+    """The timeouts, the speed of the link to decode, the shortest and longest pause or cut, and how
+    long a fault waits for a write to start.
     """
 
     numbers: dict = QUICK
@@ -67,7 +70,9 @@ class Soak:
         self.wrong_pages = self.struck_writes = 0
 
     def start(self, side):
-        self.hosts[side].start(side, self.transport, numbers=self.pace.numbers, monitored=True, options=self.options)
+        self.hosts[side].start(
+            side, self.transport, numbers=self.pace.numbers, monitored=True, options=self.options
+        )
 
     def admit(self, rooms):
         for host in self.hosts.values():
@@ -76,7 +81,9 @@ class Soak:
         return len(rooms)
 
     def collect(self):
-        """Count what decode has finished. Like a router, abort the other leg of a request that has failed."""
+        """Count what decode has finished. Like a router, abort the other leg of a request that has
+        failed.
+        """
         for host, other in ((self.prefill, self.decode), (self.decode, self.prefill)):
             ended = host.call("collect")
             other.call("abort", {room for room, end in ended.items() if end != "ok"})
@@ -88,7 +95,10 @@ class Soak:
         while count:
             until(lambda: self.collect() or len(self.live) < WINDOW, lambda: f"stuck: {self.live}")
             count -= self.admit(
-                {next(self.rooms): self.draw.randint(1, 16) for _ in range(min(count, WINDOW - len(self.live)))}
+                {
+                    next(self.rooms): self.draw.randint(1, 16)
+                    for _ in range(min(count, WINDOW - len(self.live)))
+                }
             )
 
     def strike(self, side, kind):
@@ -125,7 +135,10 @@ def soak(transport, requests, faults, seed=0, make_network=Network, pace=None, r
         for number, fault in zip(range(faults), itertools.cycle(FAULTS)):
             run.serve(requests * (number + 1) // faults - requests * number // faults - 1)
             run.strike(*fault)
-            print(f"fault {number + 1} of {faults}: {' '.join(fault)}; {dict(run.outcomes)}", file=sys.stderr)
+            print(
+                f"fault {number + 1} of {faults}: {' '.join(fault)}; {dict(run.outcomes)}",
+                file=sys.stderr,
+            )
         run.finish()
         settled(*run.hosts.values())
         run.decode.await_connections()
@@ -133,11 +146,23 @@ def soak(transport, requests, faults, seed=0, make_network=Network, pace=None, r
         run.serve(PROBES)
         run.finish()
         ways = run.decode.call("ways")
-        assert transport == "tcp" or ways == {"reads" if reads else "writes"}, f"the KV has taken {ways}"
+        assert transport == "tcp" or ways == {"reads" if reads else "writes"}, (
+            f"the KV has taken {ways}"
+        )
         settled(*run.hosts.values())
-        assert run.outcomes == {"ok": PROBES} and not run.wrong_pages, (run.outcomes, run.wrong_pages)
-        assert outcomes.total() == requests and run.struck_writes > faults // 2, (outcomes, run.struck_writes)
-        counts = {"faults": run.faults, "faults_during_writes": run.struck_writes, "outcomes": outcomes}
+        assert run.outcomes == {"ok": PROBES} and not run.wrong_pages, (
+            run.outcomes,
+            run.wrong_pages,
+        )
+        assert outcomes.total() == requests and run.struck_writes > faults // 2, (
+            outcomes,
+            run.struck_writes,
+        )
+        counts = {
+            "faults": run.faults,
+            "faults_during_writes": run.struck_writes,
+            "outcomes": outcomes,
+        }
         return {
             "transport": transport,
             "reads": reads,
@@ -153,5 +178,7 @@ if __name__ == "__main__":
     parser.add_argument("--requests", type=int, default=10_000)
     parser.add_argument("--faults", type=int, default=50)
     parser.add_argument("--seed", type=int, default=0)
-    parser.add_argument("--reads", action="store_true", help="decode reads, as over NVLink; needs mooncake here")
+    parser.add_argument(
+        "--reads", action="store_true", help="decode reads, as over NVLink; needs mooncake here"
+    )
     print(json.dumps(soak(**vars(parser.parse_args()))))

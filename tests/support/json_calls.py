@@ -1,4 +1,6 @@
-"""The loop of a child process that takes method calls as JSON lines, and answers each with one line."""
+"""The loop of a child process that takes method calls as JSON lines, and answers each with one
+line.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""One rank whose test plays the engine, the peers and the bootstrap server, for orders that are rare in a simulation.
+"""One rank whose test plays the engine, the peers and the bootstrap server, for orders that are
+rare in a simulation.
 
-Nothing is delivered or answered unless the test does it. The default room is 7, with the pages 1 and 2.
+Nothing is delivered or answered unless the test does it. The default room is 7, with the pages 1
+and 2.
 """
 
 from types import SimpleNamespace
@@ -13,7 +15,15 @@ from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.client import RankConfig
 from kvpoll.statemachine.ranks.host import Listing, Path, Plan
-from kvpoll.statemachine.ranks.messages import Abort, AbortAck, Destination, KeepAlive, Metadata, Status, trace_name
+from kvpoll.statemachine.ranks.messages import (
+    Abort,
+    AbortAck,
+    Destination,
+    KeepAlive,
+    Metadata,
+    Status,
+    trace_name,
+)
 from kvpoll.statemachine.ranks.timers import Timers
 from kvpoll.statemachine.roles import Machines
 from support.part_models import Clock
@@ -35,15 +45,27 @@ class HttpCall(NamedTuple):
 
 
 class LoneRank(Clock):
-    """The host and the client of a rank. http: its unanswered calls. exited: the (name, epoch) of dead peers."""
+    """The host and the client of a rank. http: its unanswered calls. exited: the (name, epoch) of
+    dead peers.
+    """
 
     later, wait = Clock.after, Clock.advance
 
     def __init__(self, kind, node, profile=None, heeds=None, **config):
         super().__init__()
         self.profile = profile or profile_with()
-        self.machines, self.stream = Machines(load(), self.profile, heeds), SimpleNamespace(recording=False)
-        self.sent, self.http, self.events, self.marks, self.freed, self.unwatched = [], [], [], [], [], []
+        self.machines, self.stream = (
+            Machines(load(), self.profile, heeds),
+            SimpleNamespace(recording=False),
+        )
+        self.sent, self.http, self.events, self.marks, self.freed, self.unwatched = (
+            [],
+            [],
+            [],
+            [],
+            [],
+            [],
+        )
         self.reasons, self.exited = {}, set()
         self.rank = kind(self, self, RankConfig(node, node, 0, ONE_RANK, 64, 4)._replace(**config))
 
@@ -57,7 +79,10 @@ class LoneRank(Clock):
     def take_sent(self):
         """The messages since the last call, each as its recipient, name and cause."""
         sent, self.sent = self.sent, []
-        return [f"{to} {trace_name(each)} {getattr(each, 'cause', None) or ''}".strip() for to, each in sent]
+        return [
+            f"{to} {trace_name(each)} {getattr(each, 'cause', None) or ''}".strip()
+            for to, each in sent
+        ]
 
     def answer(self, status=200, body=None):
         """Answer the oldest HTTP call."""
@@ -81,8 +106,12 @@ class LoneRank(Clock):
     def _ignore(self, *arguments, **fields):
         return None
 
-    log = dropped = watch_peer = probe_peer = abandon = refuse = problem = true_epoch = settle_writes = _ignore
-    polled = pages_taken = clear_row = committed = setup_finished = health_changed = stop_reads = _ignore
+    log = dropped = watch_peer = probe_peer = abandon = refuse = problem = true_epoch = (
+        settle_writes
+    ) = _ignore
+    polled = pages_taken = clear_row = committed = setup_finished = health_changed = stop_reads = (
+        _ignore
+    )
 
     def timers(self, durations_s, fire):
         return Timers(self, durations_s, fire)
@@ -141,10 +170,16 @@ class Prefill(LoneRank):
     def admit(self, room=7, attempt=None, **options):
         return self.rank.admit(self.rank.pair_of(room, attempt), **options)
 
-    def gets_metadata(self, node="D0", room=7, attempt=0, epoch=0, to_epoch=0, pages=PAGES, **fields):
+    def gets_metadata(
+        self, node="D0", room=7, attempt=0, epoch=0, to_epoch=0, pages=PAGES, **fields
+    ):
         """A rank with a TP index is one of two, unless ``siblings`` is given."""
-        destination = Destination(node, Incarnation(room, attempt, epoch), _bit(node), pages, 0, 1 + ("/tp" in node))
-        self.rank.receive(Metadata(Incarnation(room, attempt, to_epoch), destination._replace(**fields)))
+        destination = Destination(
+            node, Incarnation(room, attempt, epoch), _bit(node), pages, 0, 1 + ("/tp" in node)
+        )
+        self.rank.receive(
+            Metadata(Incarnation(room, attempt, to_epoch), destination._replace(**fields))
+        )
 
     def gets_abort(self, node="D0", room=7, attempt=0, cause="aborted", reason=""):
         theirs = Incarnation(room, attempt, 0)
@@ -178,7 +213,9 @@ class Prefill(LoneRank):
 class Decode(LoneRank):
     """D0. changes: the callbacks of the generations that it has asked to open or close."""
 
-    def __init__(self, profile=None, prefill=ONE_RANK, mla=False, by_room=True, guard="", path=None, **config):
+    def __init__(
+        self, profile=None, prefill=ONE_RANK, mla=False, by_room=True, guard="", path=None, **config
+    ):
         self.write_guard, self.changes, self.is_own_prompt = guard, [], True
         self._plan, self._path = Plan(prefill, by_room, mla), path or Path()
         super().__init__(Receiver, "D0", profile, **config)

@@ -5,17 +5,18 @@
         clock.advance(3)
         clock.advance_until(lambda: target.failure)
 
-The clock replaces ``now_s`` of ``kvpoll.runtime.system.clock``. It jumps from one timer of the endpoints to the next.
-Before each jump it waits until they have handled every timer, control message and HTTP call. So a healthy peer always
-answers its heartbeat in time, however busy the machine is.
+The clock replaces ``now_s`` of ``kvpoll.runtime.system.clock``. It jumps from one timer of the
+endpoints to the next. Before each jump it waits until they have handled every timer, control
+message and HTTP call. So a healthy peer always answers its heartbeat in time, however busy the
+machine is.
 
 Its limits:
 
 - It drives only the endpoints that start while it is installed, in this process.
-- It does not wait for the threads of a transport, or for ZeroMQ to notice a closed connection. Wait for those with
-  ``until`` before you advance.
-- It waits for every control message between two running endpoints. To lose one, drop it before ``ControlPlane.send``
-  or after ``ControlPlane.receive``.
+- It does not wait for the threads of a transport, or for ZeroMQ to notice a closed connection. Wait
+  for those with ``until`` before you advance.
+- It waits for every control message between two running endpoints. To lose one, drop it before
+  ``ControlPlane.send`` or after ``ControlPlane.receive``.
 """
 
 import math
@@ -38,7 +39,8 @@ class LoopState(NamedTuple):
     """What an endpoint's thread reports about itself.
 
     next_timer_s: the protocol time of its next timer.
-    sent, received: the last serial of each channel, by the addresses of its sender and its receiver.
+    sent, received: the last serial of each channel, by the addresses of its sender and its
+        receiver.
     """
 
     is_idle: bool
@@ -51,7 +53,8 @@ class ManualClock:
     """A clock that is stopped inside its ``with`` block, except while an endpoint closes."""
 
     def __init__(self):
-        # Other threads read this pair atomically: a protocol time, and the wall time since which it runs, if it does.
+        # Other threads read this pair atomically: a protocol time, and the wall time since which it
+        # runs, if it does.
         self._reading = (runtime_clock.now_s(), None)
         self._closing_count = 0
         self._closing_lock = threading.Lock()
@@ -68,7 +71,8 @@ class ManualClock:
             start_host(host)
 
         def close(endpoint):
-            # An endpoint that closes polls its writes and its registration with a timer, while the test is blocked.
+            # An endpoint that closes polls its writes and its registration with a timer, while the
+            # test is blocked.
             with self._running():
                 close_endpoint(endpoint)
 
@@ -88,7 +92,9 @@ class ManualClock:
         return time_s + runtime_clock.wall_s() - running_since_s
 
     def advance(self, duration_s):
-        """Let this much protocol time pass. Returns when the endpoints have handled all that was due by then."""
+        """Let this much protocol time pass. Returns when the endpoints have handled all that was
+        due by then.
+        """
         end_s = self.now_s() + duration_s
         next_timer_s = self.settle()
         while self.now_s() < end_s:
@@ -98,33 +104,42 @@ class ManualClock:
     def advance_until(self, condition, what="", limit_s=LIMIT_S):
         """Advance until ``condition()`` is true, and return the seconds that have passed.
 
-        Raises TimeoutError after ``limit_s`` of protocol time. ``what`` describes the condition in that error.
+        Raises TimeoutError after ``limit_s`` of protocol time. ``what`` describes the condition in
+        that error.
         """
         began_s = self.now_s()
         end_s = began_s + limit_s
         next_timer_s = self.settle()
         while not condition():
             if self.now_s() >= end_s:
-                raise TimeoutError(f"not within {limit_s:g} s of protocol time: {what or 'the condition'}")
+                raise TimeoutError(
+                    f"not within {limit_s:g} s of protocol time: {what or 'the condition'}"
+                )
             self._jump_to(min(end_s, next_timer_s + PAST_TIMER_S))
             next_timer_s = self.settle()
         return self.now_s() - began_s
 
     def settle(self):
-        """Wait until the endpoints have nothing left to do at the current time. Returns the time of the next timer."""
+        """Wait until the endpoints have nothing left to do at the current time. Returns the time of
+        the next timer.
+        """
         states = {}
 
         def is_settled():
             states.clear()
             states.update(self._ask_loops())
-            return all(state.is_idle for state in states.values()) and not _has_messages_in_flight(states)
+            return all(state.is_idle for state in states.values()) and not _has_messages_in_flight(
+                states
+            )
 
         until(is_settled, lambda: f"endpoints that have nothing to do: {states}")
         return min((state.next_timer_s for state in states.values()), default=math.inf)
 
     @contextmanager
     def blocking(self, endpoint):
-        """Block an endpoint's thread, as if its process were paused. The clock advances without it."""
+        """Block an endpoint's thread, as if its process were paused. The clock advances
+        without it.
+        """
         is_blocked = threading.Event()
         may_continue = threading.Event()
 
@@ -161,7 +176,9 @@ class ManualClock:
 
     def _ask_loops(self):
         """Wake every running loop, and return their states by address."""
-        hosts = [host for host in self._hosts if not host.loop.stopped and host not in self._blocked]
+        hosts = [
+            host for host in self._hosts if not host.loop.stopped and host not in self._blocked
+        ]
         states = {}
         have_all_answered = threading.Event()
 
@@ -171,7 +188,8 @@ class ManualClock:
                 have_all_answered.set()
 
         for host in hosts:
-            # As a timer, the question comes after the messages and the timers that the loop already has.
+            # As a timer, the question comes after the messages and the timers that the loop already
+            # has.
             host.loop.post(host.loop.after, 0.0, answer, host)
         until(
             lambda: all(host.plane.endpoint in states or host.loop.stopped for host in hosts),
@@ -185,21 +203,32 @@ def _state_of(host):
     """Describe a host. This runs in its own thread."""
     loop = host.loop
     plane = host.plane
-    # The HTTP thread posts a reply before it forgets the call, so the calls must be read before the posted queue.
+    # The HTTP thread posts a reply before it forgets the call, so the calls must be read before the
+    # posted queue.
     has_http_calls = bool(host.lookups.caller._lines)
     next_timer_s = loop._due[0][0] if loop._due else math.inf
     return LoopState(
         is_idle=not (has_http_calls or loop._posted or loop._soon or next_timer_s <= loop.now),
         next_timer_s=loop.origin + next_timer_s / loop.speed,
-        sent={(plane.endpoint, receiver): channel.serial for receiver, channel in plane._channels.items()},
-        received={(sender, plane.endpoint): last.serial for (_, sender), last in plane._senders.items()},
+        sent={
+            (plane.endpoint, receiver): channel.serial
+            for receiver, channel in plane._channels.items()
+        },
+        received={
+            (sender, plane.endpoint): last.serial for (_, sender), last in plane._senders.items()
+        },
     )
 
 
 def _has_messages_in_flight(states):
-    """The states are of different moments. If both ends of every channel agree, no idle loop can be woken again."""
+    """The states are of different moments. If both ends of every channel agree, no idle loop can be
+    woken again.
+    """
     for state in states.values():
         for (sender, receiver), serial in state.sent.items():
-            if receiver in states and states[receiver].received.get((sender, receiver), 0) != serial:
+            if (
+                receiver in states
+                and states[receiver].received.get((sender, receiver), 0) != serial
+            ):
                 return True
     return False

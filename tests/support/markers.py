@@ -18,6 +18,8 @@ def _marked_except(cases, chosen, mark):
     if unknown := [each for each in chosen if each not in cases]:
         raise ValueError(f"{unknown} is selected, but is not among the cases {cases}")
     return [
-        pytest.param(*each if isinstance(each, tuple) else [each], marks=[] if each in chosen else mark)
+        pytest.param(
+            *each if isinstance(each, tuple) else [each], marks=[] if each in chosen else mark
+        )
         for each in cases
     ]

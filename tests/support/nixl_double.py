@@ -1,4 +1,6 @@
-"""NIXL's Python API within one process, for kvpoll's real ``nixl`` transport. It checks what NIXL would check."""
+"""NIXL's Python API within one process, for kvpoll's real ``nixl`` transport. It checks what NIXL
+would check.
+"""
 
 import ctypes
 import sys
@@ -12,20 +14,30 @@ OPTIONS = {"module": "nixl_double"}
 
 
 class Library:
-    """outcome: the state of further transfers; only "DONE" copies. written: (kind, address) of each source range.
+    """outcome: the state of further transfers; only "DONE" copies. written: (kind, address) of each
+    source range.
 
-    on_call: called in every thread that calls an agent. reach: gives the host address of a registered one.
+    on_call: called in every thread that calls an agent. reach: gives the host address of a
+        registered one.
     long_ranges: how many ranges of GPU memory were moved, tests and samples aside.
     """
 
     def __init__(self, monkeypatch, on_call=lambda: None, reach=int):
         self.reach, self.operations, self.long_ranges = reach, set(), 0
-        self.agents, self.outcome, self.written, self.on_call = weakref.WeakValueDictionary(), "DONE", [], on_call
+        self.agents, self.outcome, self.written, self.on_call = (
+            weakref.WeakValueDictionary(),
+            "DONE",
+            [],
+            on_call,
+        )
         api = SimpleNamespace(
-            __name__="nixl_double", nixl_agent=lambda name, config: Agent(self, name, **config), nixl_agent_config=dict
+            __name__="nixl_double",
+            nixl_agent=lambda name, config: Agent(self, name, **config),
+            nixl_agent_config=dict,
         )
         monkeypatch.setitem(sys.modules, "nixl_double._api", api)
-        # These agents listen on no port, and the kernel takes long to list all sockets of the machine.
+        # These agents listen on no port, and the kernel takes long to list all sockets of the
+        # machine.
         monkeypatch.setattr("kvpoll.runtime.transports.agents.generations.listeners", dict)
 
 
@@ -41,7 +53,9 @@ class Native:
         )
 
     def holds(self, kind, address, nbytes):
-        return any(kind == its and at <= address <= at + size - nbytes for its, at, size in self.registered)
+        return any(
+            kind == its and at <= address <= at + size - nbytes for its, at, size in self.registered
+        )
 
 
 class Agent:
@@ -63,14 +77,18 @@ class Agent:
 
     def initialize_xfer(self, operation, local, remote, peer):
         assert all(self.agent.holds(*each) for each in local), "a source range is not registered"
-        assert all(self.nixl.agents[peer].holds(*each) for each in remote), "a target range is not registered"
+        assert all(self.nixl.agents[peer].holds(*each) for each in remote), (
+            "a target range is not registered"
+        )
         if operation == "READ":
             local, remote = remote, local
         self.nixl.operations.add(operation)
         is_test = (len(local) == 1 and local[0][2] <= 64) or self.agent.is_scratch(*remote[0])
         self.nixl.long_ranges += sum(kind == "VRAM" and not is_test for kind, _, _ in local)
         state = "DONE" if is_test else self.nixl.outcome
-        return SimpleNamespace(ranges=list(zip(local, remote, strict=True)), state=state, keeps=self.agent)
+        return SimpleNamespace(
+            ranges=list(zip(local, remote, strict=True)), state=state, keeps=self.agent
+        )
 
     def transfer(self, handle):
         self.nixl.on_call()
@@ -89,4 +107,6 @@ class Agent:
         self.nixl.on_call()
 
     get_new_notifs = _no_op
-    create_backend = deregister_memory = add_remote_agent = remove_remote_agent = release_xfer_handle = _no_op
+    create_backend = deregister_memory = add_remote_agent = remove_remote_agent = (
+        release_xfer_handle
+    ) = _no_op

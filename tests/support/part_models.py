@@ -1,6 +1,8 @@
-"""Explorations of parts that the cluster's simulator runs with only some of their inputs, or not at all.
+"""Explorations of parts that the cluster's simulator runs with only some of their inputs, or not at
+all.
 
-Each function tries every order of a few events on the part's own code, and yields the promises that it has broken.
+Each function tries every order of a few events on the part's own code, and yields the promises that
+it has broken.
 """
 
 from collections import Counter
@@ -47,11 +49,15 @@ class Clock:
 
 
 def front_end():
-    """Three requests pass a front end that spreads them over two DP ranks. The second rank may be removed."""
+    """Three requests pass a front end that spreads them over two DP ranks. The second rank may be
+    removed.
+    """
     requests = list(product(map(Arrival._make, product((0, 7), (1.0, 2.0), (1, 2))), (None, 1)))
     for sequence, last_ranks in product(product(requests, repeat=3), (1, 2)):
         owners, firsts = RoomOwners(), {}
-        for (arrival, named), least_busy, ranks in zip(sequence, (1, 0, 0), (2, 2, last_ranks), strict=True):
+        for (arrival, named), least_busy, ranks in zip(
+            sequence, (1, 0, 0), (2, 2, last_ranks), strict=True
+        ):
             rank, may_transfer = owners.place(arrival, named, ranks)
             if named not in (None, rank):
                 yield "the router's choice is overruled"
@@ -63,7 +69,12 @@ def front_end():
                 yield "two ranks or two prompts share a transfer"
             if named is None and rank >= ranks:
                 yield "a request goes to a rank that is gone"
-            if not may_transfer and not is_other_prompt and owner < ranks and named in (None, owner):
+            if (
+                not may_transfer
+                and not is_other_prompt
+                and owner < ranks
+                and named in (None, owner)
+            ):
                 yield "a request loses its transfer without a reason"
 
 
@@ -76,7 +87,9 @@ def room_claims():
             room = rooms[rid]
             if call == "claim":
                 is_free = room not in served and room not in map(rooms.get, loading)
-                yield from ["a room is loaded twice, or refused while free"] * (choice.claim(room, rid) != is_free)
+                yield from ["a room is loaded twice, or refused while free"] * (
+                    choice.claim(room, rid) != is_free
+                )
                 loading |= {rid} if is_free else set()
                 continue
             if call == "finish":
@@ -110,7 +123,9 @@ def channel():
 
 
 def pinned_blocks():
-    """A load fails while its block may be written. The pool refuses changes in any of the engine's next steps."""
+    """A load fails while its block may be written. The pool refuses changes in any of the engine's
+    next steps.
+    """
     for free_from, refusals in product(range(4), product((False, True), repeat=4)):
         loads, pins, references, finished = FailedLoads(), Pins(), Counter(), []
         loads.add("load", ["block"], pages_free=not free_from)
@@ -127,13 +142,22 @@ def pinned_blocks():
             finished += pins.finished(set() if step else {"load"}, {"load"})
             if not is_free and ((finished and not references["block"]) or not pins.has_work):
                 yield "a block that may be written is reused, or the engine stops stepping"
-        if finished != ["load"] or references["block"] or pins.has_work or (references and not free_from):
+        if (
+            finished != ["load"]
+            or references["block"]
+            or pins.has_work
+            or (references and not free_from)
+        ):
             yield "a load does not finish once, or its pin is needless"
 
 
 def stopped_reads():
-    """Two offers meet a read that fails before it drains, repeated metadata, two stops and a closed generation."""
-    for order in permutations(("offer a", "offer b", "fail a", "drain a", "stop", "stop again", "close")):
+    """Two offers meet a read that fails before it drains, repeated metadata, two stops and a closed
+    generation.
+    """
+    for order in permutations(
+        ("offer a", "offer b", "fail a", "drain a", "stop", "stop again", "close")
+    ):
         if order.index("stop") < order.index("stop again"):
             yield from _reads_in(order)
 
@@ -156,10 +180,14 @@ def _reads_in(order):
         elif call == "stop":
             reads.stop(7, None if read else lambda: freed.append(len(running)))
             refusal, expected = REVOKED, expected if read else sorted(running)
-        yield from ["an offer would be taken after a stop or a fence"] * (reads.refusal(7) != refusal)
+        yield from ["an offer would be taken after a stop or a fence"] * (
+            reads.refusal(7) != refusal
+        )
     yield from ["an offer is not answered once"] * (sorted(answers) != ["a", "b"])
     yield from ["a running read is not cancelled once"] * (sorted(cancelled) != expected)
-    yield from ["the pages are not freed once, after the last read"] * (freed != [0] or bool(reads.rooms))
+    yield from ["the pages are not freed once, after the last read"] * (
+        freed != [0] or bool(reads.rooms)
+    )
 
 
 def deadlines():
@@ -185,12 +213,18 @@ def _deadlines_in(sequence):
     clock.now += 9  # as on a host that is blocked
     yield from ["overdue timers are not reported"] * (timers.overdue() != len(due))
     clock.advance(0)
-    yield from ["a timer does not fire once, on time"] * (fired != rung + [(at, own) for own, at in due.items()])
+    yield from ["a timer does not fire once, on time"] * (
+        fired != rung + [(at, own) for own, at in due.items()]
+    )
 
 
 def slices():
-    """Mass events follow each other at once, or after a pause in which the host has or has not run."""
-    for sequence in product(product((SLICE // 2 + 1, SLICE), ("at once", "blocked", "idle")), repeat=3):
+    """Mass events follow each other at once, or after a pause in which the host has or has
+    not run.
+    """
+    for sequence in product(
+        product((SLICE // 2 + 1, SLICE), ("at once", "blocked", "idle")), repeat=3
+    ):
         clock, done, total, burst = Clock(), [], 0, 0
         timers = Timers(clock, {}, None)
         for count, pause in sequence:
@@ -199,28 +233,43 @@ def slices():
             clock.now += pause == "blocked"
             burst, before = burst * (pause == "at once" or bool(clock.calls)), len(done)
             timers.spread(done.append, range(total, total := total + count))
-            yield from ["a slice is too long, or ends early"] * (len(done) - before != min(count, SLICE - burst))
+            yield from ["a slice is too long, or ends early"] * (
+                len(done) - before != min(count, SLICE - burst)
+            )
             burst += len(done) - before
         clock.advance(1)
         yield from ["work is lost or reordered"] * (done != list(range(total)))
 
 
 def closed_connection():
-    """Between the quick retries of a peer, it refuses or accepts connections, or the question is settled."""
+    """Between the quick retries of a peer, it refuses or accepts connections, or the question is
+    settled.
+    """
     for sequence in product(("refuses", "accepts", "lost", "replaced", "stopped"), repeat=3):
         clock, peer, misses, refusing = Clock(), PeerInstance("P0", Listing(0)), [], {}
         rank = SimpleNamespace(host=clock, stopped=False)
         retries = QuickRetries(rank, refusing.get, misses.append)
-        yield from ["the retries do not start once"] * ([retries.closed(peer), retries.closed(peer)] != [True, False])
+        yield from ["the retries do not start once"] * (
+            [retries.closed(peer), retries.closed(peer)] != [True, False]
+        )
         for number, event in enumerate(sequence):
-            refusing[peer], peer.is_replaced, rank.stopped = event != "accepts", event == "replaced", event == "stopped"
+            refusing[peer], peer.is_replaced, rank.stopped = (
+                event != "accepts",
+                event == "replaced",
+                event == "stopped",
+            )
             peer.state = Peer("Lost" if event == "lost" else "Alive")
             clock.advance(1)
             goes_on = event == "refuses" or (event == "accepts" and not number)
-            if (len(misses), len(clock.calls)) != (sequence[: number + 1].count("refuses"), goes_on):
+            if (len(misses), len(clock.calls)) != (
+                sequence[: number + 1].count("refuses"),
+                goes_on,
+            ):
                 yield "a refusal is miscounted, or the retries end at the wrong time"
             if not goes_on:
-                yield from ["only an open question is retried"] * (retries.closed(peer) != (event == "accepts"))
+                yield from ["only an open question is retried"] * (
+                    retries.closed(peer) != (event == "accepts")
+                )
                 break
 
 
@@ -231,7 +280,12 @@ def registry():
         state, listed, is_served = Registry(), {}, False
         for registers, name, epoch in sequence:
             state, _ = machine.step(
-                state, *(("RankRegistered", (name, epoch, 2)) if registers else ("RankUnregistered", (name, epoch)))
+                state,
+                *(
+                    ("RankRegistered", (name, epoch, 2))
+                    if registers
+                    else ("RankUnregistered", (name, epoch))
+                ),
             )
             if epoch >= listed.get(name, 0):
                 listed.pop(name, None)
@@ -239,7 +293,9 @@ def registry():
                 is_served = len(listed) == 2 if registers else is_served and bool(listed)
         yield from ["an empty server still counts registrations"] * bool(state.puts and not listed)
         answered = {
-            each for each in (None, *"abc") if machine.step(state, "RouteRequested", each)[1][0][0] == "AnswerRoute"
+            each
+            for each in (None, *"abc")
+            if machine.step(state, "RouteRequested", each)[1][0][0] == "AnswerRoute"
         }
         if dict(state.ranks) != listed or state.state != ("Empty", "Partial", "Ready")[len(listed)]:
             yield "not exactly the newest instances are listed"
@@ -249,7 +305,9 @@ def registry():
 
 
 def dp_entries():
-    """Two DP ranks register one room, repeatedly, while both TP ranks of each of two decodes ask for it."""
+    """Two DP ranks register one room, repeatedly, while both TP ranks of each of two decodes ask
+    for it.
+    """
     machine = Machine("dp_entry", PROFILE)
     for order in set(permutations((0, 1, "a", "a", "b", "b"))):
         table, unclaimed, given = DpTable(machine, PROFILE), [], {}
@@ -268,7 +326,9 @@ def dp_entries():
 
 
 def stage_verdicts():
-    """Two stages report in any order. Only changes go down the pipeline, and a failure has its cause."""
+    """Two stages report in any order. Only changes go down the pipeline, and a failure has its
+    cause.
+    """
     lives = (
         [(WAITING, False, False), (SUCCESS, False, False)],
         [(FAILED, False, False, "why"), (FAILED, True, True, "why")],
@@ -284,9 +344,9 @@ def stage_verdicts():
                     part.verdict[:2] == before[:2] or bool(part.verdict.cause)
                 )
         has_failed = lives[1] in stages
-        if part.verdict[:2] != (FAILED if has_failed else SUCCESS, lives[0] not in stages) or set(causes) != set(
-            ["why"] * has_failed
-        ):
+        if part.verdict[:2] != (FAILED if has_failed else SUCCESS, lives[0] not in stages) or set(
+            causes
+        ) != set(["why"] * has_failed):
             yield "the last verdict or its cause is wrong"
 
 

@@ -1,4 +1,6 @@
-"""A peer table with heartbeats, and a stand-in for its rank and host that records their conclusions."""
+"""A peer table with heartbeats, and a stand-in for its rank and host that records their
+conclusions.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,9 @@ from kvpoll.statemachine.roles import Machines
 
 
 class Observer:
-    """said: the table's conclusions, in order. ping(peer, serial) sends a probe; is_refused(peer) classifies a miss."""
+    """said: the table's conclusions, in order. ping(peer, serial) sends a probe; is_refused(peer)
+    classifies a miss.
+    """
 
     node = "D0"
 
@@ -20,7 +24,10 @@ class Observer:
         self.said = []
         self.peers = PeerTable(self)
         self.beats = Heartbeats(
-            profile.number("heartbeat_interval_s"), now, ping, lambda peer: self.peers.missed(peer, is_refused(peer))
+            profile.number("heartbeat_interval_s"),
+            now,
+            ping,
+            lambda peer: self.peers.missed(peer, is_refused(peer)),
         )
 
     def heard(self, name, epoch, address=None):

@@ -1,4 +1,5 @@
-"""How a test starts a process. Every wait has a limit, every error shows the output, and nothing is left running.
+"""How a test starts a process. Every wait has a limit, every error shows the output, and nothing is
+left running.
 
     done = processes.run(processes.kvpoll("run", "happy"))
     assert "holds" in done.stdout
@@ -8,8 +9,9 @@
         server.terminate()
         server.finish(status=0)
 
-A new interpreter spends about half a second on importing kvpoll. With ``forked=True``, a Python command runs in a copy
-of a server that has done so already. See ``support.fork_server`` for the tests that must not use it.
+A new interpreter spends about half a second on importing kvpoll. With ``forked=True``, a Python
+command runs in a copy of a server that has done so already. See ``support.fork_server`` for the
+tests that must not use it.
 
 This module imports only the standard library, so that a script in any environment can use it.
 """
@@ -34,12 +36,16 @@ QUOTED_CHARACTERS = 6000
 
 TESTS = Path(__file__).resolve().parents[1]
 
-WITH_SUPPORT = {"PYTHONPATH": os.pathsep.join(filter(None, [str(TESTS), os.environ.get("PYTHONPATH")]))}
+WITH_SUPPORT = {
+    "PYTHONPATH": os.pathsep.join(filter(None, [str(TESTS), os.environ.get("PYTHONPATH")]))
+}
 """The ``variables`` of a process that imports ``support``."""
 
 
 def python(*arguments):
-    """Return the command that runs this Python with the arguments. Its path has no script's or current folder."""
+    """Return the command that runs this Python with the arguments. Its path has no script's or
+    current folder.
+    """
     return [sys.executable, "-P", *arguments]
 
 
@@ -51,27 +57,40 @@ def kvpoll(*arguments):
 def run(command, *, status=0, input="", limit_s=LIMIT_S, **options):
     """Run a command to its end, and return a ``subprocess.CompletedProcess``.
 
-    See ``Process.finish`` for ``status``, ``input`` and ``limit_s``, and ``Process`` for the other options.
+    See ``Process.finish`` for ``status``, ``input`` and ``limit_s``, and ``Process`` for the other
+    options.
     """
     with Process(command, **options) as process:
         return process.finish(status=status, input=input, limit_s=limit_s)
 
 
 class Process:
-    """A running command. Leaving its ``with`` block, or ``close``, kills it and everything that it has started.
+    """A running command. Leaving its ``with`` block, or ``close``, kills it and everything that it
+    has started.
 
-    The process leads a new process group. Its input and output are pipes, which carry UTF-8 text. Its standard error
-    goes to a file, so that it never blocks on it.
+    The process leads a new process group. Its input and output are pipes, which carry UTF-8 text.
+    Its standard error goes to a file, so that it never blocks on it.
 
     command: the words, each of which may be a path or a number.
     variables: changes to this process's environment. The value None removes a variable.
     env: the whole environment, instead of this process's.
-    terminal: a file, such as one end of a pseudo-terminal, that gets standard output instead of the pipe.
+    terminal: a file, such as one end of a pseudo-terminal, that gets standard output instead of the
+        pipe.
     merge_stderr: sends standard error to standard output.
     forked: runs a command of ``python`` or ``kvpoll`` in a copy of the fork server.
     """
 
-    def __init__(self, command, *, variables=None, env=None, cwd=None, terminal=None, merge_stderr=False, forked=False):
+    def __init__(
+        self,
+        command,
+        *,
+        variables=None,
+        env=None,
+        cwd=None,
+        terminal=None,
+        merge_stderr=False,
+        forked=False,
+    ):
         self.command = [word if isinstance(word, bytes) else str(word) for word in command]
         environment = {**(os.environ if env is None else env), **(variables or {})}
         environment = {name: str(value) for name, value in environment.items() if value is not None}
@@ -84,11 +103,17 @@ class Process:
             self._stdout, stdout = _pipe(files, child_files)
             stdout = terminal or stdout
             self._stderr = files.enter_context(tempfile.TemporaryFile("a+b", buffering=0))
-            streams = {"stdin": stdin, "stdout": stdout, "stderr": stdout if merge_stderr else self._stderr}
+            streams = {
+                "stdin": stdin,
+                "stdout": stdout,
+                "stderr": stdout if merge_stderr else self._stderr,
+            }
             if forked:
                 self._child = fork_server.Child(self.command, env=environment, cwd=cwd, **streams)
             else:
-                self._child = subprocess.Popen(self.command, env=environment, cwd=cwd, process_group=0, **streams)
+                self._child = subprocess.Popen(
+                    self.command, env=environment, cwd=cwd, process_group=0, **streams
+                )
             self._files = files.pop_all()
         os.set_blocking(self._stdin.fileno(), False)
         self.pid = self._child.pid
@@ -115,11 +140,15 @@ class Process:
         return _text(os.pread(file, os.fstat(file).st_size, 0))
 
     def poll(self):
-        """Return the exit status, which is negative after a signal, or None while the process runs."""
+        """Return the exit status, which is negative after a signal, or None while the
+        process runs.
+        """
         return self._child.poll()
 
     def read_line(self, limit_s=LIMIT_S):
-        """Return the next line of standard output without its newline. Raises EOFError or TimeoutError."""
+        """Return the next line of standard output without its newline. Raises EOFError or
+        TimeoutError.
+        """
         deadline_s = time.monotonic() + limit_s
         while (end := self._output.find(b"\n", self._bytes_returned)) < 0:
             if self._is_output_closed:
@@ -130,7 +159,9 @@ class Process:
         return _text(line)
 
     def read_until(self, is_wanted, limit_s=LIMIT_S):
-        """Return the next line for which ``is_wanted(line)`` is true. Raises EOFError or TimeoutError."""
+        """Return the next line for which ``is_wanted(line)`` is true. Raises EOFError or
+        TimeoutError.
+        """
         deadline_s = time.monotonic() + limit_s
         while not is_wanted(line := self.read_line(deadline_s - time.monotonic())):
             pass
@@ -141,15 +172,21 @@ class Process:
         self._send(f"{line}\n", time.monotonic() + limit_s)
 
     def send_signal(self, number):
-        """Send a signal to the process alone, unless it has ended. ``os.killpg(process.pid)`` reaches its group."""
+        """Send a signal to the process alone, unless it has ended. ``os.killpg(process.pid)``
+        reaches its group.
+        """
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def pause(self, limit_s=LIMIT_S):
-        """Send SIGSTOP, and wait until every thread has stopped. They keep running until one of them has seen it."""
+        """Send SIGSTOP, and wait until every thread has stopped. They keep running until one of
+        them has seen it.
+        """
         self.send_signal(signal.SIGSTOP)
-        waiting.until(lambda: _thread_states(self.pid) <= set("TtZX"), f"process {self.pid} stops", limit_s)
+        waiting.until(
+            lambda: _thread_states(self.pid) <= set("TtZX"), f"process {self.pid} stops", limit_s
+        )
 
     def resume(self):
         """Send SIGCONT."""
@@ -175,17 +212,21 @@ class Process:
         return status
 
     def finish(self, *, status=0, input="", limit_s=LIMIT_S):
-        """Send the input and close it, then wait for the end of the output and of the process. Raises TimeoutError.
+        """Send the input and close it, then wait for the end of the output and of the process.
+        Raises TimeoutError.
 
         status: the exit status to assert. None accepts any.
-        Returns a ``subprocess.CompletedProcess``, whose ``stdout`` is what ``read_line`` has not returned.
+        Returns a ``subprocess.CompletedProcess``, whose ``stdout`` is what ``read_line`` has not
+        returned.
         """
         deadline_s = time.monotonic() + limit_s
         with contextlib.suppress(BrokenPipeError):
             self._send(input, deadline_s)
         self._stdin.close()
         while not self._is_output_closed:
-            self._receive(self._time_left_s(deadline_s, f"did not close its output within {limit_s:g} s"))
+            self._receive(
+                self._time_left_s(deadline_s, f"did not close its output within {limit_s:g} s")
+            )
         actual = self.wait(max(0, deadline_s - time.monotonic()))
         if status is not None and actual != status:
             raise AssertionError(self.describe(f"was expected to end with status {status}"))
@@ -193,7 +234,9 @@ class Process:
         return subprocess.CompletedProcess(self.command, actual, unread, self.stderr)
 
     def close(self):
-        """Kill the process, its group and its descendants in other groups. A second call does nothing."""
+        """Kill the process, its group and its descendants in other groups. A second call does
+        nothing.
+        """
         if self._is_closed:
             return
         with self._files:
@@ -246,7 +289,9 @@ class Process:
 
 
 def descendants(pid):
-    """Return the ids of a process's children, of their children, and so on. A parent comes before its children."""
+    """Return the ids of a process's children, of their children, and so on. A parent comes before
+    its children.
+    """
     found = []
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):
         for thread in list(Path(f"/proc/{pid}/task").iterdir()):
@@ -257,7 +302,9 @@ def descendants(pid):
 
 
 def has_ended(pid):
-    """Return whether all threads of a process have ended, even if its parent has not noticed that yet."""
+    """Return whether all threads of a process have ended, even if its parent has not noticed that
+    yet.
+    """
     return _thread_states(pid) <= set("ZX")
 
 

@@ -1,7 +1,8 @@
 """Every interleaving of two requests through the proof of a read path.
 
-The decisions are those of ``statemachine/ranks``: ``Proof``, ``Claims``, ``Reads`` and ``next_step``. The library is a
-model: it maps a region at its first use, and finds a mapping by a key that two processes may share.
+The decisions are those of ``statemachine/ranks``: ``Proof``, ``Claims``, ``Reads`` and
+``next_step``. The library is a model: it maps a region at its first use, and finds a mapping by a
+key that two processes may share.
 """
 
 from itertools import product
@@ -58,7 +59,9 @@ SAFE = {"read", "sent", *FAULTS}
 
 
 class Library:
-    """The ``Path`` to one prefill process. mapped: whose memory this connection sees in each region."""
+    """The ``Path`` to one prefill process. mapped: whose memory this connection sees in each
+    region.
+    """
 
     errors = (ConnectionError,)
 
@@ -71,7 +74,9 @@ class Library:
     def owner(self, region):
         world = self.world
         found = [each.mapped[region] for each in world.paths.values() if each.mapped[region]]
-        self.mapped[region] = "stale" if region == world.setup.stale_region else found[0] if found else self.name
+        self.mapped[region] = (
+            "stale" if region == world.setup.stale_region else found[0] if found else self.name
+        )
         world.require(not world.setup.facts.leak, "mapped for ever")
         return self.mapped[region]
 
@@ -92,7 +97,9 @@ class Library:
 
     def differs(self, request):
         owners = {self.owner(region) for region in request.regions}
-        return not request.holds_pages or (owners != {self.name} and not self.world.setup.equal_samples)
+        return not request.holds_pages or (
+            owners != {self.name} and not self.world.setup.equal_samples
+        )
 
     def on_proved(self, reason):
         pass
@@ -143,7 +150,9 @@ class Request:
             self.stage, self.path = "prove", path.detour if path.proof.takes_detour() else path
 
     def prove(self):
-        answer = self.path.proof.answer(set(self.regions), len(self.regions), self if self.repeats else None, self.room)
+        answer = self.path.proof.answer(
+            set(self.regions), len(self.regions), self if self.repeats else None, self.room
+        )
         self.stage = "read"
         if answer is not None:
             self.world.reads.ended(self.room, self.room, answer, True)
@@ -155,7 +164,9 @@ class Request:
             world.reads.ended(self.room, self.room, "stopped", True)
             return
         world.require(len(self.regions) >= world.setup.facts.read_bytes_min, "emulated read")
-        self.place(self.path.owner(self.regions[len(self.placed)]) == self.path.name and self.holds_pages)
+        self.place(
+            self.path.owner(self.regions[len(self.placed)]) == self.path.name and self.holds_pages
+        )
         if len(self.placed) == len(self.regions):
             world.marks.add("read")
             world.reads.ended(self.room, self.room, None, True)
@@ -242,13 +253,20 @@ for kind in (Library, Detour, Request, World):
 def steps(world):
     """The possible (room, step). Each path has one thread, which reads one offer at a time."""
     for request, other in (world.requests, world.requests[::-1]):
-        is_queued = request.stage == "prove" and other.stage == "read" and other.path is request.path
+        is_queued = (
+            request.stage == "prove" and other.stage == "read" and other.path is request.path
+        )
         if request.stage and not (world.setup.in_turn and request.room and other.stage):
-            yield from product([request.room], FAULTS * bool(world.faults_left) + (request.stage,) * (not is_queued))
+            yield from product(
+                [request.room],
+                FAULTS * bool(world.faults_left) + (request.stage,) * (not is_queued),
+            )
 
 
 def marks_of(name, faults=1, until=None):
-    """The marks of all interleavings with at most so many faults. A behaviour ends at its first violation."""
+    """The marks of all interleavings with at most so many faults. A behaviour ends at its first
+    violation.
+    """
     left = [Frozen(World(SETUPS[name], faults))]
     seen, marks = set(left), set()
     while left and until not in marks:

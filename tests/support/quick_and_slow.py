@@ -5,10 +5,14 @@ from hypothesis import given, settings
 
 
 def given_quick_and_slow(*strategies, examples):
-    """Work like ``given``. The slow case draws all of the examples, and the quick case a fifth of them."""
+    """Work like ``given``. The slow case draws all of the examples, and the quick case a fifth of
+    them.
+    """
 
     def decorate(check):
-        @pytest.mark.parametrize("count", [examples // 5, pytest.param(examples, marks=pytest.mark.slow)])
+        @pytest.mark.parametrize(
+            "count", [examples // 5, pytest.param(examples, marks=pytest.mark.slow)]
+        )
         def test(count):
             settings(max_examples=count, database=None)(given(*strategies)(check))()
 

@@ -16,7 +16,9 @@ class RawClients(ExitStack):
 
     def connect(self, sent=b""):
         """Return a new connection that has sent these bytes."""
-        connection = self.enter_context(socket.create_connection(("127.0.0.1", self._port), LIMIT_S))
+        connection = self.enter_context(
+            socket.create_connection(("127.0.0.1", self._port), LIMIT_S)
+        )
         connection.sendall(sent)
         return connection
 
@@ -35,7 +37,9 @@ def has_ended(connection):
 
 
 def trickle_until_ended(connection):
-    """Send one byte after the other until the server hangs up. Raises TimeoutError if it does not."""
+    """Send one byte after the other until the server hangs up. Raises TimeoutError if it
+    does not.
+    """
 
     def send_and_check():
         with suppress(ConnectionError):

@@ -10,10 +10,17 @@ from typing import Any
 Event = dict[str, Any]
 
 ROOM = 4711
-SCHEDULER, CONTROL, WORKER, LISTENER = "MainThread", "Thread-2 (bootstrap_thread)", "Thread-5", "Thread-7"
+SCHEDULER, CONTROL, WORKER, LISTENER = (
+    "MainThread",
+    "Thread-2 (bootstrap_thread)",
+    "Thread-5",
+    "Thread-7",
+)
 
 
-def put(node: str, before: str | None, after: str | None, thread: str = SCHEDULER, room: int = ROOM) -> Event:
+def put(
+    node: str, before: str | None, after: str | None, thread: str = SCHEDULER, room: int = ROOM
+) -> Event:
     return {"thr": thread, "node": node, "ev": "status", "room": room, "frm": before, "to": after}
 
 
@@ -22,12 +29,16 @@ def heard(node: str, *frames: object) -> Event:
     return {"thr": thread, "node": node, "ev": "recv", "frames": [str(frame) for frame in frames]}
 
 
-def called(node: str, method: str, thread: str = SCHEDULER, room: int = ROOM, **arguments: Any) -> Event:
+def called(
+    node: str, method: str, thread: str = SCHEDULER, room: int = ROOM, **arguments: Any
+) -> Event:
     return {"thr": thread, "node": node, "ev": method, "bootstrap_room": room, **arguments}
 
 
 def metadata(node: str = "P0", room: int = ROOM, required: int = 1, port: int = 5001) -> Event:
-    return heard(node, room, "127.0.0.1", port, f"127.0.0.1:{port + 1}", "pages", "5", "", required, "0")
+    return heard(
+        node, room, "127.0.0.1", port, f"127.0.0.1:{port + 1}", "pages", "5", "", required, "0"
+    )
 
 
 def chunk(last: bool, room: int = ROOM) -> Event:
@@ -67,7 +78,10 @@ def happy(room: int = ROOM) -> list[Event]:
 
 def numbered(events: Sequence[Event], step_s: float = 0.001) -> list[str]:
     """The lines of a trace: every event with its place and its time."""
-    return [json.dumps({"seq": seq, "t": 100 + seq * step_s, **event}) for seq, event in enumerate(events)]
+    return [
+        json.dumps({"seq": seq, "t": 100 + seq * step_s, **event})
+        for seq, event in enumerate(events)
+    ]
 
 
 def written(path: Path, events: Sequence[Event]) -> Path:

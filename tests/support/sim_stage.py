@@ -1,4 +1,6 @@
-"""A stage for the parts of the simulator: a world without traffic, and everything that happened in it."""
+"""A stage for the parts of the simulator: a world without traffic, and everything that happened in
+it.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ A = Incarnation(7, 0, 0)
 B = Incarnation(8, 0, 0)
 
 
-def shape(count: int = 1, dp: int = 1, pp: int = 1, tp: int = 1, cp: int = 1, **rest: Any) -> EngineShape:
+def shape(
+    count: int = 1, dp: int = 1, pp: int = 1, tp: int = 1, cp: int = 1, **rest: Any
+) -> EngineShape:
     return EngineShape(count=count, sizes=Sizes(dp, pp, tp, cp), **rest)
 
 
@@ -29,7 +33,11 @@ class Stage:
     """A world, and the events that it emitted."""
 
     def __init__(
-        self, topology: Topology | None = None, seed: int = 0, profile: str = "reference", **values: Value
+        self,
+        topology: Topology | None = None,
+        seed: int = 0,
+        profile: str = "reference",
+        **values: Value,
     ) -> None:
         stream = Stream()
         self.events: list[Any] = []
@@ -61,7 +69,9 @@ class Stage:
 class Played:
     """A scenario written down in a test and run at seed 0, and the events that it emitted."""
 
-    def __init__(self, text: str, profile: str = "reference", seed: int = 0, **values: Value) -> None:
+    def __init__(
+        self, text: str, profile: str = "reference", seed: int = 0, **values: Value
+    ) -> None:
         self.events: list[Any] = []
         self.scenario: Scenario = scenario(text)
         chosen = PROTOCOL.profile(profile).with_values(values)
@@ -81,7 +91,8 @@ def picked(events: list[Any], event_type: type[Any], fields: dict[str, Any]) -> 
     return [
         event
         for event in events
-        if type(event) is event_type and all(getattr(event, name) == value for name, value in fields.items())
+        if type(event) is event_type
+        and all(getattr(event, name) == value for name, value in fields.items())
     ]
 
 

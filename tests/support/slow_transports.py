@@ -1,4 +1,6 @@
-"""shm and tcp at so many bytes a second, so that a write takes long enough to be struck in its middle."""
+"""shm and tcp at so many bytes a second, so that a write takes long enough to be struck in its
+middle.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ class SlowShmPeer(shm.ShmPeer):
 
 
 class SlowShm(shm.ShmTransport):
-    def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death, *, bytes_per_s: float) -> None:
+    def __init__(
+        self, node: str, epoch: int, wake: Wake, on_death: Death, *, bytes_per_s: float
+    ) -> None:
         super().__init__(node, epoch, wake, on_death)
         self._bytes_per_s = bytes_per_s
 
@@ -55,12 +59,16 @@ class SlowTcpPeer(tcp.TcpPeer):
 
 
 class SlowTcp(tcp.TcpTransport):
-    def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death, *, bytes_per_s: float) -> None:
+    def __init__(
+        self, node: str, epoch: int, wake: Wake, on_death: Death, *, bytes_per_s: float
+    ) -> None:
         super().__init__(node, epoch, wake, on_death)
         self._bytes_per_s = bytes_per_s
 
     def _reach(self, body: Any) -> SlowTcpPeer:
-        peer = SlowTcpPeer(body, Hello(self.node, self.epoch, body.cookie), self._source, self.writes)
+        peer = SlowTcpPeer(
+            body, Hello(self.node, self.epoch, body.cookie), self._source, self.writes
+        )
         peer.bytes_per_s = self._bytes_per_s
         return peer
 

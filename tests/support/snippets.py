@@ -8,4 +8,6 @@ ROOT = Path(__file__).resolve().parents[2]
 
 def snippets(page: str | Path, language: str = "python") -> list[str]:
     """A page's code blocks. Those marked "py" need an engine, and those marked "python" do not."""
-    return re.findall(rf"^ *```{language}\n(.*?)^ *```$", (ROOT / page).read_text(encoding="utf-8"), re.M | re.S)
+    return re.findall(
+        rf"^ *```{language}\n(.*?)^ *```$", (ROOT / page).read_text(encoding="utf-8"), re.M | re.S
+    )

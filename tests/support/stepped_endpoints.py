@@ -1,4 +1,5 @@
-"""Two real endpoints whose threads are parked. The test takes their turns, so that it alone decides every interleaving.
+"""Two real endpoints whose threads are parked. The test takes their turns, so that it alone decides
+every interleaving.
 
 Messages go through lists, the clocks are stopped, and bytes move when the test steps the fabric.
 """
@@ -18,7 +19,9 @@ from kvpoll.runtime.api import decode_transfer, prefill_transfer, rank_client, t
 from kvpoll.runtime.control.messages import Envelope
 from support.endpoint_stage import LIMIT_S, Stage
 
-SWITCHED = {module.__file__ for module in (transfer, prefill_transfer, decode_transfer, rank_client)}
+SWITCHED = {
+    module.__file__ for module in (transfer, prefill_transfer, decode_transfer, rank_client)
+}
 
 
 class SteppedStage(Stage):
@@ -36,10 +39,17 @@ class SteppedStage(Stage):
         self.settle()
 
     def _park(self, own: Endpoint) -> None:
-        plane, loop, parked, serials = own.host.plane, own.host.loop, threading.Event(), itertools.count(1 << 40)
+        plane, loop, parked, serials = (
+            own.host.plane,
+            own.host.loop,
+            threading.Event(),
+            itertools.count(1 << 40),
+        )
         inbox = self._inboxes[plane.endpoint] = []
 
-        def send(address: str, node: str, epoch: int | None, message: Any, may_wait: bool = False) -> bool:
+        def send(
+            address: str, node: str, epoch: int | None, message: Any, may_wait: bool = False
+        ) -> bool:
             envelope = Envelope(plane.node, plane.epoch, plane.endpoint, next(serials), node, epoch)
             self._inboxes[address].append((envelope, message))
             return True
@@ -71,14 +81,18 @@ class SteppedStage(Stage):
             for side in self.ends:
                 self.turn(side)
             loops = [own.host.loop for own in self.ends.values()]
-            is_busy = any(each._posted or each._soon or not each.has_reached(each.now) for each in loops)
+            is_busy = any(
+                each._posted or each._soon or not each.has_reached(each.now) for each in loops
+            )
             if not (is_busy or any(self._inboxes.values()) or (moves_bytes and self.fabric.run())):
                 return
 
 
 @contextmanager
 def switching(line: int, other_thread: Callable[[], object]) -> Iterator[list[bool]]:
-    """Run ``other_thread`` before the block's n-th line in the API's files. The list says whether it came to that."""
+    """Run ``other_thread`` before the block's n-th line in the API's files. The list says whether
+    it came to that.
+    """
     lines, switched, earlier = itertools.count(), [], sys.gettrace()
 
     def at_line(frame: Any, event: str, argument: Any) -> Any:

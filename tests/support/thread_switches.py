@@ -1,8 +1,9 @@
 """Runs real threads one at a time, and switches between them at lines that a seed chooses.
 
-A thread runs only while it holds the turn. At any line of the traced files it may lose the turn, for a few lines of the
-other threads or for thousands. Locks, events and sleeps are replaced by ones that pass the turn on, and no wait times
-out. So the seed alone decides the interleaving, and ``history`` is the same in every run of it.
+A thread runs only while it holds the turn. At any line of the traced files it may lose the turn,
+for a few lines of the other threads or for thousands. Locks, events and sleeps are replaced by ones
+that pass the turn on, and no wait times out. So the seed alone decides the interleaving, and
+``history`` is the same in every run of it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ LIMIT_S = 30.0
 
 @dataclass(eq=False)
 class Runner:
-    """One thread. share: of its lines at which it loses the turn. bits: of the longest pause, in lines of the others.
+    """One thread. share: of its lines at which it loses the turn. bits: of the longest pause, in
+    lines of the others.
     can_run: what it waits for. resumes_at: the line count until which others are preferred.
     """
 
@@ -38,12 +40,16 @@ class Abandoned(BaseException):
 
 
 class Switcher:
-    """files: in which threads are switched. on_call(thread name, frame): sees every call of a Python function.
+    """files: in which threads are switched. on_call(thread name, frame): sees every call of a
+    Python function.
 
-    history: (thread, function, line) of each forced switch. problems: exceptions, and threads that wait for ever.
+    history: (thread, function, line) of each forced switch. problems: exceptions, and threads that
+    wait for ever.
     """
 
-    def __init__(self, seed: int, files: Collection[str], on_call: Callable[[str, FrameType], None]) -> None:
+    def __init__(
+        self, seed: int, files: Collection[str], on_call: Callable[[str, FrameType], None]
+    ) -> None:
         self.rng = Random(seed)
         self.files, self.on_call = files, on_call
         self.history: list[tuple[str, str, int]] = []
@@ -80,7 +86,9 @@ class Switcher:
         self._threads[-1].start()
 
     def adopt(self, name: str, post: Callable[[Callable[[], None]], None]) -> None:
-        """Add a thread that exists. post: has it call a function. Returns when it has stopped in that function."""
+        """Add a thread that exists. post: has it call a function. Returns when it has stopped in
+        that function.
+        """
         runner = self._add(name)
         stopped = threading.Event()
         post(lambda: (stopped.set(), self._enter(runner)))
@@ -90,10 +98,14 @@ class Switcher:
         """Run until no thread can go on. Adopted threads are then free again."""
         self.is_running = True
         self._pass_on()
-        assert self._over.wait(LIMIT_S), "a thread waits for something that the switcher does not know"
+        assert self._over.wait(LIMIT_S), (
+            "a thread waits for something that the switcher does not know"
+        )
         self.is_running = False
         spawned = {thread.name for thread in self._threads}
-        self.problems += [f"{each.name} waits for ever" for each in self._runners if each.name in spawned]
+        self.problems += [
+            f"{each.name} waits for ever" for each in self._runners if each.name in spawned
+        ]
         for runner in list(self._runners):
             runner.turn.release()
         for thread in self._threads:
@@ -125,8 +137,12 @@ class Switcher:
             self._pass_on()
 
     def _add(self, name: str) -> Runner:
-        """Threads differ widely in speed, so that one can overtake all the steps of others within a line."""
-        self._runners.append(Runner(name, self.rng.choice((0.003, 0.02, 0.1)), self.rng.choice((4, 8, 12, 24))))
+        """Threads differ widely in speed, so that one can overtake all the steps of others within a
+        line.
+        """
+        self._runners.append(
+            Runner(name, self.rng.choice((0.003, 0.02, 0.1)), self.rng.choice((4, 8, 12, 24)))
+        )
         return self._runners[-1]
 
     def _delay(self, runner: Runner) -> None:

@@ -10,10 +10,13 @@ PAUSE_MAX_S = 0.05
 
 
 def until(condition, what="", limit_s=LIMIT_S, pause=time.sleep):
-    """Wait until ``condition()`` is true, and return its value. Raises TimeoutError after ``limit_s`` of wall time.
+    """Wait until ``condition()`` is true, and return its value. Raises TimeoutError after
+    ``limit_s`` of wall time.
 
-    what: describes the condition in that error. It can be a function, which then describes the final state.
-    pause: is called between two checks, with the seconds to wait. A test that drives a loop itself turns it here.
+    what: describes the condition in that error. It can be a function, which then describes the
+        final state.
+    pause: is called between two checks, with the seconds to wait. A test that drives a loop itself
+        turns it here.
     """
     began_s = time.monotonic()
     while not (value := condition()):
@@ -21,6 +24,7 @@ def until(condition, what="", limit_s=LIMIT_S, pause=time.sleep):
         if waited_s > limit_s:
             description = what() if callable(what) else what
             raise TimeoutError(f"not within {limit_s:g} s: {description or 'the condition'}")
-        # The pause grows with the wait, so that a short wait ends promptly and a long one leaves the CPU to others.
+        # The pause grows with the wait, so that a short wait ends promptly and a long one leaves
+        # the CPU to others.
         pause(min(PAUSE_MAX_S, max(PAUSE_MIN_S, waited_s / 20)))
     return value

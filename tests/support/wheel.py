@@ -1,6 +1,7 @@
 """Builds the wheel for every test that needs one. It imports only the standard library.
 
-A wheel is kept in ``build/test-wheel`` until one of its sources changes, so parallel workers and later suites share it.
+A wheel is kept in ``build/test-wheel`` until one of its sources changes, so parallel workers and
+later suites share it.
 """
 
 import fcntl
@@ -19,7 +20,9 @@ BUILD_LIMIT_S = 900
 
 
 def copy_sources(folder):
-    """Copy what a wheel is built from. A build in the checkout would see old files in ``build/``, which hide gaps."""
+    """Copy what a wheel is built from. A build in the checkout would see old files in ``build/``,
+    which hide gaps.
+    """
     folder.mkdir()
     for name in FILES:
         shutil.copy(ROOT / name, folder)
@@ -30,7 +33,9 @@ def copy_sources(folder):
 
 
 def wheel():
-    """Return the path of a wheel of the checkout as it is now. This Python needs setuptools to build it."""
+    """Return the path of a wheel of the checkout as it is now. This Python needs setuptools to
+    build it.
+    """
     KEPT.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch, (KEPT / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -39,7 +44,9 @@ def wheel():
         if not folder.exists():
             for outdated in KEPT.glob("*/"):
                 shutil.rmtree(outdated)
-            build = processes.python("-c", "from setuptools import build_meta; build_meta.build_wheel('dist')")
+            build = processes.python(
+                "-c", "from setuptools import build_meta; build_meta.build_wheel('dist')"
+            )
             processes.run(build, cwd=sources, limit_s=BUILD_LIMIT_S)
             shutil.move(sources / "dist", folder)
     [path] = folder.glob("kvpoll-*.whl")

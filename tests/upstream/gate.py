@@ -1,4 +1,5 @@
-"""Measures whether a file of known findings hides regressions, and whether it reports known causes as new.
+"""Measures whether a file of known findings hides regressions, and whether it reports known causes
+as new.
 
 Run it in the engine's environment. reports/fuzz-gate.md has the method and the results.
 """
@@ -33,7 +34,9 @@ FILES = {
     "mooncake": r"/disaggregation/(mooncake|common)/conn\.py",
 }
 TRIES = 6
-"""A regression that causes no new violation in so many of the cases that reach its line counts as harmless."""
+"""A regression that causes no new violation in so many of the cases that reach its line counts as
+harmless.
+"""
 
 
 def searched(driver, seed, cases, path):
@@ -41,7 +44,9 @@ def searched(driver, seed, cases, path):
 
     def serve(_):
         shown_s = 0.0
-        for report in Search(driver, seed, time.monotonic(), math.inf, cases, known=load_known(path)):
+        for report in Search(
+            driver, seed, time.monotonic(), math.inf, cases, known=load_known(path)
+        ):
             if report.elapsed_s > shown_s + 60:
                 shown_s = report.elapsed_s
                 yield f"  ... {report.cases} of {cases} cases, {report.runs} runs, {report.cpu_s:.0f} s of CPU"
@@ -57,7 +62,9 @@ def searched(driver, seed, cases, path):
 
 
 def other_seeds(driver, seeds, cases, path):
-    """A new finding with the rule, side and code of an entry may be a known cause. Its steps are printed to decide."""
+    """A new finding with the rule, side and code of an entry may be a known cause. Its steps are
+    printed to decide.
+    """
     entries = load_known(path).known
     for seed in seeds:
         report = yield from searched(driver, seed, cases, path)
@@ -66,7 +73,11 @@ def other_seeds(driver, seeds, cases, path):
             finding.save(path.with_name(f"{path.stem}-{seed}-{number}.jsonl"))
             for entry in dict.fromkeys(each.entry() for each in finding.causes if not each.follows):
                 if not any(each.covers(entry) for each in entries):
-                    kind = "like an entry" if any(each.is_same(entry) for each in entries) else "unlike all entries"
+                    kind = (
+                        "like an entry"
+                        if any(each.is_same(entry) for each in entries)
+                        else "unlike all entries"
+                    )
                     yield f"  {kind}: {describe_entry(entry)}"
             yield "      " + repr(finding).partition("\n  logged")[0].replace("\n", "\n      ")
 
@@ -80,11 +91,17 @@ def verdict(worker, known, case, run):
             suspect = worker._shrink(suspect, [], known).value
         if not search._is_explained(suspect):
             return "no entry fits"
-    return "the case used to hold" if any(list(worker._confirm(each)) for each in search._worsened) else "HIDDEN"
+    return (
+        "the case used to hold"
+        if any(list(worker._confirm(each)) for each in search._worsened)
+        else "HIDDEN"
+    )
 
 
 def regressions(driver, planter, first, count, seed, path):
-    """Half of the lines are drawn from those that a plain request runs, and half from the others."""
+    """Half of the lines are drawn from those that a plain request runs, and half from
+    the others.
+    """
     worker, known, draw = Worker(driver, math.inf), load_known(path), random.Random(seed)
     later = itertools.islice(generate(seed, driver), len(known.cases))
     cases = list(itertools.islice(later, first))
@@ -98,14 +115,21 @@ def regressions(driver, planter, first, count, seed, path):
 
     plain = reached(Case(steps=(Request(tokens=40),)))
     lines = {
-        case: reached(case) for case in cases if digest(driver.title, case) in known.cases and not late_starts(case)
+        case: reached(case)
+        for case in cases
+        if digest(driver.title, case) in known.cases and not late_starts(case)
     }
     rare = set().union(*lines.values()) - plain
-    chosen = [site for pool in (plain, rare) for site in draw.sample(sorted(pool), min(len(pool), count // 2))]
+    chosen = [
+        site
+        for pool in (plain, rare)
+        for site in draw.sample(sorted(pool), min(len(pool), count // 2))
+    ]
     reaching = {site: [case for case in lines if site in lines[case]] for site in chosen}
     tried = {site: draw.sample(cases, min(TRIES, len(cases))) for site, cases in reaching.items()}
     verdicts = {}
-    for is_second_round in (False, True):  # a search would run all cases, so those that are still hidden get them
+    # a search would run all cases, so those that are still hidden get them
+    for is_second_round in (False, True):
         for case in lines:
             for site in chosen:
                 is_due = (
@@ -115,23 +139,34 @@ def regressions(driver, planter, first, count, seed, path):
                 )
                 if is_due and verdicts.get(site) != "no entry fits":
                     found = _planted(worker, planter, site, known, case, symptoms[case])
-                    if found and found != verdicts.get(site) and (found != "HIDDEN" or site not in verdicts):
+                    if (
+                        found
+                        and found != verdicts.get(site)
+                        and (found != "HIDDEN" or site not in verdicts)
+                    ):
                         verdicts[site] = found
                         yield f"{planter.sites[site]}: {found}" + " so far" * (found == "HIDDEN")
     rest = list(later)
     for site in [site for site, found in verdicts.items() if found == "HIDDEN"]:
         verdicts[site] = in_any(worker, planter, site, known, rest)
         yield f"{planter.sites[site]}, in the file's other cases: {verdicts[site]}"
-    yield from (f"HIDDEN: {planter.sites[site]}" for site, found in verdicts.items() if found == "HIDDEN")
+    yield from (
+        f"HIDDEN: {planter.sites[site]}" for site, found in verdicts.items() if found == "HIDDEN"
+    )
     yield f"{len(chosen)} regressions, {len(verdicts)} with a new violation: {json.dumps(Counter(verdicts.values()))}"
 
 
 def in_any(worker, planter, site, known, cases):
-    """The first verdict by which one of these cases reports a regression that it does not report without it."""
+    """The first verdict by which one of these cases reports a regression that it does not report
+    without it.
+    """
     for case in cases:
         if digest(worker._driver.title, case) in known.cases and not late_starts(case):
             found = _planted(worker, planter, site, known, case, set())
-            if found not in (None, "HIDDEN") and verdict(worker, known, case, worker._play(case)) == "HIDDEN":
+            if (
+                found not in (None, "HIDDEN")
+                and verdict(worker, known, case, worker._play(case)) == "HIDDEN"
+            ):
                 return found
     return "HIDDEN"
 
@@ -157,12 +192,16 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("backend", choices=FILES)
     parser.add_argument("known", type=Path, help="the file of known findings to write")
-    parser.add_argument("--seed", type=int, default=100, help="of that file; the next ones are the new seeds")
+    parser.add_argument(
+        "--seed", type=int, default=100, help="of that file; the next ones are the new seeds"
+    )
     parser.add_argument("--cases", type=int, default=500, help="for that file; 0 keeps it")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--seed-cases", type=int, default=100)
     parser.add_argument("--regressions", type=int, default=60)
-    parser.add_argument("--regression-cases", type=int, default=80, help="the first so many of the file's cases")
+    parser.add_argument(
+        "--regression-cases", type=int, default=80, help="the first so many of the file's cases"
+    )
     given = parser.parse_args()
 
     def measure():
@@ -174,11 +213,17 @@ def main():
             add_known(path, [])
             yield f"{driver.title}: searching {given.cases} cases, which takes some minutes"
             report = yield from searched(driver, given.seed, given.cases, path)
-            add_known(path, [cause for each in report.findings for cause in each.causes], report.outcomes)
+            add_known(
+                path, [cause for each in report.findings for cause in each.causes], report.outcomes
+            )
         yield from map(describe_entry, load_known(path).known)
-        yield from other_seeds(driver, range(given.seed + 1, given.seed + 1 + given.seeds), given.seed_cases, path)
+        yield from other_seeds(
+            driver, range(given.seed + 1, given.seed + 1 + given.seeds), given.seed_cases, path
+        )
         if given.regressions:
-            yield from regressions(driver, planter, given.regression_cases, given.regressions, given.seed, path)
+            yield from regressions(
+                driver, planter, given.regression_cases, given.regressions, given.seed, path
+            )
 
     for line in namespace.isolated(measure):
         print(line, flush=True)

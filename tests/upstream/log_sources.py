@@ -1,6 +1,8 @@
-"""Checks that each text of sim/logs/messages.toml and spec/causes.toml is in its program: log_sources.py FOLDER ...
+"""Checks that each text of sim/logs/messages.toml and spec/causes.toml is in its program:
+log_sources.py FOLDER ...
 
-The folders hold releases of the engines, and of NIXL with its UCX and Mooncake, whose binaries are searched.
+The folders hold releases of the engines, and of NIXL with its UCX and Mooncake, whose binaries are
+searched.
 """
 
 import errno
@@ -19,7 +21,11 @@ SOURCES = {
     "UCX": ("nixl*/**/libuc*.so*",),
     "Mooncake": ("mooncake/engine*.so",),
 }
-INSERTED = {*map(os.strerror, errno.errorcode), "ConnectTimeoutError", "All connection attempts failed"}
+INSERTED = {
+    *map(os.strerror, errno.errorcode),
+    "ConnectTimeoutError",
+    "All connection attempts failed",
+}
 """Parts that a program takes from the system or from its HTTP client."""
 
 READ_IN_SOURCE = {
@@ -38,18 +44,27 @@ READ_IN_SOURCE = {
 def texts_of(program):
     for name, message in known_messages().items():
         if cause := message.cause:
-            yield from ((name, text) for table in (cause.texts, cause.hints) for text in table.get(program, ()))
+            yield from (
+                (name, text)
+                for table in (cause.texts, cause.hints)
+                for text in table.get(program, ())
+            )
         elif (message.written_by or message.engine) == program:
             yield from ((name, text) for text in message.texts)
 
 
 def unknown_texts(releases):
     for program, globs in SOURCES.items():
-        paths = [path for release in releases for each in globs for path in Path(release).glob(each)]
-        files = [re.sub(rb'"\s*\n\s*f?"', b"", path.read_bytes()) for path in paths]  # joins split literals
+        paths = [
+            path for release in releases for each in globs for path in Path(release).glob(each)
+        ]
+        # joins split literals
+        files = [re.sub(rb'"\s*\n\s*f?"', b"", path.read_bytes()) for path in paths]
         for name, text in texts_of(program):
             parts = [part.encode() for part in text.split(GAP) if part not in INSERTED]
-            if text not in READ_IN_SOURCE and not any(all(part in file for part in parts) for file in files):
+            if text not in READ_IN_SOURCE and not any(
+                all(part in file for part in parts) for file in files
+            ):
                 yield f"{name}: no source of {program} has {text!r}"
 
 

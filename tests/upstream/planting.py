@@ -1,6 +1,8 @@
-"""Plants one-line regressions in a connector as it is imported: a statement is skipped, or a condition is negated.
+"""Plants one-line regressions in a connector as it is imported: a statement is skipped, or a
+condition is negated.
 
-All are compiled in at once, each behind a switch in shared memory. So one started cluster serves them all.
+All are compiled in at once, each behind a switch in shared memory. So one started cluster serves
+them all.
 """
 
 from __future__ import annotations
@@ -16,7 +18,9 @@ SITES_MAX = 1 << 16
 
 
 class Planter(ast.NodeTransformer):
-    """files: a pattern of paths. sites: describes each regression. reached, active: one byte for each."""
+    """files: a pattern of paths. sites: describes each regression. reached, active: one byte for
+    each.
+    """
 
     def __init__(self, files: str) -> None:
         self.sites: list[str] = []
@@ -46,14 +50,20 @@ class Planter(ast.NodeTransformer):
         self.generic_visit(node)
         self._depth -= is_function
         if self._depth and isinstance(node, ast.If):
-            node.test = ast.IfExp(self._switch("negates", node.test), ast.UnaryOp(ast.Not(), node.test), node.test)
+            node.test = ast.IfExp(
+                self._switch("negates", node.test), ast.UnaryOp(ast.Not(), node.test), node.test
+            )
         elif self._depth and _has_effect(node):
-            return ast.copy_location(ast.If(self._switch("skips", node), [ast.Pass()], [node]), node)
+            return ast.copy_location(
+                ast.If(self._switch("skips", node), [ast.Pass()], [node]), node
+            )
         return node
 
 
 def _has_effect(node: ast.AST) -> bool:
-    """Leaves out logging, and assignments to local names, whose absence would only raise a NameError."""
+    """Leaves out logging, and assignments to local names, whose absence would only raise a
+    NameError.
+    """
     match node:
         case ast.Expr(value=ast.Call(func=function)):
             return "log" not in ast.unparse(function)

@@ -2,11 +2,12 @@
 
     recall.py SEED [WORD...]
 
-WORD selects the bugs with this engine, half, backend or release. Bugs with the same release and backend share a search.
-The fuzzer is told nothing about them. A finding or its variant counts if it fits a bug's `shows` and `needs`, and its case has no such
-violation in the release with the fix.
+WORD selects the bugs with this engine, half, backend or release. Bugs with the same release and
+backend share a search. The fuzzer is told nothing about them. A finding or its variant counts if it
+fits a bug's `shows` and `needs`, and its case has no such violation in the release with the fix.
 
-With BASELINE=FOLDER, the fuzzer of that checkout runs instead, and its results are stored beside ours.
+With BASELINE=FOLDER, the fuzzer of that checkout runs instead, and its results are stored beside
+ours.
 With GUIDED=1, each search has a new corpus.
 """
 
@@ -33,7 +34,10 @@ from kvpoll.testing.fuzzing.targets import driver_of
 
 ROOT = Path(__file__).resolve().parents[2]
 STORE, PAGE = ROOT / "reports" / "recall.json", ROOT / "reports" / "recall.md"
-BUGS = {each["title"]: each for each in tomllib.loads(Path(__file__).with_name("bugs.toml").read_text())["bug"]}
+BUGS = {
+    each["title"]: each
+    for each in tomllib.loads(Path(__file__).with_name("bugs.toml").read_text())["bug"]
+}
 CPU_S = 300
 BASELINE, GUIDED = os.environ.get("BASELINE"), os.environ.get("GUIDED")
 BEGIN, END = "<!-- written by make recall -->", "<!-- end of the tables -->"
@@ -46,14 +50,21 @@ def in_release(engine, release, *words):
     if not (ROOT / folder / ".unpacked").exists():
         subprocess.run(["make", "-C", ROOT, folder / ".unpacked"], check=True)
     path = os.pathsep.join([str(ROOT / folder), str(Path(BASELINE or ROOT, "src").resolve())])
-    variables = {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "TRITON_INTERPRET": "1", "PYTHONWARNINGS": "ignore"}
+    variables = {
+        "PYTHONPATH": path,
+        "PYTHONHASHSEED": "0",
+        "TRITON_INTERPRET": "1",
+        "PYTHONWARNINGS": "ignore",
+    }
     command = [ROOT / f".venv-{engine}" / "bin" / "python", __file__, *words]
     return subprocess.run(command, env=os.environ | variables).returncode
 
 
 def shows(bug, finding):
     return [
-        each for each in finding.violations if re.search(bug["shows"], f"{each.invariant} {each.node}: {each.text}")
+        each
+        for each in finding.violations
+        if re.search(bug["shows"], f"{each.invariant} {each.node}: {each.text}")
     ]
 
 
@@ -63,12 +74,18 @@ def fits(bug, finding):
 
 
 def confirmed(titles, findings):
-    """For each bug, the first finding that fits it, and that the release with the fix does not show."""
+    """For each bug, the first finding that fits it, and that the release with the fix does not
+    show.
+    """
     found = {}
     for release, group in itertools.groupby(sorted(titles, key=fixed_in), fixed_in):
-        if pairs := [(title, each) for title in group for each in findings if fits(BUGS[title], each)]:
+        if pairs := [
+            (title, each) for title in group for each in findings if fits(BUGS[title], each)
+        ]:
             with tempfile.NamedTemporaryFile() as file:
-                Path(file.name).write_bytes(msgspec.json.encode([(title, each.case) for title, each in pairs]))
+                Path(file.name).write_bytes(
+                    msgspec.json.encode([(title, each.case) for title, each in pairs])
+                )
                 if in_release(*release, "recheck", file.name):
                     sys.exit(f"the replay on {release} has failed")
                 found |= dict(reversed(list(itertools.compress(pairs, json.load(file)))))
@@ -80,7 +97,9 @@ def fixed_in(title):
 
 
 def recheck(name):
-    """Replace each pair of a bug and a case in this file by whether the bug is gone. The engine is imported once."""
+    """Replace each pair of a bug and a case in this file by whether the bug is gone. The engine is
+    imported once.
+    """
     pairs = msgspec.json.decode(Path(name).read_bytes(), type=list[tuple[str, Case]])
     driver = driver_of(BUGS[pairs[0][0]]["backend"])
 
@@ -97,7 +116,9 @@ def recheck(name):
 
 
 def search(seed, *titles):
-    """The limit is CPU time, so that a busy machine changes nothing. It includes the engine's import."""
+    """The limit is CPU time, so that a busy machine changes nothing. It includes the engine's
+    import.
+    """
     findings = []
 
     def note(finding):
@@ -110,7 +131,9 @@ def search(seed, *titles):
 
     with tempfile.TemporaryDirectory() as folder:
         more = {"seed": int(seed)} | ({"corpus": Path(folder, "corpus.json")} if GUIDED else {})
-        report = fuzz(BUGS[titles[0]]["backend"], budget_s=1e6, until=note, progress=stop_when_spent, **more)
+        report = fuzz(
+            BUGS[titles[0]]["backend"], budget_s=1e6, until=note, progress=stop_when_spent, **more
+        )
     if report.interrupted and report.cpu_s <= CPU_S:
         raise KeyboardInterrupt
     found = confirmed(titles, findings)
@@ -118,9 +141,16 @@ def search(seed, *titles):
         result = {"cpu_s": round(report.cpu_s), "cases": report.cases, "branches": report.branches}
         if finding := found.get(title):
             broken = shows(BUGS[title], finding)[0].invariant
-            result |= {"cpu_s": round(finding.found_cpu_s), "broken": broken, "case": msgspec.to_builtins(finding.case)}
+            result |= {
+                "cpu_s": round(finding.found_cpu_s),
+                "broken": broken,
+                "case": msgspec.to_builtins(finding.case),
+            }
         store(title, seed + ", baseline" * bool(BASELINE) + ", guided" * bool(GUIDED), result)
-        print(f"{title}: {'found' if finding else 'not found'} after {result['cpu_s']} CPU s", flush=True)
+        print(
+            f"{title}: {'found' if finding else 'not found'} after {result['cpu_s']} CPU s",
+            flush=True,
+        )
 
 
 def store(title, seed, result):
@@ -129,7 +159,9 @@ def store(title, seed, result):
         results = json.load(file)
         results.setdefault(title, {})[seed] = result
         STORE.write_text(
-            "{\n" + ",\n".join(f"{json.dumps(key)}: {json.dumps(each)}" for key, each in results.items()) + "\n}\n"
+            "{\n"
+            + ",\n".join(f"{json.dumps(key)}: {json.dumps(each)}" for key, each in results.items())
+            + "\n}\n"
         )
         PAGE.write_text(with_tables(PAGE.read_text(), results))
 
@@ -152,7 +184,10 @@ def with_tables(page, results):
 def branch_table(bugs, results):
     yield "| Search | Seed | Cases | Branches of the connector | Of the scheduler |"
     yield "|---|---|---:|---:|---:|"
-    searches = {f"{NAMES[bug['engine']]} {bug['present']}; {bug.get('connector', bug['backend'])}": bug for bug in bugs}
+    searches = {
+        f"{NAMES[bug['engine']]} {bug['present']}; {bug.get('connector', bug['backend'])}": bug
+        for bug in bugs
+    }
     for name, bug in searches.items():
         for seed, each in sorted(results.get(bug["title"], {}).items()):
             yield f"| {name} | {seed} | {each['cases']} | {' | '.join(map(str, each['branches'].values()))} |"
@@ -160,17 +195,22 @@ def branch_table(bugs, results):
 
 def row(bug, results):
     times = [
-        f"{seed}: {each['cpu_s']} s" if "case" in each else f"{seed}: **missed**" for seed, each in results.items()
+        f"{seed}: {each['cpu_s']} s" if "case" in each else f"{seed}: **missed**"
+        for seed, each in results.items()
     ]
     cases = [
         f"{each['broken']}: {'; '.join(describe(msgspec.convert(each['case'], Case)))}"
         for each in results.values()
         if "case" in each
     ]
-    smallest = named(min(cases, key=len, default="")).replace("prefill with one rank, decode with one rank", "1P1D")
+    smallest = named(min(cases, key=len, default="")).replace(
+        "prefill with one rank, decode with one rank", "1P1D"
+    )
     title = bug["title"] + (f" (#{bug['pr']})" if "pr" in bug else "")
     releases = f"{NAMES[bug['engine']]} {bug['present']}, {bug['absent']}; {bug.get('connector', bug['backend'])}"
-    return f"| {title} | {bug['kind']} | {releases} | {'; '.join(times) or 'not run'} | {smallest} |"
+    return (
+        f"| {title} | {bug['kind']} | {releases} | {'; '.join(times) or 'not run'} | {smallest} |"
+    )
 
 
 def main(seed, *words):
@@ -178,7 +218,10 @@ def main(seed, *words):
     for title, bug in BUGS.items():
         if set(words) <= {bug[key] for key in ("engine", "half", "backend", "present")}:
             groups.setdefault((bug["engine"], bug["present"], bug["backend"]), []).append(title)
-    return max(in_release(engine, release, "search", seed, *titles) for (engine, release, _), titles in groups.items())
+    return max(
+        in_release(engine, release, "search", seed, *titles)
+        for (engine, release, _), titles in groups.items()
+    )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""The fuzzer finds a known race in the SGLang release that had it, and its case passes in the next: make test-upstream."""
+"""The fuzzer finds a known race in the SGLang release that had it, and its case passes in the next:
+make test-upstream.
+"""
 
 import json
 import os
@@ -34,7 +36,9 @@ def python(release, *words):
 
 
 @pytest.mark.engines
-def test_the_late_bootstrap_server_of_sglang_25125_is_found_and_is_fixed_in_the_next_release(tmp_path):
+def test_the_late_bootstrap_server_of_sglang_25125_is_found_and_is_fixed_in_the_next_release(
+    tmp_path,
+):
     race, path = RACES["25125"], tmp_path / "finding.jsonl"
     searched = python(race.present, "-c", SEARCH, path)
     assert searched.returncode == 0, searched.stderr
@@ -42,7 +46,9 @@ def test_the_late_bootstrap_server_of_sglang_25125_is_found_and_is_fixed_in_the_
     assert [(each["kind"], each["target"]) for each in steps] == [("late_start", "bootstrap")]
     assert steps[0]["for_s"] <= 0.5
     replayed = python(race.absent, "-m", "kvpoll", "fuzz", "mooncake", "--replay", path)
-    assert replayed.returncode == 0 and "every invariant holds" in replayed.stdout, replayed.stdout + replayed.stderr
+    assert replayed.returncode == 0 and "every invariant holds" in replayed.stdout, (
+        replayed.stdout + replayed.stderr
+    )
 
 
 def test_the_table_shows_the_stored_results():
@@ -55,4 +61,6 @@ def test_what_the_fuzzer_found_in_kvpoll_stays_fixed(name):
     """One side rejected the request, and the other waited for its timeout (L2)."""
     path = PAGE.with_name("fuzz") / f"kvpoll-{name}.jsonl"
     replayed = python("installed", "-m", "kvpoll", "fuzz", "kvpoll", "--replay", path)
-    assert replayed.returncode == 0 and "every invariant holds" in replayed.stdout, replayed.stdout + replayed.stderr
+    assert replayed.returncode == 0 and "every invariant holds" in replayed.stdout, (
+        replayed.stdout + replayed.stderr
+    )

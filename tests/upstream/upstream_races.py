@@ -30,7 +30,9 @@ class Race(NamedTuple):
 
 def overwrites_failed(finding):
     return any(
-        each.invariant == "S3" and each.node.startswith("D") and "from Failed back to WaitingForInput" in each.text
+        each.invariant == "S3"
+        and each.node.startswith("D")
+        and "from Failed back to WaitingForInput" in each.text
         for each in finding.violations
     )
 
@@ -39,7 +41,8 @@ def never_registers(finding):
     """The fix retries for about 13 s, so a server that is later than that is another problem."""
     faults = [step for step in finding.case.steps if isinstance(step, Fault)]
     is_a_little_late = all(
-        (each.kind, each.target) == ("late_start", "bootstrap") and each.for_s <= 8 for each in faults
+        (each.kind, each.target) == ("late_start", "bootstrap") and each.for_s <= 8
+        for each in faults
     )
     return "L4" in finding.broken and bool(faults) and is_a_little_late
 
@@ -50,8 +53,12 @@ def waits_for_the_wrong_rank(finding):
 
 
 def decode_ranks_diverge(finding):
-    """Only with prefill DP does decode look a rank up. Ranks can also diverge over a fault, which is another race."""
-    diverge = any(each.invariant == "S7" and each.node.startswith("D") for each in finding.violations)
+    """Only with prefill DP does decode look a rank up. Ranks can also diverge over a fault, which
+    is another race.
+    """
+    diverge = any(
+        each.invariant == "S7" and each.node.startswith("D") for each in finding.violations
+    )
     return diverge and finding.case.topology.prefill.dp > 1
 
 

@@ -1,4 +1,5 @@
-"""Searches the SGLang release on the import path for races, and stores the time to find each in reports/upstream/.
+"""Searches the SGLang release on the import path for races, and stores the time to find each in
+reports/upstream/.
 
     upstream_search.py FIRST_SEED LAST_SEED RACE...
 
@@ -39,9 +40,13 @@ def driver(race):
 
 
 def search(numbers, seeds):
-    """Yields a line for each result. The seeds share one import of SGLang, whose time is added to each."""
+    """Yields a line for each result. The seeds share one import of SGLang, whose time is added to
+    each.
+    """
     race, began = RACES[numbers[0]], time.monotonic()
-    assert version("sglang") == race.present, f"SGLang {version('sglang')} is on the path, not {race.present}"
+    assert version("sglang") == race.present, (
+        f"SGLang {version('sglang')} is on the path, not {race.present}"
+    )
     tested = driver(race)
     if race.is_in_scheduler:
         runner.prepare(tested)
@@ -55,13 +60,23 @@ def search(numbers, seeds):
         found = {}
 
         def has_all(finding, found=found):
-            found |= {each: finding for each in numbers if each not in found and RACES[each].is_shown_by(finding)}
+            found |= {
+                each: finding
+                for each in numbers
+                if each not in found and RACES[each].is_shown_by(finding)
+            }
             return len(found) == len(numbers)
 
-        report = fuzz(tested, budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent)
+        report = fuzz(
+            tested, budget_s=BUDGET_S * PATIENCE, seed=seed, until=has_all, progress=stop_when_spent
+        )
         for number in numbers:
             finding, results = found.get(number), stored(number)
-            wall_s, cpu_s = (finding.found_s, finding.found_cpu_s) if finding else (report.elapsed_s, report.cpu_s)
+            wall_s, cpu_s = (
+                (finding.found_s, finding.found_cpu_s)
+                if finding
+                else (report.elapsed_s, report.cpu_s)
+            )
             results["searches"][str(seed)] = result = {
                 "kvpoll": version("kvpoll"),
                 "wall_s": round(import_s + wall_s),

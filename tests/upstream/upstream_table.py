@@ -1,4 +1,5 @@
-"""Compares what the profiles predict for five races with what SGLang's own releases do, in reports/upstream.md.
+"""Compares what the profiles predict for five races with what SGLang's own releases do, in
+reports/upstream.md.
 
     make upstream                        # search with ten seeds, confirm, and write the table
     make upstream ARGS="--seeds 0 24772" # keep the stored searches, and confirm one race
@@ -52,13 +53,25 @@ generator for all races and is not told what to look for.
 
 def in_release(release, script, *words):
     path = os.pathsep.join([str(RELEASES / release), str(FOLDER.parents[1] / "src")])
-    environment = os.environ | {"PYTHONPATH": path, "PYTHONHASHSEED": "0", "PYTHONWARNINGS": "ignore"}
-    subprocess.run([sys.executable, Path(__file__).with_name(script), *words], env=environment, check=True)
+    environment = os.environ | {
+        "PYTHONPATH": path,
+        "PYTHONHASHSEED": "0",
+        "PYTHONWARNINGS": "ignore",
+    }
+    subprocess.run(
+        [sys.executable, Path(__file__).with_name(script), *words], env=environment, check=True
+    )
 
 
 def found_cases(results):
-    """Of all seeds, the smallest first. Faults count most, since their length may not fit another timeout."""
-    cases = [msgspec.json.decode(each["case"], type=Case) for each in results["searches"].values() if each["case"]]
+    """Of all seeds, the smallest first. Faults count most, since their length may not fit another
+    timeout.
+    """
+    cases = [
+        msgspec.json.decode(each["case"], type=Case)
+        for each in results["searches"].values()
+        if each["case"]
+    ]
     faults = {case: sum(isinstance(step, Fault) for step in case.steps) for case in cases}
     return sorted(cases, key=lambda case: (faults[case], len(ingredients(case)), len(case.steps)))
 
@@ -66,15 +79,23 @@ def found_cases(results):
 def observe(number, when):
     """Run the cases that were found in this process's release. when: "before" or "after"."""
     race, results, protocol = RACES[number], stored(number), load()
-    cluster, cases, profile = driver(race), found_cases(results), protocol.profile(f"{when}-sglang-{number}")
+    cluster, cases, profile = (
+        driver(race),
+        found_cases(results),
+        protocol.profile(f"{when}-sglang-{number}"),
+    )
     waits = any(defect.name == "router-waits-for-both-legs" for defect in profile.defects)
     topology = msgspec.structs.replace(cases[0].topology, router_cancels=not waits)
-    alike = msgspec.structs.replace(cases[0], topology=topology, timeout_s=round(profile.number("waiting_timeout_s")))
+    alike = msgspec.structs.replace(
+        cases[0], topology=topology, timeout_s=round(profile.number("waiting_timeout_s"))
+    )
     *findings, compared = replay_all(cluster, [*cases, alike])
     real = replay(cluster, cases[0], real_time=True)
     if when == "before":
         real.save(FOLDER / f"{number}.jsonl", race.backend)
-    observed = invariants.judge(compared.events, protocol.bounds_of(profile), cluster.invariants).first
+    observed = invariants.judge(
+        compared.events, protocol.bounds_of(profile), cluster.invariants
+    ).first
     store(
         number,
         stored(number)
@@ -90,7 +111,11 @@ def observe(number, when):
 
 def predicted(number, when):
     broken = sim.run(RACES[number].scenario, profile=f"{when}-sglang-{number}").outcome.violations
-    return [name for name in invariants.INVARIANTS if name in broken and name in driver(RACES[number]).invariants]
+    return [
+        name
+        for name in invariants.INVARIANTS
+        if name in broken and name in driver(RACES[number]).invariants
+    ]
 
 
 def row(number, results):
@@ -107,7 +132,8 @@ def row(number, results):
             for names in (predicted(number, when), results[when]["observed"])
         ),
         "yes" if before["shown_in_real_time"] and not after["shown_in_real_time"] else "**no**",
-        f"{in_time} of {len(results['searches'])}" + f", {len(found) - in_time} more later" * (len(found) > in_time),
+        f"{in_time} of {len(results['searches'])}"
+        + f", {len(found) - in_time} more later" * (len(found) > in_time),
         f"{before['cases_showing_it']}, {after['cases_showing_it']}",
         f"{statistics.median(times):.0f} s, {max(times)} s" if times else "-",
     ]
@@ -115,21 +141,22 @@ def row(number, results):
 
 
 def page():
-    results = {number: each for number in RACES if (each := stored(number)).keys() >= {"before", "after"}}
+    results = {
+        number: each for number in RACES if (each := stored(number)).keys() >= {"before", "after"}
+    }
     text = HEAD + "".join(row(number, each) for number, each in results.items())
     if few := [f"#{number}" for number, each in results.items() if len(each["searches"]) < SEEDS]:
-        text += (
-            f"\nSeeds count from 0. For {' and '.join(few)}, too few were run to show how reliably the race is found.\n"
-        )
-    if older := [f"#{number}" for number, each in results.items() if "kvpoll" not in each["searches"]["0"]]:
+        text += f"\nSeeds count from 0. For {' and '.join(few)}, too few were run to show how reliably the race is found.\n"
+    if older := [
+        f"#{number}" for number, each in results.items() if "kvpoll" not in each["searches"]["0"]
+    ]:
         text += f"\nThe seeds and times of {', '.join(older)} were measured with the generator of kvpoll 0.2.0.\n"
     for number, each in results.items():
         topology, *steps = describe(found_cases(each)[0])
-        text += (
-            f"\n## #{number}, {RACES[number].title}\n\n[The smallest case](upstream/{number}.jsonl): {topology}.\n\n"
-        )
+        text += f"\n## #{number}, {RACES[number].title}\n\n[The smallest case](upstream/{number}.jsonl): {topology}.\n\n"
         text += "".join(
-            f"{place}. {step}\n" for place, step in enumerate(steps or ["a plain request to each DP rank"], 1)
+            f"{place}. {step}\n"
+            for place, step in enumerate(steps or ["a plain request to each DP rank"], 1)
         )
         text += f"\n{RACES[number].remark}\n" * bool(RACES[number].remark)
     return named(text)
@@ -146,8 +173,14 @@ def main():
         parser.error(f"unknown race {', '.join(unknown)}")
     if arguments.observe:
         return observe(*numbers, arguments.observe)
-    for release, backend in dict.fromkeys((RACES[each].present, RACES[each].backend) for each in numbers):
-        together = [each for each in numbers if (RACES[each].present, RACES[each].backend) == (release, backend)]
+    for release, backend in dict.fromkeys(
+        (RACES[each].present, RACES[each].backend) for each in numbers
+    ):
+        together = [
+            each
+            for each in numbers
+            if (RACES[each].present, RACES[each].backend) == (release, backend)
+        ]
         if arguments.seeds:
             for number in together:
                 store(number, {"searches": {}})

@@ -33,9 +33,16 @@ class DetailedCluster(Cluster):
         self.pulls = stage.chooses("transfer", "pull")
         if self.pulls:
             chains.require_none(SchedulerHooks, "the schedulers of transfer=pull have no hooks")
-        stage.chains, chains.retry = chains, lambda request, same_room: self.router.retry(request, same_room)
-        world.network = self.network = FallibleNetwork(stage, lambda node: self.transport.hooks_of(node))
-        self.network.is_hooked = chains.has(TransportHooks) or any(each.kind.name == MESSAGE_FIELD for each in faults)
+        stage.chains, chains.retry = (
+            chains,
+            lambda request, same_room: self.router.retry(request, same_room),
+        )
+        world.network = self.network = FallibleNetwork(
+            stage, lambda node: self.transport.hooks_of(node)
+        )
+        self.network.is_hooked = chains.has(TransportHooks) or any(
+            each.kind.name == MESSAGE_FIELD for each in faults
+        )
         super().__init__(world)
         stage.injector = Injector(self, faults)
 
@@ -46,7 +53,11 @@ class DetailedCluster(Cluster):
         return HolderEngine(self.stage, number) if self.pulls else _Prefill(self, number)
 
     def make_decode(self, number: int) -> DecodeEngine:
-        return ReaderEngine(self.stage, self.transport, number) if self.pulls else _Decode(self, number)
+        return (
+            ReaderEngine(self.stage, self.transport, number)
+            if self.pulls
+            else _Decode(self, number)
+        )
 
     def make_router(self) -> RetryingRouter:
         fleet = Fleet(self)
@@ -58,7 +69,8 @@ class _Prefill(PrefillEngine):
     def __init__(self, cluster: DetailedCluster, number: int) -> None:
         super().__init__(cluster.world, number)
         self.cluster = cluster
-        self.prefill_first |= cluster.stage.model.optimistic_prefill  # it computes ahead, whatever the router does
+        # it computes ahead, whatever the router does
+        self.prefill_first |= cluster.stage.model.optimistic_prefill
 
     def make_worker(self, group: Group, node: str, cp: int, tp: int) -> Worker:
         return DetailedPrefill(self.cluster.stage, self, group, node, tp, cp)

@@ -1,4 +1,6 @@
-"""A decode scheduler with hooks, a prefix cache, a staging ring, asynchronous steps and preemption."""
+"""A decode scheduler with hooks, a prefix cache, a staging ring, asynchronous steps
+and preemption.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +30,20 @@ BAD_ROW: Final = "aux_row_mismatch"
 class DetailedDecode(HookedScheduler, DecodeScheduler):
     """The decode scheduler of a run with mechanisms.
 
-    prefixes: the pages of each request that are filled from the cache. ring: the staging slots in use, oldest first,
-    and whether each is done; only the oldest can be reused. bad_rows: requests whose aux row has failed its check.
+    prefixes: the pages of each request that are filled from the cache. ring: the staging slots in
+    use, oldest first, and whether each is done; only the oldest can be reused. bad_rows: requests
+    whose aux row has failed its check.
     in_flight: requests whose pages were freed while their last step still runs.
     """
 
     def __init__(
-        self, stage: Stage, router: RetryingRouter, transport: DetailedTransport, engine: Home, group: Group, node: str
+        self,
+        stage: Stage,
+        router: RetryingRouter,
+        transport: DetailedTransport,
+        engine: Home,
+        group: Group,
+        node: str,
     ) -> None:
         super().__init__(engine, group, node, group.own.index(node))
         self.router, self.transport = router, transport
@@ -52,7 +61,9 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
                 "open": self._accept_request,
                 "finish": self._finish,
                 "preempt": lambda job: None,  # recomputing locally needs nothing from the protocol
-                "admit": queued(lambda job: grant(job, self.pages_of(job.request)), "Preallocation"),
+                "admit": queued(
+                    lambda job: grant(job, self.pages_of(job.request)), "Preallocation"
+                ),
                 "load_prefix": self._load_prefix,
                 "publish": self._publish_after_step,
                 "publish_now": lambda job, pages: publish(job, tuple(pages)),
@@ -83,13 +94,17 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
     def _upstream(self) -> list[Pair]:
         engine, active = int(self.engine.name[1:]), self.router.active
         return [
-            request.pair for rid, (request, _) in active.items() if request.decode == engine and rid not in self.jobs
+            request.pair
+            for rid, (request, _) in active.items()
+            if request.decode == engine and rid not in self.jobs
         ]
 
     # -- admission
 
     def _accept_request(self, request: Request) -> None:
-        """A front end that rejects a request declines it, so that prefill frees its pages at once."""
+        """A front end that rejects a request declines it, so that prefill frees its pages
+        at once.
+        """
         if self.stage.strikes("rejection", self.node):
             self.host.emit(GivenUp(self.host.now, self.node, request.pair, "declined"))
             self.rank.decline(self.pair_of(request), f"P{request.prefill}")
@@ -98,7 +113,11 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
             DecodeScheduler.accept(self, ("open", request))
 
     def _free_slots(self) -> int | None:
-        return self.stage.model.staging_slots - len(self.ring) if self.stage.model.staging_slots else None
+        return (
+            self.stage.model.staging_slots - len(self.ring)
+            if self.stage.model.staging_slots
+            else None
+        )
 
     def _admit(self, reports: dict[str, Report], memory: Memory) -> None:
         if 0 < len(self.jobs) < self.stage.model.min_batch:
@@ -114,18 +133,24 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         self.hooks.clear_row(row)
 
     def publish(self, job: Job, pages: Pages) -> None:
-        """Ask prefill for the pages that the cache does not have. The last page is always transferred."""
+        """Ask prefill for the pages that the cache does not have. The last page is always
+        transferred.
+        """
         if self.stage.model.staging_slots:
             self.host.mark(self.node, "staged")
             self.ring[job.own] = False
-        cached = min(self.stage.model.cached_tokens // self.host.topology.page_tokens, len(pages) - 1)
+        cached = min(
+            self.stage.model.cached_tokens // self.host.topology.page_tokens, len(pages) - 1
+        )
         if cached > 0 and self.hooks.load_prefix(job, pages[:cached]):
             self.host.mark(self.node, "prefix_hit")
             self.prefixes[job.pair], pages = pages[:cached], pages[cached:]
         self.hooks.publish(job, pages)
 
     def _publish_after_step(self, job: Job, pages: Pages) -> None:
-        is_idle = partial(self.in_flight.isdisjoint, tuple(self.in_flight)) if self.in_flight else None
+        is_idle = (
+            partial(self.in_flight.isdisjoint, tuple(self.in_flight)) if self.in_flight else None
+        )
         if is_idle is not None:
             self.host.mark(self.node, "publish_waited")
         self.rank.publish(job.pair, tuple(pages), is_idle)
@@ -151,7 +176,11 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         return None if pair is None else AuxRow(*pair, source or "")
 
     def usual_report(self, job: Job) -> Report:
-        return Report(FAILED, BAD_ROW) if job.own in self.bad_rows else DecodeScheduler.report(self, job)
+        return (
+            Report(FAILED, BAD_ROW)
+            if job.own in self.bad_rows
+            else DecodeScheduler.report(self, job)
+        )
 
     def _move(self, job: Job, fact: str) -> None:
         super()._move(job, fact)
@@ -173,18 +202,31 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
         writers = tuple(each.node for each in routes if not each.dummy)
         contents = self.kv.read(self.prefixes.get(own.pair, ()) + tuple(entry.pages), writers)
         self.host.emit(
-            Committed(self.host.now, self.node, own, writers, contents, *self.kv.read_row(entry.row, routes))
+            Committed(
+                self.host.now,
+                self.node,
+                own,
+                writers,
+                contents,
+                *self.kv.read_row(entry.row, routes),
+            )
         )
 
     def _commit(self, job: Job) -> None:
         super()._commit(job)
         if self.collectives.size == 1 and self.stage.strikes("preemption", self.node):
-            self.host.after(2 * self.engine.shape.iteration_s, self.if_queued(self.hooks.preempt, "Running"), job)
+            self.host.after(
+                2 * self.engine.shape.iteration_s,
+                self.if_queued(self.hooks.preempt, "Running"),
+                job,
+            )
 
     # -- the end of the request
 
     def _finish(self, job: Job) -> None:
-        """With asynchronous steps, one more step is in flight, and writes to the request's last page."""
+        """With asynchronous steps, one more step is in flight, and writes to the request's last
+        page.
+        """
         if not self.stage.model.async_steps:
             self._finish_now(job)
             return
@@ -199,7 +241,9 @@ class DetailedDecode(HookedScheduler, DecodeScheduler):
             self.host.after(step_s, self._finish_now, job)
 
     def _end_step(self, own: Incarnation, page: int) -> None:
-        """The device orders this write before its later steps, so it conflicts only with a page that is published."""
+        """The device orders this write before its later steps, so it conflicts only with a page
+        that is published.
+        """
         self.in_flight.discard(own)
         if not self.rank.stopped and any(page in pages for pages in self.rank.held.values()):
             self.transport.write_locally(self.node, own, page, 0.0)

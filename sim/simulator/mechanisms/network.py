@@ -1,4 +1,6 @@
-"""Control messages that pass through hooks, change or arrive malformed; listener threads; ports that change."""
+"""Control messages that pass through hooks, change or arrive malformed; listener threads; ports
+that change.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,8 @@ from kvpoll.spec.vocabulary import Incarnation
 class FallibleNetwork(Network):
     """A network on which messages between prefill and decode can fail one at a time.
 
-    hooks_of: the transport hooks of a rank. is_hooked: hooks or faults look at messages, which are then ``Message``.
+    hooks_of: the transport hooks of a rank. is_hooked: hooks or faults look at messages, which are
+    then ``Message``.
     """
 
     def __init__(self, stage: Stage, hooks_of: Callable[[str], Any]) -> None:
@@ -25,9 +28,16 @@ class FallibleNetwork(Network):
         self._nodes = {"R", *stage.world.topology.ranks}
 
     def send(
-        self, node: str, to: str, message: str, incarnation: Incarnation, deliver: Callable[..., None], *arguments: Any
+        self,
+        node: str,
+        to: str,
+        message: str,
+        incarnation: Incarnation,
+        deliver: Callable[..., None],
+        *arguments: Any,
     ) -> None:
-        if not self.is_hooked or deliver == self._hand_over:  # the second is sent again after a partition
+        # the second is sent again after a partition
+        if not self.is_hooked or deliver == self._hand_over:
             super().send(node, to, message, incarnation, deliver, *arguments)
             return
         if to not in self._nodes:
@@ -39,7 +49,9 @@ class FallibleNetwork(Network):
     def transmit(self, message: Message) -> None:
         """The usual step ``send``."""
         message.arguments = self.stage.altered(message.sender, message.name, message.arguments)
-        super().send(message.sender, message.receiver, message.name, message.about, self._hand_over, message)
+        super().send(
+            message.sender, message.receiver, message.name, message.about, self._hand_over, message
+        )
 
     def _hand_over(self, message: Message) -> None:
         if message.receiver == "R":
@@ -59,7 +71,9 @@ class FallibleNetwork(Network):
 
     def _arrive(self, parcel: tuple[Any, ...]) -> None:
         node, to = parcel[:2]
-        if node[0] + to[0] not in SIDES or not self.stage.defers("listener", to, self._arrive, parcel):
+        if node[0] + to[0] not in SIDES or not self.stage.defers(
+            "listener", to, self._arrive, parcel
+        ):
             super()._arrive(parcel)
 
     def is_lost(self, parcel: tuple[Any, ...]) -> bool:
@@ -69,7 +83,12 @@ class FallibleNetwork(Network):
         node, to, name, incarnation = parcel[:4]
         world, stage = self.world, self.stage
         epoch = world.epochs[engine_of(to)]
-        if stage.model.ephemeral_ports and to[0] == "P" and incarnation.epoch != epoch and incarnation.room:
+        if (
+            stage.model.ephemeral_ports
+            and to[0] == "P"
+            and incarnation.epoch != epoch
+            and incarnation.room
+        ):
             world.mark(node, "sent_to_old_port")
             return False
         if self._is_deaf(to):
@@ -77,7 +96,9 @@ class FallibleNetwork(Network):
         if name in ("Ping", "Missed"):
             return True
         message: Message | None = parcel[-1][0] if self.is_hooked else None
-        if not (message and message.is_malformed) and not stage.strikes("message_malformed", node, name):
+        if not (message and message.is_malformed) and not stage.strikes(
+            "message_malformed", node, name
+        ):
             return True
         world.mark(to, "malformed_message")
         if message:

@@ -18,10 +18,13 @@ from kvpoll.statemachine.ranks.rank import LIVE
 class DetailedPrefill(HookedScheduler, PrefillScheduler):
     """The prefill scheduler of a run with mechanisms.
 
-    yielded: requests that gave their pages back, and wait for decode. in_forward: those in the running forward pass.
+    yielded: requests that gave their pages back, and wait for decode. in_forward: those in the
+    running forward pass.
     """
 
-    def __init__(self, stage: Stage, engine: Home, group: Group, node: str, tp: int, cp: int) -> None:
+    def __init__(
+        self, stage: Stage, engine: Home, group: Group, node: str, tp: int, cp: int
+    ) -> None:
         super().__init__(engine, group, node, tp, cp)
         self.yielded: set[str] = set()
         self.in_forward: set[Incarnation] = set()
@@ -54,19 +57,33 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
 
     def usual_report(self, job: Job) -> Report:
         """A request that has yielded is not computed ahead of decode again."""
-        return self.rank.report(job.entry) if job.request.rid in self.yielded else PrefillScheduler.report(self, job)
+        return (
+            self.rank.report(job.entry)
+            if job.request.rid in self.yielded
+            else PrefillScheduler.report(self, job)
+        )
 
     # -- memory
 
     def turn(self, commands: Commands, reports: dict[str, Report], memory: Memory) -> None:
         super().turn(commands, reports, memory)
         self.yielded &= self.jobs.keys()
-        queued = [job for job in self.jobs.values() if job.state.state == "Waiting" and job.own not in self.in_forward]
+        queued = [
+            job
+            for job in self.jobs.values()
+            if job.state.state == "Waiting" and job.own not in self.in_forward
+        ]
         starved = [job.own.pair for job in queued if self._next_need(job) > len(self.kv.free)]
-        waits = {pair: tuple(holder for holder in self.kv.held if holder != pair) for pair in starved}
+        waits = {
+            pair: tuple(holder for holder in self.kv.held if holder != pair) for pair in starved
+        }
         self.end_turn({pair: ("KV pages", holders) for pair, holders in waits.items()})
         is_optimistic = self.stage.model.optimistic_prefill
-        if is_optimistic and starved and any(self.rank.poll(job.entry) == "WaitingForInput" for job in queued):
+        if (
+            is_optimistic
+            and starved
+            and any(self.rank.poll(job.entry) == "WaitingForInput" for job in queued)
+        ):
             self._yield()
 
     def _next_need(self, job: Job) -> int:
@@ -77,7 +94,9 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         return -(-tokens // topology.page_tokens) - len(job.pages)
 
     def _yield(self) -> None:
-        """Free the pages of requests that were computed ahead of decode, for one that decode has memory for."""
+        """Free the pages of requests that were computed ahead of decode, for one that decode has
+        memory for.
+        """
         for job in list(self.jobs.values()):
             is_idle = job.state.state != "Bootstrap" and job.own not in self.in_forward
             if is_idle and self.rank.poll(job.entry) == "Bootstrapping":
@@ -95,7 +114,9 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         job.pages, job.computed = (), 0
         left, job.state = self.GAUGES[job.state.state], job.state._replace(state=queue)
         if left != self.GAUGES[queue]:
-            self.host.emit(Queued(self.host.now, self.node, job.request.rid, left, self.GAUGES[queue]))
+            self.host.emit(
+                Queued(self.host.now, self.node, job.request.rid, left, self.GAUGES[queue])
+            )
         self.turns.wake()
 
     def _reserve(self, job: Job) -> None:
@@ -105,7 +126,9 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
             super()._reserve(job)
 
     def _pick(self, free_pages: int) -> tuple[Work, ...]:
-        """Pick the next batch. With chunked reservation a started prompt goes first, so that two cannot deadlock."""
+        """Pick the next batch. With chunked reservation a started prompt goes first, so that two
+        cannot deadlock.
+        """
         if not self.stage.model.chunked_reservation:
             return super()._pick(free_pages)
         self.jobs = dict(sorted(self.jobs.items(), key=lambda item: not item[1].computed))
@@ -146,24 +169,41 @@ class DetailedPrefill(HookedScheduler, PrefillScheduler):
         super()._send_batch(batch)
 
     def _send_chunk(self, job: Job, work: Work) -> None:
-        """The forward pass has filled the pages of a chunk, whatever the hooks have done meanwhile."""
-        if work.last and job.pages and self.collectives.size == self.stages == 1 and self._is_preempted(job):
+        """The forward pass has filled the pages of a chunk, whatever the hooks have
+        done meanwhile.
+        """
+        if (
+            work.last
+            and job.pages
+            and self.collectives.size == self.stages == 1
+            and self._is_preempted(job)
+        ):
             return
         page_tokens = self.host.topology.page_tokens
         first = work.first // page_tokens
-        super().compute(job, first, job.pages[first : -(-(work.first + work.tokens) // page_tokens)])
+        super().compute(
+            job, first, job.pages[first : -(-(work.first + work.tokens) // page_tokens)]
+        )
         self.hooks.computed(Chunk(job, *work[1:]))
 
     def compute(self, job: Job, first: int, pages: Pages) -> None:
-        """No-op: ``_send_chunk`` fills the pages, so that hooks can report a chunk as computed before it is."""
+        """No-op: ``_send_chunk`` fills the pages, so that hooks can report a chunk as computed
+        before it is.
+        """
 
     def _computed(self, chunk: Chunk) -> None:
         if self.has(chunk.job) and chunk.job.computed <= chunk.first:
             super()._send_chunk(chunk.job, Work(chunk.job.request.rid, *chunk[1:]))
 
     def _is_preempted(self, job: Job) -> bool:
-        """A request whose chunks are partly sent cannot be preempted. Returns True if it starts over."""
-        if job.own.pair in self.rank.held or job.queue != "Waiting" or not self.stage.strikes("preemption", self.node):
+        """A request whose chunks are partly sent cannot be preempted. Returns True if it starts
+        over.
+        """
+        if (
+            job.own.pair in self.rank.held
+            or job.queue != "Waiting"
+            or not self.stage.strikes("preemption", self.node)
+        ):
             return False
         self.hooks.preempt(job)
         return not job.pages

@@ -1,11 +1,15 @@
-"""vLLM's pull protocol: prefill holds finished KV under a lease, and the decode ranks read it and release it.
+"""vLLM's pull protocol: prefill holds finished KV under a lease, and the decode ranks read it and
+release it.
 
-This is a model of another protocol, for the races that were reported against it. kvpoll's runtime pushes, so no
-`Sender` or `Receiver` takes part; each worker has an idle one only because its engine reports health through it.
-A read is traced as a write from the holder's pages to the reader's, since the same bytes move. There are no room
-steps, so the invariants about rooms have nothing to check, and decode traces its failures as ``GivenUp``.
+This is a model of another protocol, for the races that were reported against it. kvpoll's runtime
+pushes, so no `Sender` or `Receiver` takes part; each worker has an idle one only because its engine
+reports health through it.
+A read is traced as a write from the holder's pages to the reader's, since the same bytes move.
+There are no room steps, so the invariants about rooms have nothing to check, and decode traces its
+failures as ``GivenUp``.
 
-The numbers follow NixlConnector in vLLM 0.32: six heartbeats per lease, each extending it to two thirds of its length.
+The numbers follow NixlConnector in vLLM 0.32: six heartbeats per lease, each extending it to two
+thirds of its length.
 """
 
 from __future__ import annotations
@@ -30,11 +34,15 @@ from kvpoll.statemachine.ranks.messages import AnyMessage
 HEARTBEATS_PER_LEASE: Final = 6
 EXTENSION: Final = 2 / 3
 MARGIN: Final = 1 / 6
-"""Shares of a lease: how far a heartbeat extends it, and how much must be left for a read to start."""
+"""Shares of a lease: how far a heartbeat extends it, and how much must be left for a read
+to start.
+"""
 
 
 class Offer(NamedTuple):
-    """What prefill's answer carries to decode through the router. expires_s is by the holder's wall clock."""
+    """What prefill's answer carries to decode through the router. expires_s is by the holder's wall
+    clock.
+    """
 
     holder: str
     own: Incarnation
@@ -61,7 +69,9 @@ class Reads(Protocol):
 
 @dataclass
 class Lease:
-    """Finished KV that waits for its readers. It is registered one scheduler step after prefill has answered."""
+    """Finished KV that waits for its readers. It is registered one scheduler step after prefill has
+    answered.
+    """
 
     job: Job
     expires_s: float
@@ -80,7 +90,9 @@ class PullWorker(Worker):
     @property
     def wall_s(self) -> float:
         """This node's wall clock, which a ``clock_offset`` fault moves."""
-        offsets = (fault.parameters["offset_s"] for fault in self.stage.active("clock_offset", self.node))
+        offsets = (
+            fault.parameters["offset_s"] for fault in self.stage.active("clock_offset", self.node)
+        )
         return self.host.now + float(sum(offsets))
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
@@ -96,7 +108,9 @@ class PullWorker(Worker):
 
 
 class Holder(PullWorker):
-    """A prefill rank: computes one prompt after another, and holds each until it is released or its lease expires."""
+    """A prefill rank: computes one prompt after another, and holds each until it is released or its
+    lease expires.
+    """
 
     def __init__(self, stage: Stage, engine: Home, group: Group, node: str) -> None:
         super().__init__(stage, engine, node)
@@ -118,7 +132,8 @@ class Holder(PullWorker):
         elif command[0] == "drain":
             self.rank.drain()
         elif (known := self.jobs.get(command[1])) is not None and known.own.pair not in self.leases:
-            known.aborted = command[2]  # once prefill has answered, only decode or the reaper ends the lease
+            # once prefill has answered, only decode or the reaper ends the lease
+            known.aborted = command[2]
         self._start()
 
     def _start(self) -> None:
@@ -130,7 +145,11 @@ class Holder(PullWorker):
         if pages is not None:
             job, self._is_computing = self.queue.popleft(), True
             job.pages = pages
-            duration_s = job.request.input_tokens / self.engine.shape.tokens_per_s * self.engine.pace(self.node)
+            duration_s = (
+                job.request.input_tokens
+                / self.engine.shape.tokens_per_s
+                * self.engine.pace(self.node)
+            )
             self.host.after(duration_s, self._finish, job)
 
     def _finish(self, job: Job) -> None:
@@ -189,13 +208,18 @@ class Holder(PullWorker):
         self._start()
 
     def survey(self) -> Surveyed:
-        return super().survey()._replace(overdue=sum(each.expires_s < self.host.now for each in self.leases.values()))
+        return (
+            super()
+            .survey()
+            ._replace(overdue=sum(each.expires_s < self.host.now for each in self.leases.values()))
+        )
 
 
 class Reading:
     """A request on a decode replica. state: "Queued", "Reading", "Running" or "Done".
 
-    valid_s: until when the lease is known to last, by the replica's own clock. running: reads that have not ended.
+    valid_s: until when the lease is known to last, by the replica's own clock. running: reads that
+    have not ended.
     """
 
     def __init__(self, job: Job, offer: Offer, valid_s: float) -> None:
@@ -218,11 +242,17 @@ class Read:
 
 
 class Reader(PullWorker):
-    """A decode rank. The first of a replica schedules for all of ``replica``; each reads and releases for itself."""
+    """A decode rank. The first of a replica schedules for all of ``replica``; each reads and
+    releases for itself.
+    """
 
-    def __init__(self, stage: Stage, transport: Reads, engine: Home, group: Group, node: str) -> None:
+    def __init__(
+        self, stage: Stage, transport: Reads, engine: Home, group: Group, node: str
+    ) -> None:
         super().__init__(stage, engine, node)
-        self.rank = Receiver(self.host, self, rank_config(engine, node, group.dp, 0, group.own.index(node)))
+        self.rank = Receiver(
+            self.host, self, rank_config(engine, node, group.dp, 0, group.own.index(node))
+        )
         self.transport = transport
         self.replica: list[Reader] = [self]
         self.readings: dict[str, Reading] = {}
@@ -257,7 +287,9 @@ class Reader(PullWorker):
         return not world.alive[engine] or world.epochs[engine] != reading.offer.own.epoch
 
     def _beat(self, reading: Reading) -> None:
-        """Renew the lease until the reads are over. A read from a process that has died ends with an error."""
+        """Renew the lease until the reads are over. A read from a process that has died ends with
+        an error.
+        """
         if self.rank.stopped or reading.state not in ("Queued", "Reading"):
             return
         if self._is_holder_gone(reading):
@@ -267,7 +299,9 @@ class Reader(PullWorker):
         if not self.stage.chooses("lease_renewal", "none"):
             own, is_known = reading.offer.own, self.stage.chooses("lease_renewal", "heartbeats")
             addressed = own if is_known else own._replace(attempt=-1 - own.attempt)
-            self.host.send(self.node, reading.offer.holder, Heartbeat(addressed, self.node, self.host.now))
+            self.host.send(
+                self.node, reading.offer.holder, Heartbeat(addressed, self.node, self.host.now)
+            )
         self.host.after(self.lease_s / HEARTBEATS_PER_LEASE, self._beat, reading)
 
     def receive(self, message: AnyMessage) -> None:
@@ -277,25 +311,38 @@ class Reader(PullWorker):
                 reading.valid_s = max(reading.valid_s, message.sent_s + EXTENSION * self.lease_s)
 
     def _is_valid(self, reading: Reading, margin: float) -> bool:
-        """Does the lease last for this share of its length from now, as far as this reader checks?"""
+        """Does the lease last for this share of its length from now, as far as this
+        reader checks?
+        """
         if self.stage.chooses("lease_check", "holder_clock"):
             return self.wall_s + margin * self.lease_s < reading.offer.expires_s
-        return self.stage.chooses("lease_check", "none") or self.host.now + margin * self.lease_s < reading.valid_s
+        return (
+            self.stage.chooses("lease_check", "none")
+            or self.host.now + margin * self.lease_s < reading.valid_s
+        )
 
     def _release(self, reader: Reader, reading: Reading) -> None:
-        self.host.send(reader.node, reading.offer.holder, Release(reading.offer.own, reader.node, len(self.replica)))
+        self.host.send(
+            reader.node,
+            reading.offer.holder,
+            Release(reading.offer.own, reader.node, len(self.replica)),
+        )
 
     # -- reading
 
     def _admit(self) -> None:
         """Start the reads of queued requests in order, as far as the memory reaches."""
-        while reading := next((each for each in self.readings.values() if each.state == "Queued"), None):
+        while reading := next(
+            (each for each in self.readings.values() if each.state == "Queued"), None
+        ):
             job, offer = reading.job, reading.offer
             if len(offer.pages) > len(self.kv.free):
                 self.host.mark(self.node, "decode_memory_full")
                 return
             if self._is_holder_gone(reading) or not self._is_valid(reading, MARGIN):
-                self._fail(reading, "prefill_lost" if self._is_holder_gone(reading) else "lease_expired")
+                self._fail(
+                    reading, "prefill_lost" if self._is_holder_gone(reading) else "lease_expired"
+                )
                 return
             reading.state = "Reading"
             for reader in self.replica:
@@ -304,7 +351,9 @@ class Reader(PullWorker):
                     return
                 reading.running += 1
                 destination = Destination(reader.node, job.own, 0, pages, pages[0])
-                self.transport.post(Read(self, reader, reading), offer.own, destination, 0, 0, offer.pages, True)
+                self.transport.post(
+                    Read(self, reader, reading), offer.own, destination, 0, 0, offer.pages, True
+                )
 
     def read_ended(self, reader: Reader, reading: Reading, outcome: str) -> None:
         """One rank's read has "completed"; or it has "failed", and is "settled" later."""
@@ -332,7 +381,9 @@ class Reader(PullWorker):
             contents, row = reader.kv.read(pages, writers), reader.kv.read_row(pages[0], ())
             self.host.emit(Committed(self.host.now, reader.node, job.own, writers, contents, *row))
         self.host.leg_answered(self.node, job.request, "decode", None)
-        self.host.after(self.engine.shape.iteration_s * job.request.output_tokens, self._end, reading)
+        self.host.after(
+            self.engine.shape.iteration_s * job.request.output_tokens, self._end, reading
+        )
 
     def _fail(self, reading: Reading, cause: str) -> None:
         """Fail a request. Its pages stay until no read is running."""

@@ -23,7 +23,9 @@ class HolderEngine(PrefillEngine):
 class ReaderEngine(DecodeEngine):
     """A decode server that reads."""
 
-    def __init__(self, stage: Stage, transport: Reads, number: int, part: Place | None = None) -> None:
+    def __init__(
+        self, stage: Stage, transport: Reads, number: int, part: Place | None = None
+    ) -> None:
         super().__init__(stage.world, number, part)
         self.stage, self.transport = stage, transport
 

@@ -14,7 +14,9 @@ RESET: Final = "connection_reset"
 
 
 class RetryingRouter(Router):
-    """The router of a run with mechanisms. A retry counts as a request of its own, named ``r0-retry``."""
+    """The router of a run with mechanisms. A retry counts as a request of its own, named
+    ``r0-retry``.
+    """
 
     def __init__(self, stage: Stage, fleet: Fleet) -> None:
         super().__init__(stage.world, fleet)
@@ -61,7 +63,9 @@ class RetryingRouter(Router):
         super()._send(side, request, "Cancel", ("abort", request.rid, cause))
 
     def _reset(self, side: str, request: Request) -> None:
-        """A leg's connection has broken, and the router cannot know whether the engine runs the request."""
+        """A leg's connection has broken, and the router cannot know whether the engine runs the
+        request.
+        """
         if request.rid in self.active:
             self.host.emit(GivenUp(self.host.now, "R", request.pair, RESET))
             self.hooks.connection_lost(request, side)

@@ -1,4 +1,6 @@
-"""What the prefill and decode schedulers of a run with mechanisms share: their memory, and their hooks."""
+"""What the prefill and decode schedulers of a run with mechanisms share: their memory, and their
+hooks.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ Waits = dict[Pair, tuple[str, tuple[Pair, ...]]]
 
 
 class HookedMemory(SourceMemory):
-    """Memory whose allocator is reached through the steps ``allocate`` and ``free`` of ``hooks``."""
+    """Memory whose allocator is reached through the steps ``allocate`` and ``free``
+    of ``hooks``.
+    """
 
     hooks: Any
 
@@ -50,11 +54,14 @@ class HookedMemory(SourceMemory):
             self.held[pair] = left
         self.free.extend(pages)
         own = Incarnation(*pair, self.epoch)
-        self.host.emit(Released(self.host.now, self.node, self.kind, own, tuple(pages), len(self.free)))
+        self.host.emit(
+            Released(self.host.now, self.node, self.kind, own, tuple(pages), len(self.free))
+        )
 
 
 class HookedScheduler(Scheduler):
-    """A scheduler whose steps go through ``hooks``. It comes before a plain scheduler among the base classes.
+    """A scheduler whose steps go through ``hooks``. It comes before a plain scheduler among the
+    base classes.
 
     waits: what hooks have recorded for L3 in this turn.
     """
@@ -64,8 +71,12 @@ class HookedScheduler(Scheduler):
     waits: Waits
     may_index = False
 
-    def install(self, stage: Stage, part: type[Hooks], usual: Mapping[str, Callable[..., Any]]) -> None:
-        """Build the hooks, from the ``usual`` steps and actions of this side and those that both sides have."""
+    def install(
+        self, stage: Stage, part: type[Hooks], usual: Mapping[str, Callable[..., Any]]
+    ) -> None:
+        """Build the hooks, from the ``usual`` steps and actions of this side and those that both
+        sides have.
+        """
         rank, memory = self.rank, HookedMemory(self.host, self.node, self.kv.size, self.rank.epoch)
         self.stage, self.kv, self.waits = stage, memory, {}
         plain: Any = super()
@@ -91,7 +102,9 @@ class HookedScheduler(Scheduler):
             "wake": self.turns.wake,
             "stop": rank.stop_loop,
         }
-        self.hooks = memory.hooks = stage.chains.build(part, self.node, rank.epoch, {**common, **usual})
+        self.hooks = memory.hooks = stage.chains.build(
+            part, self.node, rank.epoch, {**common, **usual}
+        )
 
     def accept(self, command: tuple[Any, ...]) -> None:
         if command[0] == "open":
@@ -114,7 +127,9 @@ class HookedScheduler(Scheduler):
         self.hooks.finish(job)
 
     def if_queued(self, step: Callable[..., None], *queues: str) -> Callable[..., None]:
-        """A step that does nothing once its job has left the scheduler, or these queues: hooks may call it late."""
+        """A step that does nothing once its job has left the scheduler, or these queues: hooks may
+        call it late.
+        """
 
         def call(job: Job, *arguments: Any) -> None:
             if self.has(job) and (not queues or job.queue in queues):

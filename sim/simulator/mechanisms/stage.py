@@ -1,4 +1,6 @@
-"""What the optional mechanisms of one run share: its switches, its hooks, and the faults that are active."""
+"""What the optional mechanisms of one run share: its switches, its hooks, and the faults that are
+active.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,8 @@ MESSAGE_FIELD: Final = "message_field"
 
 
 class Stage:
-    """The surroundings of the mechanisms. ``chains`` and ``injector`` are set before the run starts.
+    """The surroundings of the mechanisms. ``chains`` and ``injector`` are set before the run
+    starts.
 
     stopped_threads: (thread, node, epoch) of those that hooks have ended.
     """
@@ -47,7 +50,9 @@ class Stage:
         return (fault for fault in faults if fault.kind.name == kind and covers(fault.target, node))
 
     def strikes(self, kind: str, node: str, message: str = "") -> Fault | None:
-        """The active fault that applies to this occurrence, if any. It is counted and marked as fired."""
+        """The active fault that applies to this occurrence, if any. It is counted and marked as
+        fired.
+        """
         for fault in self.active(kind, node):
             is_meant = message.startswith(fault.parameters.get("message", ""))
             if is_meant and self._takes_turn(fault):
@@ -63,7 +68,9 @@ class Stage:
         return True
 
     def altered(self, node: str, message: str, parts: Any) -> Any:
-        """The parts of a message or aux row from a node, after the faults that change one of its fields."""
+        """The parts of a message or aux row from a node, after the faults that change one of its
+        fields.
+        """
         for fault in self.active(MESSAGE_FIELD, node):
             field = fault.parameters["field"]
             path, value = (
@@ -71,11 +78,18 @@ class Stage:
                 message_fields.value_for(field, fault.parameters["value"]),
             )
             is_meant = message.startswith(fault.parameters["message"])
-            if path and is_meant and message_fields.read(parts, path) != value and self._takes_turn(fault):
+            if (
+                path
+                and is_meant
+                and message_fields.read(parts, path) != value
+                and self._takes_turn(fault)
+            ):
                 parts = message_fields.changed(parts, path, value)
         return parts
 
-    def defers(self, activity: str, node: str, function: Callable[..., None], *arguments: Any) -> bool:
+    def defers(
+        self, activity: str, node: str, function: Callable[..., None], *arguments: Any
+    ) -> bool:
         """Is this activity of a rank paused? Then the function is called when the pause ends."""
         for fault in self.active("activity_pause", node):
             if fault.parameters["activity"] == activity:
@@ -84,9 +98,13 @@ class Stage:
         return False
 
     def report_waits(self, node: str, waits: dict[Pair, tuple[str, tuple[Pair, ...]]]) -> None:
-        """Trace which requests wait on a node now, for what, and for whom (L3). Only changes are traced."""
+        """Trace which requests wait on a node now, for what, and for whom (L3). Only changes are
+        traced.
+        """
         world, before = self.world, self._waits.get(node, {})
         self._waits[node] = waits
-        for pair, (resource, holders) in ({pair: (was[0], ()) for pair, was in before.items()} | waits).items():
+        for pair, (resource, holders) in (
+            {pair: (was[0], ()) for pair, was in before.items()} | waits
+        ).items():
             if before.get(pair) != (resource, holders):
                 world.emit(Waited(world.now, node, pair, resource, holders))

@@ -23,7 +23,9 @@ Copied = tuple[tuple[Pair, int], ...]
 
 
 class SourceMemory(KVMemory):
-    """Prefill's memory. origin: for each page, the request and the page of its prompt that was last computed there."""
+    """Prefill's memory. origin: for each page, the request and the page of its prompt that was last
+    computed there.
+    """
 
     def __init__(self, host: Host, node: str, size: int) -> None:
         super().__init__(host, node, size)
@@ -36,28 +38,39 @@ class SourceMemory(KVMemory):
             self.held[incarnation.pair] = before + pages
         return pages
 
-    def computed(self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]) -> None:
-        self.origin.update((page, (incarnation.pair, part)) for part, page in enumerate(pages, first))
+    def computed(
+        self, incarnation: Incarnation, source: str, chunk: int, first: int, pages: tuple[int, ...]
+    ) -> None:
+        self.origin.update(
+            (page, (incarnation.pair, part)) for part, page in enumerate(pages, first)
+        )
 
     def copy(self, pages: tuple[int, ...], own: Pair, theirs: Pair) -> Copied:
-        """What a transfer reads from these pages now. own, theirs: its request, as each side numbers it."""
+        """What a transfer reads from these pages now. own, theirs: its request, as each side
+        numbers it.
+        """
         found = [self.origin.get(page, ((0, 0), 0)) for page in pages]
         return tuple([(theirs if pair == own else pair, part) for pair, part in found])
 
 
-def paste(memory: KVMemory, source: str, chunk: int, pages: tuple[int, ...], copied: Copied) -> None:
+def paste(
+    memory: KVMemory, source: str, chunk: int, pages: tuple[int, ...], copied: Copied
+) -> None:
     """Place what a transfer has read in its destination pages."""
     for page, (pair, part) in zip(pages, copied, strict=False):
         memory.place(source, pair, chunk, part, (page,))
 
 
 class Posted:
-    """A write as its rank has posted it. Reports its components as one: failed at the first failure, over when all are.
+    """A write as its rank has posted it. Reports its components as one: failed at the first
+    failure, over when all are.
 
     The rank is notified of its end once, however often hooks repeat a step.
     """
 
-    def __init__(self, writer: Writer, own: Incarnation, destination: Destination, chunk: int) -> None:
+    def __init__(
+        self, writer: Writer, own: Incarnation, destination: Destination, chunk: int
+    ) -> None:
         self.writer, self.own, self.destination, self.chunk = writer, own, destination, chunk
         self.running = 1
         self.has_failed = self.is_dropped = self.is_over = False
@@ -82,7 +95,9 @@ class Posted:
 class Submission:
     """The ``Writer`` of one submitted component, which reports its end to the hooks."""
 
-    def __init__(self, write: hooks.Write, ended: Callable[[hooks.Write, WriteOutcome], None]) -> None:
+    def __init__(
+        self, write: hooks.Write, ended: Callable[[hooks.Write, WriteOutcome], None]
+    ) -> None:
         writer = write.posted.writer
         self.node, self.epoch, self.unique_index = writer.node, writer.epoch, writer.unique_index
         self._write, self._ended = write, ended
@@ -95,7 +110,10 @@ class DetailedTransport(Transport):
     """The transport of a run with mechanisms. transmit: the network's usual step ``send``."""
 
     def __init__(
-        self, stage: Stage, worker: Callable[[str], Worker | None], transmit: Callable[[hooks.Message], None]
+        self,
+        stage: Stage,
+        worker: Callable[[str], Worker | None],
+        transmit: Callable[[hooks.Message], None],
     ) -> None:
         super().__init__(stage.world, worker)
         self.stage = stage
@@ -140,7 +158,11 @@ class DetailedTransport(Transport):
     ) -> None:
         """Hand a write to its rank's transfer thread."""
         posted = Posted(source, own, destination, chunk)
-        self._take(hooks.Write(own.pair, destination.node, destination.epoch, source_pages, last, first, posted))
+        self._take(
+            hooks.Write(
+                own.pair, destination.node, destination.epoch, source_pages, last, first, posted
+            )
+        )
 
     def _take(self, write: hooks.Write) -> None:
         node, epoch = write.posted.writer.node, write.posted.writer.epoch
@@ -150,11 +172,16 @@ class DetailedTransport(Transport):
 
     def _resume(self, write: hooks.Write) -> None:
         writer = write.posted.writer
-        if self._worker(writer.node) is not None and self.world.epochs[engine_of(writer.node)] == writer.epoch:
+        if (
+            self._worker(writer.node) is not None
+            and self.world.epochs[engine_of(writer.node)] == writer.epoch
+        ):
             self._take(write)
 
     def _post(self, write: hooks.Write) -> None:
-        """Submit one component for each cache group, each of which has its own share of the pages."""
+        """Submit one component for each cache group, each of which has its own share of
+        the pages.
+        """
         node, steps = write.posted.writer.node, self._hooks_for(write)
         if self.stage.strikes("write_error", node):
             steps.raised(write)
@@ -166,13 +193,30 @@ class DetailedTransport(Transport):
         for group, (begin, end) in enumerate(pairwise(edges)):
             last = write.last and end == edges[-1]
             steps.submit(
-                replace(write, pages=write.pages[begin:end], last=last, first=write.first + begin, group=group)
+                replace(
+                    write,
+                    pages=write.pages[begin:end],
+                    last=last,
+                    first=write.first + begin,
+                    group=group,
+                )
             )
 
     def _submit(self, write: hooks.Write) -> None:
-        posted, writer = write.posted, Submission(replace(write, tries=write.tries + 1), self._hooks_for(write).ended)
+        posted, writer = (
+            write.posted,
+            Submission(replace(write, tries=write.tries + 1), self._hooks_for(write).ended),
+        )
         self._sources[self._serial + 1] = write.pages
-        super().post(writer, posted.own, posted.destination, posted.chunk, write.first, write.pages, write.last)
+        super().post(
+            writer,
+            posted.own,
+            posted.destination,
+            posted.chunk,
+            write.first,
+            write.pages,
+            write.last,
+        )
 
     def _fail_unstarted(self, write: hooks.Write) -> None:
         for outcome in ("failed", "settled"):
@@ -185,20 +229,26 @@ class DetailedTransport(Transport):
         self.world.emit(LoopStopped(self.world.now, node, thread, cause))
 
     def _place(self, write: Write, pages: tuple[int, ...]) -> None:
-        """What lands is what the source pages hold now, which may be another request's KV, or none."""
+        """What lands is what the source pages hold now, which may be another request's KV,
+        or none.
+        """
         super()._place(write, pages)
         source, target = self._worker(write.source.node), self._worker(write.destination.node)
         if source is None or target is None or self.is_writer_gone(write):
             return
         assert isinstance(source.kv, SourceMemory)
-        copied = source.kv.copy(self._sources[write.serial], write.own.pair, write.destination.incarnation.pair)
+        copied = source.kv.copy(
+            self._sources[write.serial], write.own.pair, write.destination.incarnation.pair
+        )
         paste(target.kv, source.node, write.chunk, pages, copied)
         row = write.destination.row
         if write.last and row is not None and len(pages) == len(write.pages):
             target.kv.rows[row] = self.stage.altered(source.node, AUX_ROW, target.kv.rows[row])
 
     def orphan(self, engine: str) -> None:
-        """A read belongs to the reader, so the replaced process cannot resume it: it ends with the connection."""
+        """A read belongs to the reader, so the replaced process cannot resume it: it ends with the
+        connection.
+        """
         super().orphan(engine)
         while self.orphans and self.stage.chooses("transfer", "pull"):
             self._settle(self.orphans.popitem()[1], False)
@@ -208,10 +258,14 @@ class DetailedTransport(Transport):
         super()._settle(write, ok)
 
     def write_locally(self, node: str, own: Incarnation, page: int, duration_s: float) -> None:
-        """Trace a write of a rank's own device to one of its pages, so that S1 counts it among the writers."""
+        """Trace a write of a rank's own device to one of its pages, so that S1 counts it among the
+        writers.
+        """
         world = self.world
         self._serial += 1
-        world.emit(WritePosted(world.now, node, self._serial, own, node, 0, False, (), (page,), None))
+        world.emit(
+            WritePosted(world.now, node, self._serial, own, node, 0, False, (), (page,), None)
+        )
         world.after(duration_s, self._land_locally, node, own, page, self._serial)
 
     def _land_locally(self, node: str, own: Incarnation, page: int, serial: int) -> None:

@@ -1,4 +1,6 @@
-"""``kvpoll bench``: compares kvpoll with other libraries. The benchmarks are in tests/bench, so it needs a checkout."""
+"""``kvpoll bench``: compares kvpoll with other libraries. The benchmarks are in tests/bench, so it
+needs a checkout.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ HOME: Final = Path(__file__).resolve().parents[3] / "tests" / "bench"
 def benchmarks() -> Any:
     """The module that lists the benchmarks. Raises BadInput outside a checkout."""
     if not (HOME / "bench.py").is_file():
-        raise BadInput("the benchmarks are not installed with kvpoll; run `make bench` in a checkout")
+        raise BadInput(
+            "the benchmarks are not installed with kvpoll; run `make bench` in a checkout"
+        )
     if str(HOME) not in sys.path:
         sys.path.append(str(HOME))
     return import_module("bench")

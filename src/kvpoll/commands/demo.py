@@ -1,4 +1,6 @@
-"""``kvpoll demo``: the known races, then a long run of the reference protocol, in under a minute and 100 columns."""
+"""``kvpoll demo``: the known races, then a long run of the reference protocol, in under a minute
+and 100 columns.
+"""
 
 from __future__ import annotations
 
@@ -40,11 +42,16 @@ Next steps
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll demo``."""
     add_seed(parser)
-    add_verbose(parser, "also show the table of all runs, every broken invariant, the fault schedule and timings")
+    add_verbose(
+        parser,
+        "also show the table of all runs, every broken invariant, the fault schedule and timings",
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Reproduce the races, do the long run, and repeat both as each adapter. Returns the worst exit status."""
+    """Reproduce the races, do the long run, and repeat both as each adapter. Returns the worst exit
+    status.
+    """
     seed = ("--seed", str(arguments.seed))
     races, main = read(["reproduce", *seed]), read([*RUN, *seed])
     rows = reproduce.play(races, screen)
@@ -52,14 +59,25 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         _show_races(rows, arguments.verbose, screen)
         if reproduce.status(rows) == INTERRUPTED:
             return INTERRUPTED
-        screen.say("\n3. The reference protocol: ten simulated minutes on 2P2D, one fault of every kind\n", "bold")
+        screen.say(
+            "\n3. The reference protocol: ten simulated minutes on 2P2D, one fault of every kind\n",
+            "bold",
+        )
     prepared = prepare(plan_of(main))
     outcome = run.play(prepared.run(arguments.seed), None, screen)
     as_adapters = {} if outcome.interrupted else _play_as_adapters(arguments.seed, screen)
     if arguments.json:
         told_run = as_object(outcome, prepared.expectation)
-        adapters = {name: [as_object(each, None) for each in found] for name, found in as_adapters.items()}
-        screen.json({"reproduce": [reproduce.as_row(row) for row in rows], "run": told_run, "adapters": adapters})
+        adapters = {
+            name: [as_object(each, None) for each in found] for name, found in as_adapters.items()
+        }
+        screen.json(
+            {
+                "reproduce": [reproduce.as_row(row) for row in rows],
+                "run": told_run,
+                "adapters": adapters,
+            }
+        )
     else:
         if arguments.verbose:
             run.show(prepared, outcome, None, screen)
@@ -73,11 +91,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _play_as_adapters(seed: int, screen: Screen) -> dict[str, list[Outcome]]:
-    """The original races and the long run, under the reference protocol with each adapter's settings."""
+    """The original races and the long run, under the reference protocol with each adapter's
+    settings.
+    """
     found: dict[str, list[Outcome]] = {}
     for adapter in ADAPTERS:
         for name in (*ORIGINAL, MAIN):
-            outcome = run.play(prepare(Plan(name, REFERENCE, adapter=adapter)).run(seed), None, screen)
+            outcome = run.play(
+                prepare(Plan(name, REFERENCE, adapter=adapter)).run(seed), None, screen
+            )
             found.setdefault(adapter, []).append(outcome)
             if outcome.interrupted:
                 return found
@@ -86,11 +108,18 @@ def _play_as_adapters(seed: int, screen: Screen) -> dict[str, list[Outcome]]:
 
 def _show_adapters(found: dict[str, list[Outcome]], screen: Screen) -> None:
     if found:
-        screen.say("\n4. The five races and the long run again, with the settings that each adapter uses\n", "bold")
+        screen.say(
+            "\n4. The five races and the long run again, "
+            "with the settings that each adapter uses\n",
+            "bold",
+        )
     for adapter, outcomes in found.items():
         broken = [each for each in outcomes if not each.holds]
         verdict = "interrupted" if outcomes[-1].interrupted else "breaks" if broken else "holds"
-        told = f"as {ADAPTERS[adapter].title}: {verdict}; the last run had {run.request_counts(outcomes[-1])}"
+        told = (
+            f"as {ADAPTERS[adapter].title}: {verdict}; "
+            f"the last run had {run.request_counts(outcomes[-1])}"
+        )
         screen.wrap(told, style="red" if broken else "green")
         for each in broken:
             screen.say(f"  {each.line}")
@@ -99,7 +128,9 @@ def _show_adapters(found: dict[str, list[Outcome]], screen: Screen) -> None:
 def _show_races(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
     others = reproduce.by_scenario(rows)
     screen.say(
-        "1. The five original SGLang races: before the fix, after it, and under the reference protocol\n", "bold"
+        "1. The five original SGLang races: before the fix, after it, "
+        "and under the reference protocol\n",
+        "bold",
     )
     for name in ORIGINAL:
         if name in others:
@@ -110,7 +141,9 @@ def _show_races(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
             reproduce.show_race(race, verbose, screen)
         else:
             firsts = [each for row in race for each in reproduce.headline(row)]
-            screen.wrap(f"{name:<22}{symptom(firsts[0]) if firsts else 'no invariant broke'}", 2, 24)
+            screen.wrap(
+                f"{name:<22}{symptom(firsts[0]) if firsts else 'no invariant broke'}", 2, 24
+            )
     if verbose:
         reproduce.show_table(rows, screen)
     screen.say()
@@ -126,7 +159,9 @@ def _show_run(outcome: Outcome, screen: Screen) -> None:
         screen.say("holds: no invariant broke", "green")
     for name in in_order(outcome, None)[1]:
         screen.wrap(f"breaks: {symptom(name)}", style="red")
-    show_checked(outcome.coverage, f"on {plural(outcome.requests, 'request')}", screen, verbose=False)
+    show_checked(
+        outcome.coverage, f"on {plural(outcome.requests, 'request')}", screen, verbose=False
+    )
     _show_rarely_checked(outcome, screen)
     screen.command(outcome.line)
 

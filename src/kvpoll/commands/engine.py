@@ -1,4 +1,6 @@
-"""``kvpoll run FILE --engine NAME``: runs a scenario on two real servers and prints what the clients received."""
+"""``kvpoll run FILE --engine NAME``: runs a scenario on two real servers and prints what the
+clients received.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +38,19 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
     if arguments.real or arguments.record is not None:
         raise BadInput("--engine cannot be combined with --real or --record")
     if prepared.profile.name != REFERENCE:
-        raise BadInput(f"--engine: the servers can only run profile {REFERENCE}, not {prepared.profile.name}")
+        raise BadInput(
+            f"--engine: the servers can only run profile {REFERENCE}, not {prepared.profile.name}"
+        )
     check(scenario, prepared.faults(arguments.seed), pair_class(engine), connector)
     result = Result(scenario.name, engine, connector)
     with contextlib.ExitStack() as stack:
-        stack.enter_context(hearing(signal.default_int_handler, signal.SIGTERM))  # so that SIGTERM stops the servers
+        # so that SIGTERM stops the servers
+        stack.enter_context(hearing(signal.default_int_handler, signal.SIGTERM))
         folder = stack.enter_context(scratch_folder(engine))
         tell = stack.enter_context(screen.status(f"{scenario.name} on {engine}"))
-        pair, inside = stack.enter_context(serving(engine, connector, folder, tell, scenario.topology))
+        pair, inside = stack.enter_context(
+            serving(engine, connector, folder, tell, scenario.topology)
+        )
         tell(f"{scenario.name}: sending requests, injecting faults, then checking memory")
         stage(pair, prepared, arguments.seed, result, inside)
         kept = _keep_traces(folder) if result.problems and not arguments.json else None
@@ -60,7 +67,9 @@ def act(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) -> in
 
 @contextlib.contextmanager
 def scratch_folder(engine: str) -> Iterator[Path]:
-    """Create a folder for the servers' files. It is removed afterwards, unless an error refers to a log in it."""
+    """Create a folder for the servers' files. It is removed afterwards, unless an error refers to a
+    log in it.
+    """
     folder = Path(tempfile.mkdtemp(prefix=f"kvpoll-{engine}-"))
     is_referred_to = False
     try:
@@ -74,7 +83,9 @@ def scratch_folder(engine: str) -> Iterator[Path]:
 
 
 def _keep_traces(folder: Path) -> str | None:
-    """Copy the endpoints' traces to a new temporary folder that outlives the run; None if there are none."""
+    """Copy the endpoints' traces to a new temporary folder that outlives the run; None if there are
+    none.
+    """
     traces = sorted(folder.glob("*.jsonl"))
     if not traces:
         return None
@@ -93,11 +104,21 @@ def show(scenario: Scenario, result: Result, screen: Screen) -> None:
     screen.say()
     asked = [*result.answers, *result.probes]
     if len(asked) <= SHOWN:
-        rows = [[each.rid, seconds(each.asked_s), seconds(each.took_s), each.told] for each in asked]
-        screen.table(["request", "sent at", "latency", "result"], rows, right=["sent at", "latency"])
+        rows = [
+            [each.rid, seconds(each.asked_s), seconds(each.took_s), each.told] for each in asked
+        ]
+        screen.table(
+            ["request", "sent at", "latency", "result"], rows, right=["sent at", "latency"]
+        )
     else:
-        waits = {told: sorted(each.took_s for each in asked if each.told == told) for told in {a.told for a in asked}}
-        rows = [[f"{len(took):,}", seconds(median(took)), seconds(took[-1]), told] for told, took in waits.items()]
+        waits = {
+            told: sorted(each.took_s for each in asked if each.told == told)
+            for told in {a.told for a in asked}
+        }
+        rows = [
+            [f"{len(took):,}", seconds(median(took)), seconds(took[-1]), told]
+            for told, took in waits.items()
+        ]
         columns = ["requests", "median latency", "max latency"]
         screen.table([*columns, "result"], sorted(rows, key=lambda row: row[3]), right=columns)
     screen.say()
@@ -110,7 +131,8 @@ def show(scenario: Scenario, result: Result, screen: Screen) -> None:
     screen.say()
     if result.fired or result.marks:
         screen.say(
-            f"faults that fired: {', '.join(result.fired) or 'none'}; marks: {', '.join(result.marks) or 'none'}"
+            f"faults that fired: {', '.join(result.fired) or 'none'}; marks: "
+            f"{', '.join(result.marks) or 'none'}"
         )
     for problem in result.problems:
         screen.say(problem, "red")

@@ -1,4 +1,6 @@
-"""``kvpoll explore``: checks every interleaving of a small scenario, and writes the shortest counterexamples."""
+"""``kvpoll explore``: checks every interleaving of a small scenario, and writes the shortest
+counterexamples.
+"""
 
 from __future__ import annotations
 
@@ -38,9 +40,17 @@ from kvpoll.staging.signals import hearing
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll explore``."""
-    says = f"name or path of a scenario with a few listed requests (default: {SMALL}); see `kvpoll list scenarios`"
+    says = (
+        f"name or path of a scenario with a few listed requests (default: {SMALL}); "
+        "see `kvpoll list scenarios`"
+    )
     parser.add_argument("scenario", nargs="?", default=SMALL, metavar="SCENARIO", help=says)
-    parser.add_argument("more", nargs="*", metavar="SCENARIO", help="further scenarios, explored one after the other")
+    parser.add_argument(
+        "more",
+        nargs="*",
+        metavar="SCENARIO",
+        help="further scenarios, explored one after the other",
+    )
     add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
     add_checks(parser)
@@ -55,26 +65,48 @@ def add(parser: argparse.ArgumentParser) -> None:
         help=f"stop after N states (default: {limits.states:,})",
     )
     gib = limits.memory_bytes / 2**30
-    parser.add_argument("--memory", metavar="GIB", type=lasting, default=gib, help=f"memory limit (default: {gib:g})")
+    parser.add_argument(
+        "--memory",
+        metavar="GIB",
+        type=lasting,
+        default=gib,
+        help=f"memory limit (default: {gib:g})",
+    )
     says = "folder for the counterexamples, one scenario file each (default: the current folder)"
     parser.add_argument("--out", metavar="FOLDER", default=".", help=says)
     says = "check only this invariant (repeatable)"
-    parser.add_argument("--invariant", metavar="ID", action="append", default=[], dest="only", help=says)
-    parser.add_argument("--show", metavar="ID", help="print the steps of this counterexample (default: the shortest)")
+    parser.add_argument(
+        "--invariant", metavar="ID", action="append", default=[], dest="only", help=says
+    )
+    parser.add_argument(
+        "--show",
+        metavar="ID",
+        help="print the steps of this counterexample (default: the shortest)",
+    )
     parser.add_argument("--max-depth", metavar="N", type=counted, help="stop after N steps")
-    parser.add_argument("--first", action="store_true", help="stop at the first depth at which an invariant breaks")
-    says = "also check what must eventually happen, which keeps the state graph in memory (default: yes)"
-    parser.add_argument("--liveness", action=argparse.BooleanOptionalAction, default=True, help=says)
+    parser.add_argument(
+        "--first", action="store_true", help="stop at the first depth at which an invariant breaks"
+    )
+    says = (
+        "also check what must eventually happen, which keeps the state graph in memory (default: "
+        "yes)"
+    )
+    parser.add_argument(
+        "--liveness", action=argparse.BooleanOptionalAction, default=True, help=says
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Explore each scenario. The exit status is that of the worst."""
-    plans = [replace(plan_of(arguments), scenario=name) for name in (arguments.scenario, *arguments.more)]
+    plans = [
+        replace(plan_of(arguments), scenario=name) for name in (arguments.scenario, *arguments.more)
+    ]
     worst = HOLDS
     for prepared in list(map(prepare, plans)):
         if arguments.show not in (None, *prepared.protocol.invariants):
             raise BadInput(
-                f"--show: unknown invariant {arguments.show!r}{nearest(arguments.show, prepared.protocol.invariants)}"
+                "--show: unknown invariant "
+                f"{arguments.show!r}{nearest(arguments.show, prepared.protocol.invariants)}"
             )
         worst = worst if worst == INTERRUPTED else max(worst, _explore(prepared, arguments, screen))
     return worst
@@ -92,12 +124,15 @@ def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) 
             raise KeyboardInterrupt
         stop.append(number)
 
-    with screen.status(f"exploring {prepared.scenario.name}") as tell, hearing(interrupt, signal.SIGINT):
+    with (
+        screen.status(f"exploring {prepared.scenario.name}") as tell,
+        hearing(interrupt, signal.SIGINT),
+    ):
 
         def progress(now: Progress) -> bool:
             tell(
-                f"{prepared.scenario.name}: {now.states:,} states in {now.seconds:,.0f} s, {now.frontier:,} to expand, "
-                f"depth {now.depth}; Ctrl-C stops with partial results"
+                f"{prepared.scenario.name}: {now.states:,} states in {now.seconds:,.0f} s, "
+                f"{now.frontier:,} to expand, depth {now.depth}; Ctrl-C stops with partial results"
             )
             return bool(stop)
 
@@ -122,7 +157,13 @@ def _explore(prepared: Prepared, arguments: argparse.Namespace, screen: Screen) 
     idle_status = report_never_called(explored.coverage, screen, is_error=arguments.require_checked)
     if len(written) < len(found):
         return DEFECT
-    return INTERRUPTED if explored.stopped == "interrupted" else idle_status if explored.holds else VIOLATED
+    return (
+        INTERRUPTED
+        if explored.stopped == "interrupted"
+        else idle_status
+        if explored.holds
+        else VIOLATED
+    )
 
 
 def _broken(explored: Explored) -> list[tuple[str, Broken]]:
@@ -132,7 +173,11 @@ def _broken(explored: Explored) -> list[tuple[str, Broken]]:
 def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
     """The result as a JSON object."""
     found = {
-        name: {"text": broken.text, "steps": broken.depth, "scenario": str(written[name]) if name in written else None}
+        name: {
+            "text": broken.text,
+            "steps": broken.depth,
+            "scenario": str(written[name]) if name in written else None,
+        }
         for name, broken in _broken(explored)
     }
     return {
@@ -155,7 +200,9 @@ def as_object(explored: Explored, written: dict[str, Path]) -> dict[str, Any]:
 
 
 STOPPED: Final = {
-    "interrupted": "interrupted: the results are partial, and the next run starts from the beginning",
+    "interrupted": (
+        "interrupted: the results are partial, and the next run starts from the beginning"
+    ),
     "limit": "state limit reached: the results are partial; raise --states to go further",
     "depth": "stopped early, as asked: the results are partial",
     "memory": "memory limit reached: the results are partial; raise --memory to go further",
@@ -163,7 +210,12 @@ STOPPED: Final = {
 
 
 def _show(
-    result: sim.ExploreResult, written: dict[str, Path], wanted: str | None, screen: Screen, *, verbose: bool
+    result: sim.ExploreResult,
+    written: dict[str, Path],
+    wanted: str | None,
+    screen: Screen,
+    *,
+    verbose: bool,
 ) -> None:
     explored = result.explored
     scenario = result.prepared.scenario
@@ -197,7 +249,10 @@ def _show_checked(result: sim.ExploreResult, screen: Screen, *, verbose: bool) -
     explored = result.explored
     known = result.prepared.protocol.invariants
     skipped = explored.unjudged
-    line = f"checked {len(known) - len(skipped)} of {len(known)} invariants in {plural(explored.states, 'state')}"
+    line = (
+        f"checked {len(known) - len(skipped)} of {len(known)} invariants in "
+        f"{plural(explored.states, 'state')}"
+    )
     screen.wrap(f"{line}; not checked: {', '.join(skipped)}" if skipped else line, 0, 2)
     if explored.unfired and not explored.stopped:
         screen.prose(f"faults that can never fire here: {', '.join(explored.unfired)}")
@@ -205,18 +260,24 @@ def _show_checked(result: sim.ExploreResult, screen: Screen, *, verbose: bool) -
         return
     for name, why in skipped.items():
         screen.wrap(f"{name:<4} {known[name].name}: {why}", 2, 7)
-    show_coverage({name: each for name, each in explored.coverage.items() if name not in skipped}, screen)
+    show_coverage(
+        {name: each for name, each in explored.coverage.items() if name not in skipped}, screen
+    )
     speed = explored.states / max(explored.seconds, 1e-3)
     screen.say(f"depth {explored.depth}, {explored.seconds:.1f} s: {speed:,.0f} states/s")
 
 
-def _show_broken(result: sim.ExploreResult, written: dict[str, Path], screen: Screen, *, verbose: bool) -> None:
+def _show_broken(
+    result: sim.ExploreResult, written: dict[str, Path], screen: Screen, *, verbose: bool
+) -> None:
     explored = result.explored
     known = result.prepared.protocol.invariants
     screen.say(f"breaks: {plural(len(explored.broken), 'invariant')}", "red")
     for name, broken in _broken(explored):
         doubt = (
-            "" if name in written else " - NOT CONFIRMED: the simulator does not reproduce it; this is a bug in kvpoll"
+            ""
+            if name in written
+            else " - NOT CONFIRMED: the simulator does not reproduce it; this is a bug in kvpoll"
         )
         screen.wrap(f"- {symptom(name, known)}", 0, 2)
         seen = broken.text if verbose else plain(name, broken.text, pulls=result.prepared.pulls)

@@ -1,4 +1,6 @@
-"""``kvpoll fuzz``: search a vLLM connector or an SGLang backend for violations, or run a saved finding again."""
+"""``kvpoll fuzz``: search a vLLM connector or an SGLang backend for violations, or run a saved
+finding again.
+"""
 
 from __future__ import annotations
 
@@ -32,38 +34,77 @@ FILES_SHOWN, NAMES_SHOWN = 25, 40
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll fuzz``."""
-    parser.epilog = "Needs Linux, the engine and kvpoll[testing]. Everything runs in a new network namespace."
+    parser.epilog = (
+        "Needs Linux, the engine and kvpoll[testing]. Everything runs in a new network namespace."
+    )
     says = "vLLM: a connector's name, or its --kv-transfer-config; "
     says += "SGLang: mooncake, nixl, mori, kvpoll; your own: MODULE:NAME or FILE.py:NAME"
     parser.add_argument("backend", metavar="BACKEND", help=says)
-    parser.add_argument("--decode", metavar="JSON", help="the --kv-transfer-config of vLLM's decode, if it differs")
-    parser.add_argument("--flags", metavar="FLAGS", help="flags for both engines, as in --flags='--max-num-seqs 2'")
+    parser.add_argument(
+        "--decode", metavar="JSON", help="the --kv-transfer-config of vLLM's decode, if it differs"
+    )
+    parser.add_argument(
+        "--flags", metavar="FLAGS", help="flags for both engines, as in --flags='--max-num-seqs 2'"
+    )
     for side in ("prefill", "decode"):
         parser.add_argument(f"--{side}-flags", metavar="FLAGS", help=f"flags for {side} only")
-    parser.add_argument("--fields", metavar="JSON", help="fields for every request, as in the engine's HTTP API")
+    parser.add_argument(
+        "--fields", metavar="JSON", help="fields for every request, as in the engine's HTTP API"
+    )
     mode = parser.add_mutually_exclusive_group()
     says = "run your own SGLang backend under the real schedulers, as the built-in ones do"
     mode.add_argument("--schedulers", action="store_true", help=says)
     says = "call an SGLang backend directly, in real processes over its real transfer library"
     mode.add_argument("--no-schedulers", action="store_true", help=says)
     length = parser.add_mutually_exclusive_group()
-    length.add_argument("--budget", metavar="SECONDS", type=lasting, help=f"how long to search (default: {BUDGET_S:g})")
-    length.add_argument("--cases", metavar="N", type=whole, help="run so many cases, however long they take")
-    parser.add_argument("--jobs", metavar="N", type=whole, help="how many cores to use (default: 1)")
-    parser.add_argument("--known", metavar="FILE", type=Path, help="the findings in this file do not fail the search")
-    parser.add_argument("--update-known", action="store_true", help="add the new findings to that file, or create it")
+    length.add_argument(
+        "--budget",
+        metavar="SECONDS",
+        type=lasting,
+        help=f"how long to search (default: {BUDGET_S:g})",
+    )
+    length.add_argument(
+        "--cases", metavar="N", type=whole, help="run so many cases, however long they take"
+    )
+    parser.add_argument(
+        "--jobs", metavar="N", type=whole, help="how many cores to use (default: 1)"
+    )
+    parser.add_argument(
+        "--known",
+        metavar="FILE",
+        type=Path,
+        help="the findings in this file do not fail the search",
+    )
+    parser.add_argument(
+        "--update-known",
+        action="store_true",
+        help="add the new findings to that file, or create it",
+    )
     guidance = parser.add_mutually_exclusive_group()
-    says = "also mutate the cases that reach new branches, and keep them in this file for the next search"
+    says = (
+        "also mutate the cases that reach new branches, "
+        "and keep them in this file for the next search"
+    )
     guidance.add_argument("--corpus", metavar="FILE", type=Path, help=says)
     says = "do not trace the branches of the tested code"
     guidance.add_argument("--no-coverage", action="store_true", default=None, help=says)
-    parser.add_argument("--seed", metavar="N", type=whole, help="selects the generated cases (default: 0)")
     parser.add_argument(
-        "--out", metavar="FOLDER", help="where findings are saved (default: findings; none with --replay)"
+        "--seed", metavar="N", type=whole, help="selects the generated cases (default: 0)"
     )
-    parser.add_argument("--replay", metavar="FILE", help="run the steps of a saved finding instead of searching")
-    parser.add_argument("--real-time", action="store_true", help="with --replay: use the real clock and library")
-    parser.add_argument("--log", metavar="FILE", type=Path, help="append the backend's own output to this file")
+    parser.add_argument(
+        "--out",
+        metavar="FOLDER",
+        help="where findings are saved (default: findings; none with --replay)",
+    )
+    parser.add_argument(
+        "--replay", metavar="FILE", help="run the steps of a saved finding instead of searching"
+    )
+    parser.add_argument(
+        "--real-time", action="store_true", help="with --replay: use the real clock and library"
+    )
+    parser.add_argument(
+        "--log", metavar="FILE", type=Path, help="append the backend's own output to this file"
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -72,18 +113,24 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         raise BadInput("--real-time needs --replay FILE; a search always controls the clock")
     for name in ("budget", "cases", "seed", "jobs", "known", "corpus", "no_coverage"):
         if arguments.replay is not None and getattr(arguments, name) is not None:
-            raise BadInput(f"--{name.replace('_', '-')} applies to a search; leave it out with --replay")
+            raise BadInput(
+                f"--{name.replace('_', '-')} applies to a search; leave it out with --replay"
+            )
     if arguments.update_known and not arguments.known:
         raise BadInput("--update-known needs --known FILE")
     if arguments.log:
         try:
             arguments.log.open("a").close()
         except OSError as error:
-            raise BadInput(f"{arguments.log}: cannot be written: {error.strerror}; choose another path") from None
+            raise BadInput(
+                f"{arguments.log}: cannot be written: {error.strerror}; choose another path"
+            ) from None
     try:
         api = import_module("kvpoll.testing.fuzzing.api")
     except ModuleNotFoundError as error:
-        raise BadInput(f"`kvpoll fuzz` needs {error.name}: pip install '/path/to/kvpoll[testing]'") from None
+        raise BadInput(
+            f"`kvpoll fuzz` needs {error.name}: pip install '/path/to/kvpoll[testing]'"
+        ) from None
     backend = _backend(arguments.backend)
     if arguments.decode:
         backend = api.vllm_connector(backend, arguments.decode)
@@ -91,7 +138,8 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         backend = api.driver_of(backend, arguments.schedulers)
     if given := _given(arguments):
         backend = api.configured(backend, **given)
-    with hearing(signal.default_int_handler, signal.SIGTERM):  # a CI job that times out still gets its summary
+    # a CI job that times out still gets its summary
+    with hearing(signal.default_int_handler, signal.SIGTERM):
         return (_search if arguments.replay is None else _replay)(api, backend, arguments, screen)
 
 
@@ -109,7 +157,9 @@ def _target(arguments: argparse.Namespace) -> list[str]:
 
 
 def _backend(given: str) -> Any:
-    """Load the object that MODULE:NAME or FILE.py:NAME names. Any other text is returned as it is."""
+    """Load the object that MODULE:NAME or FILE.py:NAME names. Any other text is returned as
+    it is.
+    """
     where, _, name = given.rpartition(":")
     if given.endswith(".py"):
         raise BadInput(f"{given}: name the backend's class too, as in {given}:MyBackend")
@@ -118,7 +168,9 @@ def _backend(given: str) -> Any:
     import_module("kvpoll.staging.servers.cpu_stubs")  # the module may import SGLang
     found = run_file("backend", given)[0] if where.endswith(".py") else _module(where)
     if name not in found:
-        raise BadInput(f"{where} has no {name!r}{nearest(name, [each for each in found if each[0] != '_'])}")
+        raise BadInput(
+            f"{where} has no {name!r}{nearest(name, [each for each in found if each[0] != '_'])}"
+        )
     return found[name]
 
 
@@ -133,7 +185,10 @@ def _module(name: str) -> dict[str, Any]:
 
 def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
     api.driver_of(backend)
-    folder, budget_s = folder_to_write(Path(arguments.out or "findings")), arguments.budget or BUDGET_S
+    folder, budget_s = (
+        folder_to_write(Path(arguments.out or "findings")),
+        arguments.budget or BUDGET_S,
+    )
     add_known = import_module("kvpoll.testing.fuzzing.findings.known").add_known
     if arguments.update_known:
         add_known(arguments.known, [])
@@ -147,37 +202,68 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
             for finding in report.findings[len(paths) :]:
                 paths.append(_save(finding, folder, arguments))
                 if not arguments.json:
-                    screen.say(f"{finding!r}\n  saved as {paths[-1]}\n  bug report: {paths[-1].with_suffix('.md')}\n")
+                    screen.say(
+                        f"{finding!r}\n  saved as {paths[-1]}\n  bug report: "
+                        f"{paths[-1].with_suffix('.md')}\n"
+                    )
             for finding, path in zip(report.findings, paths, strict=True):
                 for variant in finding.variants[len(variants[path]) :]:
-                    variants[path].append(_save(variant, folder_to_write(path.with_suffix("")), arguments))
+                    variants[path].append(
+                        _save(variant, folder_to_write(path.with_suffix("")), arguments)
+                    )
                     _write_report(finding, path, arguments)
                     if not arguments.json:
-                        more = ", ".join(each for each in variant.broken if each not in finding.broken)
+                        more = ", ".join(
+                            each for each in variant.broken if each not in finding.broken
+                        )
                         more = f", and it also breaks {more}" * bool(more)
-                        screen.say(f"probably the same cause as {path.name}{more}: {variants[path][-1]}\n")
+                        screen.say(
+                            f"probably the same cause as {path.name}{more}: {variants[path][-1]}\n"
+                        )
             limit = "" if arguments.cases else f" of {budget_s:,.0f}"
             tell(line := f"{report.elapsed_s:,.0f}{limit} s: {_counts(report)}")
             if screen.err is None and report.elapsed_s >= printed_s + PROGRESS_S:
                 printed_s = report.elapsed_s
                 print(line, file=sys.stderr, flush=True)
 
-        given = {name: getattr(arguments, name) for name in ("seed", "cases", "jobs", "known", "log", "corpus")}
+        given = {
+            name: getattr(arguments, name)
+            for name in ("seed", "cases", "jobs", "known", "log", "corpus")
+        }
         options = {name: value for name, value in given.items() if value is not None}
-        report = api.fuzz(backend, budget_s=budget_s, progress=progress, coverage=not arguments.no_coverage, **options)
+        report = api.fuzz(
+            backend,
+            budget_s=budget_s,
+            progress=progress,
+            coverage=not arguments.no_coverage,
+            **options,
+        )
     if arguments.update_known:
-        add_known(arguments.known, [cause for finding in report.findings for cause in finding.causes], report.outcomes)
+        add_known(
+            arguments.known,
+            [cause for finding in report.findings for cause in finding.causes],
+            report.outcomes,
+        )
     if arguments.json:
         findings = [
-            _as_json(finding, path) | {"variants": list(map(_as_json, finding.variants, variants[path]))}
+            _as_json(finding, path)
+            | {"variants": list(map(_as_json, finding.variants, variants[path]))}
             for finding, path in zip(report.findings, paths, strict=False)
         ]
         screen.json(vars(report) | {"findings": findings, "corpus": len(report.corpus)})
     else:
         _summarize(report, arguments, screen)
         if paths:
-            screen.say(shlex.join(["kvpoll", "fuzz", *_target(arguments), "--replay", str(paths[0])]))
-    return INTERRUPTED if report.interrupted else VIOLATED if report.findings and not arguments.update_known else HOLDS
+            screen.say(
+                shlex.join(["kvpoll", "fuzz", *_target(arguments), "--replay", str(paths[0])])
+            )
+    return (
+        INTERRUPTED
+        if report.interrupted
+        else VIOLATED
+        if report.findings and not arguments.update_known
+        else HOLDS
+    )
 
 
 def _show_coverage(report: Report, screen: Screen) -> None:
@@ -186,12 +272,23 @@ def _show_coverage(report: Report, screen: Screen) -> None:
     if not report.branches:
         return
     left, (own, around) = sum(map(len, report.never_ran.values())), report.branches.values()
-    screen.say(f"branches reached: {own:,} in the connector" + f", {around:,} in the scheduler" * bool(around))
-    screen.say(f"{left:,} of the connector's {plural(report.functions, 'function')} never ran{':' * bool(left)}")
+    screen.say(
+        f"branches reached: {own:,} in the connector"
+        + f", {around:,} in the scheduler" * bool(around)
+    )
+    screen.say(
+        f"{left:,} of the connector's {plural(report.functions, 'function')} never "
+        f"ran{':' * bool(left)}"
+    )
     for file, names in list(report.never_ran.items())[:FILES_SHOWN]:
         screen.say(f"  {file}")
-        for owner, group in itertools.groupby(names[:NAMES_SHOWN], lambda name: name.rpartition(".")[0]):
-            screen.say(f"    {owner}{': ' * bool(owner)}{', '.join(name.rpartition('.')[2] for name in group)}")
+        for owner, group in itertools.groupby(
+            names[:NAMES_SHOWN], lambda name: name.rpartition(".")[0]
+        ):
+            screen.say(
+                "    "
+                f"{owner}{': ' * bool(owner)}{', '.join(name.rpartition('.')[2] for name in group)}"
+            )
         left -= len(names[:NAMES_SHOWN])
     if left:
         screen.say(f"  and {left:,} more, which --json lists")
@@ -200,13 +297,25 @@ def _show_coverage(report: Report, screen: Screen) -> None:
 def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) -> None:
     _show_coverage(report, screen)
     for reason, count in report.refused.items():
-        verb = "finish" if reason.startswith(import_module("kvpoll.testing.fuzzing.checks.gaps").LACKS) else "start"
-        screen.say(f"not tested, because {plural(count, 'deployment')} did not {verb}: {reason}", "yellow")
+        verb = (
+            "finish"
+            if reason.startswith(import_module("kvpoll.testing.fuzzing.checks.gaps").LACKS)
+            else "start"
+        )
+        screen.say(
+            f"not tested, because {plural(count, 'deployment')} did not {verb}: {reason}", "yellow"
+        )
     tested = f"{report.tested}: " * bool(report.tested)
-    screen.say(f"{tested}{_counts(report)} in {report.elapsed_s:,.0f} s ({report.cpu_s:,.0f} s of CPU)", "bold")
+    screen.say(
+        f"{tested}{_counts(report)} in {report.elapsed_s:,.0f} s ({report.cpu_s:,.0f} s of CPU)",
+        "bold",
+    )
     if report.unexamined:
         left = plural(report.unexamined, "more violation")
-        screen.say(f"there was no time to shrink {left} with these symptoms; they may have other causes", "yellow")
+        screen.say(
+            f"there was no time to shrink {left} with these symptoms; they may have other causes",
+            "yellow",
+        )
     if report.corpus:
         screen.say(f"{arguments.corpus} has {plural(len(report.corpus), 'case')}")
     if arguments.known:
@@ -219,12 +328,22 @@ def _summarize(report: Report, arguments: argparse.Namespace, screen: Screen) ->
 def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Screen) -> int:
     folder = arguments.out and folder_to_write(Path(arguments.out))
     with screen.status(f"replaying {arguments.replay}"):
-        finding = api.replay(backend, arguments.replay, real_time=arguments.real_time, log=arguments.log)
-    if unchecked := [each for each in api.checked_in(Path(arguments.replay)) if each not in finding.invariants]:
-        remedy = (
-            "add --schedulers to run it as it was found" if "S7" in unchecked else "it was found with another backend"
+        finding = api.replay(
+            backend, arguments.replay, real_time=arguments.real_time, log=arguments.log
         )
-        print(f"kvpoll: this run did not check {', '.join(unchecked)}, unlike the saved one; {remedy}", file=sys.stderr)
+    if unchecked := [
+        each for each in api.checked_in(Path(arguments.replay)) if each not in finding.invariants
+    ]:
+        remedy = (
+            "add --schedulers to run it as it was found"
+            if "S7" in unchecked
+            else "it was found with another backend"
+        )
+        print(
+            f"kvpoll: this run did not check {', '.join(unchecked)}, unlike the saved one; "
+            f"{remedy}",
+            file=sys.stderr,
+        )
     path = _save(finding, folder, arguments) if folder else None
     if arguments.json:
         screen.json(_as_json(finding, path))
@@ -237,12 +356,15 @@ def _replay(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
 
 def _counts(report: Report) -> str:
     return (
-        f"{plural(len(report.findings), 'finding')} from {plural(report.cases, 'case')}, {plural(report.runs, 'run')}"
+        f"{plural(len(report.findings), 'finding')} from {plural(report.cases, 'case')}, "
+        f"{plural(report.runs, 'run')}"
     )
 
 
 def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path:
-    """Save a finding and its bug report in ``folder`` under an unused file name, and return its path."""
+    """Save a finding and its bug report in ``folder`` under an unused file name, and return its
+    path.
+    """
     name, count = finding.name or "holds", 1
     while (path := folder / f"{name}{f'-{count}' * (count > 1)}.jsonl").exists():
         count += 1
@@ -253,7 +375,9 @@ def _save(finding: Finding, folder: Path, arguments: argparse.Namespace) -> Path
 
 
 def _write_report(finding: Finding, path: Path, arguments: argparse.Namespace) -> None:
-    text = import_module("kvpoll.testing.fuzzing.findings.markdown").report(finding, shlex.join(_target(arguments)))
+    text = import_module("kvpoll.testing.fuzzing.findings.markdown").report(
+        finding, shlex.join(_target(arguments))
+    )
     path.with_suffix(".md").write_text(text, encoding="utf-8")
 
 

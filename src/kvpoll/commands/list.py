@@ -1,6 +1,7 @@
 """``kvpoll list``: prints the names that options and scenario files accept.
 
-The simulator is imported only where it is needed, so that the other sections work on the base install.
+The simulator is imported only where it is needed, so that the other sections work on the base
+install.
 """
 
 from __future__ import annotations
@@ -20,7 +21,15 @@ if TYPE_CHECKING:
     from kvpoll.sim.outcomes.catalogue import Race
     from kvpoll.sim.outcomes.race_search import Ranking
 
-SECTIONS: Final = ("scenarios", "profiles", "defects", "decisions", "numbers", "invariants", "faults")
+SECTIONS: Final = (
+    "scenarios",
+    "profiles",
+    "defects",
+    "decisions",
+    "numbers",
+    "invariants",
+    "faults",
+)
 
 HEADINGS: Final = {
     "for": "subcommand", "says": "description", "asks": "question", "answers": "choices",
@@ -31,13 +40,21 @@ HEADINGS: Final = {
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll list``."""
-    says = f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, with search words, an error or log files"
+    says = (
+        f"any of {', '.join(SECTIONS)} (default: all of these); or `races`, with search words, "
+        "an error or log files"
+    )
     parser.add_argument("sections", nargs="*", metavar="SECTION", help=says)
     add_profile(
-        parser, "reference", "profile whose races, defects, decisions and timeouts are shown (default: reference)"
+        parser,
+        "reference",
+        "profile whose races, defects, decisions and timeouts are shown (default: reference)",
     )
     add_changes(parser)
-    parser.epilog = "`numbers` lists the timeouts and limits. `decisions` lists the behaviours that --set can switch."
+    parser.epilog = (
+        "`numbers` lists the timeouts and limits. "
+        "`decisions` lists the behaviours that --set can switch."
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -45,7 +62,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     is_races = arguments.sections[:1] == ["races"]
     for name in () if is_races else arguments.sections:
         if name == "races":
-            raise BadInput("`races` cannot follow another section; run `kvpoll list races [WORD ...]`")
+            raise BadInput(
+                "`races` cannot follow another section; run `kvpoll list races [WORD ...]`"
+            )
         if name not in SECTIONS:
             raise BadInput(f"unknown section {name!r}{nearest(name, (*SECTIONS, 'races'))}")
     protocol = load()
@@ -69,9 +88,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _profile(protocol: Protocol, arguments: argparse.Namespace) -> Profile:
-    """The profile that the options select. Defects may come from files and hooks, which the simulator loads."""
+    """The profile that the options select. Defects may come from files and hooks, which the
+    simulator loads.
+    """
     label, changes, adapter = arguments.profile, arguments.changes, arguments.adapter or ""
-    if label in protocol.profiles and not arguments.defects and all("=" in change for change in changes):
+    if (
+        label in protocol.profiles
+        and not arguments.defects
+        and all("=" in change for change in changes)
+    ):
         return protocol.sound(protocol.profile(labelled(label, changes), adapter))
     from kvpoll.sim.campaigns.plan import chosen_profile
 
@@ -150,16 +175,23 @@ def _show_race(race: Race, screen: Screen, *, with_cause: bool) -> None:
 def _show_total(found: int, known: int, words: list[str], profile: Profile, screen: Screen) -> None:
     if profile.name != REFERENCE:
         matching = f" matching {shlex.join(words)}" if words else ""
-        screen.say(f"\nThe defects of {profile.name} cause {plural(found, 'known race')}{matching}.")
+        screen.say(
+            f"\nThe defects of {profile.name} cause {plural(found, 'known race')}{matching}."
+        )
         screen.wrap(
-            "The other races need defects that the profile does not list; the release may still have some.", 0, 0
+            "The other races need defects that the profile does not list; "
+            "the release may still have some.",
+            0,
+            0,
         )
         screen.say(shlex.join(["kvpoll", "list", "defects", "--profile", profile.name]))
     elif words:
         screen.say(f"{found} of {known} races match {shlex.join(words)}")
         screen.say("To read about one: kvpoll list races NAME. To list all: kvpoll list races")
     else:
-        screen.say(f"\n{known} races; to search, describe a symptom: kvpoll list races hang after restart")
+        screen.say(
+            f"\n{known} races; to search, describe a symptom: kvpoll list races hang after restart"
+        )
 
 
 def _cell(value: Any) -> str:
@@ -195,7 +227,9 @@ def _scenarios(protocol: Protocol) -> list[dict[str, Any]]:
 
 
 def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str, Any]]:
-    """The rows of one section, each as column -> value. The profile's values are in a column named after it."""
+    """The rows of one section, each as column -> value. The profile's values are in a column named
+    after it.
+    """
     own = profile.name
     match section:
         case "scenarios":
@@ -215,7 +249,9 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
             return [
                 {
                     "name": each.name,
-                    own: "has it" if each.name in {known.name for known in profile.defects} else None,
+                    own: "has it"
+                    if each.name in {known.name for known in profile.defects}
+                    else None,
                     "breaks": list(each.breaks),
                     "title": each.title,
                     "source": each.source,
@@ -229,7 +265,12 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
             ]
         case "numbers":
             return [
-                {"name": name, own: profile[name], "says": each.says or None, "SGLang's variable": each.env or None}
+                {
+                    "name": name,
+                    own: profile[name],
+                    "says": each.says or None,
+                    "SGLang's variable": each.env or None,
+                }
                 for name, each in protocol.numbers.items()
             ]
         case "invariants":
@@ -251,7 +292,9 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
             "what it does": kind.says,
             "parameters": [f"{name}={value}" for name, value in kind.parameters.items()],
             "tools": [
-                f"fuzz (also as {kind.fuzz['alias']})" if each == "fuzz" and "alias" in kind.fuzz else TOOLS[each]
+                f"fuzz (also as {kind.fuzz['alias']})"
+                if each == "fuzz" and "alias" in kind.fuzz
+                else TOOLS[each]
                 for each in kind.tools
             ],
         }

@@ -1,4 +1,6 @@
-"""``kvpoll list races`` for log files or a pasted error: prints the first error, its causes and candidate races."""
+"""``kvpoll list races`` for log files or a pasted error: prints the first error, its causes and
+candidate races.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,8 @@ def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
         elif existing or LOG_NAME.fullmatch(words[0]):
             names = [word for word in names if word.strip("/")]
             screen.warn(
-                f"left out, since no such file exists: {', '.join(others)}; to search, quote the words together"
+                f"left out, since no such file exists: {', '.join(others)}; to search, "
+                "quote the words together"
             )
         else:
             return found
@@ -50,7 +53,9 @@ def diagnosis_of(words: Sequence[str], screen: Screen) -> Diagnosis:
 
 
 def is_description(text: str, found: Diagnosis) -> bool:
-    """Whether a text is in a person's own words. A log that shares words with a race proves nothing."""
+    """Whether a text is in a person's own words. A log that shares words with a race proves
+    nothing.
+    """
     if found.files or LOG_LINE.search(text):
         return False
     if any(group.message.cause for group in found.groups.values()):
@@ -72,13 +77,18 @@ def _is_file(word: str) -> bool:
 
 
 def _read_folder(found: Diagnosis, name: str, screen: Screen) -> None:
-    """Read the logs in a folder. One that cannot be read does not cost the others. Raises BadInput if there is none."""
+    """Read the logs in a folder. One that cannot be read does not cost the others. Raises BadInput
+    if there is none.
+    """
     files = sorted(each for each in Path(name).rglob("*") if each.is_file())
     logs = [each for each in files if not is_binary(each)]
     if not logs and found.is_empty:
         raise BadInput(f"{name}: the folder has no text or gzip file; name one with logs")
     if len(logs) < len(files):
-        screen.warn(f"{name}: left out {plural(len(files) - len(logs), 'binary file')}; only text and gzip are read")
+        screen.warn(
+            f"{name}: left out {plural(len(files) - len(logs), 'binary file')}; "
+            "only text and gzip are read"
+        )
     for path in logs:
         try:
             _read(found, str(path), screen)
@@ -89,17 +99,27 @@ def _read_folder(found: Diagnosis, name: str, screen: Screen) -> None:
 def _read(found: Diagnosis, name: str, screen: Screen) -> None:
     if any(each.name == name for each in found.files):
         return
-    size = f" of {Path(name).stat().st_size / 1e6:,.0f}" if _is_file(name) and Path(name).is_file() else ""
+    size = (
+        f" of {Path(name).stat().st_size / 1e6:,.0f}"
+        if _is_file(name) and Path(name).is_file()
+        else ""
+    )
     with screen.status(f"reading {name}", in_logs=True) as tell:
         found.read(name, lambda nbytes: tell(f"reading {name}: {nbytes / 1e6:,.0f}{size} MB"))
     if found.files[-1].is_truncated:
-        screen.warn(f"{name}: the gzip data is damaged or ends early; only {found.files[-1].lines:,} lines were read")
+        screen.warn(
+            f"{name}: the gzip data is damaged or ends early; "
+            f"only {found.files[-1].lines:,} lines were read"
+        )
 
 
 def as_json(found: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
     """The files, the groups of errors, and the candidates in order."""
     return {
-        "files": [{"name": each.name, "lines": each.lines, "truncated": each.is_truncated} for each in found.files],
+        "files": [
+            {"name": each.name, "lines": each.lines, "truncated": each.is_truncated}
+            for each in found.files
+        ],
         "first_errors": [*map(_error_as_json, found.first_errors())],
         "preceding_warnings": [*map(_error_as_json, found.preceding_warnings())],
         "later_errors": [*map(_error_as_json, found.later_errors())],
@@ -113,7 +133,8 @@ def as_json(found: Diagnosis, races: Sequence[Race]) -> dict[str, Any]:
             for each in found.known()
         ],
         "races": [
-            each.race.as_json() | {"evidence": each.evidence, "missing": each.missing, "score": round(each.score, 3)}
+            each.race.as_json()
+            | {"evidence": each.evidence, "missing": each.missing, "score": round(each.score, 3)}
             for each in found.candidates(races)
         ],
     }
@@ -125,12 +146,16 @@ def _error_as_json(seen: Sighting) -> dict[str, Any]:
 
 
 def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
-    """Print the first error of each log, the known errors, their consequences, and the candidates."""
+    """Print the first error of each log, the known errors, their consequences, and
+    the candidates.
+    """
     read = plural(sum(each.lines for each in found.files), "line") if found.files else "this text"
     firsts, groups = found.first_errors(), found.known()
     is_warning = any(each.error.form == "warning" for each in firsts)
     _show_errors(
-        ("First warning" if is_warning else "First error") + " of each log" * (len(firsts) > 1), firsts, screen
+        ("First warning" if is_warning else "First error") + " of each log" * (len(firsts) > 1),
+        firsts,
+        screen,
     )
     _show_errors("Library warnings before the failure", found.preceding_warnings(), screen)
     consequences = [each for each in groups if found.is_consequence(each)]
@@ -148,11 +173,19 @@ def show(found: Diagnosis, races: Sequence[Race], screen: Screen) -> None:
     candidates = found.candidates(races)
     if not candidates:
         screen.say("No known race matches: none of these errors is specific to one.")
-        for name in (each.message.name for each in groups if each.message.is_specific and each not in consequences):
+        for name in (
+            each.message.name
+            for each in groups
+            if each.message.is_specific and each not in consequences
+        ):
             if any(name in race.logs for race in races):
-                screen.wrap(f"Unrelated bugs log {name}. To see the known ones: kvpoll list races {name}")
+                screen.wrap(
+                    f"Unrelated bugs log {name}. To see the known ones: kvpoll list races {name}"
+                )
         return
-    screen.wrap("Candidates among the known races, best match first. Other bugs can log the same messages.")
+    screen.wrap(
+        "Candidates among the known races, best match first. Other bugs can log the same messages."
+    )
     for place, each in enumerate(candidates[:SHOWN], 1):
         _show_candidate(place, each, screen)
     if others := [each.race.name for each in candidates[SHOWN:]]:
@@ -164,18 +197,25 @@ def _next_step(firsts: list[Sighting], leads: list[Group], read: str) -> str:
     """What to do if no cause is named. leads: the groups that are not consequences."""
     if any(each.message.cause and (firsts or not each.is_hint) for each in leads):
         return ""
-    if firsts and firsts[0].error.form in REAL and not any(each.message.is_symptom for each in leads):
+    if (
+        firsts
+        and firsts[0].error.form in REAL
+        and not any(each.message.is_symptom for each in leads)
+    ):
         if not firsts[0].names:
-            return "The first error is no known set-up fault. Search the engine's issues for its text."
+            return (
+                "The first error is no known set-up fault. Search the engine's issues for its text."
+            )
         if firsts[0].error.form in DEADLY:
             return ""
     if not firsts and all(each.message.is_normal or each.is_hint for each in leads):
         return ""
     return (
-        f"No known set-up fault in {read} explains this. Add the other side's log and the router's if they are "
-        "missing, from their start and with standard error. If a log just ends, look for a kill in `dmesg` or "
-        "`kubectl describe pod`. If no request has ever worked, check the path with `kvpoll doctor --hosts`; if "
-        "only some fail, check both sides' queues and free KV memory."
+        f"No known set-up fault in {read} explains this. Add the other side's log and the "
+        "router's if they are missing, from their start and with standard error. If a log just "
+        "ends, look for a kill in `dmesg` or `kubectl describe pod`. If no request has ever "
+        "worked, check the path with `kvpoll doctor --hosts`; if only some fail, "
+        "check both sides' queues and free KV memory."
     )
 
 
@@ -202,8 +242,14 @@ def _show_consequences(groups: list[Group], errors: list[Sighting], screen: Scre
     screen.say("Probably consequences", "bold")
     for group in groups:
         message = group.message
-        otherwise = f". If not, look at {message.look_at}." * (message.is_symptom or message.is_error)
-        screen.wrap(f"{message.name}{_occurrences(group)}{f': {group.example}' if message.cause else otherwise}", 4, 6)
+        otherwise = f". If not, look at {message.look_at}." * (
+            message.is_symptom or message.is_error
+        )
+        screen.wrap(
+            f"{message.name}{_occurrences(group)}{f': {group.example}' if message.cause else otherwise}",
+            4,
+            6,
+        )
     for each in errors[:SHOWN]:
         screen.wrap(_quoted(each), 4, 6)
     screen.say()
@@ -215,13 +261,27 @@ def _occurrences(group: Group) -> str:
 
 def _show_group(group: Group, screen: Screen) -> None:
     message, cause = group.message, group.message.cause
-    title = "" if cause is None else "Possible cause: " if cause.is_symptom or cause.is_general else "Likely cause: "
+    title = (
+        ""
+        if cause is None
+        else "Possible cause: "
+        if cause.is_symptom or cause.is_general
+        else "Likely cause: "
+    )
     title = "Warning that may be related: " if group.is_hint else title
     screen.wrap(
-        f"{title}{message.name} ({KINDS[cause.kind] if cause else message.engine}){_occurrences(group)}", 0, 4, "bold"
+        f"{title}{message.name} "
+        f"({KINDS[cause.kind] if cause else message.engine}){_occurrences(group)}",
+        0,
+        4,
+        "bold",
     )
     screen.wrap(f"> {group.example}", 4, 6, "dim")
-    advice = [f"Check: {cause.check}.", f"Remedy: {cause.remedy}."] if cause else [f"Look at {message.look_at}."]
+    advice = (
+        [f"Check: {cause.check}.", f"Remedy: {cause.remedy}."]
+        if cause
+        else [f"Look at {message.look_at}."]
+    )
     for line in (message.means, *advice):
         screen.wrap(line, 4, 4)
     screen.say()
@@ -233,4 +293,6 @@ def _show_candidate(place: int, candidate: Candidate, screen: Screen) -> None:
     screen.say()
     screen.wrap(f"{place}. {race.name}: {race.symptom}", 0, 4, "bold")
     screen.wrap(f"Evidence: {', '.join(candidate.evidence)}{missing}", 4, 6)
-    screen.say(f"    Fixed in: {race.fixed_in or 'not known'} ({link(race.upstream)})\n    {race.command}")
+    screen.say(
+        f"    Fixed in: {race.fixed_in or 'not known'} ({link(race.upstream)})\n    {race.command}"
+    )

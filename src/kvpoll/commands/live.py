@@ -44,14 +44,20 @@ COLUMNS: Final = (
     "\nprocess", "\npid", "\nepoch", "\nstate", "poll 1\nboot", "2\nwait", "3\nmove", "4\nok", "0\nfail", "\nMB",
     "pages\nfree", "\nheld", "quaran-\ntined",
 )  # fmt: skip
-"""The table's headings. MB: what this prefill instance has written, or what decode has read back and verified."""
+"""The table's headings. MB: what this prefill instance has written, or what decode has read back
+and verified.
+"""
 
 
 class Watched(Supervised):
     """A supervised cluster that prints its events and draws a table of its processes."""
 
-    def __init__(self, tell: Callable[[str], None], live: Live | None, launcher: Launcher, *staged: Any) -> None:
-        """tell: receives one line for each event. live: where the table is drawn. staged: as in ``Stage``."""
+    def __init__(
+        self, tell: Callable[[str], None], live: Live | None, launcher: Launcher, *staged: Any
+    ) -> None:
+        """tell: receives one line for each event. live: where the table is drawn. staged: as in
+        ``Stage``.
+        """
         super().__init__(launcher, *staged)
         self.look = self._look
         self.live = live
@@ -65,7 +71,10 @@ class Watched(Supervised):
         if isinstance(event, NodeStopped):
             self.tell(f"{event.node} is down (epoch {event.epoch} ended)")
         else:
-            self.tell(f"{event.node}: {event.kind} {'begins' if isinstance(event, FaultBegan) else 'ends'}")
+            self.tell(
+                f"{event.node}: {event.kind} "
+                f"{'begins' if isinstance(event, FaultBegan) else 'ends'}"
+            )
 
     def tell(self, text: str) -> None:
         """Report an event to the user."""
@@ -80,7 +89,10 @@ class Watched(Supervised):
         for text in self.restart_killed():
             self.tell(text)
         for found in self.new_violations():
-            self.tell(f"violated: {symptom(found.invariant)} at {found.t:.1f} s on {found.node}: {found.text}")
+            self.tell(
+                f"violated: {symptom(found.invariant)} at {found.t:.1f} s on {found.node}: "
+                f"{found.text}"
+            )
         if self.live is None:
             self.tell(self.summary())
         else:
@@ -92,23 +104,39 @@ class Watched(Supervised):
         causes = ", ".join(f"{cause} {count:,}" for cause, count in by_count(router.causes).items())
         return (
             f"{'load stopped' if self.is_ending else self.phase}; {router.admitted:,} requests: "
-            f"{router.succeeded:,} ok, {len(router.active):,} in flight, {sum(router.causes.values()):,} failed"
-            + (f" ({causes})" if causes else "")
+            f"{router.succeeded:,} ok, {len(router.active):,} in flight, "
+            f"{sum(router.causes.values()):,} failed" + (f" ({causes})" if causes else "")
         )
 
     def picture(self) -> RenderableType:
         """One row a process, and the summary."""
         table = Table(box=None, header_style="bold", pad_edge=False, padding=(0, 1, 0, 0))
         for name in COLUMNS:
-            table.add_column(name, justify="left" if name in ("\nprocess", "\nstate") else "right", vertical="bottom")
+            table.add_column(
+                name,
+                justify="left" if name in ("\nprocess", "\nstate") else "right",
+                vertical="bottom",
+            )
         for member in self.launcher.members.values():
             table.add_row(*self._cells(member))
-        return Group(Text(), table, Text(f"\n{max(self.launcher.now, 0.0):.1f} s  {self.summary()}"))
+        return Group(
+            Text(), table, Text(f"\n{max(self.launcher.now, 0.0):.1f} s  {self.summary()}")
+        )
 
     def _cells(self, member: Member) -> list[str | Text]:
-        paused = [fault.target for fault, _ in self.injector.active.values() if fault.kind.name == PAUSE]
+        paused = [
+            fault.target for fault, _ in self.injector.active.values() if fault.kind.name == PAUSE
+        ]
         is_stopped = any(member in self.launcher.below(target) for target in paused)
-        state = "down" if member.pid is None else "stopped" if is_stopped else "up" if member.has_begun else "starting"
+        state = (
+            "down"
+            if member.pid is None
+            else "stopped"
+            if is_stopped
+            else "up"
+            if member.has_begun
+            else "starting"
+        )
         life: list[str | Text] = [
             member.node,
             str(member.pid or "-"),
@@ -120,15 +148,28 @@ class Watched(Supervised):
             return life
         counts = [stats["polls"].get(poll, 0) for poll in POLLS]
         moved = stats["bytes" if member.node.startswith("P") else "verified"]
-        pages = stats["free"], stats["size"] - stats["free"] - stats["quarantined"], stats["quarantined"]
-        return [*life, *(str(count or ZERO) for count in counts), f"{moved / 1e6:,.0f}", *map(str, pages)]
+        pages = (
+            stats["free"],
+            stats["size"] - stats["free"] - stats["quarantined"],
+            stats["quarantined"],
+        )
+        return [
+            *life,
+            *(str(count or ZERO) for count in counts),
+            f"{moved / 1e6:,.0f}",
+            *map(str, pages),
+        ]
 
 
 def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: Screen) -> int:
     """Run the cluster, and print the verdict as ``kvpoll run`` does."""
     staging = staged(prepared, arguments)
     staging.line = line
-    live = None if screen.out is None or arguments.json else Live(console=screen.out, auto_refresh=False)
+    live = (
+        None
+        if screen.out is None or arguments.json
+        else Live(console=screen.out, auto_refresh=False)
+    )
     record = None if arguments.record is None else Path(arguments.record)
     with ExitStack() as stack:
         observers = _observers(prepared, arguments, stack)
@@ -139,7 +180,10 @@ def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: 
             return watched
 
         staging.stage = stage
-        with nullcontext() if record is None else open_to_write(record) as staging.trace, live or nullcontext():
+        with (
+            nullcontext() if record is None else open_to_write(record) as staging.trace,
+            live or nullcontext(),
+        ):
             outcome = staging()
     if arguments.json:
         screen.json(as_object(outcome, prepared.expectation))
@@ -148,8 +192,12 @@ def watch(prepared: Prepared, arguments: argparse.Namespace, line: str, screen: 
     return run.status(outcome)
 
 
-def _observers(prepared: Prepared, arguments: argparse.Namespace, stack: ExitStack) -> list[Callable[[Watched], None]]:
-    """The callbacks that implement --metrics and --picture on the running cluster. Raises BadInput."""
+def _observers(
+    prepared: Prepared, arguments: argparse.Namespace, stack: ExitStack
+) -> list[Callable[[Watched], None]]:
+    """The callbacks that implement --metrics and --picture on the running cluster.
+    Raises BadInput.
+    """
     observers: list[Callable[[Watched], None]] = []
     if getattr(arguments, "metrics", None) is not None:
         metrics = ClusterMetrics()
@@ -158,7 +206,9 @@ def _observers(prepared: Prepared, arguments: argparse.Namespace, stack: ExitSta
         observers.append(lambda watched: metrics.update(watched.launcher))
     if getattr(arguments, "picture", None) is not None:
         file = stack.enter_context(open_to_write(Path(arguments.picture)))
-        kills_s = [fault.at_s + 1.0 for fault in prepared.scenario.faults if fault.id.startswith("kill")]
+        kills_s = [
+            fault.at_s + 1.0 for fault in prepared.scenario.faults if fault.id.startswith("kill")
+        ]
         moment_s = max(kills_s, default=prepared.scenario.timing.hostile_s)
 
         def photograph(watched: Watched) -> None:
@@ -171,7 +221,9 @@ def _observers(prepared: Prepared, arguments: argparse.Namespace, stack: ExitSta
 
 def as_svg(picture: RenderableType) -> str:
     """The table as it looks in a terminal. The SVG fetches no font."""
-    console = Console(record=True, width=100, file=io.StringIO(), force_terminal=True, legacy_windows=False)
+    console = Console(
+        record=True, width=100, file=io.StringIO(), force_terminal=True, legacy_windows=False
+    )
     console.print(picture)
     drawn = console.export_svg(title="kvpoll up", unique_id="kvpoll-up")
     return re.sub(r"@font-face \{.*?\}", "", drawn, flags=re.DOTALL)

@@ -25,10 +25,15 @@ NEEDS: Final = {
 
 
 class Paragraphs(argparse.HelpFormatter):
-    """A help formatter that keeps paragraphs apart, and indented lines (example commands) in one piece."""
+    """A help formatter that keeps paragraphs apart, and indented lines (example commands) in one
+    piece.
+    """
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
-        return "\n".join(line if line.startswith(" ") else textwrap.fill(line, width) for line in text.split("\n"))
+        return "\n".join(
+            line if line.startswith(" ") else textwrap.fill(line, width)
+            for line in text.split("\n")
+        )
 
 
 class Parser(argparse.ArgumentParser):
@@ -56,12 +61,17 @@ class Parser(argparse.ArgumentParser):
 def add_defects(parser: argparse.ArgumentParser) -> None:
     """--defect NAME"""
     says = "add a defect to the profile: a name from `kvpoll list defects`, or a file (repeatable)"
-    parser.add_argument("--defect", metavar="NAME", action="append", default=[], dest="defects", help=says)
+    parser.add_argument(
+        "--defect", metavar="NAME", action="append", default=[], dest="defects", help=says
+    )
 
 
 def add_adapter(parser: argparse.ArgumentParser) -> None:
     """--adapter NAME"""
-    says = "use the settings of this engine adapter: its attempt numbers, dispatch order, transport and timeouts"
+    says = (
+        "use the settings of this engine adapter: its attempt numbers, dispatch order, "
+        "transport and timeouts"
+    )
     parser.add_argument("--adapter", choices=tuple(ADAPTERS), help=says)
 
 
@@ -75,14 +85,22 @@ def add_changes(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         dest="changes",
-        help="override a decision, timeout or limit; see `kvpoll list decisions numbers` (repeatable)",
+        help=(
+            "override a decision, timeout or limit; "
+            "see `kvpoll list decisions numbers` (repeatable)"
+        ),
     )
 
 
 def add_checks(parser: argparse.ArgumentParser) -> None:
     """--check FILE.py:NAME, --hooks FILE.py:NAME"""
-    says = "also check your own invariant NAME, or all of the file's; this runs the Python file (repeatable)"
-    parser.add_argument("--check", metavar="FILE.py[:NAME]", action="append", default=[], dest="checks", help=says)
+    says = (
+        "also check your own invariant NAME, or all of the file's; "
+        "this runs the Python file (repeatable)"
+    )
+    parser.add_argument(
+        "--check", metavar="FILE.py[:NAME]", action="append", default=[], dest="checks", help=says
+    )
     add_hooks(parser, "simulate with your own bug: the class of hooks NAME, or all of the file's")
 
 
@@ -98,7 +116,9 @@ def add_hooks(parser: argparse.ArgumentParser, says: str) -> None:
     parser.add_argument("--hooks", metavar="FILE.py[:NAME]", action="append", default=[], help=says)
 
 
-PROFILE_HELP: Final = "protocol variant to run; see `kvpoll list profiles` (default: the scenario's, or reference)"
+PROFILE_HELP: Final = (
+    "protocol variant to run; see `kvpoll list profiles` (default: the scenario's, or reference)"
+)
 
 
 def add_profile(parser: argparse.ArgumentParser, default: str | None, says: str) -> None:
@@ -108,7 +128,9 @@ def add_profile(parser: argparse.ArgumentParser, default: str | None, says: str)
 
 def add_seed(parser: argparse.ArgumentParser) -> None:
     """--seed N"""
-    parser.add_argument("--seed", metavar="N", type=whole, default=0, help="random seed (default: 0)")
+    parser.add_argument(
+        "--seed", metavar="N", type=whole, default=0, help="random seed (default: 0)"
+    )
 
 
 def add_verbose(parser: argparse.ArgumentParser, says: str) -> None:
@@ -119,11 +141,15 @@ def add_verbose(parser: argparse.ArgumentParser, says: str) -> None:
 def add_real(parser: argparse.ArgumentParser) -> None:
     """--real, --speed X, --transport NAME"""
     group = parser.add_argument_group("real processes")
-    group.add_argument("--real", action="store_true", help="run on real processes, sockets and memory")
+    group.add_argument(
+        "--real", action="store_true", help="run on real processes, sockets and memory"
+    )
     speed = "with --real: clock speedup over wall time (default: the scenario's, or 20)"
     group.add_argument("--speed", metavar="X", type=lasting, help=speed)
     group.add_argument(
-        "--transport", choices=("shm", "tcp"), help="with --real: KV transport (default: the adapter's, or shm)"
+        "--transport",
+        choices=("shm", "tcp"),
+        help="with --real: KV transport (default: the adapter's, or shm)",
     )
 
 
@@ -144,18 +170,28 @@ def check_company(arguments: argparse.Namespace) -> None:
 
 
 def repeated(arguments: argparse.Namespace, *names: str) -> list[str]:
-    """The arguments that repeat these options. Defaults are left out, except for profile and seed."""
+    """The arguments that repeat these options. Defaults are left out, except for profile
+    and seed.
+    """
     words: list[str] = []
-    for action in (action for name in names for action in arguments.parser._actions if action.dest == name):
+    for action in (
+        action for name in names for action in arguments.parser._actions if action.dest == name
+    ):
         given = getattr(arguments, action.dest)
         is_usual = given == action.default and action.dest not in ("profile", "seed", "scenario")
-        for value in [] if is_usual or given is None else given if isinstance(given, list) else [given]:
+        for value in (
+            [] if is_usual or given is None else given if isinstance(given, list) else [given]
+        ):
             words += action.option_strings[-1:]
-            words += [] if value is True else [f"{value:g}" if isinstance(value, float) else str(value)]
+            words += (
+                [] if value is True else [f"{value:g}" if isinstance(value, float) else str(value)]
+            )
     return words
 
 
-def _number(kind: type[int] | type[float], says: str, fits: Callable[[float], bool]) -> Callable[[str], Any]:
+def _number(
+    kind: type[int] | type[float], says: str, fits: Callable[[float], bool]
+) -> Callable[[str], Any]:
     """An argparse type for a number, whose error states the valid range."""
 
     def read(text: str) -> float:
@@ -177,16 +213,23 @@ def open_to_write(path: Path) -> IO[str]:
     """A text file for writing, its folder made if need be. Raises BadInput."""
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        return path.open("w", encoding="utf-8", errors="replace")  # a file name in the text may be undecodable
+        # a file name in the text may be undecodable
+        return path.open("w", encoding="utf-8", errors="replace")
     except OSError as error:
-        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None
+        raise BadInput(
+            f"{path}: cannot be written: {error.strerror}; choose another path"
+        ) from None
 
 
 def folder_to_write(path: Path) -> Path:
-    """A folder for files that are written later, made if need be. Raises BadInput now, and not after the work."""
+    """A folder for files that are written later, made if need be. Raises BadInput now, and not
+    after the work.
+    """
     try:
         path.mkdir(parents=True, exist_ok=True)
         tempfile.TemporaryFile(dir=path).close()
     except OSError as error:
-        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None
+        raise BadInput(
+            f"{path}: cannot be written: {error.strerror}; choose another path"
+        ) from None
     return path

@@ -1,4 +1,5 @@
-"""The picture of ``kvpoll up`` in docs/testing.md: its table in a terminal, a second after an engine was killed.
+"""The picture of ``kvpoll up`` in docs/testing.md: its table in a terminal, a second after an
+engine was killed.
 
 python -m kvpoll.commands.picture reports/figures
 """

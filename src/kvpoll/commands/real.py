@@ -9,5 +9,7 @@ from kvpoll.staging.real_run import Staging, real_run
 
 
 def staged(prepared: Prepared, arguments: argparse.Namespace) -> Staging:
-    """The run that the options ask for. Raises BadInput, before anything starts, if real processes cannot run it."""
+    """The run that the options ask for. Raises BadInput, before anything starts, if real processes
+    cannot run it.
+    """
     return real_run(prepared, arguments.seed, arguments.speed, arguments.transport)

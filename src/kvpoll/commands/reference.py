@@ -1,6 +1,7 @@
 """Generates docs/commands.md, the command reference, from the argument parsers.
 
-``make docs`` runs ``python -m kvpoll.commands.reference docs/commands.md``; a test fails when the page is stale.
+``make docs`` runs ``python -m kvpoll.commands.reference docs/commands.md``; a test fails when the
+page is stale.
 """
 
 from __future__ import annotations
@@ -49,14 +50,23 @@ def page() -> str:
 def _section(name: str) -> Iterator[str]:
     parser = parser_of(name)
     actions = [action for action in parser._actions if action.dest not in ("help", "json")]
-    usage = " ".join([parser.prog, *(_spelling(each) for each in actions if not each.option_strings), "[options]"])
+    usage = " ".join(
+        [
+            parser.prog,
+            *(_spelling(each) for each in actions if not each.option_strings),
+            "[options]",
+        ]
+    )
     yield from ("", f"## {parser.prog}", "", f"Usage: `{usage}`", "")
     yield from ("| argument | meaning |", "|---|---|")
     of_run = {_row(action) for action in parser_of("run")._actions} if name != "run" else set()
     shared = [action for action in actions if action.option_strings and _row(action) in of_run]
     yield from (_row(action) for action in actions if action not in shared)
     if shared:
-        yield f"| {', '.join(f'`{each.option_strings[0]}`' for each in shared)} | as for [`run`](#kvpoll-run) |"
+        yield (
+            f"| {', '.join(f'`{each.option_strings[0]}`' for each in shared)} | as for "
+            "[`run`](#kvpoll-run) |"
+        )
     if parser.notes:
         yield from ("", parser.notes)
     yield from ("", "```sh", *EXAMPLES[name], "```")
@@ -67,11 +77,15 @@ def _row(action: argparse.Action) -> str:
 
 
 def _spelling(action: argparse.Action) -> str:
-    """How an argument is written. argparse's own usage text differs between Python versions and terminal widths."""
+    """How an argument is written. argparse's own usage text differs between Python versions and
+    terminal widths.
+    """
     value = f"{{{','.join(action.choices)}}}" if action.choices else str(action.metavar)
     if action.option_strings:
         return ", ".join(action.option_strings) + ("" if action.nargs == 0 else f" {value}")
-    return {"?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(str(action.nargs), value)
+    return {"?": f"[{value}]", "*": f"[{value} ...]", "+": f"{value} ..."}.get(
+        str(action.nargs), value
+    )
 
 
 if __name__ == "__main__":

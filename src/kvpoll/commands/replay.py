@@ -32,7 +32,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "trace",
         metavar="TRACE",
-        help="a trace written by `kvpoll run --record`, or a quoted `kvpoll run ...` command, which is run twice",
+        help=(
+            "a trace written by `kvpoll run --record`, or a quoted `kvpoll run ...` command, "
+            "which is run twice"
+        ),
     )
     add_checks(parser)
 
@@ -44,7 +47,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         given = parse_recorded(recorded_line(Path(name)), name, arguments)
         return _compare(given, name, arguments, screen)
     given = parse_line(name, "replay")
-    with tempfile.NamedTemporaryFile("w", encoding="utf-8", prefix="first-run-", suffix=".jsonl") as file:
+    with tempfile.NamedTemporaryFile(
+        "w", encoding="utf-8", prefix="first-run-", suffix=".jsonl"
+    ) as file:
         with screen.progress("running", " simulated s") as progress:
             if prepare(plan_of(given)).run(given.seed, trace=file, progress=progress)().interrupted:
                 raise KeyboardInterrupt
@@ -52,7 +57,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         return _compare(given, file.name, arguments, screen)
 
 
-def _compare(given: argparse.Namespace, name: str, arguments: argparse.Namespace, screen: Screen) -> int:
+def _compare(
+    given: argparse.Namespace, name: str, arguments: argparse.Namespace, screen: Screen
+) -> int:
     """Run with the ``given`` options, and compare with the trace ``name``."""
     run = prepare(plan_of(given)).run(given.seed)
     with screen.progress("replaying", " simulated s") as run.progress:
@@ -63,7 +70,12 @@ def _compare(given: argparse.Namespace, name: str, arguments: argparse.Namespace
         screen.say("interrupted")
         return INTERRUPTED
     if arguments.json:
-        told = {"identical": found is None, "difference": found, "digest": outcome.digest, "repeat": outcome.line}
+        told = {
+            "identical": found is None,
+            "difference": found,
+            "digest": outcome.digest,
+            "repeat": outcome.line,
+        }
         screen.json(told)
     elif found is None:
         screen.say(f"identical: {number:,} lines, digest {outcome.digest}", "green")
@@ -73,8 +85,15 @@ def _compare(given: argparse.Namespace, name: str, arguments: argparse.Namespace
         screen.say(f"  repeated: {_shown(new)}")
         if number == 1 and old and new:  # a changed header explains why the rest differs
             was, now = json.loads(old), json.loads(new)
-            changed = [name for name in sorted({*was, *now} - {"stall_s"}) if was.get(name) != now.get(name)]
-            screen.say(f"  since the recording: {'; '.join(MEANINGS.get(name, f'{name} differs') for name in changed)}")
+            changed = [
+                name
+                for name in sorted({*was, *now} - {"stall_s"})
+                if was.get(name) != now.get(name)
+            ]
+            screen.say(
+                "  since the recording: "
+                f"{'; '.join(MEANINGS.get(name, f'{name} differs') for name in changed)}"
+            )
     if not arguments.json:
         screen.command(outcome.line, "to see the run's verdict")
     return HOLDS if found is None else VIOLATED
@@ -86,13 +105,18 @@ def _shown(line: str | None) -> str:
 
 
 def parse_recorded(line: str, trace: str, allowed: argparse.Namespace) -> argparse.Namespace:
-    """The options in the header of a trace. A trace is data, so it runs only Python files that the user names too."""
+    """The options in the header of a trace. A trace is data, so it runs only Python files that the
+    user names too.
+    """
     given = parse_line(line, f"{trace}:1")
     for name, option, what in (("checks", "--check", "invariants"), ("hooks", "--hooks", "hooks")):
         if sorted(getattr(given, name)) != sorted(getattr(allowed, name)):
             wanted = shlex.join(word for file in getattr(given, name) for word in (option, file))
             fix = f"if you trust that code, pass {wanted}" if wanted else f"leave out {option}"
-            raise BadInput(f"{trace}:1: the run was recorded with {'' if wanted else 'no '}{what} of its own; {fix}")
+            raise BadInput(
+                f"{trace}:1: the run was recorded with {'' if wanted else 'no '}{what} of its "
+                f"own; {fix}"
+            )
     return given
 
 

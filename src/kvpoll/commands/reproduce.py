@@ -1,4 +1,6 @@
-"""``kvpoll reproduce``: run each known race under every profile for which its scenario has an expectation."""
+"""``kvpoll reproduce``: run each known race under every profile for which its scenario has an
+expectation.
+"""
 
 from __future__ import annotations
 
@@ -36,14 +38,21 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll reproduce``."""
     parser.epilog = "Exit status: 0 if every run matches its scenario's expectation, 1 otherwise."
     parser.add_argument(
-        "names", nargs="*", metavar="NAME", help="scenarios, by name or path (default: the races of `kvpoll demo`)"
+        "names",
+        nargs="*",
+        metavar="NAME",
+        help="scenarios, by name or path (default: the races of `kvpoll demo`)",
     )
     parser.add_argument("--all", action="store_true", help="run every race of `kvpoll list races`")
     add_profile(parser, None, "run only this profile")
     add_hooks(parser, "load the classes of hooks that the scenarios' defects list")
     add_seed(parser)
-    add_verbose(parser, "also show a table of all runs, and every broken invariant with its evidence")
-    parser.add_argument("--trace-dir", metavar="DIR", help="write the trace of every run into this folder")
+    add_verbose(
+        parser, "also show a table of all runs, and every broken invariant with its evidence"
+    )
+    parser.add_argument(
+        "--trace-dir", metavar="DIR", help="write the trace of every run into this folder"
+    )
     add_real(parser)
 
 
@@ -66,7 +75,7 @@ def status(rows: Sequence[Row]) -> int:
     return VIOLATED if any(row.deviations for row in rows) else HOLDS
 
 
-# ---------------------------------------------------------------------------------------------- what to run
+# -------------------------------------------------------------------------------------- what to run
 
 
 def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
@@ -82,30 +91,53 @@ def play(arguments: argparse.Namespace, screen: Screen) -> list[Row]:
             if arguments.names:  # some of the known races cannot be staged on real processes
                 raise
     used = {name for prepared, _ in runs for name in prepared.profile.hooks}
-    loaded = {each.__name__ for file in getattr(arguments, "hooks", ()) for each in load_hooks(file)}
-    screen.warn(*(f"{name} does not run, because no expected defect lists it" for name in sorted(loaded - used)))
+    loaded = {
+        each.__name__ for file in getattr(arguments, "hooks", ()) for each in load_hooks(file)
+    }
+    screen.warn(
+        *(
+            f"{name} does not run, because no expected defect lists it"
+            for name in sorted(loaded - used)
+        )
+    )
     rows: list[Row] = []
     with screen.progress("reproducing") as advance:
         for number, (prepared, run) in enumerate(runs):
             advance(number, len(runs))
             assert prepared.expectation is not None
-            simulated = sorted(prepared.run(arguments.seed)().violations) if arguments.real else None
+            simulated = (
+                sorted(prepared.run(arguments.seed)().violations) if arguments.real else None
+            )
             scenario, folder = prepared.scenario, getattr(arguments, "trace_dir", None)
             name = re.sub(r"[^\w.+=-]+", "-", f"{scenario.name}-{prepared.profile.name}")
-            with nullcontext() if folder is None else open_to_write(Path(folder, f"{name}.jsonl")) as run.trace:
+            with (
+                nullcontext()
+                if folder is None
+                else open_to_write(Path(folder, f"{name}.jsonl")) as run.trace
+            ):
                 outcome = run()
             screen.warn(*prepared.hook_warnings(outcome.uncalled))
-            rows.append(Row(scenario.race or scenario.name, prepared.expectation, outcome, simulated, scenario.title))
+            rows.append(
+                Row(
+                    scenario.race or scenario.name,
+                    prepared.expectation,
+                    outcome,
+                    simulated,
+                    scenario.title,
+                )
+            )
             if outcome.interrupted:
                 break
     return rows
 
 
-# ---------------------------------------------------------------------------------------------- what to show
+# ------------------------------------------------------------------------------------- what to show
 
 
 def show(rows: Sequence[Row], screen: Screen, verbose: bool = True) -> None:
-    """Print each race in words, then whatever was not as expected. ``verbose`` adds the table and all violations."""
+    """Print each race in words, then whatever was not as expected. ``verbose`` adds the table and
+    all violations.
+    """
     if verbose:
         show_table(rows, screen)
         screen.say()
@@ -123,13 +155,17 @@ def by_scenario(rows: Sequence[Row]) -> dict[str, list[Row]]:
 
 
 def headline(row: Row) -> list[str]:
-    """The broken invariants to lead with: those that the race is about, or all of them if none of those broke."""
+    """The broken invariants to lead with: those that the race is about, or all of them if none of
+    those broke.
+    """
     shown, following = in_order(row.outcome, row.said)
     return shown or following
 
 
 def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
-    """Print what went wrong in one scenario under each profile, taken from the violations of those runs."""
+    """Print what went wrong in one scenario under each profile, taken from the violations of those
+    runs.
+    """
     screen.wrap(f"{rows[0].race}: {rows[0].title}", 0, 2, "bold")
     for row in (row for row in rows if not row.outcome.holds):
         outcome = row.outcome
@@ -139,7 +175,9 @@ def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
         else:
             names = headline(row)
             for name in names:
-                show_reason(name, outcome, screen, pulls=row.said.profile["transfer"] == "pull", indent=4)
+                show_reason(
+                    name, outcome, screen, pulls=row.said.profile["transfer"] == "pull", indent=4
+                )
             if more := len(outcome.violations) - len(names):
                 screen.wrap(f"- {plural(more, 'other invariant')} also broke; see --verbose", 4, 6)
         screen.say(f"    {outcome.line}")
@@ -147,7 +185,9 @@ def show_race(rows: Sequence[Row], verbose: bool, screen: Screen) -> None:
         screen.wrap(f"holds under {', '.join(holding)}", 2, 4, "green")
     for row in rows:
         if row.simulated is not None:
-            simulated = f"breaks {with_names(', '.join(row.simulated))}" if row.simulated else "holds"
+            simulated = (
+                f"breaks {with_names(', '.join(row.simulated))}" if row.simulated else "holds"
+            )
             screen.wrap(f"in the simulator, {row.said.profile.name} {simulated}", 2, 4)
     screen.say()
 
@@ -156,7 +196,9 @@ def show_table(rows: Sequence[Row], screen: Screen) -> None:
     """Print one table row for each run."""
     cells = [_cells(row) for row in rows]
     columns = list(cells[0]) if cells else []
-    screen.table(columns, [list(each.values()) for each in cells], right=["first at"], line="command")
+    screen.table(
+        columns, [list(each.values()) for each in cells], right=["first at"], line="command"
+    )
 
 
 def show_surprises(rows: Sequence[Row], screen: Screen) -> None:
@@ -164,7 +206,11 @@ def show_surprises(rows: Sequence[Row], screen: Screen) -> None:
     surprises = [row for row in rows if row.deviations]
     for row in surprises:
         for deviation in row.deviations:
-            screen.wrap(f"{row.outcome.scenario} under {row.said.profile.name}: {with_names(deviation)}", 0, 2)
+            screen.wrap(
+                f"{row.outcome.scenario} under {row.said.profile.name}: {with_names(deviation)}",
+                0,
+                2,
+            )
     if rows and rows[-1].outcome.interrupted:
         screen.say("interrupted: the last run is incomplete, and the remaining ones were skipped")
     elif surprises:
@@ -184,7 +230,9 @@ def _cells(row: Row) -> dict[str, str]:
         **({} if row.simulated is None else {"simulated": " ".join(row.simulated) or "holds"}),
         "verdict": "holds" if outcome.holds else "breaks",
         "invariants": names.strip() or "-",
-        "first at": seconds(min((violated.t for violated in outcome.violations.values()), default=None)),
+        "first at": seconds(
+            min((violated.t for violated in outcome.violations.values()), default=None)
+        ),
         "expected": "NO" if row.deviations else "yes",
         "command": outcome.line,
     }
@@ -202,7 +250,9 @@ def as_row(row: Row) -> dict[str, Any]:
 
 
 def _line(arguments: argparse.Namespace) -> str:
-    given = repeated(arguments, "names", "all", "profile", "hooks", "real", "speed", "transport", "seed")
+    given = repeated(
+        arguments, "names", "all", "profile", "hooks", "real", "speed", "transport", "seed"
+    )
     return shlex.join(["kvpoll", "reproduce", *given])
 
 

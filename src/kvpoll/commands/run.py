@@ -1,4 +1,6 @@
-"""``kvpoll run``: one scenario, one seed or many; by default ten minutes of traffic with every fault."""
+"""``kvpoll run``: one scenario, one seed or many; by default ten minutes of traffic with every
+fault.
+"""
 
 from __future__ import annotations
 
@@ -53,13 +55,30 @@ def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll run``."""
     add_arguments(parser)
     add_require_checked(parser)
-    add_verbose(parser, "also show every fault, violation and seed, what each invariant checked, and timings")
-    parser.add_argument("--record", metavar="FILE", help="write the trace as JSON lines (one seed only)")
+    add_verbose(
+        parser,
+        "also show every fault, violation and seed, what each invariant checked, and timings",
+    )
+    parser.add_argument(
+        "--record", metavar="FILE", help="write the trace as JSON lines (one seed only)"
+    )
     many = parser.add_argument_group("many seeds")
-    many.add_argument("--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed")
-    many.add_argument("--jobs", metavar="N", type=counted, help="number of worker processes (default: one per core)")
-    many.add_argument("--store", metavar="FILE", help="save finished seeds in this file and resume from it")
-    says = "where seeds run: local processes (default), or the Ray cluster in RAY_ADDRESS or on this machine"
+    many.add_argument(
+        "--seeds", metavar="N", type=counted, help="run N seeds in parallel, starting at --seed"
+    )
+    many.add_argument(
+        "--jobs",
+        metavar="N",
+        type=counted,
+        help="number of worker processes (default: one per core)",
+    )
+    many.add_argument(
+        "--store", metavar="FILE", help="save finished seeds in this file and resume from it"
+    )
+    says = (
+        "where seeds run: local processes (default), "
+        "or the Ray cluster in RAY_ADDRESS or on this machine"
+    )
     many.add_argument("--backend", choices=("local", "ray"), help=says)
     add_real(parser)
     add_engine(parser)
@@ -68,15 +87,25 @@ def add(parser: argparse.ArgumentParser) -> None:
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Declare the options that determine a run. The command that repeats a run has no others."""
     parser.add_argument(
-        "scenario", nargs="?", default=MAIN, metavar="SCENARIO", help=f"scenario name or path (default: {MAIN})"
+        "scenario",
+        nargs="?",
+        default=MAIN,
+        metavar="SCENARIO",
+        help=f"scenario name or path (default: {MAIN})",
     )
     add_profile(parser, None, PROFILE_HELP)
     add_changes(parser)
     add_checks(parser)
     add_seed(parser)
-    says = "take the requests from this workload file (Mooncake, Azure, BurstGPT, ...; CSV or JSON, may be gzipped)"
+    says = (
+        "take the requests from this workload file (Mooncake, Azure, BurstGPT, ...; CSV or JSON, "
+        "may be gzipped)"
+    )
     parser.add_argument("--trace", metavar="FILE", help=says)
-    says = "names of the workload file's fields for time, prompt length and output length (default: detected)"
+    says = (
+        "names of the workload file's fields for time, prompt length and output length (default: "
+        "detected)"
+    )
     parser.add_argument("--trace-fields", metavar="TIME,INPUT,OUTPUT", help=says)
     says = "unit of the times in the workload file (default: detected)"
     parser.add_argument("--time-unit", choices=tuple(TIME_UNITS), help=says)
@@ -87,7 +116,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help=f"minutes of traffic and faults (default: the scenario's; 10 for {MAIN})",
     )
     says = (
-        f"all: one random fault of every kind (default for {MAIN}); scenario: the file's own (default otherwise); none"
+        f"all: one random fault of every kind (default for {MAIN}); scenario: "
+        "the file's own (default otherwise); none"
     )
     faults = parser.add_mutually_exclusive_group()
     faults.add_argument("--faults", choices=FAULT_MODES, help=says)
@@ -96,7 +126,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Run one seed (simulated, on real processes or on an engine), or many seeds with one line of output each."""
+    """Run one seed (simulated, on real processes or on an engine), or many seeds with one line of
+    output each.
+    """
     plan = plan_of(arguments)
     check_company(arguments)
     if arguments.seeds is not None:
@@ -127,7 +159,9 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
-    """The run that the options ask for, simulated or staged. Raises BadInput where it cannot be staged."""
+    """The run that the options ask for, simulated or staged. Raises BadInput where it cannot be
+    staged.
+    """
     if not arguments.real:
         return prepared.run(arguments.seed)
     from kvpoll.commands.real import staged
@@ -136,14 +170,21 @@ def run_of(prepared: Prepared, arguments: argparse.Namespace) -> Any:
 
 
 def play(run: Any, record: Path | None, screen: Screen) -> Outcome:
-    """Run one seed, with progress on a terminal. A trace is readable even when the run was interrupted."""
-    with _recording(f"{run.scenario.name}, seed {run.seed}", record, screen) as (run.trace, run.progress):
+    """Run one seed, with progress on a terminal. A trace is readable even when the run was
+    interrupted.
+    """
+    with _recording(f"{run.scenario.name}, seed {run.seed}", record, screen) as (
+        run.trace,
+        run.progress,
+    ):
         outcome: Outcome = run()
         return outcome
 
 
 @contextlib.contextmanager
-def _recording(label: str, record: Path | None, screen: Screen) -> Iterator[tuple[IO[str] | None, Advance]]:
+def _recording(
+    label: str, record: Path | None, screen: Screen
+) -> Iterator[tuple[IO[str] | None, Advance]]:
     """The open trace file, if one is wanted, and the progress callback of one run."""
     with contextlib.ExitStack() as stack:
         file = None if record is None else stack.enter_context(open_to_write(record))
@@ -155,11 +196,15 @@ def status(outcome: Outcome) -> int:
     return INTERRUPTED if outcome.interrupted else HOLDS if outcome.holds else VIOLATED
 
 
-# ---------------------------------------------------------------------------------------------- what to show
+# ------------------------------------------------------------------------------------- what to show
 
 
-def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen, verbose: bool = True) -> None:
-    """Print the report of one run, ending with the command that repeats it. record: the path of its trace."""
+def show(
+    prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen, verbose: bool = True
+) -> None:
+    """Print the report of one run, ending with the command that repeats it. record: the path of its
+    trace.
+    """
     scenario = prepared.scenario
     screen.prose(f"{scenario.name}: {scenario.title}")
     lasts = f"{scenario.timing.hostile_s:g} s of requests and faults"
@@ -179,18 +224,27 @@ def show(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Scre
     else:
         _summarize_faults(outcome, screen)
         _summarize_requests(outcome, screen)
-    show_checked(outcome.coverage, f"on {plural(outcome.requests, 'request')}", screen, verbose=verbose)
+    show_checked(
+        outcome.coverage, f"on {plural(outcome.requests, 'request')}", screen, verbose=verbose
+    )
     screen.say()
     if record is not None and outcome.digest is not None:
-        screen.say(f"trace written to {record}, digest {outcome.digest}; `kvpoll replay {record}` repeats it")
+        screen.say(
+            f"trace written to {record}, digest {outcome.digest}; "
+            f"`kvpoll replay {record}` repeats it"
+        )
     elif record is not None:
-        screen.say(f"trace of all processes written to {record}; `kvpoll validate {record}` checks it")
+        screen.say(
+            f"trace of all processes written to {record}; `kvpoll validate {record}` checks it"
+        )
     if not outcome.holds:
         _show_how_to_view(prepared, outcome, record, screen)
     screen.command(outcome.line)
 
 
-def _show_how_to_view(prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen) -> None:
+def _show_how_to_view(
+    prepared: Prepared, outcome: Outcome, record: Path | None, screen: Screen
+) -> None:
     """A simulation can be viewed by repeating it; a run on real processes only from its trace."""
     if outcome.line == prepared.plan.line(int(outcome.seed)):
         show_view_command(outcome.line, screen)
@@ -220,7 +274,9 @@ def _beginning(fault: Fault) -> str:
         case {"event": "Answered", "node": node, "route": route, "status": answer}:
             event = f"{node}'s {route} returns {answer}"
         case trigger:
-            fields = ", ".join(f"{name} {value}" for name, value in trigger.items() if name != "event")
+            fields = ", ".join(
+                f"{name} {value}" for name, value in trigger.items() if name != "event"
+            )
             event = f"{trigger['event']} occurs" + (f" with {fields}" if fields else "")
     return f"{fault.at_s:g} s after {event}" if fault.at_s else f"when {event}"
 
@@ -238,18 +294,31 @@ def _show_faults(outcome: Outcome, screen: Screen) -> None:
         screen.say("no faults")
         return
     columns = ["fault", "target", "at", "for", "parameters", "fired"]
-    screen.table(columns, [_fault_cells(fault, outcome) for fault in by_time(outcome.faults)], right=["at", "for"])
+    screen.table(
+        columns,
+        [_fault_cells(fault, outcome) for fault in by_time(outcome.faults)],
+        right=["at", "for"],
+    )
     screen.say()
 
 
 def _fault_cells(fault: Fault, outcome: Outcome) -> list[str]:
     at = f"{fault.at_s:g} s"
     if fault.trigger is not None:
-        pattern = " ".join(f"{name}={value}" for name, value in fault.trigger.items() if name != "event")
+        pattern = " ".join(
+            f"{name}={value}" for name, value in fault.trigger.items() if name != "event"
+        )
         at = f"{fault.trigger['event']} {pattern} + {at}"
     lasts = "to the end" if fault.for_s >= FOR_EVER_S else f"{fault.for_s:g} s"
     given = " ".join(f"{name}={value}" for name, value in fault.parameters.items())
-    return [fault.kind.name, fault.target, at, lasts, given, "no" if fault.id in outcome.unfired else "yes"]
+    return [
+        fault.kind.name,
+        fault.target,
+        at,
+        lasts,
+        given,
+        "no" if fault.id in outcome.unfired else "yes",
+    ]
 
 
 def request_counts(outcome: Outcome) -> str:
@@ -257,7 +326,10 @@ def request_counts(outcome: Outcome) -> str:
     failed = sum(outcome.causes.values())
     unanswered = outcome.requests - outcome.succeeded - failed
     rest = f", {unanswered:,} unanswered" if unanswered else ""
-    return f"{plural(outcome.requests, 'request')}: {outcome.succeeded:,} succeeded, {failed:,} failed{rest}"
+    return (
+        f"{plural(outcome.requests, 'request')}: {outcome.succeeded:,} succeeded, "
+        f"{failed:,} failed{rest}"
+    )
 
 
 def _show_requests(outcome: Outcome, screen: Screen) -> None:
@@ -273,9 +345,16 @@ def _show_speed(outcome: Outcome, screen: Screen) -> None:
 
 
 def _show_marks(outcome: Outcome, screen: Screen) -> None:
-    marks = {mark: count for mark, count in outcome.marks.items() if not mark.startswith(("fault:", "hook:"))}
+    marks = {
+        mark: count
+        for mark, count in outcome.marks.items()
+        if not mark.startswith(("fault:", "hook:"))
+    }
     if marks:
-        screen.prose("notable events: " + ", ".join(f"{mark} {count:,}" for mark, count in by_count(marks).items()))
+        screen.prose(
+            "notable events: "
+            + ", ".join(f"{mark} {count:,}" for mark, count in by_count(marks).items())
+        )
     screen.say()
 
 
@@ -296,16 +375,25 @@ def _show_reasons(outcome: Outcome, prepared: Prepared, screen: Screen) -> None:
 def _show_verdict(outcome: Outcome, prepared: Prepared, screen: Screen, *, verbose: bool) -> None:
     said = prepared.expectation
     if outcome.interrupted:
-        screen.say(f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial", "bold")
+        screen.say(
+            f"interrupted after {outcome.simulated_s:,.1f} simulated s; the results are partial",
+            "bold",
+        )
     if outcome.holds:
         screen.say("holds: no invariant broke", "green")
     else:
         screen.say(f"breaks: {plural(len(outcome.violations), 'invariant')}", "red")
         if verbose:
-            show_violations(outcome.violations, outcome.counts, screen, known=prepared.protocol.invariants)
+            show_violations(
+                outcome.violations, outcome.counts, screen, known=prepared.protocol.invariants
+            )
         else:
             _show_reasons(outcome, prepared, screen)
     if said is not None and not outcome.interrupted:
         surprises = deviations(outcome, said)
-        told = f"NOT as expected: {'; '.join(surprises)}" if surprises else f"exactly as {outcome.scenario} expects"
+        told = (
+            f"NOT as expected: {'; '.join(surprises)}"
+            if surprises
+            else f"exactly as {outcome.scenario} expects"
+        )
         screen.prose(with_names(told) if surprises else told)

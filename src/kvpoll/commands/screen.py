@@ -1,6 +1,8 @@
-"""Terminal output: tables and sentences on standard output, progress on standard error. Scripts see the exit status.
+"""Terminal output: tables and sentences on standard output, progress on standard error. Scripts see
+the exit status.
 
-On a terminal rich draws, where it is installed; anywhere else the same tables are plain columns, without progress.
+On a terminal rich draws, where it is installed; anywhere else the same tables are plain columns,
+without progress.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ from kvpoll.moved import forward
 HOLDS, VIOLATED, BAD_INPUT, DEFECT = 0, 1, 2, 3
 """The exit statuses. DEFECT is an internal error of kvpoll."""
 INTERRUPTED: Final = 130
-"""The exit status after Ctrl-C (128 + SIGINT). ``cli.main`` has its own copy, for use before this module is loaded."""
+"""The exit status after Ctrl-C (128 + SIGINT). ``cli.main`` has its own copy, for use before this
+module is loaded.
+"""
 
 Advance = Callable[[float, float], None]
 """Called with (done so far, whole)."""
@@ -34,7 +38,9 @@ STYLES = {"holds": "green", "breaks": "red", "yes": "green", "no": "yellow", "NO
 
 
 class Screen:
-    """Standard output and standard error of one command. out, err: rich's consoles on a terminal, else None."""
+    """Standard output and standard error of one command. out, err: rich's consoles on a terminal,
+    else None.
+    """
 
     def __init__(self) -> None:
         self.out, self.err = _console(sys.stdout), _console(sys.stderr)
@@ -45,11 +51,14 @@ class Screen:
         if self.out is None:
             print(text, flush=True)
             return
-        console = self.err if self.drawing else self.out  # a spinner is moved down only by what its own console prints
+        # a spinner is moved down only by what its own console prints
+        console = self.err if self.drawing else self.out
         console.print(text, style=style or "", soft_wrap=True)
 
     def wrap(self, text: str, indent: int = 0, hanging: int = 0, style: str | None = None) -> None:
-        """Print text wrapped to WIDTH or a narrower terminal. ``hanging`` is the indent of all lines but the first."""
+        """Print text wrapped to WIDTH or a narrower terminal. ``hanging`` is the indent of all
+        lines but the first.
+        """
         width = WIDTH if self.out is None else min(WIDTH, self.out.width)
         wrapper = textwrap.TextWrapper(width, " " * indent, " " * hanging, break_long_words=False)
         wrapper.break_on_hyphens = False
@@ -79,21 +88,34 @@ class Screen:
         print(json.dumps(value, separators=(",", ":"), allow_nan=False), flush=True)
 
     def table(
-        self, columns: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[str] = (), line: str | None = None
+        self,
+        columns: Sequence[str],
+        rows: Sequence[Sequence[str]],
+        right: Sequence[str] = (),
+        line: str | None = None,
     ) -> None:
-        """Print a table. right: the right-aligned columns. line: a column whose cells must not be wrapped.
+        """Print a table. right: the right-aligned columns. line: a column whose cells must not be
+        wrapped.
 
-        If the terminal is too narrow, the cells of ``line`` are listed below the table instead, in the same order.
+        If the terminal is too narrow, the cells of ``line`` are listed below the table instead, in
+        the same order.
         """
         widths = [max(len(row[place]) for row in [columns, *rows]) for place in range(len(columns))]
         if self.out is None:
             for row in [columns, *rows]:
                 cells = zip(row, widths, columns, strict=True)
                 print(
-                    GAP.join(f"{cell:{'>' if name in right else '<'}{width}}" for cell, width, name in cells).rstrip()
+                    GAP.join(
+                        f"{cell:{'>' if name in right else '<'}{width}}"
+                        for cell, width, name in cells
+                    ).rstrip()
                 )
             return
-        below = line if line is not None and sum(widths) + len(GAP) * (len(widths) - 1) > self.out.width else None
+        below = (
+            line
+            if line is not None and sum(widths) + len(GAP) * (len(widths) - 1) > self.out.width
+            else None
+        )
         self.out.print(_drawn(columns, rows, (*right, line), below))
         if below is not None:
             self.say(f"{below}, row by row:", "bold")
@@ -102,7 +124,8 @@ class Screen:
 
     @contextlib.contextmanager
     def status(self, label: str, in_logs: bool = False) -> Iterator[Callable[[str], None]]:
-        """Show a spinner with a label on a terminal's standard error. Yields the function that changes the label.
+        """Show a spinner with a label on a terminal's standard error. Yields the function that
+        changes the label.
 
         in_logs: without a terminal, print the label every few seconds.
         """
@@ -117,7 +140,9 @@ class Screen:
         if self.err is None:
             yield tell
             return
-        with self.err.status(label, spinner="line" if self.err.options.ascii_only else "dots") as spinner:
+        with self.err.status(
+            label, spinner="line" if self.err.options.ascii_only else "dots"
+        ) as spinner:
             self.drawing = True
             try:
                 yield spinner.update
@@ -126,9 +151,13 @@ class Screen:
 
     @contextlib.contextmanager
     def progress(self, label: str, unit: str = "") -> Iterator[Advance]:
-        """Show a progress bar on a terminal's standard error. Yields the function that advances it."""
+        """Show a progress bar on a terminal's standard error. Yields the function that
+        advances it.
+        """
         with self.status(label) as tell:
-            yield lambda done, whole: tell(f"{label}: {min(done, whole):,.0f} of {whole:,.0f}{unit}")
+            yield lambda done, whole: tell(
+                f"{label}: {min(done, whole):,.0f} of {whole:,.0f}{unit}"
+            )
 
 
 def _console(stream: TextIO) -> Any:
@@ -141,19 +170,30 @@ def _console(stream: TextIO) -> Any:
 
 
 def _drawn(
-    columns: Sequence[str], rows: Sequence[Sequence[str]], whole: Sequence[str | None], left_out: str | None
+    columns: Sequence[str],
+    rows: Sequence[Sequence[str]],
+    whole: Sequence[str | None],
+    left_out: str | None,
 ) -> Any:
-    """rich's table. whole: columns that are never broken; the last of them is text, the others are numbers."""
+    """rich's table. whole: columns that are never broken; the last of them is text, the others are
+    numbers.
+    """
     from rich.table import Table
     from rich.text import Text
 
     table = Table(box=None, header_style="bold", pad_edge=False)
     shown = [name != left_out for name in columns]
     for name in (name for name in columns if name != left_out):
-        table.add_column(name, justify="right" if name in whole[:-1] else "left", no_wrap=name in whole)
+        table.add_column(
+            name, justify="right" if name in whole[:-1] else "left", no_wrap=name in whole
+        )
     for row in rows:
         table.add_row(
-            *(Text(cell, STYLES.get(cell, "")) for cell, is_shown in zip(row, shown, strict=True) if is_shown)
+            *(
+                Text(cell, STYLES.get(cell, ""))
+                for cell, is_shown in zip(row, shown, strict=True)
+                if is_shown
+            )
         )
     return table
 

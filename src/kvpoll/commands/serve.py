@@ -22,42 +22,81 @@ LIMITS = {
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll serve``."""
-    parser.epilog = "The server implements SGLang's bootstrap HTTP API. Stop it with Ctrl-C or SIGTERM."
-    parser.add_argument("--host", metavar="ADDRESS", default="127.0.0.1", help="bind address (default: 127.0.0.1)")
+    parser.epilog = (
+        "The server implements SGLang's bootstrap HTTP API. Stop it with Ctrl-C or SIGTERM."
+    )
     parser.add_argument(
-        "--port", metavar="N", type=whole, default=PORT, help=f"port to listen on; 0 picks a free one (default: {PORT})"
+        "--host", metavar="ADDRESS", default="127.0.0.1", help="bind address (default: 127.0.0.1)"
+    )
+    parser.add_argument(
+        "--port",
+        metavar="N",
+        type=whole,
+        default=PORT,
+        help=f"port to listen on; 0 picks a free one (default: {PORT})",
     )
     who = parser.add_mutually_exclusive_group()
     who.add_argument(
         "--token-file",
         metavar="FILE",
         type=Path,
-        help="require the bearer token in this file to register (default on loopback: this user's own token)",
+        help=(
+            "require the bearer token in this file to register (default on loopback: "
+            "this user's own token)"
+        ),
     )
-    who.add_argument("--open", action="store_true", help="allow unauthenticated registration, as SGLang's ranks need")
+    who.add_argument(
+        "--open",
+        action="store_true",
+        help="allow unauthenticated registration, as SGLang's ranks need",
+    )
     add_profile(parser, "reference", "protocol variant to run (default: reference)")
     for name, says in LIMITS.items():
         default = Limits._field_defaults[name]
-        says += " (default: 65,536, or 8,192 without the token)" if default is None else f" (default: {default:,})"
+        says += (
+            " (default: 65,536, or 8,192 without the token)"
+            if default is None
+            else f" (default: {default:,})"
+        )
         parser.add_argument(
-            f"--max-{name.replace('_', '-')}", metavar="N", type=counted, default=default, dest=name, help=says
+            f"--max-{name.replace('_', '-')}",
+            metavar="N",
+            type=counted,
+            default=default,
+            dest=name,
+            help=says,
         )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
-    """Print the address, and serve until SIGINT or SIGTERM. Raises BadInput before anything is started."""
+    """Print the address, and serve until SIGINT or SIGTERM. Raises BadInput before anything is
+    started.
+    """
     protocol, ends = load(), {signal.SIGINT, signal.SIGTERM}
     profile = protocol.profile(arguments.profile)
     token = None if arguments.token_file is None else _read_token(arguments.token_file)
     limits = Limits(**{name: vars(arguments)[name] for name in LIMITS})
     server = BootstrapServer(
-        protocol, profile, arguments.host, arguments.port, token, is_open=arguments.open, limits=limits
+        protocol,
+        profile,
+        arguments.host,
+        arguments.port,
+        token,
+        is_open=arguments.open,
+        limits=limits,
     )
     server.listen()
     signal.pthread_sigmask(signal.SIG_BLOCK, ends)  # and so in the server's thread
     with server:
         if arguments.json:
-            screen.json({"host": server.host, "port": server.port, "profile": profile.name, "epoch": server.epoch})
+            screen.json(
+                {
+                    "host": server.host,
+                    "port": server.port,
+                    "profile": profile.name,
+                    "epoch": server.epoch,
+                }
+            )
         else:
             warning = "; registration is not authenticated" if arguments.open else ""
             told = f"http://{server.address}, profile {profile.name}, epoch {server.epoch}{warning}"

@@ -1,4 +1,6 @@
-"""``kvpoll shrink``: minimizes a run that violates an invariant, and writes it as a scenario file."""
+"""``kvpoll shrink``: minimizes a run that violates an invariant, and writes it as a
+scenario file.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +37,9 @@ def add(parser: argparse.ArgumentParser) -> None:
     add_arguments(parser)
     add_verbose(parser, "also show exact rooms and table names, and every size before and after")
     parser.add_argument(
-        "--invariant", metavar="ID", help="invariant that must stay broken (default: the first to break)"
+        "--invariant",
+        metavar="ID",
+        help="invariant that must stay broken (default: the first to break)",
     )
     parser.add_argument(
         "--budget",
@@ -44,7 +48,9 @@ def add(parser: argparse.ArgumentParser) -> None:
         default=math.inf,
         help="stop after this time and keep the smallest run so far",
     )
-    parser.add_argument("--out", metavar="FILE", help="output file (default: shrunk-SCENARIO-seedN-ID.toml)")
+    parser.add_argument(
+        "--out", metavar="FILE", help="output file (default: shrunk-SCENARIO-seedN-ID.toml)"
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -53,14 +59,19 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     prepared = prepare(plan_of(given))
     screen.warn(*doubts(prepared))
     path = Path(arguments.out or "shrunk.toml")
-    if path.suffix != ".toml" or (arguments.out and path.resolve() == Path(prepared.scenario.source.name).resolve()):
+    if path.suffix != ".toml" or (
+        arguments.out and path.resolve() == Path(prepared.scenario.source.name).resolve()
+    ):
         raise BadInput(f"--out {path}: must end in .toml and differ from the input file")
     if not path.exists():  # report a place that cannot be written before the work
         open_to_write(path).close()
         path.unlink()
     result = _shrink(prepared, given.seed, arguments, screen)
     judge, found = result.judge, result.shrunk
-    path = Path(arguments.out or f"shrunk-{prepared.scenario.name}-seed{given.seed}-{judge.seen.invariant}.toml")
+    path = Path(
+        arguments.out
+        or f"shrunk-{prepared.scenario.name}-seed{given.seed}-{judge.seen.invariant}.toml"
+    )
     holds, repeat = _save(result, path), result.command(path)
     violated = judge.seen
     if arguments.json:
@@ -90,10 +101,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
         screen.prose(f"{what}, at {seconds(violated.t)}, {violated.node}: {seen}")
         screen.say(result.changes if arguments.verbose else _sizes(result))
         if found.crashed:
-            screen.say(f"{plural(found.crashed, 'smaller run')} crashed the simulator and did not count", "yellow")
+            screen.say(
+                f"{plural(found.crashed, 'smaller run')} crashed the simulator and did not count",
+                "yellow",
+            )
         if judge.profile.name != REFERENCE:
             screen.say(
-                "every invariant holds under reference" if holds else "the file has no expectation for reference"
+                "every invariant holds under reference"
+                if holds
+                else "the file has no expectation for reference"
             )
         screen.say(f"written to {path} after {plural(found.tried, 'run')}")
         screen.command(repeat)
@@ -102,7 +118,12 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _sizes(result: sim.ShrinkResult) -> str:
     """Say what is left of the run, with the earlier number where it has changed."""
-    nouns = {"faults": "fault", "departures": "reordered message", "requests": "request", "ranks": "rank"}
+    nouns = {
+        "faults": "fault",
+        "departures": "reordered message",
+        "requests": "request",
+        "ranks": "rank",
+    }
     parts = []
     for name, noun in nouns.items():
         before = getattr(result.before, name)
@@ -112,7 +133,9 @@ def _sizes(result: sim.ShrinkResult) -> str:
 
 
 def _given(arguments: argparse.Namespace) -> argparse.Namespace:
-    """The options of the run: those of this command, of a quoted line, or of the line in a trace."""
+    """The options of the run: those of this command, of a quoted line, or of the line in
+    a trace.
+    """
     what = arguments.scenario
     if what.split()[:2] == ["kvpoll", "run"]:
         found = parse_line(what, "shrink")
@@ -121,11 +144,18 @@ def _given(arguments: argparse.Namespace) -> argparse.Namespace:
     else:
         return arguments
     for name in vars(found):
-        is_same_code = name in ("checks", "hooks") and sorted(getattr(arguments, name)) == sorted(getattr(found, name))
+        is_same_code = name in ("checks", "hooks") and sorted(getattr(arguments, name)) == sorted(
+            getattr(found, name)
+        )
         is_repeated = name == "scenario" or is_same_code
         if not is_repeated and getattr(arguments, name) != arguments.parser.get_default(name):
-            option = {"changes": "set", "checks": "check", "defects": "defect"}.get(name, name.replace("_", "-"))
-            raise BadInput(f"--{option} cannot be combined with a quoted command or a trace, which sets all options")
+            option = {"changes": "set", "checks": "check", "defects": "defect"}.get(
+                name, name.replace("_", "-")
+            )
+            raise BadInput(
+                f"--{option} cannot be combined with a quoted command or a trace, "
+                "which sets all options"
+            )
     return found
 
 
@@ -138,7 +168,9 @@ def _is_trace(path: Path) -> bool:
         return False
 
 
-def _shrink(prepared: Prepared, seed: int, arguments: argparse.Namespace, screen: Screen) -> sim.ShrinkResult:
+def _shrink(
+    prepared: Prepared, seed: int, arguments: argparse.Namespace, screen: Screen
+) -> sim.ShrinkResult:
     with screen.status("looking for the violation") as tell:
 
         def progress(what: str, tried: int, best: Document) -> None:
@@ -147,11 +179,15 @@ def _shrink(prepared: Prepared, seed: int, arguments: argparse.Namespace, screen
             tell(f"{what}; {left} after {plural(tried, 'run')}; Ctrl-C keeps the smallest so far")
 
         wanted, budget_s = arguments.invariant, arguments.budget
-        return sim.shrink(prepared, seed=seed, invariant=wanted, budget_s=budget_s, progress=progress)
+        return sim.shrink(
+            prepared, seed=seed, invariant=wanted, budget_s=budget_s, progress=progress
+        )
 
 
 def _save(result: sim.ShrinkResult, path: Path) -> bool:
-    """Write the shrunk scenario and check that it still breaks. Returns whether the reference holds in it."""
+    """Write the shrunk scenario and check that it still breaks. Returns whether the reference holds
+    in it.
+    """
     holds, invariant = result.save(path), result.violation.invariant
     outcome = prepare(result.plan(path)).run(0)()
     if invariant not in outcome.violations and not outcome.interrupted:

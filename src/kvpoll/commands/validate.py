@@ -1,4 +1,6 @@
-"""``kvpoll validate``: is there anything in this trace that the profile cannot explain, or that breaks an invariant?"""
+"""``kvpoll validate``: is there anything in this trace that the profile cannot explain, or that
+breaks an invariant?
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,10 @@ SHOWN: Final = 4
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll validate``."""
-    says = "a trace of kvpoll or SGLang (may be .gz), - for standard input, or several endpoint traces of one machine"
+    says = (
+        "a trace of kvpoll or SGLang (may be .gz), - for standard input, "
+        "or several endpoint traces of one machine"
+    )
     parser.add_argument("traces", metavar="TRACE", nargs="+", help=says)
     add_profile(parser, None, "profile to check against (default: the one in the trace header)")
     add_defects(parser)
@@ -49,18 +54,38 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
     traces, protocol = [Trace(path) for path in arguments.traces], load()
     trace = traces[0] if len(traces) == 1 else Traces(traces)
     if arguments.format not in ("auto", trace.format):
-        raise BadInput(f"{trace.name}:1: this is a trace of {trace.format}; leave out --format {arguments.format}")
+        raise BadInput(
+            f"{trace.name}:1: this is a trace of {trace.format}; "
+            f"leave out --format {arguments.format}"
+        )
     for name in arguments.only or ():
         if name not in INVARIANTS:
-            raise BadInput(f"--invariant: unknown invariant {name!r}{nearest(name.upper(), INVARIANTS)}")
-    trace.header |= ({"part": True} if arguments.part else {}) | ({"steps": "news"} if arguments.news_only else {})
+            raise BadInput(
+                f"--invariant: unknown invariant {name!r}{nearest(name.upper(), INVARIANTS)}"
+            )
+    trace.header |= ({"part": True} if arguments.part else {}) | (
+        {"steps": "news"} if arguments.news_only else {}
+    )
     profile = _profile(protocol, trace, arguments)
     with screen.progress(f"validating {trace.name}", " bytes") as advance:
-        verdict = judge(trace, protocol, profile, advance, None, arguments.only, arguments.max_violations)
-    files = [word for defect in arguments.defects if defect.endswith(".toml") for word in ("--defect", defect)]
+        verdict = judge(
+            trace, protocol, profile, advance, None, arguments.only, arguments.max_violations
+        )
+    files = [
+        word
+        for defect in arguments.defects
+        if defect.endswith(".toml")
+        for word in ("--defect", defect)
+    ]
     line = shlex.join(["kvpoll", "validate", *arguments.traces, "--profile", profile.name, *files])
-    scope = ["--no-invariants"] if arguments.only == [] else [f"--invariant {name}" for name in arguments.only or ()]
-    whole = " ".join([line, *scope, *["--part"] * arguments.part, *["--news-only"] * arguments.news_only])
+    scope = (
+        ["--no-invariants"]
+        if arguments.only == []
+        else [f"--invariant {name}" for name in arguments.only or ()]
+    )
+    whole = " ".join(
+        [line, *scope, *["--part"] * arguments.part, *["--news-only"] * arguments.news_only]
+    )
     if arguments.json:
         screen.json(as_object(trace, verdict, whole))
     else:
@@ -75,14 +100,23 @@ def _profile(protocol: Protocol, trace: Trace | Traces, arguments: argparse.Name
     """The profile from --profile, or else from the trace's header. Raises BadInput."""
     try:
         named = arguments.profile or recorded_profile(trace.header)
-        return chosen_profile(protocol, str(named), arguments.defects, adapter=str(trace.header.get("adapter", "")))
+        return chosen_profile(
+            protocol, str(named), arguments.defects, adapter=str(trace.header.get("adapter", ""))
+        )
     except BadInput as error:
         if arguments.profile:
             raise
         raise BadInput(f"{trace.name}:1: {error}") from None
 
 
-def show(trace: Trace | Traces, verdict: Verdict, screen: Screen, *, verbose: bool = True, pulls: bool = False) -> None:
+def show(
+    trace: Trace | Traces,
+    verdict: Verdict,
+    screen: Screen,
+    *,
+    verbose: bool = True,
+    pulls: bool = False,
+) -> None:
     """Print the first unexplained event, then every violated invariant and a summary."""
     found = verdict.first
     if found is not None:
@@ -93,10 +127,16 @@ def show(trace: Trace | Traces, verdict: Verdict, screen: Screen, *, verbose: bo
             screen.say(f"  allowed: {text}")
         names = found.explained_by[:SHOWN] + ("...",) * (len(found.explained_by) > SHOWN)
         screen.say(f"  explained by: {', '.join(names) or 'no profile'}")
-    for invariant, (line, violated, name) in sorted(verdict.broken.items(), key=lambda item: item[1].line):
+    for invariant, (line, violated, name) in sorted(
+        verdict.broken.items(), key=lambda item: item[1].line
+    ):
         times = verdict.counts[invariant]
         more = "" if times == 1 else f" ({times:,} in all)"
-        seen = violated.text if verbose else plain(invariant, violated.text, verdict.names, pulls=pulls)
+        seen = (
+            violated.text
+            if verbose
+            else plain(invariant, violated.text, verdict.names, pulls=pulls)
+        )
         screen.say(f"{name}:{line}: {invariant} breaks on {violated.node}: {seen}{more}", "red")
         screen.say(f"  {INVARIANTS[invariant].name} requires: {INVARIANTS[invariant].sentence}")
     for note in verdict.notes:
@@ -104,7 +144,9 @@ def show(trace: Trace | Traces, verdict: Verdict, screen: Screen, *, verbose: bo
     told = f"explained by {verdict.profile}"
     if found is not None:
         told = f"not explained by {verdict.profile}: {plural(verdict.unexplained, 'event')}"
-    broke = f"{with_names(', '.join(verdict.broken))} broke" if verdict.broken else "no invariant broke"
+    broke = (
+        f"{with_names(', '.join(verdict.broken))} broke" if verdict.broken else "no invariant broke"
+    )
     judged = f"{plural(verdict.lines, 'line')}, {plural(verdict.steps, 'step')} checked"
     screen.say(f"{told}; {broke} ({judged})", "green" if verdict.holds else "red")
     if verdict.holds or verbose:
@@ -115,7 +157,11 @@ def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, A
     """A verdict as one JSON object."""
     first = {name: found.violated for name, found in verdict.broken.items()}
     broken = [
-        {**each, "trace": verdict.broken[each["invariant"]].trace, "line": verdict.broken[each["invariant"]].line}
+        {
+            **each,
+            "trace": verdict.broken[each["invariant"]].trace,
+            "line": verdict.broken[each["invariant"]].line,
+        }
         for each in violation_objects(first, verdict.counts)
     ]
     return {
@@ -127,7 +173,9 @@ def as_object(trace: Trace | Traces, verdict: Verdict, line: str) -> dict[str, A
         "lines": verdict.lines,
         "steps": verdict.steps,
         "unexplained": verdict.unexplained,
-        "first": None if verdict.first is None else {"line": verdict.line, **verdict.first._asdict()},
+        "first": None
+        if verdict.first is None
+        else {"line": verdict.line, **verdict.first._asdict()},
         "violations": broken,
         **coverage_json(verdict.coverage),
         "notes": verdict.notes,

@@ -1,10 +1,11 @@
 """The subcommands, and the one place that turns their errors into a message and an exit status.
 
-No user action ends in a traceback. Invalid input is reported in one line with its place, cause and fix, and status 2.
-An internal error is one line too, with status 3; KVPOLL_DEBUG=1 adds the traceback.
+No user action ends in a traceback. Invalid input is reported in one line with its place, cause and
+fix, and status 2. An internal error is one line too, with status 3; KVPOLL_DEBUG=1 adds the
+traceback.
 
-Each subcommand is a module of the same name: ``add`` declares its options, and ``act`` runs it and returns the exit
-status. Only the module of the given subcommand is imported.
+Each subcommand is a module of the same name: ``add`` declares its options, and ``act`` runs it and
+returns the exit status. Only the module of the given subcommand is imported.
 """
 
 from __future__ import annotations
@@ -29,13 +30,24 @@ VERBS: Final = {
     "demo": "Reproduce the known races, then simulate ten minutes with every kind of fault.",
     "reproduce": "Run known races and report what goes wrong under each profile.",
     "run": "Run a scenario with one or many seeds; report violations, failures and latency.",
-    "explore": "Check every interleaving of a small scenario and write the shortest counterexamples.",
-    "fuzz": "Search a vLLM connector or an SGLang backend for invariant violations, and shrink each to a few steps.",
+    "explore": (
+        "Check every interleaving of a small scenario and write the shortest counterexamples."
+    ),
+    "fuzz": (
+        "Search a vLLM connector or an SGLang backend for invariant violations, "
+        "and shrink each to a few steps."
+    ),
     "shrink": "Minimize a run that breaks an invariant and write it as a scenario file.",
     "replay": "Repeat a recorded run and compare it byte for byte with its trace.",
     "validate": "Check a trace against a profile's state machines and the invariants.",
-    "view": "Show a race, scenario, counterexample or trace as an HTML page, a figure or a Perfetto trace.",
-    "list": "Find the races that match an engine's log; list scenarios, profiles, timeouts, invariants and more.",
+    "view": (
+        "Show a race, scenario, counterexample or trace as an HTML page, "
+        "a figure or a Perfetto trace."
+    ),
+    "list": (
+        "Find the races that match an engine's log; list scenarios, profiles, timeouts, "
+        "invariants and more."
+    ),
     "up": "Start a local cluster of real processes under load, watch it and inject faults.",
     "serve": "Run the bootstrap server, where prefill ranks register and decode ranks find them.",
     "doctor": "Test the transports of this machine, or qualify the KV path between two hosts.",
@@ -43,7 +55,9 @@ VERBS: Final = {
 }
 
 RELEASED_VERBS: Final = {
-    "campaign": "Run many seeds with swarm faults into a SQLite store; like `kvpoll run --seeds N --swarm`.",
+    "campaign": (
+        "Run many seeds with swarm faults into a SQLite store; like `kvpoll run --seeds N --swarm`."
+    ),
     "check": "Check a pair of ranks with TLC and with the explorer, and compare their verdicts.",
     "convert": "Write a model, scenario or spec file of the first release in today's formats.",
     "diagram": "Print the state machine of a role in Mermaid.",
@@ -56,14 +70,20 @@ RELEASED_VERBS: Final = {
 EXAMPLES: Final = {
     "demo": ("kvpoll demo",),
     "reproduce": ("kvpoll reproduce sglang-24772", "kvpoll reproduce sglang-25125 --real"),
-    "run": ("kvpoll run sglang-24772 --profile before-sglang-24772", "kvpoll run --seeds 200 --store seeds.jsonl"),
+    "run": (
+        "kvpoll run sglang-24772 --profile before-sglang-24772",
+        "kvpoll run --seeds 200 --store seeds.jsonl",
+    ),
     "explore": ("kvpoll explore one-room-small --profile sglang-0.5.23 --out counterexamples",),
     "fuzz": ("kvpoll fuzz NixlConnector --budget 300", "kvpoll fuzz mooncake --cases 500 --jobs 4"),
     "shrink": ("kvpoll shrink sglang-21299 --profile before-sglang-21299 --invariant S7",),
     "replay": ("kvpoll run happy --record trace.jsonl", "kvpoll replay trace.jsonl"),
     "validate": ("kvpoll run happy --record trace.jsonl", "kvpoll validate trace.jsonl"),
     "view": ("kvpoll view sglang-24772 --out race.html", "kvpoll view sglang-24772 --out race.png"),
-    "list": ("kvpoll list numbers --profile sglang-0.5.23", "kvpoll list races 'KV checksum mismatch'"),
+    "list": (
+        "kvpoll list numbers --profile sglang-0.5.23",
+        "kvpoll list races 'KV checksum mismatch'",
+    ),
     "up": ("kvpoll up --kill decode0 --at 5 --for 3",),
     "serve": ("kvpoll serve --port 8998",),
     "doctor": ("kvpoll doctor shm tcp",),
@@ -80,7 +100,9 @@ EXIT_STATUSES: Final = {
     INTERRUPTED: "interrupted",
 }
 
-EPILOG: Final = f"Exit status: {', '.join(f'{status} {meaning}' for status, meaning in EXIT_STATUSES.items())}."
+EPILOG: Final = (
+    f"Exit status: {', '.join(f'{status} {meaning}' for status, meaning in EXIT_STATUSES.items())}."
+)
 
 
 def perform(words: list[str]) -> int:
@@ -91,15 +113,21 @@ def perform(words: list[str]) -> int:
     except BadInput as error:
         return _complain(_one_line(error), BAD_INPUT)
     except BrokenPipeError:
-        # The reader (head, less) has seen enough. Python would complain again when it flushes at exit.
+        # The reader (head, less) has seen enough. Python would complain again when it flushes at
+        # exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return INTERRUPTED
     except Exception as error:
-        if isinstance(error, ModuleNotFoundError) and (error.name or "kvpoll").partition(".")[0] != "kvpoll":
+        if (
+            isinstance(error, ModuleNotFoundError)
+            and (error.name or "kvpoll").partition(".")[0] != "kvpoll"
+        ):
             told = f"`kvpoll {words[0]}` needs {error.name}, which is not installed"
             return _complain(f"{told}: pip install '/path/to/kvpoll[sim]'", BAD_INPUT)
         if isinstance(error, OSError) and error.errno in DISK_IS_FULL:
-            return _complain(f"cannot write: {error.strerror}; free some disk space and retry", BAD_INPUT)
+            return _complain(
+                f"cannot write: {error.strerror}; free some disk space and retry", BAD_INPUT
+            )
         if isinstance(error, UnicodeEncodeError) and error.encoding != "utf-8":
             told = f"{error.object[:200]!r} cannot be encoded in this locale ({error.encoding})"
             return _complain(f"{told}; set PYTHONUTF8=1", BAD_INPUT)
@@ -110,7 +138,9 @@ def perform(words: list[str]) -> int:
 
 
 def _interruptibly(words: list[str]) -> int:
-    """Ctrl-C can break the cleanup of the code that it interrupts. That error is no internal error."""
+    """Ctrl-C can break the cleanup of the code that it interrupts. That error is no
+    internal error.
+    """
     try:
         return _act(words)
     except Exception as error:
@@ -139,8 +169,12 @@ def _top() -> Parser:
     parser = Parser(
         prog="kvpoll",
         usage="kvpoll SUBCOMMAND ...",
-        epilog=f"subcommands:\n{verbs}\n\nRun `kvpoll SUBCOMMAND --help` for its options.\n{EPILOG}",
-        description="Simulate, check and run the KV-transfer protocol of prefill/decode disaggregation.",
+        epilog=(
+            f"subcommands:\n{verbs}\n\nRun `kvpoll SUBCOMMAND --help` for its options.\n{EPILOG}"
+        ),
+        description=(
+            "Simulate, check and run the KV-transfer protocol of prefill/decode disaggregation."
+        ),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action="version", version=f"kvpoll {__version__}")
@@ -148,18 +182,28 @@ def _top() -> Parser:
 
 
 def parser_of(verb: str) -> Parser:
-    """The parser of one subcommand. Raises BadInput for an unknown one, with the nearest valid name."""
+    """The parser of one subcommand. Raises BadInput for an unknown one, with the nearest valid
+    name.
+    """
     if verb not in VERBS and verb not in RELEASED_VERBS:
         raise BadInput(f"unknown subcommand {verb!r}{nearest(verb, VERBS)}")
     module = _implementation(verb)
-    parser = Parser(prog=f"kvpoll {verb}", description=(VERBS | RELEASED_VERBS)[verb], formatter_class=Paragraphs)
-    parser.add_argument("--json", action="store_true", help="print one JSON object on standard output")
+    parser = Parser(
+        prog=f"kvpoll {verb}",
+        description=(VERBS | RELEASED_VERBS)[verb],
+        formatter_class=Paragraphs,
+    )
+    parser.add_argument(
+        "--json", action="store_true", help="print one JSON object on standard output"
+    )
     parser.set_defaults(act=module.act, parser=parser)
     module.add(parser)
     parser.notes = parser.epilog or ""
     examples = "\n".join(f"  {line}" for line in EXAMPLES.get(verb, ()))
     statuses = "" if "Exit status" in parser.notes else EPILOG
-    parser.epilog = "\n\n".join(filter(None, [parser.notes, examples and f"example:\n{examples}", statuses]))
+    parser.epilog = "\n\n".join(
+        filter(None, [parser.notes, examples and f"example:\n{examples}", statuses])
+    )
     return parser
 
 
@@ -181,7 +225,12 @@ def read(words: Sequence[str]) -> argparse.Namespace:
         given = unknown[0].partition("=")[0]
         if not given.startswith("-"):
             raise BadInput(f"unexpected argument {unknown[0]!r}; see `{parser.prog} --help`")
-        options = [name for action in parser._actions for name in action.option_strings if name.startswith("--")]
+        options = [
+            name
+            for action in parser._actions
+            for name in action.option_strings
+            if name.startswith("--")
+        ]
         raise BadInput(f"{parser.prog} has no option {given!r}{nearest(given, options)}")
     return arguments
 

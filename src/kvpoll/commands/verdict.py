@@ -25,7 +25,11 @@ def show_violations(
 ) -> None:
     """Print each broken invariant in words, with the evidence of its first violation below it."""
     for name, found in by_first_violation(first):
-        screen.wrap(f"{name:<3} {in_words(name, known)} ({plural(counts.get(name, 1), 'time')})", indent, indent + 4)
+        screen.wrap(
+            f"{name:<3} {in_words(name, known)} ({plural(counts.get(name, 1), 'time')})",
+            indent,
+            indent + 4,
+        )
         screen.say(f"{' ' * indent}    first at {seconds(found.t)}, {found.node}: {found.text}")
 
 
@@ -47,7 +51,9 @@ def show_reason(
     screen.wrap(f"at {seconds(found.t)}{request}, {found.node}: {seen}", indent + 4, indent + 4)
 
 
-def show_checked(coverage: Mapping[str, Coverage], scope: str, screen: Screen, *, verbose: bool) -> None:
+def show_checked(
+    coverage: Mapping[str, Coverage], scope: str, screen: Screen, *, verbose: bool
+) -> None:
     """Print how many invariants checked something ``scope``, such as "on 5 requests"."""
     if not coverage:
         return
@@ -70,17 +76,26 @@ def report_never_called(coverage: Mapping[str, Coverage], screen: Screen, *, is_
 
 
 def show_coverage(coverage: Mapping[str, Coverage], screen: Screen) -> None:
-    """Print how much each invariant checked: one line for each that applied an exemption, and the others by count."""
+    """Print how much each invariant checked: one line for each that applied an exemption, and the
+    others by count.
+    """
     plain: dict[tuple[int, str], list[str]] = {}
     lines = []
     for name, each in coverage.items():
         applied = [
-            f"{effect}: " + ", ".join(f"{exemption} {count:,}" for exemption, count in by_count(dict(counts)).items())
+            f"{effect}: "
+            + ", ".join(
+                f"{exemption} {count:,}" for exemption, count in by_count(dict(counts)).items()
+            )
             for effect, counts in (("exempted", each.exempted), ("relaxed", each.relaxed))
             if counts
         ]
         if applied:
-            lines.append("; ".join([f"{_named([name])}: checked {plural(each.checked, each.unit[:-1])}", *applied]))
+            lines.append(
+                "; ".join(
+                    [f"{_named([name])}: checked {plural(each.checked, each.unit[:-1])}", *applied]
+                )
+            )
         elif each.checked:
             plain.setdefault((each.checked, each.unit), []).append(name)
     for (count, unit), names in sorted(plain.items(), reverse=True):
@@ -91,18 +106,29 @@ def show_coverage(coverage: Mapping[str, Coverage], screen: Screen) -> None:
 
 def warn_of_unchecked(coverage: Mapping[str, Coverage], screen: Screen) -> None:
     """Print the invariants that checked nothing, about which the verdict therefore says nothing."""
-    for is_exempt, text in ((True, "every request was exempt from"), (False, "nothing to check for")):
-        names = [name for name, each in coverage.items() if not each.checked and bool(each.exempted) == is_exempt]
+    for is_exempt, text in (
+        (True, "every request was exempt from"),
+        (False, "nothing to check for"),
+    ):
+        names = [
+            name
+            for name, each in coverage.items()
+            if not each.checked and bool(each.exempted) == is_exempt
+        ]
         if names:
             screen.wrap(f"warning: {text} {_named(names)}", 0, 2)
 
 
 def _named(invariants: Sequence[str]) -> str:
-    return ", ".join(f"{name} {INVARIANTS[name].name}" if name in INVARIANTS else name for name in invariants)
+    return ", ".join(
+        f"{name} {INVARIANTS[name].name}" if name in INVARIANTS else name for name in invariants
+    )
 
 
 def show_view_command(command: str, screen: Screen) -> None:
-    """Print the `kvpoll view` command with the same arguments as this `kvpoll run` or `kvpoll validate` command."""
+    """Print the `kvpoll view` command with the same arguments as this `kvpoll run` or `kvpoll
+    validate` command.
+    """
     screen.say(f"to see it: kvpoll view {command.split(' ', 2)[2]}")
 
 
@@ -112,7 +138,10 @@ def show_answers(causes: dict[str, int], ttft_s: Sequence[float], screen: Screen
         rows = [[cause, f"{count:,}"] for cause, count in by_count(causes).items()]
         screen.table(["first cause of failure", "requests"], rows, right=["requests"])
     found = percentiles(ttft_s)
-    screen.say("time to first token: " + ", ".join(f"{name} {seconds(value)}" for name, value in found.items()))
+    screen.say(
+        "time to first token: "
+        + ", ".join(f"{name} {seconds(value)}" for name, value in found.items())
+    )
 
 
 __getattr__ = forward(__name__)

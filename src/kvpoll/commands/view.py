@@ -21,30 +21,51 @@ FIGURES: Final = (".png", ".svg", ".pdf")
 
 
 def add(parser: argparse.ArgumentParser) -> None:
-    """Declare the options of ``kvpoll view``: those that determine a run, and those of the output."""
+    """Declare the options of ``kvpoll view``: those that determine a run, and those of
+    the output.
+    """
     add_arguments(parser)
-    inputs, profile = (action for action in parser._actions if action.dest in ("scenario", "profile"))
+    inputs, profile = (
+        action for action in parser._actions if action.dest in ("scenario", "profile")
+    )
     inputs.dest, inputs.metavar, inputs.nargs, inputs.required = "inputs", "INPUT", "+", True
-    inputs.help = "a race, scenario or counterexample; or recorded traces of one machine, as files, a folder or -"
-    profile.help = "profile to show (default: the trace's or scenario's; for a race, one that has the bug)"
+    inputs.help = (
+        "a race, scenario or counterexample; or recorded traces of one machine, as files, "
+        "a folder or -"
+    )
+    profile.help = (
+        "profile to show (default: the trace's or scenario's; for a race, one that has the bug)"
+    )
     says = "the file to write: an .html page, or a .png, .svg or .pdf figure (default: NAME.html)"
     parser.add_argument("--out", metavar="FILE", help=says)
-    parser.add_argument("--perfetto", metavar="FILE", help="write a Perfetto trace; without --out, write nothing else")
-    says = "show this profile beside the first (default for a race without --profile: one that holds)"
+    parser.add_argument(
+        "--perfetto",
+        metavar="FILE",
+        help="write a Perfetto trace; without --out, write nothing else",
+    )
+    says = (
+        "show this profile beside the first (default for a race without --profile: one that holds)"
+    )
     parser.add_argument("--compare", metavar="PROFILE", help=says)
     says = "the request to show, by id or room number (default: that of the first violation)"
     parser.add_argument("--request", metavar="ID", help=says)
     says = "space the events evenly by their order (default), or by time"
     parser.add_argument("--spacing", choices=("order", "time"), default="order", help=says)
     parser.set_defaults(seed=None)
-    parser.epilog = "Exit status: 0 if the files were written, whether or not the run violates an invariant."
+    parser.epilog = (
+        "Exit status: 0 if the files were written, whether or not the run violates an invariant."
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
     """Simulate or read the runs, write the files, and print what they show."""
     traces = view_input.trace_files(arguments.inputs)
     _check_targets(arguments, [*traces, *arguments.inputs])
-    subject = view_input.recorded(traces, arguments, screen) if traces else view_input.simulated(arguments, screen)
+    subject = (
+        view_input.recorded(traces, arguments, screen)
+        if traces
+        else view_input.simulated(arguments, screen)
+    )
     request, line = _request(subject, arguments.request), _line(arguments)
     by_order, written = arguments.spacing == "order", []
     if arguments.out or not arguments.perfetto:
@@ -54,7 +75,12 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
                 _draw(subject, out, request, by_order)
             else:
                 page = html(
-                    subject.runs, subject.title, story=subject.story, command=line, request=request, by_order=by_order
+                    subject.runs,
+                    subject.title,
+                    story=subject.story,
+                    command=line,
+                    request=request,
+                    by_order=by_order,
                 )
                 with open_to_write(out) as file:
                     file.write(page)
@@ -67,17 +93,24 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 
 def _check_targets(arguments: argparse.Namespace, inputs: list[str]) -> None:
-    """Refuse, before any work, a file that cannot be made or that would replace an input. Raises BadInput."""
+    """Refuse, before any work, a file that cannot be made or that would replace an input. Raises
+    BadInput.
+    """
     suffix = Path(arguments.out).suffix if arguments.out else ".html"
     if suffix not in (".html", ".htm", *FIGURES):
         raise BadInput(f"--out {arguments.out}: the name must end in .html, .png, .svg or .pdf")
     for package, is_needed in (("matplotlib", suffix in FIGURES), ("perfetto", arguments.perfetto)):
         if is_needed and find_spec(package) is None:
-            raise BadInput(f"this output needs {package}, which is missing: pip install '/path/to/kvpoll[reports]'")
+            raise BadInput(
+                f"this output needs {package}, which is missing: "
+                "pip install '/path/to/kvpoll[reports]'"
+            )
     taken = {Path(name).resolve() for name in inputs}
     for target in filter(None, (arguments.out, arguments.perfetto)):
         if Path(target).resolve() in taken:
-            raise BadInput(f"{target}: is already an input or output of this command; choose another name")
+            raise BadInput(
+                f"{target}: is already an input or output of this command; choose another name"
+            )
         taken.add(Path(target).resolve())
 
 
@@ -89,7 +122,9 @@ def _request(subject: Subject, given: str | None) -> str | None:
     for pair, name in names.items():
         if given in (name, str(pair[0])):
             return name
-    raise BadInput(f"--request: the run has no request {given!r}{nearest(given, list(names.values())[:1000])}")
+    raise BadInput(
+        f"--request: the run has no request {given!r}{nearest(given, list(names.values())[:1000])}"
+    )
 
 
 def _draw(subject: Subject, out: Path, request: str | None, by_order: bool) -> None:
@@ -122,7 +157,9 @@ def _line(arguments: argparse.Namespace) -> str:
     return shlex.join(["kvpoll", "view", *repeated(arguments, *options), *faults])
 
 
-def _report(subject: Subject, written: list[Path], line: str, as_json: bool, screen: Screen) -> None:
+def _report(
+    subject: Subject, written: list[Path], line: str, as_json: bool, screen: Screen
+) -> None:
     if as_json:
         runs = [
             {

@@ -36,8 +36,8 @@ def find(name: str) -> Any:
 def load(path: Path | str | None = None) -> Any:
     """Load the bundled protocol.
 
-    path: a spec file of the first release, whose edits are applied to it. Raises BadInput if that file is invalid, or
-    has an edit that cannot be converted.
+    path: a spec file of the first release, whose edits are applied to it. Raises BadInput if that
+    file is invalid, or has an edit that cannot be converted.
     """
     if path is None:
         return import_module("kvpoll.spec.protocol").load()

@@ -1,7 +1,8 @@
 """Spec files (``kvpoll.toml``) of the first release, converted to changes of today's protocol.
 
-A user's file is a copy of the released one with edits. ``released_spec.json`` holds what the released file decided, so
-the edits can be found. Those of rules become part of a profile's label, and those of rows become a defect.
+A user's file is a copy of the released one with edits. ``released_spec.json`` holds what the
+released file decided, so the edits can be found. Those of rules become part of a profile's label,
+and those of rows become a defect.
 """
 
 from __future__ import annotations
@@ -39,8 +40,8 @@ PROSE: Final = ("title", "source", "defect", "transition", "joint")
 
 
 class Converted(NamedTuple):
-    """One profile of a spec file. label: today's profile with the changed rules. defect: the text of a defect file
-    with the changed rows, or "".
+    """One profile of a spec file. label: today's profile with the changed rules. defect: the text
+    of a defect file with the changed rows, or "".
     """
 
     label: str
@@ -48,12 +49,16 @@ class Converted(NamedTuple):
 
 
 def essence(data: Table) -> Table:
-    """What a spec file decides, without its prose: profiles, bounds, rows, and a digest of the rest of each role."""
+    """What a spec file decides, without its prose: profiles, bounds, rows, and a digest of the rest
+    of each role.
+    """
     rows, rest = [], {}
     for name, role in data["role"].items():
         lease = role.get("lease", {})
         for row in (*role["transition"], *lease.get("transition", ()), *lease.get("joint", ())):
-            rows.append({"role": name, **{key: value for key, value in row.items() if key not in PROSE}})
+            rows.append(
+                {"role": name, **{key: value for key, value in row.items() if key not in PROSE}}
+            )
         parts = [
             {
                 key: sorted(value) if key == "facts" else value
@@ -64,24 +69,31 @@ def essence(data: Table) -> Table:
         ]
         rest[name] = hashlib.sha256(json.dumps(parts, sort_keys=True).encode()).hexdigest()[:12]
     profiles = {
-        name: {"base": each.get("base"), "rules": each.get("rules", {})} for name, each in data["profile"].items()
+        name: {"base": each.get("base"), "rules": each.get("rules", {})}
+        for name, each in data["profile"].items()
     }
     return {"bounds": data["bounds"], "rest": rest, "profiles": profiles, "rows": rows}
 
 
 @functools.cache
 def _released() -> Table:
-    found: Table = json.loads(Path(__file__).with_name("released_spec.json").read_text(encoding="utf-8"))
+    found: Table = json.loads(
+        Path(__file__).with_name("released_spec.json").read_text(encoding="utf-8")
+    )
     return found
 
 
 class SpecFile:
-    """One spec file. Raises BadInput if it is not one, or has an edit that today's protocol cannot express."""
+    """One spec file. Raises BadInput if it is not one, or has an edit that today's protocol cannot
+    express.
+    """
 
     def __init__(self, path: Path | str) -> None:
         self.source = source = Source(path)
         if source.data.get("version") != 1:
-            raise source.error(("version",), "a spec file of the first release, with `version = 1`, was expected")
+            raise source.error(
+                ("version",), "a spec file of the first release, with `version = 1`, was expected"
+            )
         try:
             self._own = essence(source.data)
             self.profiles = {name: self._convert(name) for name in self._own["profiles"]}
@@ -89,11 +101,18 @@ class SpecFile:
         except BadInput:
             raise
         except (KeyError, TypeError, AttributeError, ValueError, RecursionError) as error:
-            raise source.error((), f"the spec file is incomplete or damaged ({error!r}); restore it") from None
+            raise source.error(
+                (), f"the spec file is incomplete or damaged ({error!r}); restore it"
+            ) from None
         for role in self._own["rest"].keys() | _released()["rest"].keys():
             if self._own["rest"].get(role) != _released()["rest"].get(role):
-                told = f"the states, facts, or ignored, illegal or stale cells of {role!r} were edited"
-                raise source.error(("role", role), f"{told}, which is not converted; write that edit as a defect file")
+                told = (
+                    f"the states, facts, or ignored, illegal or stale cells of {role!r} were edited"
+                )
+                raise source.error(
+                    ("role", role),
+                    f"{told}, which is not converted; write that edit as a defect file",
+                )
 
     @property
     def changes_bounds(self) -> bool:
@@ -103,23 +122,33 @@ class SpecFile:
     def profile(self, name: str) -> Converted:
         """One profile of the file. Raises BadInput."""
         if name not in self.profiles:
-            raise BadInput(f"{self.source.name} has no profile {name!r}{nearest(name, self.profiles)}")
+            raise BadInput(
+                f"{self.source.name} has no profile {name!r}{nearest(name, self.profiles)}"
+            )
         return self.profiles[name]
 
     def protocol(self) -> Protocol:
-        """Today's protocol with the file's bounds, and the file's profiles under their own names."""
+        """Today's protocol with the file's bounds, and the file's profiles under their
+        own names.
+        """
         protocol, profiles = load(), dict[str, Profile]()
         for name, (label, text) in self.profiles.items():
             defects = [protocol.read_defect(Source(self.source.name, text))] if text else []
-            profiles[name] = dataclasses.replace(protocol.profile(label).with_defects(defects), name=name)
-        return dataclasses.replace(protocol, profiles={**protocol.profiles, **profiles}, bounds=self.bounds)
+            profiles[name] = dataclasses.replace(
+                protocol.profile(label).with_defects(defects), name=name
+            )
+        return dataclasses.replace(
+            protocol, profiles={**protocol.profiles, **profiles}, bounds=self.bounds
+        )
 
     def _convert(self, name: str) -> Converted:
         base = name
         while base not in _released()["profiles"]:
             base = self._own["profiles"][base]["base"] or "reference"
         rules, before = _rules(self._own, name), _rules(_released(), base)
-        label = labelled(base, [f"{rule}={value}" for rule, value in rules.items() if before.get(rule) != value])
+        label = labelled(
+            base, [f"{rule}={value}" for rule, value in rules.items() if before.get(rule) != value]
+        )
         with self.source.blames(("profile", name)):
             today = load().profile(label)
         old, new = _cells(_released(), rules), _cells(self._own, rules)
@@ -132,7 +161,10 @@ class SpecFile:
             lines = [*(f"- {where}{row}" for row in rows), *(f"+ {where}{row}" for row in edited)]
             tables[role][PAIRS if is_pair else other] += lines
         text = "".join(
-            f"\n[{role}]\n" + "".join(f"{heard} = {json.dumps(lines, indent=2)}\n" for heard, lines in table.items())
+            f"\n[{role}]\n"
+            + "".join(
+                f"{heard} = {json.dumps(lines, indent=2)}\n" for heard, lines in table.items()
+            )
             for role, table in tables.items()
         )
         causes = {row.cause for rows in new.values() for row in rows} - {
@@ -149,11 +181,16 @@ def _rules(spec: Table, name: str) -> Table:
 
 
 def _cells(spec: Table, rules: Table) -> defaultdict[tuple[str, str, str, bool], list[Row]]:
-    """(role, state, fact or lease, is it a lease?) -> the rows that exist under these rules, in today's words."""
+    """(role, state, fact or lease, is it a lease?) -> the rows that exist under these rules, in
+    today's words.
+    """
     cells = defaultdict[tuple[str, str, str, bool], list[Row]](list)
     for entry in spec["rows"]:
         conditions = entry.get("when", {}).items()
-        if all(rules[rule] in (value if isinstance(value, list) else [value]) for rule, value in conditions):
+        if all(
+            rules[rule] in (value if isinstance(value, list) else [value])
+            for rule, value in conditions
+        ):
             is_pair = "poll" in entry
             keys = (entry["poll"], entry["lease"]) if is_pair else (entry["from"], [entry["fact"]])
             for state, other in itertools.product(*keys):
@@ -162,7 +199,9 @@ def _cells(spec: Table, rules: Table) -> defaultdict[tuple[str, str, str, bool],
 
 
 def _row(entry: Table) -> Row:
-    guards, updates = (tuple(WORDS.get(word, word) for word in entry.get(key, ())) for key in ("guards", "update"))
+    guards, updates = (
+        tuple(WORDS.get(word, word) for word in entry.get(key, ())) for key in ("guards", "update")
+    )
     to = entry.get("to") or entry.get("to_lease") or entry.get("to_poll") or ""
     calls = [action.rstrip(")").partition("(") for action in entry.get("actions", ())]
     actions = tuple((name, (argument,) if argument else ()) for name, _, argument in calls)
@@ -170,11 +209,16 @@ def _row(entry: Table) -> Row:
 
 
 def _edited(today: tuple[Row, ...], old: list[Row], new: list[Row], is_pair: bool) -> Iterator[Row]:
-    """Today's rows of a cell with the edit from ``old`` to ``new`` applied. Rows are matched by their guards."""
+    """Today's rows of a cell with the edit from ``old`` to ``new`` applied. Rows are matched by
+    their guards.
+    """
     released, current = ({row.guards: row for row in reversed(rows)} for rows in (old, today))
-    later = [row for row in today if row.guards and row.guards not in released]  # added since the release
+    # added since the release
+    later = [row for row in today if row.guards and row.guards not in released]
     edited = [_merged(current.get(row.guards), released.get(row.guards), row) for row in new]
-    otherwise = [row for row in today if row.end] or ([] if is_pair else [Row((), "", IGNORED, "", (), ())])
+    otherwise = [row for row in today if row.end] or (
+        [] if is_pair else [Row((), "", IGNORED, "", (), ())]
+    )
     for row in (*later, *edited, *otherwise):
         yield row
         if not row.guards:
@@ -185,4 +229,6 @@ def _merged(today: Row | None, old: Row | None, new: Row) -> Row:
     """Today's row with the fields that the user has changed."""
     if today is None or old is None or today.end:
         return new
-    return today._replace(**{name: value for name, value in new._asdict().items() if value != getattr(old, name)})
+    return today._replace(
+        **{name: value for name, value in new._asdict().items() if value != getattr(old, name)}
+    )

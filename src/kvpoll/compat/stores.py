@@ -1,7 +1,8 @@
-"""The seed stores of the first release: ``campaign.sqlite`` and the ``results.jsonl`` of ``kvpoll run --out``.
+"""The seed stores of the first release: ``campaign.sqlite`` and the ``results.jsonl`` of
+``kvpoll run --out``.
 
-Both are read and extended in their own format. Results of another simulator stay where they are, and are reported
-apart as sections, like those of today's store.
+Both are read and extended in their own format. Results of another simulator stay where they are,
+and are reported apart as sections, like those of today's store.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ from kvpoll.sim.campaigns.seed_store import Section
 from kvpoll.spec.source import BadInput
 
 Opened = tuple[dict[int, Record], list[Section], Callable[[Mapping[str, Any]], Any]]
-"""As from ``seed_file.open_store``: this run's results, the other sections, and a function that appends a result."""
+"""As from ``seed_file.open_store``: this run's results, the other sections, and a function that
+appends a result.
+"""
 
 APPLICATION_ID: Final = 0x6B76706C
 RESULTS: Final = "results.jsonl"
@@ -47,10 +50,16 @@ PRAGMA user_version = 1;
 
 
 def open_released_store(name: str | None, prepared: Prepared) -> Opened | None:
-    """Open a seed store of the first release: a SQLite file or an ``--out`` folder. Returns None for anything else."""
+    """Open a seed store of the first release: a SQLite file or an ``--out`` folder. Returns None
+    for anything else.
+    """
     if name is not None and Path(name).is_dir() and (Path(name) / RESULTS).is_file():
         return _open_folder(Path(name) / RESULTS, _key(prepared))
-    return Database(Path(name)).open_for(prepared) if name is not None and _is_sqlite(Path(name)) else None
+    return (
+        Database(Path(name)).open_for(prepared)
+        if name is not None and _is_sqlite(Path(name))
+        else None
+    )
 
 
 def _is_sqlite(path: Path) -> bool:
@@ -86,11 +95,14 @@ class Database:
         with self._explained():
             runs = "SELECT * FROM runs WHERE campaign = ? ORDER BY seed"
             return [
-                (each, self._select(runs, each["id"])) for each in self._select("SELECT * FROM campaigns ORDER BY id")
+                (each, self._select(runs, each["id"]))
+                for each in self._select("SELECT * FROM campaigns ORDER BY id")
             ]
 
     def open_for(self, prepared: Prepared) -> Opened:
-        """The results of this plan and simulator, those of all other campaigns, and a function that adds a result."""
+        """The results of this plan and simulator, those of all other campaigns, and a function that
+        adds a result.
+        """
         identity, key = prepared.identity, _key(prepared)
         name, _, digest = identity["scenario"].rpartition(" ")
         self._insert(
@@ -110,7 +122,10 @@ class Database:
             },
         )
         sections = {
-            row["key"]: (row["id"], Section(_identity(row), {run["seed"]: record_of_row(run) for run in runs}))
+            row["key"]: (
+                row["id"],
+                Section(_identity(row), {run["seed"]: record_of_row(run) for run in runs}),
+            )
             for row, runs in self.campaigns()
         }
         number, own = sections.pop(key)
@@ -124,14 +139,17 @@ class Database:
     def _select(self, query: str, *values: Any) -> list[Record]:
         rows = map(dict, self._connection.execute(query, values))
         return [
-            {key: json.loads(value) if key in JSON_COLUMNS else value for key, value in row.items()} for row in rows
+            {key: json.loads(value) if key in JSON_COLUMNS else value for key, value in row.items()}
+            for row in rows
         ]
 
     def _insert(self, table: str, row: Record) -> None:
         values = [json.dumps(value) if key in JSON_COLUMNS else value for key, value in row.items()]
         with self._explained():
             marks = ", ".join("?" * len(row))
-            self._connection.execute(f"INSERT OR IGNORE INTO {table} ({', '.join(row)}) VALUES ({marks})", values)
+            self._connection.execute(
+                f"INSERT OR IGNORE INTO {table} ({', '.join(row)}) VALUES ({marks})", values
+            )
 
     @contextlib.contextmanager
     def _explained(self) -> Iterator[None]:
@@ -157,7 +175,9 @@ def _identity(row: Record) -> Record:
 
 
 def record_of_row(row: Record) -> Record:
-    """A row of ``runs`` with the keys of today's records added. It has the evidence of its first violation only."""
+    """A row of ``runs`` with the keys of today's records added. It has the evidence of its first
+    violation only.
+    """
     first = {key: row[key] for key in ("t", "node", "text")}
     names = sorted(row["counts"], key=lambda name: name != row["invariant"])
     violations = [
@@ -181,7 +201,9 @@ def row_of_record(record: Mapping[str, Any]) -> Record:
     """Today's record as a row of ``runs``."""
     violations, faults = record.get("violations", []), record.get("faults", [])
     first, marks = violations[0] if violations else record, record.get("marks", {})
-    fired = {each["kind"]: marks.get(f"fault:{each['kind']}", 1) for each in faults if each["fired"]}
+    fired = {
+        each["kind"]: marks.get(f"fault:{each['kind']}", 1) for each in faults if each["fired"]
+    }
     return {
         "seed": record["seed"],
         "digest": record.get("digest"),
@@ -199,7 +221,9 @@ def row_of_record(record: Mapping[str, Any]) -> Record:
 
 
 def _open_folder(path: Path, key: str) -> Opened:
-    """The ``results.jsonl`` of a folder. Each line names its run by one digest, which is all that labels a section."""
+    """The ``results.jsonl`` of a folder. Each line names its run by one digest, which is all that
+    labels a section.
+    """
     text, write = append_to(str(path))
     sections: dict[str, Section] = {}
     for number, line in enumerate(text[: text.rfind(b"\n") + 1].splitlines(), 1):
@@ -208,7 +232,9 @@ def _open_folder(path: Path, key: str) -> Opened:
             section = sections.setdefault(entry["run"], Section({"run": entry["run"]}))
             section.results[entry["seed"]] = _record_of_line(entry)
         except (ValueError, KeyError, TypeError, AttributeError):
-            raise BadInput(f"{path}:{number}: not a result of `kvpoll run --seeds`; choose another --out") from None
+            raise BadInput(
+                f"{path}:{number}: not a result of `kvpoll run --seeds`; choose another --out"
+            ) from None
 
     def add(record: Mapping[str, Any]) -> None:
         if record["verdict"] != CRASHED:
@@ -218,14 +244,33 @@ def _open_folder(path: Path, key: str) -> Opened:
 
 
 def _record_of_line(entry: Record) -> Record:
-    drawn = [{"kind": kind, "fired": key == "fired"} for key in ("fired", "unfired") for kind in entry[key]]
-    violations = [{"invariant": name, "times": 1, **found} for name, found in entry["violations"].items()]
-    return {"faults": drawn, "verdict": "holds" if entry["holds"] else "breaks", **entry, "violations": violations}
+    drawn = [
+        {"kind": kind, "fired": key == "fired"}
+        for key in ("fired", "unfired")
+        for kind in entry[key]
+    ]
+    violations = [
+        {"invariant": name, "times": 1, **found} for name, found in entry["violations"].items()
+    ]
+    return {
+        "faults": drawn,
+        "verdict": "holds" if entry["holds"] else "breaks",
+        **entry,
+        "violations": violations,
+    }
 
 
 def _line_of_record(record: Mapping[str, Any], key: str) -> Record:
-    fired, unfired = ([each["kind"] for each in record["faults"] if each["fired"] is did] for did in (True, False))
+    fired, unfired = (
+        [each["kind"] for each in record["faults"] if each["fired"] is did] for did in (True, False)
+    )
     draw = hashlib.sha256(json.dumps(record["faults"]).encode()).hexdigest()[:8]
     violations = {each["invariant"]: each for each in record["violations"]}
-    released = {"holds": not violations, "violations": violations, "fired": fired, "unfired": unfired, "draw": draw}
+    released = {
+        "holds": not violations,
+        "violations": violations,
+        "fired": fired,
+        "unfired": unfired,
+        "draw": draw,
+    }
     return {**record, **released, "run": key}

@@ -1,1 +1,3 @@
-"""The adapters for serving engines: one package for each engine, and the modules that both share."""
+"""The adapters for serving engines: one package for each engine, and the modules that
+both share.
+"""

@@ -23,7 +23,9 @@ def cause_of(error: Exception) -> str:
 
 
 class logged:  # noqa: N801  (named like the context managers of contextlib)
-    """Log an exception of the block, and continue after the block. A generator would be slow for every step."""
+    """Log an exception of the block, and continue after the block. A generator would be slow for
+    every step.
+    """
 
     __slots__ = ("_activity",)
 
@@ -41,7 +43,9 @@ class logged:  # noqa: N801  (named like the context managers of contextlib)
 
 
 def contained(fallback: Callable[..., Any] = lambda *arguments, **more: None) -> Callable[[F], F]:
-    """Decorate a method so that an exception is logged, and the caller gets ``fallback(self, cause, *arguments)``."""
+    """Decorate a method so that an exception is logged, and the caller gets
+    ``fallback(self, cause, *arguments)``.
+    """
 
     def decorate(method: F) -> F:
         @functools.wraps(method)

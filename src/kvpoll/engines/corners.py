@@ -1,8 +1,9 @@
 """Samples of a model's own parameters, for loaders that bypass ``load_weights``.
 
-However TP splits a matrix, the first rank's share begins with the first row and column of the whole. So that corner is
-the same for all parallel sizes. Parameters that are quantized or rearranged for a kernel are left out, and so are
-experts, because their place and format depend on the deployment.
+However TP splits a matrix, the first rank's share begins with the first row and column of the
+whole. So that corner is the same for all parallel sizes. Parameters that are quantized or
+rearranged for a kernel are left out, and so are experts, because their place and format depend on
+the deployment.
 """
 
 from __future__ import annotations
@@ -44,7 +45,12 @@ def _corner(module: Any, part: str) -> digests.Sample | None:
     is_plain = method is None or type(method).__name__.startswith("Unquantized")
     if weight is None or not is_plain or getattr(module, "use_intel_amx_backend", False):
         return None
-    if weight.is_meta or not weight.numel() or not weight.is_floating_point() or weight.element_size() < 2:
+    if (
+        weight.is_meta
+        or not weight.numel()
+        or not weight.is_floating_point()
+        or weight.element_size() < 2
+    ):
         return None
     if weight.ndim == 1:
         values = weight.data[:COLUMNS]
@@ -55,28 +61,43 @@ def _corner(module: Any, part: str) -> digests.Sample | None:
         values = weight.data[[row for row in starts if row < len(weight)], :COLUMNS]
     else:
         return None
-    return digests.Sample(0, f"{tuple(values.shape)} {values.dtype}", digests.hashed(values.tolist(), 16))
+    return digests.Sample(
+        0, f"{tuple(values.shape)} {values.dtype}", digests.hashed(values.tolist(), 16)
+    )
 
 
 def merged(ranks: Iterable[Corners]) -> Corners:
-    """The corners of a whole model. ranks: in their order, so that each stage's first TP rank has the say."""
+    """The corners of a whole model. ranks: in their order, so that each stage's first TP rank has
+    the say.
+    """
     return {name: each for own in reversed([*ranks]) for name, each in own.items()}
 
 
 def on_stage(found: Corners, is_last: bool) -> Corners:
-    """Leave out the head and the final norm on an earlier pipeline stage, which may have them without loading them."""
+    """Leave out the head and the final norm on an earlier pipeline stage, which may have them
+    without loading them.
+    """
     return {
         name: each
         for name, each in found.items()
-        if is_last or digests.NUMBER.search(name) or digests.part_of(name) not in ("output head", "norms")
+        if is_last
+        or digests.NUMBER.search(name)
+        or digests.part_of(name) not in ("output head", "norms")
     }
 
 
 def digest(found: Mapping[str, digests.Sample | None]) -> bytes:
-    """One digest for each of ``digests.PARTS``; b"" if nothing was sampled. A tied head does not count."""
-    by_part = {part: {name: found[name] for name in found if digests.part_of(name) == part} for part in digests.PARTS}
+    """One digest for each of ``digests.PARTS``; b"" if nothing was sampled. A tied head does not
+    count.
+    """
+    by_part = {
+        part: {name: found[name] for name in found if digests.part_of(name) == part}
+        for part in digests.PARTS
+    }
     tied = [*filter(None, by_part["embeddings"].values())]
-    by_part["output head"] = {name: each for name, each in by_part["output head"].items() if each not in tied}
+    by_part["output head"] = {
+        name: each for name, each in by_part["output head"].items() if each not in tied
+    }
     parts = []
     for own in by_part.values():
         known = [(name, each) for name, each in own.items() if each]

@@ -1,8 +1,8 @@
 """Digests of a model's weights, from samples of its tensors.
 
-There is one digest for each part of the model. It has two halves: the *form* covers names, shapes and dtypes, and
-the rest covers the values. Two parts of one form can be compared. Of two forms, as with fused and separate experts,
-nothing is known.
+There is one digest for each part of the model. It has two halves: the *form* covers names, shapes
+and dtypes, and the rest covers the values. Two parts of one form can be compared. Of two forms, as
+with fused and separate experts, nothing is known.
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ PARTS: Final = {
     "experts": re.compile(r"\.experts\."),
     "other layers": re.compile(""),
 }
-"""A tensor belongs to the first part whose pattern is in its name. Stamps list the parts in this order."""
+"""A tensor belongs to the first part whose pattern is in its name. Stamps list the parts in this
+order.
+"""
 
 FORM_BYTES, PART_BYTES = 3, 7
 UNKNOWN: Final = bytes(PART_BYTES)
@@ -34,7 +36,9 @@ NUMBER: Final = re.compile(r"(?<![^.])\d+(?![^.])")
 
 
 class Sample(NamedTuple):
-    """form: shape and dtype. values: a digest of some; b"" if they are unknown. stored: for a peer of release 0.3.0."""
+    """form: shape and dtype. values: a digest of some; b"" if they are unknown. stored: for a peer
+    of release 0.3.0.
+    """
 
     size: int
     form: str
@@ -45,7 +49,8 @@ class Sample(NamedTuple):
 class Record:
     """What a model has loaded. stored: its tensors as release 0.3.0 describes them, used or not.
 
-    calls: counts the calls with tensors, and the unseen writes. changes: counts those that made a difference.
+    calls: counts the calls with tensors, and the unseen writes. changes: counts those that made a
+    difference.
     """
 
     def __init__(self) -> None:
@@ -59,7 +64,9 @@ class Record:
 
 
 def digest(samples: Iterable[tuple[str, Sample]]) -> bytes:
-    """The digest of one part. Names count without their prefix, which depends on the tool that has saved them."""
+    """The digest of one part. Names count without their prefix, which depends on the tool that has
+    saved them.
+    """
     found = sorted((_without_prefix(name), each.form, each.values) for name, each in samples)
     if not all(values for _, _, values in found):
         return UNKNOWN

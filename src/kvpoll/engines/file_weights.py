@@ -1,11 +1,13 @@
-"""``identity.Weights`` of release 0.3.0: an engine's weights as its checkpoint files describe them, through updates.
+"""``identity.Weights`` of release 0.3.0: an engine's weights as its checkpoint files describe them,
+through updates.
 
     weights = Weights(options, path)
     with weights.update(model) as update:            # around each call that may change them
         engine_call()
         update.checkpoint = path, revision, cache    # if it has loaded these files
 
-Sessions, versions, stamps and their comparison are those of ``stamps``. Only updates from tensors need torch.
+Sessions, versions, stamps and their comparison are those of ``stamps``. Only updates from tensors
+need torch.
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ from kvpoll.spec.source import BadInput
 
 @dataclass
 class Update:
-    """As ``stamps.Update``. checkpoint: path, revision and download folder of the files that the call has loaded.
+    """As ``stamps.Update``. checkpoint: path, revision and download folder of the files that the
+    call has loaded.
 
     loaded: what has passed ``load_weights``.
     """
@@ -39,8 +42,8 @@ class Update:
 class Weights(stamps.Stamper):
     """The weights of one rank's model. Use it from one thread.
 
-    given: the engine options. path, revision, cache: as for ``identify``. load_format: the engine's setting. Raises
-    BadInput if it finds no weights, unless they are a draft's.
+    given: the engine options. path, revision, cache: as for ``identify``. load_format: the engine's
+    setting. Raises BadInput if it finds no weights, unless they are a draft's.
     """
 
     def __init__(
@@ -57,13 +60,16 @@ class Weights(stamps.Stamper):
         super().__init__(given, record)
         if not self._first_stored and self._is_checked and not is_draft:
             raise BadInput(
-                f"no weights found for {path} with the load format {load_format}, so kvpoll cannot compare them with "
-                f"the other server's; set the option model to a label for them, {stamps.SKIP}"
+                f"no weights found for {path} with the load format {load_format}, so kvpoll "
+                "cannot compare them with the other server's; "
+                f"set the option model to a label for them, {stamps.SKIP}"
             )
 
     @contextmanager
     def update(self, model: Any) -> Iterator[Update]:
-        """Follow one call of the engine that may change the weights of ``model``, a torch module."""
+        """Follow one call of the engine that may change the weights of ``model``, a
+        torch module.
+        """
         update = Update()
         with self._updating() as outcome:
             try:
@@ -71,7 +77,10 @@ class Weights(stamps.Stamper):
                     yield update
             finally:
                 files = _of_files(*update.checkpoint) if update.checkpoint else {}
-                outcome.is_refused, outcome.is_hidden = update.is_refused, update.is_hidden and not files
+                outcome.is_refused, outcome.is_hidden = (
+                    update.is_refused,
+                    update.is_hidden and not files,
+                )
                 self._take(_counted(files or update.loaded), bool(files) and not self._has_label)
 
     def _take(self, new: dict[str, Sample], is_checkpoint: bool) -> None:
@@ -80,33 +89,48 @@ class Weights(stamps.Stamper):
         if is_checkpoint and (WHOLE in new or new.keys() >= old.keys() - {WHOLE}):
             record.stored, self._is_exact = new, True
         else:  # under another name or dtype than the checkpoint's, equal weights have other samples
-            self._is_exact &= all(name in old and old[name].nbytes == each.nbytes for name, each in new.items())
+            self._is_exact &= all(
+                name in old and old[name].nbytes == each.nbytes for name, each in new.items()
+            )
             record.stored = old | new
         record.calls += bool(new)
         record.changes += record.stored != old or not all(each.digest for each in new.values())
 
     def _without_comparing(self, parts: tuple[str, ...]) -> str | None:
-        return f"layout_mismatch: the weights of the LoRA adapter were not found; load it from a folder, {stamps.SKIP}"
+        return (
+            "layout_mismatch: the weights of the LoRA adapter were not found; "
+            f"load it from a folder, {stamps.SKIP}"
+        )
 
     def _describe(self) -> stamps.Described:
         stored = checkpoints.digest(self.loaded.stored)
-        return msgspec.structs.replace(self._own, stored=stored, is_exact=self._is_exact and bool(stored))
+        return msgspec.structs.replace(
+            self._own, stored=stored, is_exact=self._is_exact and bool(stored)
+        )
 
 
 def adapter_weights(
     path: str, tensors: Mapping[str, Any] | None = None, config: Mapping[str, Any] | None = None
 ) -> str:
-    """A LoRA adapter for a stamp; "" if it is unknown. tensors, config: of one that is not loaded from ``path``."""
+    """A LoRA adapter for a stamp; "" if it is unknown. tensors, config: of one that is not loaded
+    from ``path``.
+    """
     if tensors is None:
         with suppress(ImportError, OSError, ValueError):
             config = json.loads((checkpoints.folder(path) / "adapter_config.json").read_bytes())
-    samples = _of_files(path) if tensors is None else {name: _of_tensor(each) for name, each in tensors.items()}
+    samples = (
+        _of_files(path)
+        if tensors is None
+        else {name: _of_tensor(each) for name, each in tensors.items()}
+    )
     return checkpoints.digest(samples, stamps.scale_of(config or {}))
 
 
 @contextmanager
 def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
-    """Sample the tensors that pass ``model.load_weights``. After a call that raises, they count as unknown."""
+    """Sample the tensors that pass ``model.load_weights``. After a call that raises, they count as
+    unknown.
+    """
     if (load := getattr(model, "load_weights", None)) is None:
         yield
         return
@@ -118,7 +142,9 @@ def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
     def load_sampled(weights: Iterable[Any], *rest: Any, **more: Any) -> Any:
         try:
             passing = map(sampled, weights)
-            return load(list(passing) if isinstance(weights, list | tuple) else passing, *rest, **more)
+            return load(
+                list(passing) if isinstance(weights, list | tuple) else passing, *rest, **more
+            )
         except BaseException:
             loaded.update({name: each._replace(digest=b"") for name, each in loaded.items()})
             raise
@@ -133,7 +159,9 @@ def _sampling(model: Any, loaded: dict[str, Sample]) -> Iterator[None]:
             del model.load_weights
 
 
-def _of_files(path: str, revision: str | None = None, cache: str | None = None) -> dict[str, Sample]:
+def _of_files(
+    path: str, revision: str | None = None, cache: str | None = None
+) -> dict[str, Sample]:
     return checkpoints.of_files(checkpoints.ranges(path, revision, cache), {})
 
 
@@ -144,4 +172,8 @@ def _of_tensor(tensor: Any) -> Sample:
 
 
 def _counted(samples: Mapping[str, Sample]) -> dict[str, Sample]:
-    return {name: each for name, each in samples.items() if not name.endswith(checkpoints.DERIVED_TENSOR)}
+    return {
+        name: each
+        for name, each in samples.items()
+        if not name.endswith(checkpoints.DERIVED_TENSOR)
+    }

@@ -1,7 +1,8 @@
-"""Watches the HTTP calls of an engine's API, which can refuse a request before any scheduler has heard of it.
+"""Watches the HTTP calls of an engine's API, which can refuse a request before any scheduler has
+heard of it.
 
-The watch is the innermost middleware. It sees no call that authentication has refused: the body of such a call must
-not make a server contact the address in it.
+The watch is the innermost middleware. It sees no call that authentication has refused: the body of
+such a call must not make a server contact the address in it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,9 @@ Message = dict[str, Any]
 
 
 class Call(ABC):
-    """One POST. status: of its response; until that begins, the one that an exception would give it."""
+    """One POST. status: of its response; until that begins, the one that an exception would give
+    it.
+    """
 
     def __init__(self, scope: Message) -> None:
         self.scope = scope
@@ -49,11 +52,19 @@ class Call(ABC):
 class Watch:
     """ASGI middleware that makes a ``Call`` of this kind for each POST, and changes nothing."""
 
-    def __init__(self, app: Callable[..., Awaitable[None]], kind: Callable[[Message], Call]) -> None:
+    def __init__(
+        self, app: Callable[..., Awaitable[None]], kind: Callable[[Message], Call]
+    ) -> None:
         self._app, self._kind = app, kind
 
-    async def __call__(self, scope: Message, receive: Callable[..., Any], send: Callable[..., Any]) -> None:
-        if scope["type"] != "http" or scope["method"] != "POST" or not scope["path"].endswith(GENERATING):
+    async def __call__(
+        self, scope: Message, receive: Callable[..., Any], send: Callable[..., Any]
+    ) -> None:
+        if (
+            scope["type"] != "http"
+            or scope["method"] != "POST"
+            or not scope["path"].endswith(GENERATING)
+        ):
             await self._app(scope, receive, send)
             return
         call, is_open = self._kind(scope), True
@@ -75,7 +86,8 @@ class Watch:
             call.status = message.get("status", call.status)
             if message["type"] == "http.response.body":
                 call.answered(message.get("body", b""))
-                if not message.get("more_body"):  # a background task may keep the call open for seconds more
+                # a background task may keep the call open for seconds more
+                if not message.get("more_body"):
                     await end()
             await send(message)
 

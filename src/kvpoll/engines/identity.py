@@ -1,8 +1,10 @@
-"""What must be equal on prefill and decode for a KV cache to mean the same, beside the weights (``stamps``).
+"""What must be equal on prefill and decode for a KV cache to mean the same, beside the weights
+(``stamps``).
 
-A cache of the right shape and the wrong meaning gives wrong tokens and no error. The model's settings travel in the
-layout and are compared before any write (``identify``). The prompt (``digest``) travels in the aux row of each
-transfer, and is compared before decode starts. ``Weights`` stamps the KV of an engine that embeds the runtime.
+A cache of the right shape and the wrong meaning gives wrong tokens and no error. The model's
+settings travel in the layout and are compared before any write (``identify``). The prompt
+(``digest``) travels in the aux row of each transfer, and is compared before decode starts.
+``Weights`` stamps the KV of an engine that embeds the runtime.
 """
 
 from __future__ import annotations
@@ -23,15 +25,23 @@ from kvpoll.runtime.pools.aux_row import STAMP_BYTES as STAMP_BYTES
 from kvpoll.runtime.pools.layout import MODEL_CHARS_MAX
 
 SAMPLED: Final = 256
-"""How many tensors ``Identity.weights`` covers. Only a peer of release 0.2.0 compares it; it has no stamps."""
+"""How many tensors ``Identity.weights`` covers. Only a peer of release 0.2.0 compares it; it has no
+stamps.
+"""
 
 STAMPED: Final = ("weights of the model",)
-"""For ``Layout.stamped``: the traits of ``identify`` that a stamp replaces. An adapter adds its own ones."""
+"""For ``Layout.stamped``: the traits of ``identify`` that a stamp replaces. An adapter adds its own
+ones.
+"""
 
 ATTENTION_TENSOR: Final = re.compile(r"attn|attention|mixer")
 ROPE_KEY: Final = re.compile(r"rope|rotary|alibi|position_embedding_type")
-MATH_KEY: Final = re.compile(r"window|layer_types|chunk_size|_eps|scal|multiplier|softcap|hidden_act|qk_norm|per_tok")
-"""The keys of a Hugging Face configuration that change the KV cache, but neither its shape nor the weights."""
+MATH_KEY: Final = re.compile(
+    r"window|layer_types|chunk_size|_eps|scal|multiplier|softcap|hidden_act|qk_norm|per_tok"
+)
+"""The keys of a Hugging Face configuration that change the KV cache, but neither its shape nor the
+weights.
+"""
 
 DIGEST_BYTES: Final = 32
 
@@ -55,25 +65,45 @@ def identify(
 ) -> Identity:
     """Describe the served model. The option ``model`` replaces all of it but the RoPE settings.
 
-    config: its Hugging Face configuration, with overrides. context: the longest sequence that the server accepts.
+    config: its Hugging Face configuration, with overrides. context: the longest sequence that the
+        server accepts.
     path: its folder, or its name on Hugging Face. cache: where the engine downloads to.
     """
     rope = ("RoPE configuration", described(_rope(config, context)))
     if given.get("model"):
         return Identity(str(given["model"])[:MODEL_CHARS_MAX], (rope,))
-    traits = [rope, ("model configuration", described({key: config[key] for key in config if MATH_KEY.search(key)}))]
+    traits = [
+        rope,
+        (
+            "model configuration",
+            described({key: config[key] for key in config if MATH_KEY.search(key)}),
+        ),
+    ]
     samples = checkpoints.ranges(path, revision, cache)
-    # A fine-tune often changes only some projections of the attention, which an even sample can miss.
-    attention = checkpoints.head_digest([each for each in samples if ATTENTION_TENSOR.search(each.name)])
+    # A fine-tune often changes only some projections of the attention, which an even sample can
+    # miss.
+    attention = checkpoints.head_digest(
+        [each for each in samples if ATTENTION_TENSOR.search(each.name)]
+    )
     if attention:
         traits.append((STAMPED[0], attention))
     return Identity(checkpoints.head_digest(samples[:: len(samples) // SAMPLED + 1]), tuple(traits))
 
 
 def described(settings: Mapping[str, Any]) -> str:
-    """Settings as the value of a trait: readable, and if they are too long for that, with a digest of all of them."""
-    text = json.dumps({key: value for key, value in settings.items() if value is not None}, sort_keys=True, default=str)
-    return text if len(text) <= 120 else f"{text[:100]}... #{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+    """Settings as the value of a trait: readable, and if they are too long for that, with a digest
+    of all of them.
+    """
+    text = json.dumps(
+        {key: value for key, value in settings.items() if value is not None},
+        sort_keys=True,
+        default=str,
+    )
+    return (
+        text
+        if len(text) <= 120
+        else f"{text[:100]}... #{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+    )
 
 
 def _rope(config: Mapping[str, Any], context: int) -> dict[str, Any]:
@@ -82,17 +112,21 @@ def _rope(config: Mapping[str, Any], context: int) -> dict[str, Any]:
         found.pop("rope_scaling", None)
     scaling = found.get("rope_parameters") or found.get("rope_scaling") or {}
     kind = scaling.get("rope_type") or scaling.get("type")
-    original = scaling.get("original_max_position_embeddings") or config.get("original_max_position_embeddings")
+    original = scaling.get("original_max_position_embeddings") or config.get(
+        "original_max_position_embeddings"
+    )
     if kind == "dynamic" or (kind == "yarn" and not original):
         found["max_position_embeddings"] = config.get("max_position_embeddings")
-    if kind in ("longrope", "su") and original:  # the server's context length selects the factors of every request
+    # the server's context length selects the factors of every request
+    if kind in ("longrope", "su") and original:
         found["long_context"] = context > original
     return found
 
 
 @lru_cache(1024)
 def adapter(name: str, path: str, instance: Any) -> str:
-    """A LoRA adapter in a prompt's digest, as older peers expect it: by its files, or else by its name.
+    """A LoRA adapter in a prompt's digest, as older peers expect it: by its files, or else by its
+    name.
 
     instance: changes when it is reloaded.
     """
@@ -100,7 +134,9 @@ def adapter(name: str, path: str, instance: Any) -> str:
 
 
 def digest(prompt: Iterable[int] | None, more: Iterable[str | bytes] = ()) -> bytes:
-    """``DIGEST_BYTES`` that tell prompts apart. more: what else the KV depends on, such as an adapter or images."""
+    """``DIGEST_BYTES`` that tell prompts apart. more: what else the KV depends on, such as an
+    adapter or images.
+    """
     found = hashlib.sha256(_packed(prompt or ()))
     for each in more:
         found.update(hashlib.sha256(each.encode() if isinstance(each, str) else each).digest())
@@ -108,7 +144,9 @@ def digest(prompt: Iterable[int] | None, more: Iterable[str | bytes] = ()) -> by
 
 
 def _packed(tokens: Iterable[int]) -> array[int]:
-    """Tokens as 64-bit integers. Python converts a list to unsigned ones several times faster, with the same bytes."""
+    """Tokens as 64-bit integers. Python converts a list to unsigned ones several times faster, with
+    the same bytes.
+    """
     if type(tokens) is list:
         try:
             (found := array("Q")).fromlist(tokens)

@@ -1,13 +1,17 @@
-"""The start-up check of an adapter: does the installed engine have every internal that the adapter uses?
+"""The start-up check of an adapter: does the installed engine have every internal that the adapter
+uses?
 
-It runs before the adapter is imported, so that a missing name gives one clear error and no ``ImportError``. The names
-that the adapter imports are read from its source. Those that it only uses at run time are listed by the adapter.
+It runs before the adapter is imported, so that a missing name gives one clear error and no
+``ImportError``. The names that the adapter imports are read from its source. Those that it only
+uses at run time are listed by the adapter.
 
-Only what every server needs can refuse a release. The rest belongs to a ``Feature``, which a missing name turns off:
-a server that uses the feature is refused (``require``), and any other one starts. The adapter asks ``has`` before it
-touches a feature that it can do without. A name that tells whether a feature is in use is never part of that feature.
+Only what every server needs can refuse a release. The rest belongs to a ``Feature``, which a
+missing name turns off: a server that uses the feature is refused (``require``), and any other one
+starts. The adapter asks ``has`` before it touches a feature that it can do without. A name that
+tells whether a feature is in use is never part of that feature.
 
-Every other name that the adapter touches is a ``Use``. If one is missing, a warning at startup names it.
+Every other name that the adapter touches is a ``Use``. If one is missing, a warning at startup
+names it.
 """
 
 from __future__ import annotations
@@ -33,9 +37,10 @@ Members = Mapping[str, Sequence[str]]
 class Feature:
     """A part of an adapter that only some servers need.
 
-    name: in messages, such as "LoRA adapters". remedy: how to run without it, such as "drop --enable-lora"; "" for a
-    feature that no server requires. members, if_present: as in ``Internals``. A name that is listed here does not
-    refuse the release even if a file of the adapter imports it, so import that file only if the feature is there.
+    name: in messages, such as "LoRA adapters". remedy: how to run without it, such as "drop
+    --enable-lora"; "" for a feature that no server requires. members, if_present: as in
+    ``Internals``. A name that is listed here does not refuse the release even if a file of the
+    adapter imports it, so import that file only if the feature is there.
     """
 
     name: str
@@ -48,11 +53,12 @@ class Feature:
 class Internals:
     """What an adapter needs from its engine.
 
-    engine: its name in messages. package: its import name, with which the adapter's files begin. tested: the releases
-    that have run. members: "module:Class.member" -> the parameters that it must start with, or () for any member.
-    Members that differ between releases are written as alternatives: "module:old|module:new". if_present: members
-    that are needed only by a release that has the member under which they are listed. features: the parts that
-    a missing name turns off. uses: all other names, by what the adapter needs them for.
+    engine: its name in messages. package: its import name, with which the adapter's files begin.
+    tested: the releases that have run. members: "module:Class.member" -> the parameters that it
+    must start with, or () for any member. Members that differ between releases are written as
+    alternatives: "module:old|module:new". if_present: members that are needed only by a release
+    that has the member under which they are listed. features: the parts that a missing name turns
+    off. uses: all other names, by what the adapter needs them for.
     """
 
     engine: str
@@ -62,13 +68,21 @@ class Internals:
     if_present: Mapping[str, Members] = field(default_factory=dict)
     features: Sequence[Feature] = ()
     uses: Mapping[str, Sequence[Use]] = field(default_factory=dict)
-    _lacking: dict[Feature, list[str]] = field(default_factory=dict, init=False, repr=False, compare=False)
+    _lacking: dict[Feature, list[str]] = field(
+        default_factory=dict, init=False, repr=False, compare=False
+    )
 
     def check(self, version: str, log: logging.Logger, problems: Iterable[str] = ()) -> None:
-        """Raises BadInput, naming everything that is missing for any server, and these further problems. Warns about
-        each feature that is off, about each missing name of ``uses``, and about a release that is untested.
+        """Raises BadInput, naming everything that is missing for any server, and these further
+        problems. Warns about each feature that is off, about each missing name of ``uses``, and
+        about a release that is untested.
         """
-        optional = {name for feature in self.features for names in feature.members for name in names.split("|")}
+        optional = {
+            name
+            for feature in self.features
+            for names in feature.members
+            for name in names.split("|")
+        }
         imported = dict.fromkeys((name for name in self.imports() if name not in optional), ())
         found = [*_problems(imported | dict(self.members), self.if_present), *problems]
         self._lacking.clear()
@@ -96,11 +110,13 @@ class Internals:
     def expected_uses(self, version: str) -> Iterator[tuple[str, Use]]:
         """Yield the rows of ``uses`` that a release should have, each with its purpose.
 
-        An untested release is compared with the last tested one before it. A build from a checkout without tags has a
-        version such as 0.1.dev7, and is compared with the newest.
+        An untested release is compared with the last tested one before it. A build from a checkout
+        without tags has a version such as 0.1.dev7, and is compared with the newest.
         """
         tested = [release_of(each) for each in self.tested]
-        reference = max((each for each in tested if each <= release_of(version)), default=tested[-1])
+        reference = max(
+            (each for each in tested if each <= release_of(version)), default=tested[-1]
+        )
         for purpose, rows in self.uses.items():
             yield from ((purpose, row) for row in rows if row.applies_to(reference))
 
@@ -123,7 +139,9 @@ class Internals:
         return not self.lacks(feature)
 
     def require(self, version: str, used: Iterable[Feature]) -> None:
-        """Raises BadInput, with cause and remedy, if any of the features that a server uses is off."""
+        """Raises BadInput, with cause and remedy, if any of the features that a server uses
+        is off.
+        """
         refused = [
             f"{feature.name}, because {' and '.join(self.lacks(feature))} ({feature.remedy})"
             for feature in dict.fromkeys(used)
@@ -131,12 +149,16 @@ class Internals:
         ]
         if refused:
             raise BadInput(
-                f"kvpoll cannot run in {self.engine} {version} with {', or with '.join(refused)}; {self._install()}"
+                f"kvpoll cannot run in {self.engine} {version} with {', or with '.join(refused)}; "
+                f"{self._install()}"
             )
 
     def refusal(self, version: str, problems: Iterable[str]) -> BadInput:
         """The error for a release that kvpoll cannot run in."""
-        return BadInput(f"kvpoll cannot run in {self.engine} {version}: {'; '.join(problems)}; {self._install()}")
+        return BadInput(
+            f"kvpoll cannot run in {self.engine} {version}: {'; '.join(problems)}; "
+            f"{self._install()}"
+        )
 
     def _install(self) -> str:
         return f"install {self.engine} {', '.join(self.tested[:-1])} or {self.tested[-1]}"
@@ -145,16 +167,23 @@ class Internals:
         """Each "module:name" that a file of the adapter imports from the engine unconditionally."""
         for path in sorted(Path(__file__).with_name(self.package).glob("*.py")):
             for node in ast.parse(path.read_bytes()).body:
-                if isinstance(node, ast.ImportFrom) and (node.module or "").partition(".")[0] == self.package:
+                if (
+                    isinstance(node, ast.ImportFrom)
+                    and (node.module or "").partition(".")[0] == self.package
+                ):
                     yield from (f"{node.module}:{each.name}" for each in node.names)
 
 
 def _problems(members: Members, if_present: Mapping[str, Members]) -> list[str]:
-    """What is wrong with these members, and with those that are listed under a member that the release has."""
+    """What is wrong with these members, and with those that are listed under a member that the
+    release has.
+    """
     needed = dict(members)
     for present, more in if_present.items():
         needed |= more if _problem(present, ()) is None else {}
-    return [problem for name, parameters in needed.items() if (problem := _problem(name, parameters))]
+    return [
+        problem for name, parameters in needed.items() if (problem := _problem(name, parameters))
+    ]
 
 
 def _problem(alternatives: str, parameters: Sequence[str]) -> str | None:
@@ -169,18 +198,24 @@ def _problem(alternatives: str, parameters: Sequence[str]) -> str | None:
             problems.append(f"{shown} is missing")
         except ImportError as error:
             is_own = f"{shown}.".startswith(f"{error.name}.")
-            problems.append(f"{shown} is missing" if is_own else f"{shown} cannot be imported ({error})")
+            problems.append(
+                f"{shown} is missing" if is_own else f"{shown} cannot be imported ({error})"
+            )
         except Exception as error:  # an engine's module runs any code when it is imported
             problems.append(f"{shown} cannot be imported ({type(error).__name__}: {error})")
         else:
             if found[: len(parameters)] == tuple(parameters):
                 return None
-            problems.append(f"{shown} takes ({', '.join(found)}), not ({', '.join(parameters)}, ...)")
+            problems.append(
+                f"{shown} takes ({', '.join(found)}), not ({', '.join(parameters)}, ...)"
+            )
     return " and ".join(problems)
 
 
 def _find(name: str) -> Any:
-    """The member of that name; None for an attribute that only instances have. Raises ImportError, AttributeError."""
+    """The member of that name; None for an attribute that only instances have. Raises ImportError,
+    AttributeError.
+    """
     module, _, path = name.partition(":")
     found: Any = import_module(module)
     for part in path.split("."):

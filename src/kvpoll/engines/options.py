@@ -1,4 +1,6 @@
-"""kvpoll's options inside a serving engine, which are the same in every engine (``docs/engine-options.md``)."""
+"""kvpoll's options inside a serving engine, which are the same in every engine
+(``docs/engine-options.md``).
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,14 @@ from kvpoll.runtime import BootstrapServer, KVPool, Settings
 from kvpoll.runtime.api.endpoint import Endpoint
 from kvpoll.runtime.hosting.host import Host
 from kvpoll.runtime.operations.admin import Admin
-from kvpoll.runtime.system.addresses import WILDCARDS, Address, advertised, is_loopback, parse_address, parse_host
+from kvpoll.runtime.system.addresses import (
+    WILDCARDS,
+    Address,
+    advertised,
+    is_loopback,
+    parse_address,
+    parse_host,
+)
 from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.spec.source import BadInput, nearest
 from kvpoll.statemachine.mapping import Sizes
@@ -51,20 +60,22 @@ PORT_MAX: Final = 65_535
 HOSTS: Final = ("host", "advertise", "metrics_host")
 
 SWITCH_S: Final = 0.0005
-"""The interpreter's switch interval: how long a busy scheduler keeps the GIL from the endpoint's thread. Python's
-default is ten times as long, and a transfer needs several turns on each side.
+"""The interpreter's switch interval: how long a busy scheduler keeps the GIL from the endpoint's
+thread. Python's default is ten times as long, and a transfer needs several turns on each side.
 """
 
 stage_hook: Callable[[Host, str], None] | None = None
-"""Implements the option ``stage``: called in each endpoint's thread with its host and the option's value. The launcher
-of test servers sets it, so that production code need not import fault injection.
+"""Implements the option ``stage``: called in each endpoint's thread with its host and the option's
+value. The launcher of test servers sets it, so that production code need not import fault
+injection.
 """
 
 
 class Place(NamedTuple):
     """The position of a rank in its server. Its TP rank is in its layout.
 
-    epoch: the same on all ranks of the engine. replica: the DP rank, if each one is an engine of its own (vLLM).
+    epoch: the same on all ranks of the engine. replica: the DP rank, if each one is an engine of
+        its own (vLLM).
     replicas: how many such engines the server has.
     """
 
@@ -83,28 +94,38 @@ class Place(NamedTuple):
         return math.prod(self.sizes) * max(self.replicas, self.replica + 1)
 
     def rank(self, tp: int) -> int:
-        """The number of a rank in its server. It counts TP ranks first, then CP ranks, stages and DP ranks."""
+        """The number of a rank in its server. It counts TP ranks first, then CP ranks, stages and
+        DP ranks.
+        """
         stage = (self.dp + self.replica) * self.sizes.pp + self.pp
         return (stage * self.sizes.cp + self.cp) * self.sizes.tp + tp
 
 
 def check(given: Mapping[str, Any], where: str, *more: str) -> None:
-    """Raise BadInput for an unknown or malformed option. where: their source, for messages. more: this
-    engine's extras.
+    """Raise BadInput for an unknown or malformed option. where: their source, for messages. more:
+    this engine's extras.
     """
     if not isinstance(given.get("numbers", {}), dict):
-        raise BadInput(f'{where}: numbers is {given["numbers"]!r}; write {{"waiting_timeout_s": 30}}')
+        raise BadInput(
+            f'{where}: numbers is {given["numbers"]!r}; write {{"waiting_timeout_s": 30}}'
+        )
     if not isinstance(given.get("options", {}), dict):
         raise BadInput(f'{where}: options is {given["options"]!r}; write {{"port": 7200}}')
     ports = {name: given[name] for name in PORTS if name in given}
-    for name, port in (ports | {"port in options": given.get("options", {}).get("port", 0)}).items():
+    for name, port in (
+        ports | {"port in options": given.get("options", {}).get("port", 0)}
+    ).items():
         if type(port) is not int or not (name == "ready_port") <= port <= PORT_MAX:
             raise BadInput(f"{where}: {name} is {port!r}; give a port number, without quotes")
     skipped = given.get("skip_checks", [])
     if not isinstance(skipped, list | tuple) or any(each not in CHECKS for each in skipped):
-        raise BadInput(f"{where}: skip_checks is {skipped!r}; give a list with any of {json.dumps(CHECKS)}")
+        raise BadInput(
+            f"{where}: skip_checks is {skipped!r}; give a list with any of {json.dumps(CHECKS)}"
+        )
     if given.get("health", HEALTHS[0]) not in HEALTHS:
-        raise BadInput(f"{where}: health is {given['health']!r}; give {' or '.join(map(json.dumps, HEALTHS))}")
+        raise BadInput(
+            f"{where}: health is {given['health']!r}; give {' or '.join(map(json.dumps, HEALTHS))}"
+        )
     known = (*OPTIONS, *more)
     for name in given:
         if name not in known:
@@ -114,13 +135,19 @@ def check(given: Mapping[str, Any], where: str, *more: str) -> None:
 
 
 def host(given: Mapping[str, Any], option: str = "host") -> str:
-    """The host that kvpoll listens on. It is independent of the engine's ``--host``, which API clients can reach."""
+    """The host that kvpoll listens on. It is independent of the engine's ``--host``, which API
+    clients can reach.
+    """
     return parse_host(str(given.get(option) or "127.0.0.1"), option)
 
 
 def bootstrap_hosts(given: Mapping[str, Any]) -> tuple[str, str]:
-    """The host on which prefill's bootstrap server listens, and the one that it advertises. Raises BadInput."""
-    named = None if given.get("bootstrap") is None else parse_address(str(given["bootstrap"]), 0).host
+    """The host on which prefill's bootstrap server listens, and the one that it advertises. Raises
+    BadInput.
+    """
+    named = (
+        None if given.get("bootstrap") is None else parse_address(str(given["bootstrap"]), 0).host
+    )
     if named is not None and named not in WILDCARDS:
         return named, named
     listens = named or host(given)
@@ -128,7 +155,9 @@ def bootstrap_hosts(given: Mapping[str, Any]) -> tuple[str, str]:
 
 
 def check_node(given: Mapping[str, Any], first_machine: str) -> None:
-    """Raises BadInput if this rank is on another machine than its engine's first one, and listens on loopback."""
+    """Raises BadInput if this rank is on another machine than its engine's first one, and listens
+    on loopback.
+    """
     if first_machine != socket.gethostname() and is_loopback(host(given)):
         raise BadInput(
             f"this server spans several nodes, and kvpoll listens on {host(given)}; "
@@ -137,19 +166,29 @@ def check_node(given: Mapping[str, Any], first_machine: str) -> None:
 
 
 def start_bootstrap(given: Mapping[str, Any], address: Address, option: str) -> BootstrapServer:
-    """Start prefill's bootstrap server. Raises BadInput, which names the option that sets its port."""
+    """Start prefill's bootstrap server. Raises BadInput, which names the option that sets
+    its port.
+    """
     server = BootstrapServer(load(), load().profile(REFERENCE), *address, read(given, "token"))
     try:
         server.start()
     except BadInput as error:
-        raise BadInput(f"{error}; each prefill server needs a port of its own: set {option}") from None
+        raise BadInput(
+            f"{error}; each prefill server needs a port of its own: set {option}"
+        ) from None
     return server
 
 
 def settings(
-    given: Mapping[str, Any], pool: KVPool, bootstrap: str = "", name: str = "", place: Place | None = None
+    given: Mapping[str, Any],
+    pool: KVPool,
+    bootstrap: str = "",
+    name: str = "",
+    place: Place | None = None,
 ) -> Settings:
-    """Build the settings of one endpoint. bootstrap: prefill's own server. name: decode's default name."""
+    """Build the settings of one endpoint. bootstrap: prefill's own server. name: decode's default
+    name.
+    """
     secret, tp = read(given, "secret"), pool.layout.tp_rank
     place = place or Place(Sizes())
     more = {option: given[option] for option in AS_THEY_ARE if option in given}
@@ -180,14 +219,26 @@ def settings(
 
 
 def _ports(given: Mapping[str, Any], place: Place, tp: int) -> dict[str, Any]:
-    """The settings for the fixed ports of one endpoint. Raises BadInput if the server's ports do not fit."""
-    firsts = {name: given.get(name) for name in PORTS} | {"port in options": given.get("options", {}).get("port")}
+    """The settings for the fixed ports of one endpoint. Raises BadInput if the server's ports do
+    not fit.
+    """
+    firsts = {name: given.get(name) for name in PORTS} | {
+        "port in options": given.get("options", {}).get("port")
+    }
     counts = {"ready_port": 1}
-    blocks = sorted((first, first + counts.get(name, place.ranks) - 1, name) for name, first in firsts.items() if first)
-    for (first, last, name), (next_first, _, other) in pairwise([*blocks, (PORT_MAX + 1, 0, "the last port")]):
+    blocks = sorted(
+        (first, first + counts.get(name, place.ranks) - 1, name)
+        for name, first in firsts.items()
+        if first
+    )
+    for (first, last, name), (next_first, _, other) in pairwise(
+        [*blocks, (PORT_MAX + 1, 0, "the last port")]
+    ):
         if last >= next_first:
             text = f"{name}: this server's {place.ranks} ranks need the ports {first} to {last}"
-            raise BadInput(f"{text}, which reach {other} ({min(next_first, PORT_MAX)}); choose others")
+            raise BadInput(
+                f"{text}, which reach {other} ({min(next_first, PORT_MAX)}); choose others"
+            )
     found: dict[str, Any] = {}
     if first := firsts["port"]:
         found["port"] = first + place.rank(tp)
@@ -197,26 +248,38 @@ def _ports(given: Mapping[str, Any], place: Place, tp: int) -> dict[str, Any]:
 
 
 def begin(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: Place) -> Admin | None:
-    """Start what runs beside a rank's endpoints: fault injection, and the operator's HTTP interface, which is returned.
+    """Start what runs beside a rank's endpoints: fault injection, and the operator's HTTP
+    interface, which is returned.
 
     It also lowers the switch interval to ``SWITCH_S``. Raises BadInput.
     """
     sys.setswitchinterval(min(SWITCH_S, sys.getswitchinterval()))
     if "stage" in given:
         if stage_hook is None:
-            raise BadInput("the option stage works only in servers that `kvpoll run --engine` starts; remove it")
+            raise BadInput(
+                "the option stage works only in servers that `kvpoll run --engine` starts; "
+                "remove it"
+            )
         for endpoint in endpoints:
             endpoint.do(stage_hook, endpoint.host, given["stage"])
     if "metrics_port" not in given:
         return None
     rank = place.rank(endpoints[0].settings.tp)
-    return Admin(endpoints, read(given, "token"), given["metrics_port"] + rank, host(given, "metrics_host"))
+    return Admin(
+        endpoints, read(given, "token"), given["metrics_port"] + rank, host(given, "metrics_host")
+    )
 
 
 def read(given: Mapping[str, Any], what: str) -> str | None:
     """The secret or token in the file that the options name. Raises BadInput."""
     path = given.get(f"{what}_file")
     try:
-        return None if path is None else Path(path).read_bytes().decode(errors="surrogateescape").strip()
+        return (
+            None
+            if path is None
+            else Path(path).read_bytes().decode(errors="surrogateescape").strip()
+        )
     except OSError as error:
-        raise BadInput(f"{what}_file: {path}: {error.strerror}; give one that the server can read") from None
+        raise BadInput(
+            f"{what}_file: {path}: {error.strerror}; give one that the server can read"
+        ) from None

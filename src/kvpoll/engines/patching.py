@@ -1,4 +1,6 @@
-"""The table in which an adapter declares what it changes in its engine. An undeclared patch cannot be applied."""
+"""The table in which an adapter declares what it changes in its engine. An undeclared patch cannot
+be applied.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,8 @@ from typing import Any, NamedTuple
 
 
 class Patch(NamedTuple):
-    """One row. targets: what is wrapped or replaced; "*" stands for any text. when: the servers that get it.
+    """One row. targets: what is wrapped or replaced; "*" stands for any text. when: the servers
+    that get it.
 
     why: what goes wrong without it. upstream: the hook or fix in the engine that would replace it.
     """
@@ -29,8 +32,13 @@ class Patches:
 
     def require(self, target: str) -> None:
         """Raise LookupError unless a row has this target."""
-        if target not in self._targets and not any(fnmatchcase(target, each) for each in self._targets):
-            raise LookupError(f"{target} is patched, but is not in the adapter's table PATCHES; add it with its reason")
+        if target not in self._targets and not any(
+            fnmatchcase(target, each) for each in self._targets
+        ):
+            raise LookupError(
+                f"{target} is patched, but is not in the adapter's table PATCHES; "
+                "add it with its reason"
+            )
 
     def replace(self, owner: Any, target: str, value: Any) -> None:
         """Set the attribute of a module, class or object that is the last part of ``target``."""
@@ -40,14 +48,20 @@ class Patches:
     def around(self, owner: Any, target: str, wrapper: Callable[..., Any]) -> None:
         """Have a function or method run as ``wrapper(original, *arguments)``."""
         original = getattr(owner, target.rpartition(".")[2])
-        self.replace(owner, target, functools.wraps(original)(lambda *given, **more: wrapper(original, *given, **more)))
+        self.replace(
+            owner,
+            target,
+            functools.wraps(original)(lambda *given, **more: wrapper(original, *given, **more)),
+        )
 
 
 LOAD_WEIGHTS = Patch(
     ("model.load_weights",),
     when="kvpoll",
-    why="Samples each whole tensor. To learn which ones the model uses, the first of each kind is passed as a view of "
-    "a Tensor subclass, which becomes a plain tensor when it is first read.",
-    upstream="A callback with the checkpoint name and the tensor of each weight that the model takes",
+    why="Samples each whole tensor. To learn which ones the model uses, the first of each kind is "
+    "passed as a view of a Tensor subclass, which becomes a plain tensor when it is first read.",
+    upstream=(
+        "A callback with the checkpoint name and the tensor of each weight that the model takes"
+    ),
 )
 """A row of both adapters."""

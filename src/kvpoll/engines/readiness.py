@@ -5,8 +5,9 @@ One process on the server's first node opens the board, and every rank reports t
     board = readiness.open_board(options) if "ready_port" in options and place.rank(tp) == 0 else None
     reporter = readiness.report(endpoints, options, place, Address(first_node, options["ready_port"]))
 
-``first_node`` is ``readiness.board_host(options)`` of the process that has the board. Close both with the endpoints.
-``place.replicas`` must count the engines behind the server's API port, if each DP rank is an engine of its own.
+``first_node`` is ``readiness.board_host(options)`` of the process that has the board. Close both
+with the endpoints. ``place.replicas`` must count the engines behind the server's API port, if each
+DP rank is an engine of its own.
 """
 
 from __future__ import annotations
@@ -20,7 +21,14 @@ from typing import Any, Final
 
 from kvpoll.engines import options
 from kvpoll.runtime.api.endpoint import Endpoint
-from kvpoll.runtime.operations.readiness import LIVE, READY, SILENCE_S, Board, RefusalReporter, Reporter
+from kvpoll.runtime.operations.readiness import (
+    LIVE,
+    READY,
+    SILENCE_S,
+    Board,
+    RefusalReporter,
+    Reporter,
+)
 from kvpoll.runtime.system.addresses import Address, advertised, listening_host, parse_address
 from kvpoll.runtime.system.own_host import own_token
 
@@ -28,19 +36,27 @@ ASK_LIMIT_S: Final = 0.5
 
 
 class RemoteBoard:
-    """The ``Board`` of another process, at "host:port". Each call blocks for about ``ASK_LIMIT_S`` at most."""
+    """The ``Board`` of another process, at "host:port". Each call blocks for about ``ASK_LIMIT_S``
+    at most.
+    """
 
     def __init__(self, address: str) -> None:
         self._address = address
         self._last: tuple[float, dict[str, str]] = -math.inf, {}
 
     def problems(self) -> dict[str, str]:
-        """Why the server is not ready. If the board is slow, its last answer counts for ``SILENCE_S``."""
+        """Why the server is not ready. If the board is slow, its last answer counts for
+        ``SILENCE_S``.
+        """
         now_s = time.monotonic()
         if (found := self._ask(READY)) is not None:
             self._last = now_s, found
         answered_s, found = self._last
-        return found if now_s - answered_s <= SILENCE_S else {f"the process at {self._address}": "does not answer"}
+        return (
+            found
+            if now_s - answered_s <= SILENCE_S
+            else {f"the process at {self._address}": "does not answer"}
+        )
 
     def faults(self) -> dict[str, str]:
         """Why the server needs a restart. Silence is no reason: load can cause it."""
@@ -58,28 +74,43 @@ class RemoteBoard:
 
 
 def open_board(given: Mapping[str, Any], has_one_node: bool = False) -> Board:
-    """Listen at ``ready_port`` of the option ``host``, or without that option at any free port. Raises BadInput.
+    """Listen at ``ready_port`` of the option ``host``, or without that option at any free port.
+    Raises BadInput.
 
     has_one_node: without ``ready_port``, listen on loopback only.
     """
     is_private = has_one_node and "ready_port" not in given
-    host = "127.0.0.1" if is_private else listening_host(options.host(given), given.get("advertise"))
+    host = (
+        "127.0.0.1" if is_private else listening_host(options.host(given), given.get("advertise"))
+    )
     return Board(Address(host, given.get("ready_port", 0)), _token(given))
 
 
 def board_host(given: Mapping[str, Any], has_one_node: bool = False) -> str:
-    """The host at which the server's ranks reach a board that this process opens with the same arguments."""
+    """The host at which the server's ranks reach a board that this process opens with the same
+    arguments.
+    """
     if has_one_node and ("ready_port" not in given or options.host(given) in ("0.0.0.0", "::")):
         return "127.0.0.1"
-    return options.host(given) if has_one_node else advertised(options.host(given), given.get("advertise"))
+    return (
+        options.host(given)
+        if has_one_node
+        else advertised(options.host(given), given.get("advertise"))
+    )
 
 
-def report(endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: options.Place, board: Address) -> Reporter:
+def report(
+    endpoints: Sequence[Endpoint], given: Mapping[str, Any], place: options.Place, board: Address
+) -> Reporter:
     """Start to report the health of one rank's endpoints."""
-    return Reporter(endpoints, board, _token(given), place.rank(endpoints[0].settings.tp), place.ranks)
+    return Reporter(
+        endpoints, board, _token(given), place.rank(endpoints[0].settings.tp), place.ranks
+    )
 
 
-def report_refusals(refusal: Callable[[], str], given: Mapping[str, Any], replica: int, board: Address) -> Reporter:
+def report_refusals(
+    refusal: Callable[[], str], given: Mapping[str, Any], replica: int, board: Address
+) -> Reporter:
     """Start to report why the scheduler of a DP rank refuses all requests."""
     return RefusalReporter(refusal, board, _token(given), replica)
 

@@ -1,7 +1,8 @@
-"""Carries the settings of an engine's built-in connectors over to kvpoll's options (``docs/recipes.md``).
+"""Carries the settings of an engine's built-in connectors over to kvpoll's options
+(``docs/recipes.md``).
 
-Each one is translated, or named in a warning. The transport is never inferred: both servers must have the same one,
-and their recipes may differ. This module imports no engine.
+Each one is translated, or named in a warning. The transport is never inferred: both servers must
+have the same one, and their recipes may differ. This module imports no engine.
 """
 
 from __future__ import annotations
@@ -24,7 +25,9 @@ VLLM_ONLY: Final = ("bootstrap", "group_by_heads")
 
 
 class Translation(NamedTuple):
-    """The option that replaces a setting, such as ``options.nics``. transports: those that have it, if not all do."""
+    """The option that replaces a setting, such as ``options.nics``. transports: those that have it,
+    if not all do.
+    """
 
     option: str
     transports: tuple[str, ...] = ()
@@ -39,8 +42,8 @@ class Recipe(NamedTuple):
 
 
 Rules = Mapping[str, Translation | str | None]
-"""By a pattern for a setting's name: its translation, the reason why it is not used, or None if it still has its
-effect. The first match applies, and of two settings for one option the earlier wins.
+"""By a pattern for a setting's name: its translation, the reason why it is not used, or None if it
+still has its effect. The first match applies, and of two settings for one option the earlier wins.
 """
 
 
@@ -76,12 +79,16 @@ SGLANG: Final[Rules] = {
     "SGLANG_HOST_IP": ADVERTISE,
     "HOST_IP": ADVERTISE,
     "SGLANG_LOCAL_IP_NIC": "set the option advertise, or SGLANG_HOST_IP",
-    "SGLANG_DISAGGREGATION_((BOOTSTRAP|WAITING)_TIMEOUT|HEARTBEAT_(INTERVAL|MAX_FAILURE))": None,  # sglang/timeouts.py
+    # sglang/timeouts.py
+    "SGLANG_DISAGGREGATION_((BOOTSTRAP|WAITING)_TIMEOUT|HEARTBEAT_(INTERVAL|MAX_FAILURE))": None,
     "SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK|SGLANG_MOONCAKE_CUSTOM_MEM_POOL": None,
     "SGLANG_DISAGGREGATION_SAMPLING_MASK_.*": None,  # the scheduler's
-    "SGLANG_(MOONCAKE|NIXL)_EP_.*|SGLANG_MORI_.*(EP_|MOE|DISPATCH|COMBINE|RECV).*": None,  # expert parallelism's
+    # expert parallelism's
+    "SGLANG_(MOONCAKE|NIXL)_EP_.*|SGLANG_MORI_.*(EP_|MOE|DISPATCH|COMBINE|RECV).*": None,
     "SGLANG_DISAGGREGATION_(THREAD_POOL|QUEUE)_SIZE": THREADS,
-    "SGLANG_DISAGGREGATION_.*_RELEASE.*": "pages are held until no write can reach them, and never freed on a timer",
+    "SGLANG_DISAGGREGATION_.*_RELEASE.*": (
+        "pages are held until no write can reach them, and never freed on a timer"
+    ),
     "SGLANG_DISAGGREGATION_ALL_CP_RANKS_TRANSFER": "the first CP rank sends",
     "SGLANG_(ENABLE_)?FAILED_SESSION_.*": HEARTBEATS,
     "SGLANG_((DISAGG_)?STAGING|PLB_SCATTER|(ENABLE_)?NIXL_KV_PACK).*": "it gathers slices in buffers of its own",
@@ -102,15 +109,21 @@ VLLM: Final[Rules] = {
     "num_threads|num_workers": THREADS,
     "engine_ttl": HEARTBEATS,
     "bidirectional_kv_xfer|decoder_kv_blocks_ttl|kv_recompute_threshold": "KV moves only from prefill to decode",
-    "enforce_handshake_compat": "the servers are always compared; see the options model and skip_checks",
-    "kv_buffer_device": "the transport tcp copies through the host, and the others register the cache itself",
+    "enforce_handshake_compat": (
+        "the servers are always compared; see the options model and skip_checks"
+    ),
+    "kv_buffer_device": (
+        "the transport tcp copies through the host, and the others register the cache itself"
+    ),
     "enable_permute_local_kv|canonical_kv": "it asks vLLM for the same cache layout on both sides",
     "push_registration_timeout|mamba_checkpoint_backoff|transfer_mode|layerwise_transfer_interval": NO_COUNTERPART,
     "tent_config|preferred_segment|VLLM_(NIXL|MOONCAKE)_.*": NO_COUNTERPART,
 }
 
 LIBRARIES: Final = {"mooncake": "MC_.*", "nixl": "UCX_(?!HOME|VERSION|RCACHE_MAX_UNRELEASED).*"}
-"""The variables that each transport's library reads by itself, without those that images and vLLM always set."""
+"""The variables that each transport's library reads by itself, without those that images and vLLM
+always set.
+"""
 
 
 def json_object(text: str, where: str) -> dict[str, Any]:
@@ -131,35 +144,56 @@ def of_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
 
 
 def of_vllm(extra: Mapping[str, Any], **settings: Any) -> Recipe:
-    """Check and complete the ``kv_connector_extra_config`` of a vLLM server with these settings. Raises BadInput."""
+    """Check and complete the ``kv_connector_extra_config`` of a vLLM server with these settings.
+    Raises BadInput.
+    """
     own, theirs = split_vllm({"transport": ADAPTERS["vllm"].transport, **extra})
     options.check(own, "kv_connector_extra_config", *VLLM_ONLY)
     return carry_over(own, theirs | settings, VLLM)
 
 
 def from_sglang(given: Mapping[str, Any], ib_device: str | None) -> Recipe:
-    """Complete checked options from SGLang's variables and ``--disaggregation-ib-device``. Raises BadInput."""
+    """Complete checked options from SGLang's variables and ``--disaggregation-ib-device``. Raises
+    BadInput.
+    """
     return carry_over(given, {"--disaggregation-ib-device": ib_device}, SGLANG)
 
 
 def split_vllm(extra: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Divide ``kv_connector_extra_config`` into kvpoll's options and those of the built-in connectors."""
-    theirs = {name: value for name, value in extra.items() if any(re.fullmatch(each, name) for each in VLLM)}
+    """Divide ``kv_connector_extra_config`` into kvpoll's options and those of the built-in
+    connectors.
+    """
+    theirs = {
+        name: value
+        for name, value in extra.items()
+        if any(re.fullmatch(each, name) for each in VLLM)
+    }
     return {name: value for name, value in extra.items() if name not in theirs}, theirs
 
 
 def carry_over(given: Mapping[str, Any], settings: Mapping[str, Any], rules: Rules) -> Recipe:
-    """Complete checked options from these settings and the environment. What was given wins. Raises BadInput."""
-    found = {name: value for name, value in {**os.environ, **settings}.items() if value not in (None, "")}
+    """Complete checked options from these settings and the environment. What was given wins. Raises
+    BadInput.
+    """
+    found = {
+        name: value for name, value in {**os.environ, **settings}.items() if value not in (None, "")
+    }
     own = dict(given)
     others = {names: _needs(own, (kind,)) for kind, names in LIBRARIES.items()}
     unused: dict[str, list[str]] = {}
     for pattern, rule in {**rules, **others}.items():
         for name in sorted(filter(re.compile(pattern).fullmatch, found)):
             value = found.pop(name)
-            if reason := _translate(own, name, value, rule) if isinstance(rule, Translation) else rule:
+            if (
+                reason := _translate(own, name, value, rule)
+                if isinstance(rule, Translation)
+                else rule
+            ):
                 unused.setdefault(reason, []).append(name)
-    return Recipe(own, [f"kvpoll does not use {', '.join(names)}: {reason}" for reason, names in unused.items()])
+    return Recipe(
+        own,
+        [f"kvpoll does not use {', '.join(names)}: {reason}" for reason, names in unused.items()],
+    )
 
 
 def _translate(own: dict[str, Any], name: str, value: Any, rule: Translation) -> str | None:
@@ -191,7 +225,9 @@ def _needs(own: Mapping[str, Any], transports: tuple[str, ...]) -> str | None:
 
 
 def _against_advertising(own: Mapping[str, Any], host: str) -> str | None:
-    """A variable never makes kvpoll listen elsewhere. Launchers may copy the first node's value to all nodes."""
+    """A variable never makes kvpoll listen elsewhere. Launchers may copy the first node's value to
+    all nodes.
+    """
     if options.host(own) not in WILDCARDS:
         return f"it listens on {options.host(own)}; to change that, set the option host"
     if is_loopback(host) or not is_own(host):

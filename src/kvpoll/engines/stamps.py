@@ -1,21 +1,23 @@
 """Compares the weights that have computed a KV cache with those that are about to use it.
 
-An adapter has ``tensors.Loaded`` watch its model before the engine loads it, and keeps one ``Weights`` in each process
-that has an endpoint. That follows every ``load_weights`` by itself. The adapter reports only what it cannot see:
+An adapter has ``tensors.Loaded`` watch its model before the engine loads it, and keeps one
+``Weights`` in each process that has an endpoint. That follows every ``load_weights`` by itself. The
+adapter reports only what it cannot see:
 
     with weights.update() as update:                 # a call that may write tensors in another way
         update.is_refused = not engine_call()
     weights.begin(); ...; weights.end()              # around several such calls, where the engine has sessions
     weights.named("v2")                              # the engine's weight version, whenever one is given
 
-Prefill stamps the KV. Decode compares the stamp with its weights of the moment at which it takes the KV:
+Prefill stamps the KV. Decode compares the stamp with its weights of the moment at which it takes
+the KV:
 
     mark = weights.mark                                          # prefill, before the first forward pass
     transfer.send(pages, last=True, payload=digest(...), stamp=weights.stamp(mark))
     if problem := weights.problem(transfer.stamp()): ...         # decode, at Success: fail in place of commit
 
-Only evidence of a difference refuses a transfer. What cannot be compared is left to the weight versions, and is
-reported if there are none.
+Only evidence of a difference refuses a transfer. What cannot be compared is left to the weight
+versions, and is reported if there are none.
 """
 
 from __future__ import annotations
@@ -61,8 +63,9 @@ Verdict = tuple[str | None, tuple[str, ...]]
 
 
 class Adapter(NamedTuple):
-    """A LoRA adapter. digest: of its tensors and their scale. stored: the same for release 0.3.0. Both are empty if it
-    is unknown. prompt: the request's digest without the adapter, if the engine's transfers check it (``has_prompt``).
+    """A LoRA adapter. digest: of its tensors and their scale. stored: the same for release 0.3.0.
+    Both are empty if it is unknown. prompt: the request's digest without the adapter, if the
+    engine's transfers check it (``has_prompt``).
     """
 
     digest: bytes = b""
@@ -70,13 +73,20 @@ class Adapter(NamedTuple):
     prompt: bytes = b""
 
     @classmethod
-    def of(cls, samples: Mapping[str, digests.Sample], config: Mapping[str, Any], path: str = "") -> Adapter:
-        """From the tensors and the configuration that the engine has just loaded. path: their folder, if any."""
+    def of(
+        cls, samples: Mapping[str, digests.Sample], config: Mapping[str, Any], path: str = ""
+    ) -> Adapter:
+        """From the tensors and the configuration that the engine has just loaded. path: their
+        folder, if any.
+        """
         scale = scale_of(config)
         stored = {name: each.stored for name, each in samples.items()}
         stored = checkpoints.of_files(checkpoints.ranges(path) if path else [], stored) or stored
         found = digests.digest(samples.items()) if samples else UNKNOWN
-        return cls(b"" if found == UNKNOWN else digests.hashed([found, scale], 8), checkpoints.digest(stored, scale))
+        return cls(
+            b"" if found == UNKNOWN else digests.hashed([found, scale], 8),
+            checkpoints.digest(stored, scale),
+        )
 
 
 def scale_of(config: Mapping[str, Any]) -> str:
@@ -89,8 +99,8 @@ def scale_of(config: Mapping[str, Any]) -> str:
 class Update:
     """One call in which the engine may change the weights.
 
-    is_refused: it has failed, so no tensors means no change. is_hidden: it may also have written tensors without
-    ``load_weights``.
+    is_refused: it has failed, so no tensors means no change. is_hidden: it may also have written
+    tensors without ``load_weights``.
     """
 
     is_refused: bool = False
@@ -99,15 +109,17 @@ class Update:
 
 @decodable
 class Described(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of a stamp. Release 0.3.0 has the fields up to ``stored_adapter``, and 0.4.0 up to ``prompt``.
+    """The contents of a stamp. Release 0.3.0 has the fields up to ``stored_adapter``, and 0.4.0 up
+    to ``prompt``.
 
-    * stored: the digest of the checkpoint, or of the label; "" if a tensor is unknown. is_exact: equal weights would
-      have it, so another one proves a difference. stored_adapter: None without one.
+    * stored: the digest of the checkpoint, or of the label; "" if a tensor is unknown. is_exact:
+      equal weights would have it, so another one proves a difference. stored_adapter: None without
+      one.
     * is_steady: no update was under way.
     * parts: ``digests.digest`` of each; b"" while a label stands for the weights.
     * replaced: a digest of the parts before they last became unknown, or changed their form.
-    * corners: ``corners.digest`` at the start. is_updated: the weights may be others by now. Both are left out if a
-      long version needs their room.
+    * corners: ``corners.digest`` at the start. is_updated: the weights may be others by now. Both
+      are left out if a long version needs their room.
     """
 
     stored: str
@@ -129,10 +141,16 @@ class Described(msgspec.Struct, frozen=True, array_like=True):
 def stored_at_start(
     given: Mapping[str, Any], files: Files, load_format: str, seen: dict[str, checkpoints.Sample]
 ) -> dict[str, checkpoints.Sample]:
-    """``Record.stored`` after the first load: a label, or else the files, or else the tensors that were seen."""
+    """``Record.stored`` after the first load: a label, or else the files, or else the tensors that
+    were seen.
+    """
     if label := _label(given, load_format):
         return {checkpoints.WHOLE: checkpoints.Sample(0, f"model {label}".encode())}
-    has_files = "weights" not in given.get("skip_checks", ()) and files[0] and load_format not in NOT_FROM_FILES
+    has_files = (
+        "weights" not in given.get("skip_checks", ())
+        and files[0]
+        and load_format not in NOT_FROM_FILES
+    )
     stored = checkpoints.of_files(checkpoints.ranges(*files) if has_files else [], seen)
     return stored or seen or {checkpoints.WHOLE: checkpoints.Sample(0, b"")}
 
@@ -142,10 +160,11 @@ def _label(given: Mapping[str, Any], load_format: str) -> str:
 
 
 class Stamper(ABC):
-    """Makes and compares the stamps of one rank's model. Use it from one thread; the module's docstring says how.
+    """Makes and compares the stamps of one rank's model. Use it from one thread; the module's
+    docstring says how.
 
-    draft: compared if both servers have one. on_uncompared: gets the parts that could not be compared, for each
-    transfer that is accepted nevertheless.
+    draft: compared if both servers have one. on_uncompared: gets the parts that could not be
+    compared, for each transfer that is accepted nevertheless.
     """
 
     def __init__(self, given: Mapping[str, Any], loaded: digests.Record) -> None:
@@ -184,7 +203,9 @@ class Stamper(ABC):
         self._open, self._calls_at_begin = self._open + 1, self.loaded.calls
 
     def end(self) -> None:
-        """A session ends. If it has loaded no tensor, the weights were written from outside, such as over RDMA."""
+        """A session ends. If it has loaded no tensor, the weights were written from outside, such
+        as over RDMA.
+        """
         if self._open:
             if self._calls_at_begin == self.loaded.calls:
                 self.overwritten()
@@ -201,12 +222,16 @@ class Stamper(ABC):
         self.loaded.overwritten()
 
     def named(self, version: str | None) -> None:
-        """The operator has given a version to the weights, or to those that the current update brings."""
+        """The operator has given a version to the weights, or to those that the current update
+        brings.
+        """
         if version is None:
             return
         text = ascii(str(version))[1:-1]
         if len(text) > VERSION_CHARS_MAX:
-            text = f"{text[: VERSION_CHARS_MAX - 13]}#{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+            text = (
+                f"{text[: VERSION_CHARS_MAX - 13]}#{hashlib.sha256(text.encode()).hexdigest()[:12]}"
+            )
         if self._open:
             self._next_version = text
         else:
@@ -215,7 +240,9 @@ class Stamper(ABC):
     # -- transfers
 
     def stamp(self, mark: int | None = None, adapter: Adapter | str | None = None) -> Stamp:
-        """Prefill: the stamp for a prompt's last pages. mark: its value when the prompt's computation began."""
+        """Prefill: the stamp for a prompt's last pages. mark: its value when the prompt's
+        computation began.
+        """
         own = self._described(adapter, mark in (None, self.mark))
         if len(data := msgspec.msgpack.encode(own)) > STAMP_DATA_BYTES:
             data = msgspec.msgpack.encode(msgspec.structs.astuple(own)[:-2])
@@ -236,14 +263,19 @@ class Stamper(ABC):
         return None
 
     def _is_as_started(self, own: Described) -> bool:
-        """A peer of release 0.2.0 has no stamps. It compares the layouts, which have the weights of the start."""
+        """A peer of release 0.2.0 has no stamps. It compares the layouts, which have the weights of
+        the start.
+        """
         return own.stored == self._first_stored and own.is_steady
 
     def _described(self, adapter: Adapter | str | None = None, is_steady: bool = True) -> Described:
         if not self._open:
             self._refresh()
         version, mark = self._version
-        more: dict[str, Any] = {"version": version * (mark == self.mark), "is_steady": is_steady and not self._open}
+        more: dict[str, Any] = {
+            "version": version * (mark == self.mark),
+            "is_steady": is_steady and not self._open,
+        }
         if self.draft is not None and (draft := self.draft._described()).is_steady:
             parts = _split(draft.parts)
             forms = digests.hashed([each[:FORM_BYTES] for each in parts], FORM_BYTES)
@@ -253,11 +285,17 @@ class Stamper(ABC):
         if isinstance(adapter, str):  # from ``file_weights.adapter_weights``
             more["stored_adapter"] = adapter
         elif adapter is not None:
-            more |= {"stored_adapter": adapter.stored, "adapter": adapter.digest, "prompt": adapter.prompt[:8]}
+            more |= {
+                "stored_adapter": adapter.stored,
+                "adapter": adapter.digest,
+                "prompt": adapter.prompt[:8],
+            }
         return msgspec.structs.replace(self._own, **more)
 
     def _refresh(self) -> None:
-        """Digest the samples again after an update, and not after each of its calls, which can be thousands."""
+        """Digest the samples again after an update, and not after each of its calls, which can be
+        thousands.
+        """
         if self._own_calls != self.loaded.calls:
             self._own, self._own_calls = self._describe(), self.loaded.calls
 
@@ -267,7 +305,8 @@ class Stamper(ABC):
 
 
 class Weights(Stamper):
-    """Weights as the engine has loaded them. given: the engine options. loaded: their record, after the first load.
+    """Weights as the engine has loaded them. given: the engine options. loaded: their record, after
+    the first load.
 
     files, load_format: the engine's settings, for older peers.
     """
@@ -275,7 +314,11 @@ class Weights(Stamper):
     loaded: Loaded
 
     def __init__(
-        self, given: Mapping[str, Any], loaded: Loaded, files: Files = ("", None, None), load_format: str = "auto"
+        self,
+        given: Mapping[str, Any],
+        loaded: Loaded,
+        files: Files = ("", None, None),
+        load_format: str = "auto",
     ) -> None:
         loaded.started()
         loaded.stored = stored_at_start(given, files, load_format, loaded.stored)
@@ -287,16 +330,25 @@ class Weights(Stamper):
         self._first_parts = _split(self._own.parts)
 
     def update(self) -> AbstractContextManager[Update]:
-        """Follow one call of the engine. If it succeeds without loading a tensor, it has written them otherwise."""
+        """Follow one call of the engine. If it succeeds without loading a tensor, it has written
+        them otherwise.
+        """
         return self._updating()
 
     def _describe(self) -> Described:
         loaded, old = self.loaded, _split(self._own.parts)
         by_part, is_first = loaded.parts(), loaded.calls == self._first_calls
-        parts = [digests.digest(each) if any(by_part.values()) else UNKNOWN for each in by_part.values()]
+        parts = [
+            digests.digest(each) if any(by_part.values()) else UNKNOWN for each in by_part.values()
+        ]
         is_reformed = [each[:FORM_BYTES] for each in parts] != [each[:FORM_BYTES] for each in old]
-        replaced = digests.hashed(self._own.parts, 4) if is_reformed and UNKNOWN not in old else self._own.replaced
-        # Release 0.3.0 counts every tensor of the files, so it differs for one that an update has left out or recast.
+        replaced = (
+            digests.hashed(self._own.parts, 4)
+            if is_reformed and UNKNOWN not in old
+            else self._own.replaced
+        )
+        # Release 0.3.0 counts every tensor of the files, so it differs for one that an update has
+        # left out or recast.
         sizes = {name: each.stored.nbytes for found in by_part.values() for name, each in found}
         stored = checkpoints.digest(loaded.stored)
         return msgspec.structs.replace(
@@ -311,8 +363,8 @@ class Weights(Stamper):
 
 
 def has_prompt(stamp: bytes | None, adapter: Adapter | None) -> bool:
-    """Does this stamp name the prompt of this request with an adapter? The digest in the payload cannot tell, because
-    for older peers it covers the adapter's files.
+    """Does this stamp name the prompt of this request with an adapter? The digest in the payload
+    cannot tell, because for older peers it covers the adapter's files.
     """
     theirs = _read(stamp or b"")
     return bool(theirs and adapter and theirs.prompt and theirs.prompt == adapter.prompt[:8])
@@ -336,7 +388,10 @@ def _are_comparable(one: bytes, other: bytes) -> bool:
 @lru_cache(256)
 def _compare(stamp: bytes, decode: Described) -> Verdict:
     if (prefill := _read(stamp)) is None:
-        why = f"{DIFFERS}: prefill's description of them is unreadable; run the same kvpoll on both servers"
+        why = (
+            f"{DIFFERS}: prefill's description of them is unreadable; "
+            "run the same kvpoll on both servers"
+        )
         return why if decode.is_checked else None, ()
     if not (prefill.is_checked and decode.is_checked):
         return _of_adapter(prefill, decode) if prefill.adapter and decode.adapter else None, ()
@@ -371,8 +426,13 @@ def _equality(one: bytes, other: bytes) -> dict[str, bool]:
 
 
 def _by_parts(prefill: Described, decode: Described) -> Verdict:
-    """The loaded tensors decide. Where they cannot, the parameters of the start do, until an update."""
-    seen, at_start = _equality(prefill.parts, decode.parts), _equality(prefill.corners, decode.corners)
+    """The loaded tensors decide. Where they cannot, the parameters of the start do, until an
+    update.
+    """
+    seen, at_start = (
+        _equality(prefill.parts, decode.parts),
+        _equality(prefill.corners, decode.corners),
+    )
     equal = seen if prefill.is_updated or decode.is_updated else at_start | seen
     if different := [part for part in PARTS if equal.get(part) is False]:
         return f"they differ in: {', '.join(different)}; load the same weights on both servers", ()
@@ -381,8 +441,13 @@ def _by_parts(prefill: Described, decode: Described) -> Verdict:
         return None, ()
     began_equal = not seen and bool(at_start) and all(at_start.values())
     for side, one, other in (("prefill", prefill, decode), ("decode", decode, prefill)):
-        if one.replaced == digests.hashed(other.parts, 4) or (began_equal and one.is_updated and not other.is_updated):
-            return f"{side} has replaced the weights that the other server still has; {NAME_THEM}", ()
+        if one.replaced == digests.hashed(other.parts, 4) or (
+            began_equal and one.is_updated and not other.is_updated
+        ):
+            return (
+                f"{side} has replaced the weights that the other server still has; {NAME_THEM}",
+                (),
+            )
     if UNKNOWN in _split(prefill.parts + decode.parts) and prefill.version != decode.version:
         return f"only one has a weight version; {NAME_THEM}", ()
     return None, uncompared
@@ -400,7 +465,10 @@ def _by_stored(prefill: Described, decode: Described) -> str | None:
 def _of_draft(prefill: Described, decode: Described) -> str | None:
     one, other = prefill.stored_draft, decode.stored_draft
     if prefill.parts and decode.parts:
-        one, other = (each.draft.hex() * _are_comparable(prefill.draft, decode.draft) for each in (prefill, decode))
+        one, other = (
+            each.draft.hex() * _are_comparable(prefill.draft, decode.draft)
+            for each in (prefill, decode)
+        )
     if not one or not other or one == other:
         return None
     drafts = f"prefill has {one}, decode has {other}; load the same draft model on both servers"
@@ -425,8 +493,8 @@ def _of_adapter(prefill: Described, decode: Described) -> str | None:
 def _warn(parts: tuple[str, ...], own: bytes) -> None:
     """Log once for these parts and this server's weights."""
     logger.warning(
-        "kvpoll serves without comparing the weights of: %s, because it has not seen them being loaded, or their "
-        "tensors have other names, shapes or dtypes; give each set of weights its own weight version, and load "
-        "adapters from a folder",
+        "kvpoll serves without comparing the weights of: %s, because it has not seen them being "
+        "loaded, or their tensors have other names, shapes or dtypes; "
+        "give each set of weights its own weight version, and load adapters from a folder",
         ", ".join(parts),
     )

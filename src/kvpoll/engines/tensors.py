@@ -1,7 +1,10 @@
-"""What a model has loaded: a sample of each tensor that passes its ``load_weights``, from the first call on.
+"""What a model has loaded: a sample of each tensor that passes its ``load_weights``, from the first
+call on.
 
-Tensors pass there whole, before any rank takes its share, so files, parallelism and kernel formats leave no trace.
-A tensor counts only if the model has touched it, or its like in another layer or expert, which may be on another rank.
+Tensors pass there whole, before any rank takes its share, so files, parallelism and kernel formats
+leave no trace.
+A tensor counts only if the model has touched it, or its like in another layer or expert, which may
+be on another rank.
 """
 
 from __future__ import annotations
@@ -26,18 +29,30 @@ PIECE_VALUES: Final = 512
 
 
 def sample(tensor: Any, dtype: torch.dtype) -> Sample:
-    """Sample a tensor on any device. Floats count as rounded to ``dtype``, in which the engine keeps them."""
+    """Sample a tensor on any device. Floats count as rounded to ``dtype``, in which the engine
+    keeps them.
+    """
     if type(tensor) not in (torch.Tensor, torch.nn.Parameter, _Untouched) or tensor.is_meta:
-        return Sample(0, "", b"")  # reading another class can be a collective, or be recorded as a load
+        # reading another class can be a collective, or be recorded as a load
+        return Sample(0, "", b"")
     try:
         size, width = tensor.numel(), tensor.element_size()
-        places = [(at * width, count * width) for at, count in checkpoints.pieces(size, PIECE_VALUES)]
-        data, split = _read(tensor, places + checkpoints.pieces(size * width)), sum(count for _, count in places)
+        places = [
+            (at * width, count * width) for at, count in checkpoints.pieces(size, PIECE_VALUES)
+        ]
+        data, split = (
+            _read(tensor, places + checkpoints.pieces(size * width)),
+            sum(count for _, count in places),
+        )
         values, is_patch = data[:split], False
         if is_float := tensor.is_floating_point() and width > 1 and size > 0:
             numbers = torch.frombuffer(values, dtype=tensor.dtype)
             is_patch = math.isnan(numbers.max())  # in vLLM's sparse updates, NaN means "as before"
-            values = values if dtype == tensor.dtype else _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
+            values = (
+                values
+                if dtype == tensor.dtype
+                else _read(numbers.to(dtype), [(0, len(numbers) * dtype.itemsize)])
+            )
         form = f"{tuple(tensor.shape)} {dtype if is_float else tensor.dtype}"
         digest = b"" if is_patch else hashlib.sha256(values).digest()[:16]
         return Sample(size, form, digest, checkpoints.sample(size * width, [bytes(data[split:])]))
@@ -46,10 +61,14 @@ def sample(tensor: Any, dtype: torch.dtype) -> Sample:
 
 
 def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
-    """The bytes at these offsets. A large model has 100,000 tensors, so this makes few calls of torch."""
+    """The bytes at these offsets. A large model has 100,000 tensors, so this makes few calls of
+    torch.
+    """
     flat = tensor.detach().ravel().view(torch.uint8)
     if flat.device.type != "cpu":
-        return bytearray(torch.cat([flat[at : at + size] for at, size in pieces]).cpu().numpy().data)
+        return bytearray(
+            torch.cat([flat[at : at + size] for at, size in pieces]).cpu().numpy().data
+        )
     memory = flat.numpy().data
     return bytearray().join([memory[at : at + size] for at, size in pieces])
 
@@ -57,7 +76,8 @@ def _read(tensor: torch.Tensor, pieces: list[tuple[int, int]]) -> bytearray:
 class Loaded(Record):
     """The tensors of one rank's model. dtype: the model's. layers: its number of layers.
 
-    * samples: by name, the newest last. used: the kinds of tensor (``_kind``) that the model has touched.
+    * samples: by name, the newest last. used: the kinds of tensor (``_kind``) that the model has
+      touched.
     * corners: of the parameters after the first load; None until ``sample_parameters``.
     """
 
@@ -72,7 +92,9 @@ class Loaded(Record):
 
     @classmethod
     def of(cls, model: Any, dtype: torch.dtype, layers: int) -> Loaded:
-        """The record of a model. The first call makes it, and must come before the weights are loaded."""
+        """The record of a model. The first call makes it, and must come before the weights are
+        loaded.
+        """
         if (found := getattr(model, "kvpoll_loaded", None)) is None:
             found = cls(dtype, layers)
             if hasattr(model, "load_weights"):
@@ -134,21 +156,37 @@ class Loaded(Record):
             for tensor in list(untouched.values()):
                 _Untouched.restore(tensor)
             self._drop_tied_head()
-            changed = (name for name, old in replaced.items() if old is None or old[:3] != self.samples[name][:3])
-            self.changes += used != self.used or any(self._kind(name) in self.used for name in changed)
+            changed = (
+                name
+                for name, old in replaced.items()
+                if old is None or old[:3] != self.samples[name][:3]
+            )
+            self.changes += used != self.used or any(
+                self._kind(name) in self.used for name in changed
+            )
             self.calls += bool(replaced)
 
     def _kind_of(self, name: str) -> str:
-        """The name without its numbers. That of a layer behind the model's last one stays: it is an MTP layer."""
+        """The name without its numbers. That of a layer behind the model's last one stays: it is an
+        MTP layer.
+        """
         first = NUMBER.search(name)
         at = first.end() if first and int(first[0]) >= self._layers else 0
         return name[:at] + NUMBER.sub("N", name[at:])
 
     def _drop_tied_head(self) -> None:
-        """Engines and pipeline stages differ in whether they load a head that repeats the embeddings."""
+        """Engines and pipeline stages differ in whether they load a head that repeats the
+        embeddings.
+        """
         plain = {name: self.samples[name][:3] for name in self.used if name in self.samples}
-        embeddings = {each for name, each in plain.items() if part_of(name) == "embeddings" and each[2]}
-        self.used -= {name for name, each in plain.items() if part_of(name) == "output head" and each in embeddings}
+        embeddings = {
+            each for name, each in plain.items() if part_of(name) == "embeddings" and each[2]
+        }
+        self.used -= {
+            name
+            for name, each in plain.items()
+            if part_of(name) == "output head" and each in embeddings
+        }
 
     def _forget(self, names: Iterable[str]) -> None:
         for name in names:
@@ -163,7 +201,8 @@ class Loaded(Record):
     def join(self, group: Any) -> None:
         """Add what the other ranks of an engine's group have loaded at the start. A collective.
 
-        A stage uses only its own layers, a rank may read only its own experts, and files can change between two ranks.
+        A stage uses only its own layers, a rank may read only its own experts, and files can change
+        between two ranks.
         """
 
         def of_all_ranks(own: Any) -> list[Any]:
@@ -173,7 +212,9 @@ class Loaded(Record):
 
         if group.world_size == 1:
             return
-        outlines = of_all_ranks((self.used, hashed(sorted(self.samples.items()), 16), self.corners or {}))
+        outlines = of_all_ranks(
+            (self.used, hashed(sorted(self.samples.items()), 16), self.corners or {})
+        )
         self.corners = corners.merged(found for _, _, found in outlines)
         self.used = self.used.union(*(used for used, _, _ in outlines))
         if len({each for _, each, _ in outlines}) > 1:
@@ -181,21 +222,28 @@ class Loaded(Record):
             for name, each in (item for table in tables for item in table.items()):
                 known = self.samples.setdefault(name, each)
                 if known.values != each.values:
-                    self.samples[name] = known._replace(values=hashed([known.values, each.values], 16))
+                    self.samples[name] = known._replace(
+                        values=hashed([known.values, each.values], 16)
+                    )
         self._drop_tied_head()
 
     def started(self) -> None:
         """The first load is over. It has shown the size of each part, unless it had no tensors."""
-        self._sizes = Counter({part: sum(each.size for _, each in found) for part, found in self.parts().items()})
+        self._sizes = Counter(
+            {part: sum(each.size for _, each in found) for part, found in self.parts().items()}
+        )
 
     def parts(self) -> dict[str, list[tuple[str, Sample]]]:
         """The samples that count, by part.
 
-        An update may bring a part under other names than before. Its size stays, so the oldest names are gone then.
+        An update may bring a part under other names than before. Its size stays, so the oldest
+        names are gone then.
         """
         found: dict[str, list[tuple[str, Sample]]] = {part: [] for part in PARTS}
         sizes: Counter[str] = Counter()
-        for name, each in [item for item in reversed(self.samples.items()) if self._kind(item[0]) in self.used]:
+        for name, each in [
+            item for item in reversed(self.samples.items()) if self._kind(item[0]) in self.used
+        ]:
             part = part_of(name)
             if each.size and 0 < self._sizes[part] <= sizes[part]:
                 del self.samples[name]
@@ -206,10 +254,12 @@ class Loaded(Record):
 
 
 class _Untouched(torch.Tensor):
-    """A view of a tensor that reports when an operation or property first reads it, and is then a plain tensor.
+    """A view of a tensor that reports when an operation or property first reads it, and is then a
+    plain tensor.
 
-    Neither engine reports which tensors of a checkpoint it uses, and a mode of torch would miss the loaders that copy
-    in other threads. The view cannot keep this class: ``nn.Parameter`` would refuse it, or take it on for good.
+    Neither engine reports which tensors of a checkpoint it uses, and a mode of torch would miss the
+    loaders that copy in other threads. The view cannot keep this class: ``nn.Parameter`` would
+    refuse it, or take it on for good.
     """
 
     @classmethod

@@ -1,10 +1,10 @@
 """The rows of an adapter's table of internals that give a warning, and the lookup of their names.
 
-An adapter that reads an attribute with a default cannot tell a release that never had it from one that has renamed it.
-So each row states which releases have its names.
+An adapter that reads an attribute with a default cannot tell a release that never had it from one
+that has renamed it. So each row states which releases have its names.
 
-The lookup reads the engine's source, and imports none of it: the check runs in every process of a server, and a worker
-must not import the API server, nor the API server a GPU worker.
+The lookup reads the engine's source, and imports none of it: the check runs in every process of a
+server, and a worker must not import the API server, nor the API server a GPU worker.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ _ASSIGNED_TO_SELF: Final = re.compile(r"self\.(\w+)(?:: | = )")
 
 @dataclass(frozen=True)
 class Use:
-    """Names that one class or module of the engine defines, and that the adapter reads, sets, calls or overrides.
+    """Names that one class or module of the engine defines, and that the adapter reads, sets, calls
+    or overrides.
 
     owner: "module:Class" or "module", relative to the engine's package.
     names: separated by spaces.
@@ -52,7 +53,11 @@ class Use:
         """Return the full names of those that the installed engine lacks."""
         module, _, class_name = f"{package}.{self.owner}".partition(":")
         owner = f"{module}.{class_name}" if class_name else module
-        return [f"{owner}.{name}" for name in self.names.split() if not self._exists(module, class_name, name)]
+        return [
+            f"{owner}.{name}"
+            for name in self.names.split()
+            if not self._exists(module, class_name, name)
+        ]
 
     def _exists(self, module: str, class_name: str, name: str) -> bool:
         members, instance_attributes = _defined_names(module_source(module), class_name)
@@ -67,7 +72,9 @@ class Use:
 
 
 class Mention(Use):
-    """Names that a module of the engine only uses: hooks that it looks up on the adapter's objects, keys and values."""
+    """Names that a module of the engine only uses: hooks that it looks up on the adapter's objects,
+    keys and values.
+    """
 
     def _exists(self, module: str, class_name: str, name: str) -> bool:
         return name in _words(module_source(module))
@@ -100,9 +107,11 @@ def forget_sources() -> None:
 
 @cache
 def _defined_names(source: str, class_name: str) -> tuple[set[str], set[str]]:
-    """Return the members of a module or of one of its classes, and the attributes that only instances may have.
+    """Return the members of a module or of one of its classes, and the attributes that only
+    instances may have.
 
-    This matches text, because parsing the engine's large modules would add seconds to the start of each process.
+    This matches text, because parsing the engine's large modules would add seconds to the start of
+    each process.
     """
     source = f"\n{source}"
     if not class_name:

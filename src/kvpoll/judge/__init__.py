@@ -1,10 +1,13 @@
-"""The trace validator: does a profile explain every recorded step, and does the trace violate an invariant?
+"""The trace validator: does a profile explain every recorded step, and does the trace violate an
+invariant?
 
-The two questions are independent: a profile with an engine's defects explains traces that violate many invariants. The
-validator does not reimplement the protocol; it runs the profile's own state machines and the invariants' monitors.
+The two questions are independent: a profile with an engine's defects explains traces that violate
+many invariants. The validator does not reimplement the protocol; it runs the profile's own state
+machines and the invariants' monitors.
 
-``trace`` reads one trace, ``merged`` merges several, ``rooms`` replays the steps, and ``verdict`` has the entry point
-``judge``. The ``sglang`` modules do the same for traces of an instrumented SGLang.
+``trace`` reads one trace, ``merged`` merges several, ``rooms`` replays the steps, and ``verdict``
+has the entry point ``judge``. The ``sglang`` modules do the same for traces of an instrumented
+SGLang.
 """
 
 import sys

@@ -1,11 +1,11 @@
 """Replays every recorded step on a profile's state machines, and reports the steps that differ.
 
-The checker keeps, for each node, the rooms that the profile's machine would have. A Stepped event is explained if the
-machine does exactly what was recorded: the same poll and lease before and after, the same first cause, and the same
-actions in the same order, for the same incarnation.
+The checker keeps, for each node, the rooms that the profile's machine would have. A Stepped event
+is explained if the machine does exactly what was recorded: the same poll and lease before and
+after, the same first cause, and the same actions in the same order, for the same incarnation.
 
-A room that has diverged is not checked again until it is gone, so each divergence is reported once. A room that is
-older than the trace is not checked either; ``older`` counts those.
+A room that has diverged is not checked again until it is gone, so each divergence is reported once.
+A room that is older than the trace is not checked either; ``older`` counts those.
 """
 
 from __future__ import annotations
@@ -22,8 +22,12 @@ from kvpoll.statemachine.machine import IllegalFact, Local, Room, RoomMachine
 BITS_MAX: Final = 4096
 """The largest accepted index of a peer rank, which bounds the memory of a rank mask."""
 
-INDEXED: Final = frozenset({"DestinationRegistered", "StatusReceived", "PeerAborted", "AbortAcknowledged"})
-"""Facts whose detail begins with the index of a peer rank. The others begin with a mask or a count."""
+INDEXED: Final = frozenset(
+    {"DestinationRegistered", "StatusReceived", "PeerAborted", "AbortAcknowledged"}
+)
+"""Facts whose detail begins with the index of a peer rank. The others begin with a mask or
+a count.
+"""
 
 UNFIT: Final = (TypeError, ValueError, IndexError, AttributeError, OverflowError)
 """What a guard or an update raises when a recorded fact has an invalid detail."""
@@ -49,10 +53,15 @@ class Finding(NamedTuple):
 
 
 class RoomJudge:
-    """Checks the steps of all nodes of one trace. Its memory is bounded by the number of concurrent rooms."""
+    """Checks the steps of all nodes of one trace. Its memory is bounded by the number of concurrent
+    rooms.
+    """
 
     def __init__(
-        self, protocol: Protocol, profile: Profile, machine: Callable[[str, Profile], RoomMachine] = RoomMachine
+        self,
+        protocol: Protocol,
+        profile: Profile,
+        machine: Callable[[str, Profile], RoomMachine] = RoomMachine,
     ) -> None:
         self.protocol = protocol
         self.steps = 0
@@ -86,7 +95,12 @@ class RoomJudge:
             room = self._machines[event.role].absent(Incarnation(number, 0, epoch))
         if room is not None:
             after = replayed(self._machines[event.role], room, event)
-            if after is None and number not in rooms and node not in self._started and event.poll_before != "Absent":
+            if (
+                after is None
+                and number not in rooms
+                and node not in self._started
+                and event.poll_before != "Absent"
+            ):
                 self.older += 1
             elif after is None:
                 found = self._finding(event, room)
@@ -99,15 +113,24 @@ class RoomJudge:
     def _finding(self, event: Any, room: Room) -> Finding:
         machine, local = self._machines[event.role], room.local
         if (event.poll_before, event.lease_before) != (local.poll, local.lease):
-            why = f"the trace has the room in {event.poll_before}/{event.lease_before} before this event"
+            why = (
+                f"the trace has the room in {event.poll_before}/{event.lease_before} before this "
+                "event"
+            )
         elif not is_fit(event.fact, event.detail):
             why = "its detail is not valid for this fact"
         else:
             why = "the profile handles this fact differently in this state"
-        fact = Fact(event.fact, event.fact_incarnation, event.detail if is_fit(event.fact, event.detail) else None)
+        fact = Fact(
+            event.fact,
+            event.fact_incarnation,
+            event.detail if is_fit(event.fact, event.detail) else None,
+        )
         others = self.protocol.profiles.items()
         explained_by = [
-            name for name, each in others if replayed(RoomMachine(event.role, each), room, event) is not None
+            name
+            for name, each in others
+            if replayed(RoomMachine(event.role, each), room, event) is not None
         ]
         allowed = (answer(machine, room, fact), *ways_on(machine, local))
         return Finding(said(event), state_of(local), why, allowed, tuple(explained_by))
@@ -115,8 +138,14 @@ class RoomJudge:
 
 @functools.lru_cache(maxsize=4096)
 def is_fit(fact: str, detail: Any) -> bool:
-    """Whether a recorded detail is safe to pass to guards and updates, which use numbers as bit indices unchecked."""
-    numbers = [part for part in (detail if isinstance(detail, tuple) else (detail,)) if isinstance(part, int)]
+    """Whether a recorded detail is safe to pass to guards and updates, which use numbers as bit
+    indices unchecked.
+    """
+    numbers = [
+        part
+        for part in (detail if isinstance(detail, tuple) else (detail,))
+        if isinstance(part, int)
+    ]
     if not numbers:
         return not isinstance(detail, float)
     small = numbers[0] <= BITS_MAX if fact in INDEXED else numbers[0].bit_length() <= BITS_MAX
@@ -126,7 +155,11 @@ def is_fit(fact: str, detail: Any) -> bool:
 def replayed(machine: RoomMachine, room: Room, event: Any) -> Room | None:
     """The room after the step if the machine does exactly what the event records, else None."""
     own, before = room
-    if before.poll != event.poll_before or before.lease != event.lease_before or not is_fit(event.fact, event.detail):
+    if (
+        before.poll != event.poll_before
+        or before.lease != event.lease_before
+        or not is_fit(event.fact, event.detail)
+    ):
         return None
     meant = event.fact_incarnation
     try:
@@ -147,7 +180,9 @@ def said(event: Any) -> str:
     """Describe a Stepped event in one line."""
     detail = "" if event.detail is None else f" {event.detail!r}"
     room, meant = tuple(event.incarnation), tuple(event.fact_incarnation)
-    whose = f"room {room[0]} (attempt {room[1]})" + ("" if room == meant else f", meant for attempt {meant[1]}")
+    whose = f"room {room[0]} (attempt {room[1]})" + (
+        "" if room == meant else f", meant for attempt {meant[1]}"
+    )
     states = f"{event.poll_before}/{event.lease_before} -> {event.poll_after}/{event.lease_after}"
     actions = f" [{', '.join(event.actions)}]" if event.actions else ""
     return f"{event.node} {event.fact}{detail}, {whose}: {states}{actions}"

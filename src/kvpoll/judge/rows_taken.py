@@ -1,4 +1,6 @@
-"""Finds the table rows behind each recorded step, by replaying the steps on the profile's own machines."""
+"""Finds the table rows behind each recorded step, by replaying the steps on the profile's own
+machines.
+"""
 
 from __future__ import annotations
 
@@ -34,8 +36,11 @@ class _Recording(RoomMachine):
         return super().take(*step, **named)
 
 
-def rows_taken(events: Sequence[Any], protocol: Protocol, profile: Profile) -> tuple[dict[int, Rows], dict[int, str]]:
-    """By event index: the rows of each step that the profile explains, and the reason for each that it does not.
+def rows_taken(
+    events: Sequence[Any], protocol: Protocol, profile: Profile
+) -> tuple[dict[int, Rows], dict[int, str]]:
+    """By event index: the rows of each step that the profile explains, and the reason for each that
+    it does not.
 
     A step of a room that has already diverged, or that predates the events, is in neither.
     """

@@ -1,22 +1,26 @@
-"""Checks a trace of an instrumented SGLang by inferring the facts behind each change of its status table.
+"""Checks a trace of an instrumented SGLang by inferring the facts behind each change of its status
+table.
 
-The trace (``sglang_trace``) has every rank's status table, the messages that ranks receive, and some method calls. For
-each value that is stored in the table (a "put"), the checker looks for facts that have evidence in the trace and that
-take the profile's machine to that value (``sglang_rooms``). It applies the first sequence that does. If there is none,
-the profile does not explain the event. The check tolerates the following, because SGLang does it:
+The trace (``sglang_trace``) has every rank's status table, the messages that ranks receive, and
+some method calls. For each value that is stored in the table (a "put"), the checker looks for facts
+that have evidence in the trace and that take the profile's machine to that value
+(``sglang_rooms``). It applies the first sequence that does. If there is none, the profile does not
+explain the event. The check tolerates the following, because SGLang does it:
 
 * Transferring may be missing (Mooncake never stores it), and a value may be stored again.
 * Success may turn Failed before the room is cleared, if the profile has such a row.
-* A prefill rank's room may begin as WaitingForInput, by the metadata that comes before its scheduler opens it.
+* A prefill rank's room may begin as WaitingForInput, by the metadata that comes before its
+  scheduler opens it.
 * A decode rank's table forgets a room while its memory is still held for a drain.
-* Which prefill ranks a decode rank waits for is not in the trace; those that answered before Success are assumed.
+* Which prefill ranks a decode rank waits for is not in the trace; those that answered before
+  Success are assumed.
 
-Pages, timers, queues and all actions except the acknowledgement of an abort are not in the trace, and are not checked.
-SGLang's messages carry only a room number, so a profile whose facts carry incarnations (``identity``) diverges at the
-first message that acts on a room.
+Pages, timers, queues and all actions except the acknowledgement of an abort are not in the trace,
+and are not checked. SGLang's messages carry only a room number, so a profile whose facts carry
+incarnations (``identity``) diverges at the first message that acts on a room.
 
-Attempts are counted by openings: the n-th time that a rank's scheduler opens a room number. A message belongs to the
-attempt of the decode rank that sent it, as far as the trace shows one.
+Attempts are counted by openings: the n-th time that a rank's scheduler opens a room number. A
+message belongs to the attempt of the decode rank that sent it, as far as the trace shows one.
 """
 
 from __future__ import annotations
@@ -68,10 +72,12 @@ class Way(NamedTuple):
 
 
 class SglangJudge:
-    """Checks one trace of an instrumented SGLang, event by event. Times are seconds since the first event.
+    """Checks one trace of an instrumented SGLang, event by event. Times are seconds since the first
+    event.
 
-    emit: receives the inferred steps as Stepped events, for the invariants. This format has no events for pages, so it
-        also receives a Violated for S5 if decode succeeds without having published its pages.
+    emit: receives the inferred steps as Stepped events, for the invariants. This format has no
+        events for pages, so it also receives a Violated for S5 if decode succeeds without having
+        published its pages.
     missing: the number of events that are missing, going by the gaps in ``seq``.
     trusting: the kinds of evidence that the trace lacks entirely, and that were assumed.
     """
@@ -93,7 +99,9 @@ class SglangJudge:
         self._t = 0.0
 
     def offer(self, line: int, event: SglangEvent) -> list[Finding]:
-        """Check the next event, in ``seq`` order. Returns no findings if the profile explains it."""
+        """Check the next event, in ``seq`` order. Returns no findings if the profile
+        explains it.
+        """
         if self._begin is None:
             self._begin = event.t
         if self._seq is not None:
@@ -116,7 +124,9 @@ class SglangJudge:
         return self._t
 
     def left_open(self) -> list[tuple[str, int, str]]:
-        """(node, room, poll) of every entry that is still in a table. A trace may end before its rooms do."""
+        """(node, room, poll) of every entry that is still in a table. A trace may end before its
+        rooms do.
+        """
         return [
             (node.name, number, entry.shown)
             for node in self._nodes.values()
@@ -146,29 +156,45 @@ class SglangJudge:
             offer = Offer("DestinationRegistered", (bit, min(message.number or 1, REPORTS_MAX)))
         else:
             ends = [sender.partition(" ")[0] == message.sender for sender in pairing.senders]
-            offer = Offer("PeerAborted", (ends.index(True) if True in ends else 0, "aborted_by_decode"))
+            offer = Offer(
+                "PeerAborted", (ends.index(True) if True in ends else 0, "aborted_by_decode")
+            )
         self._take_message(node, pairing, event, message.room, offer)
         return found
 
     def _status_heard(self, entry: Entry, event: Heard, message: Message) -> Finding | None:
-        """Check a status message: a prefill rank stores its outcome before it sends it to decode."""
+        """Check a status message: a prefill rank stores its outcome before it sends it
+        to decode.
+        """
         rank, outcome, number = message.number or 0, str(message.outcome), message.room or 0
         if len(entry.frames) < REPORTS_MAX:
             entry.frames.append((rank, outcome))
         pairing, why = self._pairings.of(number), None
         if f"{outcome} of {rank}" in entry.trusted:
             why = "it was applied before it was received"
-        elif pairing.held and outcome in TERMINAL_POLLS and not any(ended == outcome for _, ended in pairing.ended):
+        elif (
+            pairing.held
+            and outcome in TERMINAL_POLLS
+            and not any(ended == outcome for _, ended in pairing.ended)
+        ):
             why = "no prefill rank of this trace has ended the room so"
         text = f"{event.node} received {outcome} of prefill rank {rank} for room {number}"
         return None if why is None else self._plain(event, number, text, why)
 
-    def _take_message(self, node: Node, pairing: Pairing, event: Heard, number: int, offer: Offer) -> None:
-        """Keep a message pending until the table shows its effect. A message for an unknown room may have none."""
+    def _take_message(
+        self, node: Node, pairing: Pairing, event: Heard, number: int, offer: Offer
+    ) -> None:
+        """Keep a message pending until the table shows its effect. A message for an unknown room
+        may have none.
+        """
         entry = node.entries.get(number)
         attempt = pairing.attempt
         if attempt is None:
-            attempt = entry.room.incarnation.attempt if entry is not None else pairing.opened.get(node.name, 0)
+            attempt = (
+                entry.room.incarnation.attempt
+                if entry is not None
+                else pairing.opened.get(node.name, 0)
+            )
         offer = offer._replace(meant_for=Incarnation(number, attempt, 0))
         if entry is None:
             entry = Entry(Room(Incarnation(number, attempt, 0), ABSENT))
@@ -181,7 +207,9 @@ class SglangJudge:
             self._flush(node, number, entry)
 
     def _flush(self, node: Node, number: int, entry: Entry) -> None:
-        """Apply a pending message that had no visible effect, provided that it has none under the profile either."""
+        """Apply a pending message that had no visible effect, provided that it has none under the
+        profile either.
+        """
         pending, entry.pending = entry.pending, None
         if pending is not None:
             steps = _run(self._machines[node.role], entry.room, [pending.offer])
@@ -195,12 +223,20 @@ class SglangJudge:
         if self.profile["identity"] != "incarnation":
             return None
         text = f"{event.node} received {message.kind} of room {message.room}"
-        found = self._plain(event, message.room or 0, text, "the message carries a room number and no incarnation")
-        others = [name for name, each in self.protocol.profiles.items() if each["identity"] != "incarnation"]
+        found = self._plain(
+            event, message.room or 0, text, "the message carries a room number and no incarnation"
+        )
+        others = [
+            name
+            for name, each in self.protocol.profiles.items()
+            if each["identity"] != "incarnation"
+        ]
         return found._replace(explained_by=tuple(others))
 
     def _unsent(self, event: Heard, message: Message) -> Finding | None:
-        """Report metadata that arrives after its effect, or that no decode rank in the trace can have sent."""
+        """Report metadata that arrives after its effect, or that no decode rank in the trace can
+        have sent.
+        """
         holders = [
             node.entries[message.room]
             for node in self._nodes.values()
@@ -210,7 +246,10 @@ class SglangJudge:
         if own is not None and "metadata" in own.trusted:
             why = "the table showed its effect before it was received"
         elif holders and all(entry.shown == "Bootstrapping" for entry in holders):
-            why = "no decode rank can have sent it: those that hold the room are still in Bootstrapping"
+            why = (
+                "no decode rank can have sent it: "
+                "those that hold the room are still in Bootstrapping"
+            )
         else:
             return None
         text = f"{event.node} received metadata of room {message.room}"
@@ -231,7 +270,9 @@ class SglangJudge:
             return []
         if event.method == "record_failure":
             entry.failure = str(event.arguments.get("failure_reason") or "") or None
-            self._pairings.of(event.room).recorded.setdefault(node.name, entry.room.incarnation.attempt)
+            self._pairings.of(event.room).recorded.setdefault(
+                node.name, entry.room.incarnation.attempt
+            )
         elif event.method == "add_transfer_request":
             return [self._hands_over(entry, event, event.room)]
         elif event.method == "conclude_transfer":
@@ -243,7 +284,9 @@ class SglangJudge:
         return []
 
     def _hands_over(self, entry: Entry, event: Called, number: int) -> Finding | None:
-        """Check a chunk that the scheduler passes to the transfer workers. SGLang drops one that follows a failure."""
+        """Check a chunk that the scheduler passes to the transfer workers. SGLang drops one that
+        follows a failure.
+        """
         why = None
         if entry.shown == "Success":
             why = "the room has ended with Success, and a chunk of it is handed over only now"
@@ -258,24 +301,39 @@ class SglangJudge:
         return None if why is None else self._plain(event, number, text, why)
 
     def _concludes(self, entry: Entry, event: Called, number: int) -> Finding | None:
-        """Check the outcome that a transfer worker sends to decode, which is Failed if a failure was recorded."""
+        """Check the outcome that a transfer worker sends to decode, which is Failed if a failure
+        was recorded.
+        """
         entry.concluded, why = str(event.arguments.get("status")), None
         pairing = self._pairings.of(number)
         if entry.concluded == "Failed" or entry.shown == "Failed" or event.node in pairing.recorded:
-            pairing.ended.setdefault((entry.room.incarnation.attempt, "Failed"), set()).add(event.node)
+            pairing.ended.setdefault((entry.room.incarnation.attempt, "Failed"), set()).add(
+                event.node
+            )
         if entry.concluded == "Success":
             is_dummy = entry.room.local.owned and entry.room.local.expected == 0
             if "conclusion" in entry.trusted:
                 why = "the table showed Success before it was announced"
-            elif entry.shown in ("WaitingForInput", "Transferring") and not entry.last and not is_dummy:
+            elif (
+                entry.shown in ("WaitingForInput", "Transferring")
+                and not entry.last
+                and not is_dummy
+            ):
                 why = "its last chunk was never handed over"
         text = f"{event.node} conclude_transfer {entry.concluded} for room {number}"
         return None if why is None else self._plain(event, number, text, why)
 
     def _reports(self, node: Node, entry: Entry, event: Called, number: int) -> Finding | None:
-        """Check that a status which decode applies was received, and that a prefill rank has sent it."""
-        rank, outcome = int(event.arguments.get("prefill_rank", 0)), str(event.arguments.get("status"))
-        text = f"{node.name} apply_prefill_status {outcome} of prefill rank {rank} for room {number}"
+        """Check that a status which decode applies was received, and that a prefill rank has sent
+        it.
+        """
+        rank, outcome = (
+            int(event.arguments.get("prefill_rank", 0)),
+            str(event.arguments.get("status")),
+        )
+        text = (
+            f"{node.name} apply_prefill_status {outcome} of prefill rank {rank} for room {number}"
+        )
         why = None
         if node.hears:
             if (rank, outcome) in entry.frames:
@@ -291,12 +349,17 @@ class SglangJudge:
             count = len(pairing.ended.get((meant.attempt, outcome), ()))
             ranks = {report[0] for report in entry.reports if report[1] == outcome} | {rank}
             if len(ranks) > count:
-                earlier = [attempt for attempt, ended in pairing.ended if ended == outcome and attempt < meant.attempt]
+                earlier = [
+                    attempt
+                    for attempt, ended in pairing.ended
+                    if ended == outcome and attempt < meant.attempt
+                ]
                 if earlier:
                     meant = meant._replace(attempt=max(earlier))
                 else:
                     why = (
-                        f"{count or 'no'} prefill rank of this trace has ended the room so, and {len(ranks)} report it"
+                        f"{count or 'no'} prefill rank of this trace has ended the room so, "
+                        f"and {len(ranks)} report it"
                     )
         if len(entry.reports) < REPORTS_MAX:
             entry.reports.append((rank, outcome, meant))
@@ -315,14 +378,18 @@ class SglangJudge:
         return None if why is None else self._plain(event, number, text, why)
 
     def _acknowledges(self, node: Node, event: Called, number: int) -> Finding | None:
-        """Check an abort acknowledgement from prefill: an abort must have arrived, and every write may have settled."""
+        """Check an abort acknowledgement from prefill: an abort must have arrived, and every write
+        may have settled.
+        """
         pairing, entry = self._pairings.of(number), node.entries.get(number)
         pairing.sent += 1
         if entry is not None:
             self._flush(node, number, entry)
             settled = [Offer("WriteSettled")] * entry.room.local.outstanding
             if not pairing.acks.get(node.name) and entry.room.local.poll == "Failed":
-                self._follow(node, entry, _run(self._machines[node.role], entry.room, settled) or ())
+                self._follow(
+                    node, entry, _run(self._machines[node.role], entry.room, settled) or ()
+                )
         if pairing.acks.get(node.name):
             pairing.acks[node.name] -= 1
             return None
@@ -340,7 +407,10 @@ class SglangJudge:
         finding: Finding | None = None
         if put.before != entry.shown:
             earlier = f" since line {entry.line}" if entry.line else ""
-            why = f"the table held {_value(entry.shown)}{earlier}, and the trace says that it held {_value(put.before)}"
+            why = (
+                f"the table held {_value(entry.shown)}{earlier}, "
+                f"and the trace says that it held {_value(put.before)}"
+            )
             finding = self._unexplained(node, entry, put, why)
         else:
             way = self._way(self._machines[node.role], node, pairing, entry, put, own)
@@ -354,30 +424,50 @@ class SglangJudge:
         return [finding]
 
     def _identity(self, node: Node, pairing: Pairing, entry: Entry | None, put: Put) -> Incarnation:
-        """The incarnation that a put belongs to. Each time the scheduler opens the room, a new attempt begins."""
-        by_message = put.after == "WaitingForInput" and entry is not None and entry.pending is not None
+        """The incarnation that a put belongs to. Each time the scheduler opens the room, a new
+        attempt begins.
+        """
+        by_message = (
+            put.after == "WaitingForInput" and entry is not None and entry.pending is not None
+        )
         if put.before is None and put.after is not None and not by_message:
             holders = [
                 other.entries[put.room].room.incarnation.attempt
                 for other in self._nodes.values()
-                if other.role != node.role and put.room in other.entries and other.entries[put.room].shown is not None
+                if other.role != node.role
+                and put.room in other.entries
+                and other.entries[put.room].shown is not None
             ]
             own = Incarnation(put.room, pairing.open(node, max(holders, default=0)), 0)
-            if entry is not None and entry.pending is not None and entry.pending.offer.meant_for != own:
+            if (
+                entry is not None
+                and entry.pending is not None
+                and entry.pending.offer.meant_for != own
+            ):
                 entry.pending = None  # it had no visible effect before its room was cleared
             return own
         return entry.room.incarnation if entry is not None else Incarnation(put.room, 0, 0)
 
     def _way(
-        self, machine: RoomMachine, node: Node, pairing: Pairing, entry: Entry, put: Put, own: Incarnation
+        self,
+        machine: RoomMachine,
+        node: Node,
+        pairing: Pairing,
+        entry: Entry,
+        put: Put,
+        own: Incarnation,
     ) -> Way | None:
-        """The first sequence of facts with evidence in the trace that takes the machine to the stored value."""
+        """The first sequence of facts with evidence in the trace that takes the machine to the
+        stored value.
+        """
         start = entry.room
         if node.role == "sender":
             ways = sender_ways(node, entry, put, own, pairing.recorded.get(node.name))
         else:
             heard = any(other.hears for other in self._nodes.values() if other.role == "sender")
-            published = put.before == "WaitingForInput" and (not heard or pairing.has_published(node.name))
+            published = put.before == "WaitingForInput" and (
+                not heard or pairing.has_published(node.name)
+            )
             ways = receiver_ways(node, entry, put, own, published)
             if put.after == "Success":
                 answered = {report[0] for report in entry.reports if report[1] == "Success"}
@@ -389,14 +479,18 @@ class SglangJudge:
                 leads = [[], [pending.offer]]
             for lead in leads:
                 steps = _run(machine, start, [*lead, *way])
-                if steps is not None and fits(steps[-1].after.local if steps else start.local, put.after):
+                if steps is not None and fits(
+                    steps[-1].after.local if steps else start.local, put.after
+                ):
                     return Way(steps, bool(lead))
         return None
 
     def _departs(
         self, node: Node, pairing: Pairing, entry: Entry, put: Put, own: Incarnation
     ) -> tuple[Finding, Way | None]:
-        """Report a put that the profile cannot reach. Also return the steps of the first other profile that can."""
+        """Report a put that the profile cannot reach. Also return the steps of the first other
+        profile that can.
+        """
         ways = {}
         for name, profile in self.protocol.profiles.items():
             if (name, node.role) not in self._others:
@@ -404,10 +498,16 @@ class SglangJudge:
             if way := self._way(self._others[name, node.role], node, pairing, entry, put, own):
                 ways[name] = way
         if not ways:
-            return self._unexplained(node, entry, put, "nothing earlier in the trace leads to this value"), None
+            return self._unexplained(
+                node, entry, put, "nothing earlier in the trace leads to this value"
+            ), None
         way = next(iter(ways.values()))
         facts = ", ".join(step.fact.kind for step in way.steps)
-        why = f"the profile handles {facts} differently" if facts else "the profile keeps the room in another state"
+        why = (
+            f"the profile handles {facts} differently"
+            if facts
+            else "the profile keeps the room in another state"
+        )
         return self._unexplained(node, entry, put, why)._replace(explained_by=tuple(ways)), way
 
     def _accept(self, node: Node, pairing: Pairing, entry: Entry, put: Put, way: Way) -> None:
@@ -426,7 +526,9 @@ class SglangJudge:
         if node.role == "sender" and not node.hears and "DestinationRegistered" in kinds:
             entry.trusted.add("metadata")
             self.trusting.add(f"messages received by {node.name}")
-        entry.chunks = max(0, entry.chunks - sum(step.fact.kind == "WritePosted" for step in way.steps))
+        entry.chunks = max(
+            0, entry.chunks - sum(step.fact.kind == "WritePosted" for step in way.steps)
+        )
         self._follow(node, entry, way.steps)
 
     def _follow(self, node: Node, entry: Entry, steps: tuple[Step, ...]) -> None:
@@ -436,11 +538,17 @@ class SglangJudge:
             number = step.after.incarnation.room
             names = tuple(action.kind for action in step.actions)
             pairing = self._pairings.of(number)
-            pairing.acks[node.name] = pairing.acks.get(node.name, 0) + names.count("AcknowledgeAbort")
+            pairing.acks[node.name] = pairing.acks.get(node.name, 0) + names.count(
+                "AcknowledgeAbort"
+            )
             for action in step.actions:
                 if action.kind in ("NotifyDecode", "AnswerDecode"):
-                    outcome = action.detail[0] if isinstance(action.detail, tuple) else action.detail
-                    pairing.ended.setdefault((step.after.incarnation.attempt, str(outcome)), set()).add(node.name)
+                    outcome = (
+                        action.detail[0] if isinstance(action.detail, tuple) else action.detail
+                    )
+                    pairing.ended.setdefault(
+                        (step.after.incarnation.attempt, str(outcome)), set()
+                    ).add(node.name)
             if step.after is step.before and not names:
                 continue
             self.steps += 1
@@ -467,16 +575,23 @@ class SglangJudge:
                 names,
             )
         )
-        if node.role == "receiver" and after.poll == "Success" != before.poll and before.lease != "Exposed":
+        if (
+            node.role == "receiver"
+            and after.poll == "Success" != before.poll
+            and before.lease != "Exposed"
+        ):
             text = "decode reached Success although it had not published its pages"
             self._emit(Violated(self._t, node.name, "S5", own.pair, text))
 
     def _adopt(self, node: Node, entry: Entry, put: Put) -> None:
-        """Accept an unexplained put as it is and emit it to the invariants, so that later events can be checked."""
+        """Accept an unexplained put as it is and emit it to the invariants, so that later events
+        can be checked.
+        """
         before = entry.room
         poll = cast("Poll", put.after or "Absent")
         after = Room(
-            before.incarnation, ABSENT if put.after is None else before.local._replace(poll=poll, cleared=False)
+            before.incarnation,
+            ABSENT if put.after is None else before.local._replace(poll=poll, cleared=False),
         )
         if put.after != "Failed":
             after = after._replace(local=after.local._replace(cause=None))
@@ -493,12 +608,15 @@ class SglangJudge:
         if put.after == "Success" or put.after is None:
             entry.chunks, entry.last = 0, False
         if put.after is None and entry.pending is not None:
-            self._may_come_to_nothing(node, put.room)  # the message's thread may still act on the cleared room
+            # the message's thread may still act on the cleared room
+            self._may_come_to_nothing(node, put.room)
         elif put.after is None and entry.room.local.poll != "Announced":
             node.entries.pop(put.room, None)
 
     def _may_come_to_nothing(self, node: Node, number: int) -> None:
-        """Keep an entry that is not in the table for a while, because a pending message may still add it."""
+        """Keep an entry that is not in the table for a while, because a pending message may still
+        add it.
+        """
         self._late.append((node, number))
         if len(self._late) > REMEMBERED_ROOMS:
             other, old = self._late.popleft()
@@ -510,7 +628,9 @@ class SglangJudge:
 
     def _unexplained(self, node: Node, entry: Entry, put: Put, why: str) -> Finding:
         local = entry.room.local
-        return Finding(_said(put), state_of(local), why, tuple(ways_on(self._machines[node.role], local)), ())
+        return Finding(
+            _said(put), state_of(local), why, tuple(ways_on(self._machines[node.role], local)), ()
+        )
 
     def _plain(self, event: SglangEvent, number: int, text: str, why: str) -> Finding:
         entry = self._nodes[event.node].entries.get(number)
@@ -532,7 +652,9 @@ def _run(machine: RoomMachine, room: Room, offers: list[Offer]) -> tuple[Step, .
 
 
 def _needing(room: Room, ranks: int) -> Room:
-    """The room with its expected count set so that exactly ``ranks`` more prefill ranks must answer."""
+    """The room with its expected count set so that exactly ``ranks`` more prefill ranks must
+    answer.
+    """
     local: Local = room.local
     return room._replace(local=local._replace(expected=local.arrived.bit_count() + ranks))
 
@@ -542,4 +664,6 @@ def _value(shown: str | None) -> str:
 
 
 def _said(put: Put) -> str:
-    return f"{put.node} room {put.room}: {_value(put.before)} -> {_value(put.after)} (by {put.thread})"
+    return (
+        f"{put.node} room {put.room}: {_value(put.before)} -> {_value(put.after)} (by {put.thread})"
+    )

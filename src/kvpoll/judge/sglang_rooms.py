@@ -1,9 +1,11 @@
-"""The checker's state for one room of an instrumented SGLang, and the facts that can explain its next table value.
+"""The checker's state for one room of an instrumented SGLang, and the facts that can explain its
+next table value.
 
-The status table shows a room's new poll but not the reason. A *way* to a value is a sequence of facts that SGLang's
-code must have seen. A way is offered only if the trace has evidence for it: a received message, a method call, or the
-thread that stored the value. A kind of evidence that the node's recorder has not shown so far is assumed; if it appears
-afterwards, it is reported as out of order.
+The status table shows a room's new poll but not the reason. A *way* to a value is a sequence of
+facts that SGLang's code must have seen. A way is offered only if the trace has evidence for it: a
+received message, a method call, or the thread that stored the value. A kind of evidence that the
+node's recorder has not shown so far is assumed; if it appears afterwards, it is reported as out of
+order.
 """
 
 from __future__ import annotations
@@ -17,14 +19,18 @@ from kvpoll.spec.vocabulary import TERMINAL_POLLS, Incarnation
 from kvpoll.statemachine.machine import Local, Room
 
 UNKNOWN: Final = 64
-"""A placeholder for the number of responses that a decode rank waits for, until the trace shows it."""
+"""A placeholder for the number of responses that a decode rank waits for, until the trace
+shows it.
+"""
 
 REPORTS_MAX: Final = 4096
 """The most status reports that are kept for one room until the table shows their effect."""
 
 
 class Offer(NamedTuple):
-    """A candidate fact. meant_for: the incarnation that it addresses, or None for the room's own."""
+    """A candidate fact. meant_for: the incarnation that it addresses, or None for the
+    room's own.
+    """
 
     kind: str
     detail: Any = None
@@ -39,10 +45,12 @@ class Pending(NamedTuple):
 
 
 class Entry:
-    """One room on one node: the machine's state, the table's value, and the evidence that is not yet consumed.
+    """One room on one node: the machine's state, the table's value, and the evidence that is not
+    yet consumed.
 
     shown, line: the table's value, and the trace line that stored it.
-    chunks, last: how many chunks were submitted but not yet written, and whether the last one is among them.
+    chunks, last: how many chunks were submitted but not yet written, and whether the last one is
+        among them.
     concluded: the transfer outcome that a worker has announced.
     reports: (prefill rank, outcome, incarnation) of each status applied since the last put.
     frames: status messages that were received but not yet applied.
@@ -76,7 +84,9 @@ class Entry:
 
 
 class Node:
-    """One rank: its entries, and whether its recorder has shown messages (``hears``) and method calls (``calls``)."""
+    """One rank: its entries, and whether its recorder has shown messages (``hears``) and method
+    calls (``calls``).
+    """
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -96,13 +106,24 @@ class Pairing:
     published: decode node -> sender.
     ended: (attempt, outcome) -> the prefill ranks that sent that outcome to decode.
     held: the prefill ranks that ever held the room.
-    acks: prefill rank -> acknowledgements that the machine has emitted and the trace has not shown yet.
+    acks: prefill rank -> acknowledgements that the machine has emitted and the trace has not shown
+        yet.
     sent: the number of acknowledgements that the trace has shown.
-    recorded: prefill rank -> the attempt of its first recorded failure. SGLang keys that record by room number and
-        keeps it when the room is cleared, so it can fail a later attempt.
+    recorded: prefill rank -> the attempt of its first recorded failure. SGLang keys that record by
+        room number and keeps it when the room is cleared, so it can fail a later attempt.
     """
 
-    __slots__ = ("acks", "attempt", "ended", "held", "opened", "published", "recorded", "senders", "sent")
+    __slots__ = (
+        "acks",
+        "attempt",
+        "ended",
+        "held",
+        "opened",
+        "published",
+        "recorded",
+        "senders",
+        "sent",
+    )
 
     def __init__(self) -> None:
         self.attempt: int | None = None
@@ -116,7 +137,9 @@ class Pairing:
         self.recorded: dict[str, int] = {}
 
     def open(self, node: Node, at_least: int) -> int:
-        """Count an opening of the room on a node, and return its attempt: from 0, and no less than ``at_least``."""
+        """Count an opening of the room on a node, and return its attempt: from 0, and no less than
+        ``at_least``.
+        """
         attempt = self.opened[node.name] = max(self.opened.get(node.name, -1) + 1, at_least)
         if node.role == "receiver" and attempt != self.attempt:
             self.attempt = attempt
@@ -130,7 +153,9 @@ class Pairing:
         return self.senders.index(sender)
 
     def has_published(self, node: str) -> bool:
-        """Whether this decode rank may have published its pages. Binds it to a sender that no other rank has."""
+        """Whether this decode rank may have published its pages. Binds it to a sender that no other
+        rank has.
+        """
         if node in self.published:
             return True
         free = [sender for sender in self.senders if sender not in self.published.values()]
@@ -157,8 +182,8 @@ class Pairings(OrderedDict[int, Pairing]):
 def fits(local: Local, shown: str | None) -> bool:
     """Whether the table may hold ``shown`` for a room in this state.
 
-    The table has no entry if the room is absent, only announced by the peer, or cleared but still waiting for its
-    memory. Mooncake never stores Transferring, so that state is optional.
+    The table has no entry if the room is absent, only announced by the peer, or cleared but still
+    waiting for its memory. Mooncake never stores Transferring, so that state is optional.
     """
     if shown is None:
         return local.poll in ("Absent", "Announced") or (local.cleared and local.poll != "Retired")
@@ -167,8 +192,11 @@ def fits(local: Local, shown: str | None) -> bool:
     return local.poll == shown and not local.cleared
 
 
-def sender_ways(node: Node, entry: Entry, put: Put, own: Incarnation, recorded: int | None) -> Iterator[list[Offer]]:
-    """The fact sequences that can take a prefill room to the stored value, not counting a pending message.
+def sender_ways(
+    node: Node, entry: Entry, put: Put, own: Incarnation, recorded: int | None
+) -> Iterator[list[Offer]]:
+    """The fact sequences that can take a prefill room to the stored value, not counting a pending
+    message.
 
     recorded: the attempt whose failure is recorded for this room number, if any.
     """
@@ -216,11 +244,17 @@ def _writes(entry: Entry, number: int) -> list[Offer]:
     """The facts of posting the next chunks. The final chunk carries the aux row."""
     reserved = [Offer("PagesReserved")] if entry.room.local.lease == "Unreserved" else []
     are_last = entry.last and number >= entry.chunks
-    return [*reserved, *(Offer("WritePosted", False) for _ in range(number - 1)), Offer("WritePosted", are_last)]
+    return [
+        *reserved,
+        *(Offer("WritePosted", False) for _ in range(number - 1)),
+        Offer("WritePosted", are_last),
+    ]
 
 
 def _successes(node: Node, entry: Entry) -> Iterator[list[Offer]]:
-    """The facts of a success: every chunk was written and a worker announced it. A dummy rank writes nothing."""
+    """The facts of a success: every chunk was written and a worker announced it. A dummy rank
+    writes nothing.
+    """
     local = entry.room.local
     if local.expected == 0 and local.owned:
         yield [Offer("PagesReserved"), Offer("WritePosted", True), Offer("WriteCompleted")]
@@ -236,11 +270,17 @@ def _successes(node: Node, entry: Entry) -> Iterator[list[Offer]]:
     yield [*posts, *(Offer("WriteCompleted") for _ in range(open_writes))]
 
 
-def _sender_failures(entry: Entry, by_scheduler: bool, recorded: int | None) -> Iterator[list[Offer]]:
+def _sender_failures(
+    entry: Entry, by_scheduler: bool, recorded: int | None
+) -> Iterator[list[Offer]]:
     if entry.pending is not None and entry.pending.offer.kind == "PeerAborted":
         yield []
     if entry.concluded == "Failed" or (entry.concluded is not None and recorded is not None):
-        posts = _writes(entry, max(entry.chunks, 1)) if entry.shown == "WaitingForInput" or entry.chunks else []
+        posts = (
+            _writes(entry, max(entry.chunks, 1))
+            if entry.shown == "WaitingForInput" or entry.chunks
+            else []
+        )
         whose = None
         if entry.concluded != "Failed" and recorded is not None:
             whose = entry.room.incarnation._replace(attempt=recorded)
@@ -254,10 +294,14 @@ def _sender_failures(entry: Entry, by_scheduler: bool, recorded: int | None) -> 
         yield [Offer("AbortRequested", reason)]
 
 
-def receiver_ways(node: Node, entry: Entry, put: Put, own: Incarnation, published: bool) -> Iterator[list[Offer]]:
+def receiver_ways(
+    node: Node, entry: Entry, put: Put, own: Incarnation, published: bool
+) -> Iterator[list[Offer]]:
     """The fact sequences that can take a decode room to the stored value."""
     before, after, local = put.before, put.after, entry.room.local
-    publish = published and local.poll == "WaitingForInput" and local.lease in ("Unreserved", "Reserved")
+    publish = (
+        published and local.poll == "WaitingForInput" and local.lease in ("Unreserved", "Reserved")
+    )
     first = [Offer("PagesReserved"), Offer("MetadataSent")] if publish else []
     if before is None and after is None:
         return
@@ -274,7 +318,10 @@ def receiver_ways(node: Node, entry: Entry, put: Put, own: Incarnation, publishe
     elif after == "Success":
         good = [report for report in entry.reports if report[1] == "Success"]
         if good:
-            yield [*first, *(Offer("StatusReceived", (*report[:2], None), report[2]) for report in good)]
+            yield [
+                *first,
+                *(Offer("StatusReceived", (*report[:2], None), report[2]) for report in good),
+            ]
     elif after == "Failed":
         yield from ([*first, *way] for way in _receiver_failures(node, entry, put))
 

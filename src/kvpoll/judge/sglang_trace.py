@@ -1,18 +1,18 @@
 """Parses the trace of an instrumented SGLang, which has one JSON object per line.
 
-The recorder (``kvpoll.testing.sglang_recorder``) replaces a manager's status table and wraps a few of its methods, so
-SGLang 0.5.23 itself needs no change. Every line has ``seq`` (total order over all threads), ``t`` (seconds of the
-machine's monotonic clock), ``thr`` (thread name), ``node`` (``P...`` a prefill rank, ``D...`` a decode rank) and
-``ev``:
+The recorder (``kvpoll.testing.sglang_recorder``) replaces a manager's status table and wraps a few
+of its methods, so SGLang 0.5.23 itself needs no change. Every line has ``seq`` (total order over
+all threads), ``t`` (seconds of the machine's monotonic clock), ``thr`` (thread name), ``node``
+(``P...`` a prefill rank, ``D...`` a decode rank) and ``ev``:
 
-* ``status``: the table's entry of ``room`` went from ``frm`` to ``to``; null where there is none. These are the
-  polls by name.
-* ``recv``: a control message came in. ``frames`` are its first nine frames as text; one that is longer than 24
-  bytes is only measured (``<80B>``).
+* ``status``: the table's entry of ``room`` went from ``frm`` to ``to``; null where there is none.
+  These are the polls by name.
+* ``recv``: a control message came in. ``frames`` are its first nine frames as text; one that is
+  longer than 24 bytes is only measured (``<80B>``).
 * any other: a method of the manager was called, with some of its arguments.
 
-``read_line`` turns a line into `Put`, `Heard` or `Called`. Only this module interprets the frames of the three
-backends. A message that does not concern a room has the kind ``other``.
+``read_line`` turns a line into `Put`, `Heard` or `Called`. Only this module interprets the frames
+of the three backends. A message that does not concern a room has the kind ``other``.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ RANK_MAX: Final = 4096
 class Message(NamedTuple):
     """A decoded control message.
 
-    kind: "metadata" (decode publishes its pages), "abort", "status" (prefill's outcome), "abort_ack" or "other".
+    kind: "metadata" (decode publishes its pages), "abort", "status" (prefill's outcome),
+        "abort_ack" or "other".
     room: None for "other".
     sender: "ip:port session", if the frames have it.
     number: the number of required destinations (metadata), or the prefill rank (status, abort_ack).
@@ -57,7 +58,9 @@ OTHER: Final = Message("other")
 
 
 class Put(NamedTuple):
-    """The status table's entry of a room changed, or was stored again. before/after: poll, or None for no entry."""
+    """The status table's entry of a room changed, or was stored again. before/after: poll, or None
+    for no entry.
+    """
 
     seq: int
     t: float
@@ -108,13 +111,17 @@ def from_fields(fields: dict[str, Any], where: str) -> SglangEvent:
     """The event that a decoded line holds. Raises BadInput."""
     for name, form in (("seq", int), ("t", (int, float)), ("thr", str), ("node", str), ("ev", str)):
         if not isinstance(fields.get(name), form) or isinstance(fields[name], bool):
-            raise BadInput(f"{where}: an event of an SGLang trace needs {name!r}, got {fields.get(name)!r}")
+            raise BadInput(
+                f"{where}: an event of an SGLang trace needs {name!r}, got {fields.get(name)!r}"
+            )
     node, kind = fields["node"], fields["ev"]
     if node[:1] not in ("P", "D"):
         raise BadInput(f"{where}: node {node!r} is neither prefill (P...) nor decode (D...)")
     head = (fields["seq"], fields["t"], fields["thr"], node)
     if kind == "status":
-        return Put(*head, _room(fields, where), _poll(fields, "frm", where), _poll(fields, "to", where))
+        return Put(
+            *head, _room(fields, where), _poll(fields, "frm", where), _poll(fields, "to", where)
+        )
     if kind == "recv":
         frames = fields.get("frames")
         if not isinstance(frames, list) or not all(isinstance(frame, str) for frame in frames):
@@ -142,12 +149,19 @@ def _poll(fields: Mapping[str, Any], name: str, where: str) -> str | None:
 
 
 def _check_arguments(method: str, fields: Mapping[str, Any], where: str) -> None:
-    """Validate the arguments that the checker reads. The recorder omits those that the caller omitted."""
-    if method in ("conclude_transfer", "apply_prefill_status") and fields.get("status") not in POLL_NUMBERS:
+    """Validate the arguments that the checker reads. The recorder omits those that the caller
+    omitted.
+    """
+    if (
+        method in ("conclude_transfer", "apply_prefill_status")
+        and fields.get("status") not in POLL_NUMBERS
+    ):
         raise BadInput(f"{where}: {method} needs a 'status', one of {', '.join(POLL_NUMBERS)}")
     rank = fields.get("prefill_rank", 0)
     if not isinstance(rank, int) or isinstance(rank, bool) or not 0 <= rank <= RANK_MAX:
-        raise BadInput(f"{where}: 'prefill_rank' must be a whole number from 0 to {RANK_MAX}, got {rank!r}")
+        raise BadInput(
+            f"{where}: 'prefill_rank' must be a whole number from 0 to {RANK_MAX}, got {rank!r}"
+        )
 
 
 def message_of(frames: Sequence[str], side: str) -> Message:
@@ -185,4 +199,5 @@ def _number(frames: Sequence[str], place: int) -> int | None:
     """The whole number in a frame; None where the frame is missing or holds something else."""
     if place >= len(frames) or not frames[place].isascii() or not frames[place].isdigit():
         return None
-    return int(frames[place]) if len(frames[place]) <= DIGITS_MAX else None  # the recorder elides longer frames
+    # the recorder elides longer frames
+    return int(frames[place]) if len(frames[place]) <= DIGITS_MAX else None

@@ -1,7 +1,7 @@
 """Streams a trace from a file, a gzip file or standard input.
 
-Decoding is most of the cost of a validation. msgspec does it, and checks the name and type of every field against the
-classes of ``spec/trace.py``.
+Decoding is most of the cost of a validation. msgspec does it, and checks the name and type of every
+field against the classes of ``spec/trace.py``.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ LINE_MAX: Final = 64 * 2**20
 class Trace:
     """An open trace of any release. Iterate over it, once, to get its events in order.
 
-    Opening raises BadInput for an unreadable file or a missing header; iterating raises it for an invalid or unsorted
-    line.
+    Opening raises BadInput for an unreadable file or a missing header; iterating raises it for an
+    invalid or unsorted line.
 
     format: "kvpoll", or "sglang" for an instrumented SGLang, whose trace has no header line.
     header: the fields of the header line.
@@ -37,7 +37,9 @@ class Trace:
     """
 
     def __init__(self, path: str) -> None:
-        """``path`` is a file, which is decompressed if it ends with ".gz", or "-" for standard input."""
+        """``path`` is a file, which is decompressed if it ends with ".gz", or "-" for standard
+        input.
+        """
         self.name = "standard input" if path == "-" else path
         self.line = 0
         self.size = 0
@@ -50,7 +52,9 @@ class Trace:
             except OSError as error:
                 problem = f"{path}: cannot be read: {error.strerror}"
                 raise BadInput(f"{problem}; give a trace, or - for standard input") from None
-        self._lines = self._read_lines(gzip.GzipFile(fileobj=self._file) if path.endswith(".gz") else self._file)
+        self._lines = self._read_lines(
+            gzip.GzipFile(fileobj=self._file) if path.endswith(".gz") else self._file
+        )
         self.header = self._first()
 
     def _read_lines(self, source: Any) -> Iterator[bytes]:
@@ -73,7 +77,9 @@ class Trace:
         if isinstance(found, dict) and found.keys() >= {"seq", "ev"}:
             self.format, self._lines = "sglang", itertools.chain([line], self._lines)
             return {"profile": PROFILE}
-        raise BadInput(f'{self.name}:1: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}')
+        raise BadInput(
+            f'{self.name}:1: a kvpoll trace starts with a header line {{"kvpoll_trace": 1, ...}}'
+        )
 
     @property
     def lines(self) -> int:
@@ -98,7 +104,10 @@ class Trace:
                 raise BadInput(f"{self.name}:{self.line}: {error}") from None
             t = events[0].t
             if not t >= last:
-                raise BadInput(f"{self.name}:{self.line}: {t} comes after {last}; events must be sorted by time")
+                raise BadInput(
+                    f"{self.name}:{self.line}: {t} comes after {last}; "
+                    "events must be sorted by time"
+                )
             last = t
             yield from events
 
@@ -107,6 +116,9 @@ class Trace:
         for line in (line for line in self._lines if line.strip()):
             event = read_line(line, f"{self.name}:{self.line}")
             if event.seq <= last:
-                raise BadInput(f"{self.name}:{self.line}: seq {event.seq} comes after {last}; sort the lines by seq")
+                raise BadInput(
+                    f"{self.name}:{self.line}: seq {event.seq} comes after {last}; "
+                    "sort the lines by seq"
+                )
             last = event.seq
             yield event

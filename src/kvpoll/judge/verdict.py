@@ -16,8 +16,12 @@ from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Pair, Stream, Violated
 
-ONE_RANK: Final = frozenset({"S2", "S3", "S4", "S8", "S10", "S12", "L5", "L6", "R1", "R2", "R3", "O1", "O2"})
-"""The invariants that can be checked on the events of one rank. The others need the traces of all ranks."""
+ONE_RANK: Final = frozenset(
+    {"S2", "S3", "S4", "S8", "S10", "S12", "L5", "L6", "R1", "R2", "R3", "O1", "O2"}
+)
+"""The invariants that can be checked on the events of one rank. The others need the traces of all
+ranks.
+"""
 
 BOTH_SIDES: Final = ONE_RANK | {"S1", "L2"}
 """The invariants that can be checked on the events of prefill and decode, without the router's."""
@@ -27,7 +31,10 @@ SEEN: Final[dict[Any, frozenset[str] | None]] = {False: None, True: ONE_RANK, "b
 
 UNSEEN: Final[dict[Any, str]] = {
     True: "the trace covers only some ranks: invariants that compare ranks were not checked",
-    "both": "there is no router trace: invariants that follow a request from its client were not checked",
+    "both": (
+        "there is no router trace: "
+        "invariants that follow a request from its client were not checked"
+    ),
 }
 
 TICK: Final = 1 << 16
@@ -35,7 +42,9 @@ TICK: Final = 1 << 16
 
 
 class Broken(NamedTuple):
-    """The first violation of an invariant, with the line number and the name of the trace in which it was found."""
+    """The first violation of an invariant, with the line number and the name of the trace in which
+    it was found.
+    """
 
     line: int
     violated: Violated
@@ -48,7 +57,8 @@ class Verdict:
 
     profile: the label of the profile that was used.
     lines, steps: how many lines were read, and how many state machine steps were checked.
-    first: the first event that the profile does not explain, if any. It is at ``line`` of the file ``trace``.
+    first: the first event that the profile does not explain, if any. It is at ``line`` of the file
+        ``trace``.
     unexplained: the number of such events.
     broken, counts: invariant id -> its first violation, and the number of its violations.
     notes: caveats, such as what could not be checked.
@@ -85,7 +95,8 @@ def judge(
     only: Collection[str] | None = None,
     findings_max: int | None = None,
 ) -> Verdict:
-    """Replay a trace under ``profile`` and check the invariants. Raises BadInput for an invalid line.
+    """Replay a trace under ``profile`` and check the invariants. Raises BadInput for an invalid
+    line.
 
     Ctrl-C ends it early, with ``interrupted`` set in the result.
 
@@ -112,7 +123,9 @@ def judge(
             verdict.broken.setdefault(event.invariant, Broken(trace.line, event, trace.name))
 
     stream.subscribe(Violated, violated)
-    reader = (_OfSglang if trace.format == "sglang" else _OfKvpoll)(trace, protocol, profile, watch, stream)
+    reader = (_OfSglang if trace.format == "sglang" else _OfKvpoll)(
+        trace, protocol, profile, watch, stream
+    )
     try:
         for event in trace:
             found = reader.take(event)
@@ -121,7 +134,9 @@ def judge(
                 if verdict.first is None:
                     verdict.first, verdict.line, verdict.trace = found, trace.line, trace.name
             if findings_max and verdict.unexplained + len(verdict.broken) >= findings_max:
-                verdict.notes.append(f"stopped at line {trace.line:,}, after as many findings as were asked for")
+                verdict.notes.append(
+                    f"stopped at line {trace.line:,}, after as many findings as were asked for"
+                )
                 break
             if not trace.lines % TICK:
                 progress(trace.read(), trace.size)
@@ -138,25 +153,36 @@ def judge(
     if part:
         verdict.notes.append(UNSEEN[part])
     if trace.header.get("spec", profile.digest) != profile.digest:
-        verdict.notes.append("the trace was recorded with different state machines, decisions or timeouts")
+        verdict.notes.append(
+            "the trace was recorded with different state machines, decisions or timeouts"
+        )
     return verdict
 
 
 def _of_fuzzer(trace: Trace | Traces) -> tuple[set[str], Bounds]:
-    """The invariants that can be checked on a fuzzer's trace, and their bounds, from its header. Raises BadInput."""
+    """The invariants that can be checked on a fuzzer's trace, and their bounds, from its header.
+    Raises BadInput.
+    """
     decided, bounds = trace.header.get("invariants"), trace.header.get("bounds")
     with contextlib.suppress(TypeError, AttributeError):
         if all(isinstance(value, int | float) for value in bounds.values()):  # type: ignore[union-attr]
             return set(decided), Bounds(**{"isolates": False, **bounds})  # type: ignore[arg-type,dict-item]
     problem = f'{trace.name}:1: the header has no valid "invariants" and "bounds"'
-    raise BadInput(f"{problem}; write the file again with `kvpoll fuzz BACKEND --replay FILE --out FOLDER`")
+    raise BadInput(
+        f"{problem}; write the file again with `kvpoll fuzz BACKEND --replay FILE --out FOLDER`"
+    )
 
 
 class _OfKvpoll:
     """Hands the events of a kvpoll trace to the monitors, and replays its steps."""
 
     def __init__(
-        self, trace: Trace | Traces, protocol: Protocol, profile: Profile, watch: Watch, stream: Stream
+        self,
+        trace: Trace | Traces,
+        protocol: Protocol,
+        profile: Profile,
+        watch: Watch,
+        stream: Stream,
     ) -> None:
         self.judged, self.t = RoomJudge(protocol, profile), 0.0
         self._watch, self._emit = watch, stream.emit
@@ -175,14 +201,25 @@ class _OfKvpoll:
         if self._has_gaps:
             return ["the trace leaves out steps, so only the invariants were checked"]
         older = self.judged.older
-        return [f"{older:,} rooms are older than the trace; their steps were not checked"] if older else []
+        return (
+            [f"{older:,} rooms are older than the trace; their steps were not checked"]
+            if older
+            else []
+        )
 
 
 class _OfSglang:
-    """Finds the steps that explain the lines of an instrumented SGLang, and hands those to the monitors."""
+    """Finds the steps that explain the lines of an instrumented SGLang, and hands those to the
+    monitors.
+    """
 
     def __init__(
-        self, trace: Trace | Traces, protocol: Protocol, profile: Profile, watch: Watch, stream: Stream
+        self,
+        trace: Trace | Traces,
+        protocol: Protocol,
+        profile: Profile,
+        watch: Watch,
+        stream: Stream,
     ) -> None:
         self.judged, self.t = SglangJudge(protocol, profile, self._emit), 0.0
         self._trace, self._watch, self._stream = trace, watch, stream
@@ -198,7 +235,18 @@ class _OfSglang:
 
     def notes(self) -> list[str]:
         judged = self.judged
-        notes = [f"{kind} are not in the trace, and were taken on trust" for kind in sorted(judged.trusting)]
-        notes += [f"{judged.missing:,} events are missing from the trace (seq has gaps)"] if judged.missing else []
+        notes = [
+            f"{kind} are not in the trace, and were taken on trust"
+            for kind in sorted(judged.trusting)
+        ]
+        notes += (
+            [f"{judged.missing:,} events are missing from the trace (seq has gaps)"]
+            if judged.missing
+            else []
+        )
         left = [f"room {room} on {node} ({poll})" for node, room, poll in judged.left_open()]
-        return notes + ([f"{len(left):,} rooms are still in a status table: {', '.join(left[:5])}"] if left else [])
+        return notes + (
+            [f"{len(left):,} rooms are still in a status table: {', '.join(left[:5])}"]
+            if left
+            else []
+        )

@@ -1,4 +1,6 @@
-"""Prometheus metrics of a staged cluster, for ``kvpoll up --metrics``. They use SGLang's names where it has one."""
+"""Prometheus metrics of a staged cluster, for ``kvpoll up --metrics``. They use SGLang's names
+where it has one.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ SIDES: Final = {"P": "prefill", "D": "decode"}
 
 
 class ClusterMetrics(Collector):
-    """Serves what ``update`` saw last. The cluster's thread updates, and the server's threads read."""
+    """Serves what ``update`` saw last. The cluster's thread updates, and the server's
+    threads read.
+    """
 
     def __init__(self) -> None:
         self._families: list[Any] = []
@@ -32,7 +36,9 @@ class ClusterMetrics(Collector):
         try:
             server, _ = start_http_server(port, "127.0.0.1", registry)
         except (OSError, OverflowError) as error:
-            raise BadInput(f"--metrics {port}: cannot listen: {error}; choose another port") from None
+            raise BadInput(
+                f"--metrics {port}: cannot listen: {error}; choose another port"
+            ) from None
         try:
             yield server.server_port
         finally:
@@ -47,7 +53,9 @@ class ClusterMetrics(Collector):
         families: dict[str, Any] = {}
 
         def add(name: str, value: float, kind: Any = GaugeMetricFamily, **labels: str) -> None:
-            family = families.setdefault(name, kind(name, name.replace("_", " "), labels=list(labels)))
+            family = families.setdefault(
+                name, kind(name, name.replace("_", " "), labels=list(labels))
+            )
             family.add_metric(list(labels.values()), value)
 
         for node, member in launcher.members.items():
@@ -58,11 +66,17 @@ class ClusterMetrics(Collector):
             for queue, requests in stats["queues"].items():
                 add(f"sglang:{queue}", requests, **rank)
             held = stats["size"] - stats["free"] - stats["quarantined"]
-            for name, pages in (("free", stats["free"]), ("held", held), ("quarantined", stats["quarantined"])):
+            for name, pages in (
+                ("free", stats["free"]),
+                ("held", held),
+                ("quarantined", stats["quarantined"]),
+            ):
                 add(f"kvpoll_kv_pages_{name}", pages, **rank)
             if node[0] == "P":
                 add("kvpoll_kv_bytes_sent", stats["bytes"], CounterMetricFamily, **rank)
-                add("sglang:kv_transfer_speed_gb_s", self._speed(node, stats["bytes"]) / 1e9, **rank)
+                add(
+                    "sglang:kv_transfer_speed_gb_s", self._speed(node, stats["bytes"]) / 1e9, **rank
+                )
             else:
                 add("kvpoll_kv_bytes_verified", stats["verified"], CounterMetricFamily, **rank)
         add("kvpoll_kv_bytes_per_s", sum(speed for _, _, speed in self._sent.values()))

@@ -1,4 +1,6 @@
-"""Runs a scenario on two real engine servers: checks that they can run it, starts them, and validates their traces."""
+"""Runs a scenario on two real engine servers: checks that they can run it, starts them, and
+validates their traces.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +36,15 @@ PACKAGES: Final = {
 ENGINES: Final = {"vllm": "VLLMPair", "sglang": "SGLangPair"}
 
 
-STAGEABLE: Final = frozenset({"process_down", "pause", "abort_requests", "reuse_rooms", "override_dp", "slow_rank"})
+STAGEABLE: Final = frozenset(
+    {"process_down", "pause", "abort_requests", "reuse_rooms", "override_dp", "slow_rank"}
+)
 """The fault effects that can be injected from outside the servers."""
 
 
-INSIDE: Final = frozenset(kind.effect for kind in table().values() if "engine" in kind.tools) - STAGEABLE
+INSIDE: Final = (
+    frozenset(kind.effect for kind in table().values() if "engine" in kind.tools) - STAGEABLE
+)
 """The fault effects that need kvpoll's endpoints inside the servers."""
 
 
@@ -50,9 +56,17 @@ def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connect
     if any(arrival.room for arrival in scenario.requests or ()) and connector in made.ROOMLESS:
         told = f"requests cannot set a room number with the {connector} connector"
         raise source.error(("workload", "requests"), told)
-    for side, shape in (("prefill", scenario.topology.prefill), ("decode", scenario.topology.decode)):
-        if shape.count > 1 or (shape.sizes != Sizes() and _arguments(made, scenario.topology) is None):
-            told = f"{side} has several engines or ranks; --engine runs one engine on each side, and only SGLang with"
+    for side, shape in (
+        ("prefill", scenario.topology.prefill),
+        ("decode", scenario.topology.decode),
+    ):
+        if shape.count > 1 or (
+            shape.sizes != Sizes() and _arguments(made, scenario.topology) is None
+        ):
+            told = (
+                f"{side} has several engines or ranks; --engine runs one engine on each side, "
+                "and only SGLang with"
+            )
             raise source.error(("topology", side), f"{told} several ranks (TP, and DP or PP)")
     for index, fault in enumerate(faults):
         effect, sided = fault.kind.effect, fault.parameters.get("side", "client") != "client"
@@ -68,13 +82,22 @@ def check(scenario: Scenario, faults: Sequence[Fault], made: type[Pair], connect
         if why is not None:
             told = f"cannot inject fault {fault.kind.name!r}: {why}"
             raise source.error(("fault", index), f"{told}; remove it, or pass --faults none")
-        is_of_server = effect == "server_slow" or (effect == "process_down" and fault.parameters.get("amnesia"))
+        is_of_server = effect == "server_slow" or (
+            effect == "process_down" and fault.parameters.get("amnesia")
+        )
         is_hooked = is_ours and made.CAN_DISTURB_BOOTSTRAP and is_of_server
-        if effect in ("process_down", "pause", "server_slow") and fault.target not in SIDES and not is_hooked:
+        if (
+            effect in ("process_down", "pause", "server_slow")
+            and fault.target not in SIDES
+            and not is_hooked
+        ):
             raise source.error(
-                ("fault", index), f"{fault.target} runs inside the prefill process here; target P0 instead"
+                ("fault", index),
+                f"{fault.target} runs inside the prefill process here; target P0 instead",
             )
-        if fault.trigger not in (None, MOMENT) and not (is_ours and fault.trigger.get("node") in SIDES):
+        if fault.trigger not in (None, MOMENT) and not (
+            is_ours and fault.trigger.get("node") in SIDES
+        ):
             told = f"with the {connector} connector a fault cannot be triggered by {fault.trigger}"
             raise source.error(("fault", index), f"{told}; use {MOMENT}, or at_s")
 
@@ -96,9 +119,14 @@ def pair_class(engine: str) -> type[Pair]:
 
 @contextlib.contextmanager
 def serving(
-    engine: str, connector: str, folder: Path, tell: Callable[[str], None], topology: Topology | None = None
+    engine: str,
+    connector: str,
+    folder: Path,
+    tell: Callable[[str], None],
+    topology: Topology | None = None,
 ) -> Iterator[tuple[Pair, Inside | None]]:
-    """Run two servers with a tiny model until the block ends, and yield them with the channel to their endpoints.
+    """Run two servers with a tiny model until the block ends, and yield them with the channel to
+    their endpoints.
 
     Raises BadInput if they do not start.
     """
@@ -114,7 +142,9 @@ def serving(
     tell("starting the servers")
     inside = Inside() if connector == made.CONNECTORS[0] else None
     options = {} if inside is None else {"stage": inside.plane.endpoint}
-    pair = made(model, folder, connector, options, arguments=topology and _arguments(made, topology))
+    pair = made(
+        model, folder, connector, options, arguments=topology and _arguments(made, topology)
+    )
     try:
         pair.wait_ready(tell)
         yield pair, inside
@@ -126,7 +156,9 @@ def serving(
             inside.plane.close()
 
 
-def stage(pair: Pair, prepared: Prepared, seed: int, result: Result, inside: Inside | None = None) -> None:
+def stage(
+    pair: Pair, prepared: Prepared, seed: int, result: Result, inside: Inside | None = None
+) -> None:
     """Run one scenario on two running servers, and fill in ``result`` along the way."""
     scenario, faults = prepared.scenario, prepared.faults(seed)
     check(scenario, faults, type(pair), result.connector)
@@ -138,16 +170,24 @@ def stage(pair: Pair, prepared: Prepared, seed: int, result: Result, inside: Ins
     if inside is not None:
         paths = sorted(pair.folder.glob("*.jsonl"))
         result.broken = broken(paths, prepared.protocol)
-        result.marks = sorted({mark for path in paths for mark in MARK.findall(path.read_text(encoding="utf-8"))})
+        result.marks = sorted(
+            {mark for path in paths for mark in MARK.findall(path.read_text(encoding="utf-8"))}
+        )
 
 
 def broken(paths: Sequence[Path], protocol: Protocol) -> list[str]:
-    """Validate the traces of both sides: the steps that the reference does not allow, and the invariants violated.
+    """Validate the traces of both sides: the steps that the reference does not allow, and the
+    invariants violated.
 
-    The adapters set their own timeouts, which the traces name with their profile. The invariants' bounds follow them.
+    The adapters set their own timeouts, which the traces name with their profile. The invariants'
+    bounds follow them.
     """
     traces = [Trace(str(path)) for path in paths]
-    label = next((str(each.header["profile"]) for each in traces if "profile" in each.header), REFERENCE)
+    label = next(
+        (str(each.header["profile"]) for each in traces if "profile" in each.header), REFERENCE
+    )
     verdict = judge(Traces(traces), protocol, protocol.profile(label))
     found = [f"{name}: {each.violated.text}" for name, each in sorted(verdict.broken.items())]
-    return found + ([] if verdict.first is None else [f"{verdict.trace}:{verdict.line}: {verdict.first.event}"])
+    return found + (
+        [] if verdict.first is None else [f"{verdict.trace}:{verdict.line}: {verdict.first.event}"]
+    )

@@ -1,12 +1,14 @@
-"""Runs a scenario on two real servers of an engine, and records what clients got, how soon, and what memory stayed
-held.
+"""Runs a scenario on two real servers of an engine, and records what clients got, how soon, and
+what memory stayed held.
 
-The simulator's injector schedules the faults here too. Most are injected by HTTP and signals into unmodified servers,
-so any connector can be between them. With kvpoll between them, faults can also hit messages and writes, and be
-triggered by any trace event; that code runs inside the servers (``staging.cluster.staged``).
+The simulator's injector schedules the faults here too. Most are injected by HTTP and signals into
+unmodified servers, so any connector can be between them. With kvpoll between them, faults can also
+hit messages and writes, and be triggered by any trace event; that code runs inside the servers
+(``staging.cluster.staged``).
 
-A fault that is triggered by decode's allocation must find the transfer unfinished. Prefill is therefore paused from its
-answer, or from that allocation, until the fault has begun. No injector would be quick enough otherwise.
+A fault that is triggered by decode's allocation must find the transfer unfinished. Prefill is
+therefore paused from its answer, or from that allocation, until the fault has begun. No injector
+would be quick enough otherwise.
 """
 
 from __future__ import annotations
@@ -52,8 +54,8 @@ LISTEN_S: Final = 0.005
 AT_ONCE: Final = 8
 
 SCALED_TOKENS: Final = 4000
-"""The prompt tokens of all requests together, at most, where several ranks share the cores. A scenario in which decode
-runs out of memory keeps its long prompts.
+"""The prompt tokens of all requests together, at most, where several ranks share the cores. A
+scenario in which decode runs out of memory keeps its long prompts.
 """
 
 RIGHT, WRONG, LEFT = "the right answer", "WRONG TOKENS", "the client has left"
@@ -76,9 +78,11 @@ class Answer:
 class Result:
     """The result of one incident.
 
-    held: server -> tokens of its KV cache that requests held at each of LOOKS_S after the last answer; None if it did
-    not report. ended: servers that exited by themselves. fired, unfired: the faults that acted, and those that did not.
-    broken: protocol violations in the traces of kvpoll's endpoints. marks: the notable events in those traces.
+    held: server -> tokens of its KV cache that requests held at each of LOOKS_S after the last
+    answer; None if it did not report. ended: servers that exited by themselves. fired, unfired: the
+    faults that acted, and those that did not.
+    broken: protocol violations in the traces of kvpoll's endpoints. marks: the notable events in
+    those traces.
     """
 
     scenario: str
@@ -97,9 +101,21 @@ class Result:
     def problems(self) -> list[str]:
         """One sentence for each thing that went wrong."""
         return [
-            *(f"{answer.rid}: {answer.told}" for answer in self.answers if answer.told in (WRONG, NOTHING)),
-            *(f"{probe.rid}, after all faults: {probe.told}" for probe in self.probes if probe.told not in SERVED),
-            *(f"{name} still holds {held[-1]:,} tokens" for name, held in self.held.items() if held[-1]),
+            *(
+                f"{answer.rid}: {answer.told}"
+                for answer in self.answers
+                if answer.told in (WRONG, NOTHING)
+            ),
+            *(
+                f"{probe.rid}, after all faults: {probe.told}"
+                for probe in self.probes
+                if probe.told not in SERVED
+            ),
+            *(
+                f"{name} still holds {held[-1]:,} tokens"
+                for name, held in self.held.items()
+                if held[-1]
+            ),
             *(f"{name} ended by itself" for name in self.ended),
             *(f"fault {fault} never did anything" for fault in self.unfired),
             *self.broken,
@@ -120,8 +136,8 @@ class Engine:
         return server
 
     def apply_slowdowns(self) -> None:
-        """Apply the slowdowns: each adds its factor times the scenario's ``iteration_s`` to every step
-        of the server.
+        """Apply the slowdowns: each adds its factor times the scenario's ``iteration_s`` to every
+        step of the server.
         """
         factor = sum(factor for target, factor in self.slowdowns if engine_of(target) == self.name)
         self.server.slow_down(factor * getattr(self.stage.topology, SIDES[self.name]).iteration_s)
@@ -183,10 +199,17 @@ class Clients:
 
 
 class Incident:
-    """One run of a scenario. To a fault injector it looks like the simulator's ``Cluster`` and its world."""
+    """One run of a scenario. To a fault injector it looks like the simulator's ``Cluster`` and its
+    world.
+    """
 
     def __init__(
-        self, pair: Pair, scenario: Scenario, faults: Sequence[Fault], seed: int, inside: Inside | None
+        self,
+        pair: Pair,
+        scenario: Scenario,
+        faults: Sequence[Fault],
+        seed: int,
+        inside: Inside | None,
     ) -> None:
         self.pair, self.scenario, self.seed, self.inside = pair, scenario, seed, inside
         self.network = self.transport = Faults()
@@ -236,7 +259,9 @@ class Incident:
             self._trace(decode(own))
 
     async def _record_end(self, event: FaultEnded) -> None:
-        """Record the end of a fault. A restarted server counts as back when it answers, not when it was started."""
+        """Record the end of a fault. A restarted server counts as back when it answers, not when it
+        was started.
+        """
         engine = self.engine(event.node)
         while engine is not None and not await asyncio.to_thread(engine.server.is_ready):
             await asyncio.sleep(LISTEN_S)
@@ -276,16 +301,23 @@ class Incident:
         """
         turns = asyncio.Semaphore(AT_ONCE)
         memory = self.topology.decode.kv_pages * self.topology.page_tokens
-        if len(self.topology.ranks) > len(SIDES) and 0 < sum(each.input_tokens for each in arrivals) <= memory:
+        if (
+            len(self.topology.ranks) > len(SIDES)
+            and 0 < sum(each.input_tokens for each in arrivals) <= memory
+        ):
             self._longest = min(self._longest, max(1, SCALED_TOKENS // len(arrivals)))
 
         async def ask(number: int, length: int, count: int) -> None:
             async with turns:
-                self._wanted[number, length, count] = await self.pair.single(self._prompt(length, number), count)
+                self._wanted[number, length, count] = await self.pair.single(
+                    self._prompt(length, number), count
+                )
 
         asked = [*map(self._size, arrivals), *[PROBE] * self.scenario.timing.probes]
         await asyncio.gather(*(ask(number, *size) for number, size in enumerate(asked)))
-        meetings = [trigger for trigger in self._awaited if trigger["event"] in ("Requested", "Answered")]
+        meetings = [
+            trigger for trigger in self._awaited if trigger["event"] in ("Requested", "Answered")
+        ]
         fresh = {trigger["node"] for trigger in meetings}  # these must not have met the others yet
         if is_unlisted := "B0" in self.injector.down_from_the_start():
             self.servers[0].stop()
@@ -305,7 +337,8 @@ class Incident:
         return min(arrival.input_tokens, self._longest), min(arrival.output_tokens, 32)
 
     def _rid(self, rid: str) -> str:
-        """The engine's id for a request. It is unique, since the engine may remember those of an earlier incident.
+        """The engine's id for a request. It is unique, since the engine may remember those of an
+        earlier incident.
 
         No id begins with another, because SGLang aborts by prefix.
         """
@@ -316,7 +349,9 @@ class Incident:
         return prompt(length, f"{self._nonce}/{number}")
 
     async def play(self, arrivals: Sequence[Arrival], result: Result) -> None:
-        """Send the requests, inject the faults, measure the held memory, and send probe requests."""
+        """Send the requests, inject the faults, measure the held memory, and send
+        probe requests.
+        """
         await self.prepare(arrivals)
         self._began_s = asyncio.get_running_loop().time()
         if self.inside is not None:
@@ -324,7 +359,9 @@ class Incident:
             self._trace = TraceFile(unwritten(self.pair.folder / "faults.jsonl"), header)
             self._listen(self.inside)
             for trigger in self._awaited:
-                self.inside.order("await", {name: self._own_name(value) for name, value in trigger.items()})
+                self.inside.order(
+                    "await", {name: self._own_name(value) for name, value in trigger.items()}
+                )
             for event in (FaultBegan, FaultEnded):
                 self.stream.subscribe(event, partial(self.after, 0.0, self._tell, self.inside))
         for engine, change in product(self.engines(), (FaultBegan, FaultEnded)):
@@ -333,7 +370,8 @@ class Incident:
         self.after(self.scenario.timing.hostile_s, self.injector.heal)
         moment = asyncio.create_task(self._see_reserved()) if self._waits else None
         result.answers += await self._ask_all(arrivals)
-        if moment is not None and moment.cancel():  # it never came, and prefill may be paused for it
+        # it never came, and prefill may be paused for it
+        if moment is not None and moment.cancel():
             self.pair.before_decode = lambda: None
             self._go_on()
         result.held = await self._look()
@@ -349,19 +387,28 @@ class Incident:
         result.unfired, result.fired = self.injector.unfired, sorted(self.injector.acted)
 
     async def _ask_all(self, arrivals: Sequence[Arrival]) -> list[Answer]:
-        """Run all clients. A later turn waits for the previous answer, and is left out if the load ends first."""
+        """Run all clients. A later turn waits for the previous answer, and is left out if the load
+        ends first.
+        """
 
         async def ask(number: int, arrival: Arrival) -> Answer | None:
             if isinstance(arrival, Turn):
-                if await asked[arrival.after] is None or self.now + arrival.pause_s >= self.scenario.timing.hostile_s:
+                if (
+                    await asked[arrival.after] is None
+                    or self.now + arrival.pause_s >= self.scenario.timing.hostile_s
+                ):
                     return None
                 await asyncio.sleep(arrival.pause_s)
             return await self._ask(f"r{number}", number, *self._size(arrival), arrival)
 
-        asked: list[asyncio.Task[Answer | None]] = [asyncio.create_task(ask(*each)) for each in enumerate(arrivals)]
+        asked: list[asyncio.Task[Answer | None]] = [
+            asyncio.create_task(ask(*each)) for each in enumerate(arrivals)
+        ]
         return [each for each in await asyncio.gather(*asked) if each is not None]
 
-    async def _ask(self, rid: str, number: int, length: int, count: int, arrival: Arrival | None = None) -> Answer:
+    async def _ask(
+        self, rid: str, number: int, length: int, count: int, arrival: Arrival | None = None
+    ) -> Answer:
         """Run one client, from its request to its answer or error."""
         router = self.router
         if arrival is not None:
@@ -374,7 +421,9 @@ class Incident:
         chosen = router.override(request)
         routed = {} if chosen is None else {"routed_dp_rank": chosen % replicas}
         router.active[rid] = asyncio.create_task(
-            self.pair.answer(self._prompt(length, number), count, room, rid=self._rid(rid), **routed)
+            self.pair.answer(
+                self._prompt(length, number), count, room, rid=self._rid(rid), **routed
+            )
         )
         for hook in router.before_dispatch:
             hook(request)
@@ -398,7 +447,9 @@ class Incident:
         return TIE if model.shortfall(self.pair.model, asked, got) < model.ROUNDING else WRONG
 
     async def _see_reserved(self) -> None:
-        """Detect that decode has allocated memory for a request, and keep prefill paused until the fault has begun."""
+        """Detect that decode has allocated memory for a request, and keep prefill paused until the
+        fault has begun.
+        """
         prefill = self.prefill[0]
         self.pair.before_decode = partial(prefill.server.signal, signal.SIGSTOP)
         while not await self._held(self.decode[0].server):
@@ -413,13 +464,17 @@ class Incident:
     def _go_on(self) -> None:
         """Resume prefill, unless it is down or a fault has paused it."""
         prefill, active = self.prefill[0], self.injector.active.values()
-        if prefill.up and not any((fault.kind.name, fault.target) == ("pause", "P0") for fault, _ in active):
+        if prefill.up and not any(
+            (fault.kind.name, fault.target) == ("pause", "P0") for fault, _ in active
+        ):
             prefill.server.signal(signal.SIGCONT)
 
     # -- inside the servers
 
     def _listen(self, inside: Inside) -> None:
-        """Keep receiving the endpoints' messages. An endpoint that reports an event waits for its fault."""
+        """Keep receiving the endpoints' messages. An endpoint that reports an event waits for its
+        fault.
+        """
         for kind, content in inside.listen():
             if kind == "struck":
                 self.network.struck(content["fault"])
@@ -432,7 +487,9 @@ class Incident:
     def _tell(self, inside: Inside, event: Any = None) -> None:
         """Send the endpoints the faults that are active now."""
         topology = self.topology
-        acts = self.network.told(topology.kv_bytes_per_token / topology.link_bytes_per_s, self._own_name)
+        acts = self.network.told(
+            topology.kv_bytes_per_token / topology.link_bytes_per_s, self._own_name
+        )
         if acts is not None:
             inside.order("faults", acts)
 

@@ -1,8 +1,9 @@
 """Runs a simulator scenario on real processes, with SIGKILL, real sockets and real memory.
 
-The simulator's injector schedules the faults here too, and they act on processes. When a fault is triggered by an
-event, no injector would be quick enough from outside. The rank in which the event happens therefore reports it, and
-blocks until the launcher has injected the fault. ``kvpoll run --real`` runs a scenario, ``kvpoll up`` its own load.
+The simulator's injector schedules the faults here too, and they act on processes. When a fault is
+triggered by an event, no injector would be quick enough from outside. The rank in which the event
+happens therefore reports it, and blocks until the launcher has injected the fault.
+``kvpoll run --real`` runs a scenario, ``kvpoll up`` its own load.
 """
 
 from __future__ import annotations
@@ -23,7 +24,15 @@ from kvpoll.sim.inputs.faults import Fault, table
 from kvpoll.sim.inputs.scenario import Timing
 from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.injector import Injector
-from kvpoll.sim.simulator.run import PROBE, PROBE_GAP_S, Outcome, Recorder, Run, expiry_s, quiet_time_s
+from kvpoll.sim.simulator.run import (
+    PROBE,
+    PROBE_GAP_S,
+    Outcome,
+    Recorder,
+    Run,
+    expiry_s,
+    quiet_time_s,
+)
 from kvpoll.sim.simulator.sessions import send_later_turns
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.invariants import Bounds, Watch
@@ -44,26 +53,35 @@ A scenario is about the number and owners of its pages, so their size need not m
 
 KV_PAGES_MAX: Final = 2048
 SPEED_MAX: Final = 200.0
-"""Above this speed, the invariants' bounds (L2: 2 s) are shorter than the scheduling delays of a busy machine."""
+"""Above this speed, the invariants' bounds (L2: 2 s) are shorter than the scheduling delays of a
+busy machine.
+"""
 
 LOOK_S: Final = 0.05
 REST_SPEED: Final = 50.0
 PATIENCE_S: Final = 3.0
-"""Wall-clock seconds that the quiet phase waits for open requests. After that only deadlines can end them."""
+"""Wall-clock seconds that the quiet phase waits for open requests. After that only deadlines can
+end them.
+"""
 
 CORE_WAIT_S: Final = 0.5
 """Wall-clock seconds that a process may have to wait for a core."""
 
 
 class Stage:
-    """The phases of a run, as in the simulator: load and faults, healing, probes, a quiet time and the survey.
+    """The phases of a run, as in the simulator: load and faults, healing, probes, a quiet time and
+    the survey.
 
-    look: called many times a second. phase: "starting", "load", "heal", "probes", "quiet" or "over". is_ending: set it
-    to skip the rest of the load.
+    look: called many times a second. phase: "starting", "load", "heal", "probes", "quiet" or
+    "over". is_ending: set it to skip the rest of the load.
     """
 
     def __init__(
-        self, launcher: Launcher, faults: Sequence[Fault], timing: Timing, look: Callable[[], None] = lambda: None
+        self,
+        launcher: Launcher,
+        faults: Sequence[Fault],
+        timing: Timing,
+        look: Callable[[], None] = lambda: None,
     ) -> None:
         self.launcher, self.timing, self.look = launcher, timing, look
         self.injector = Injector(launcher, list(faults))  # type: ignore[arg-type]
@@ -75,7 +93,11 @@ class Stage:
     def play(self, arrivals: Sequence[Arrival]) -> None:
         """Run all phases; Ctrl-C ends them early. Raises BadInput if a process does not start."""
         # An exception would be lost in whatever callback it comes.
-        numbers = (signal.SIGINT, signal.SIGTERM) if threading.current_thread() is threading.main_thread() else ()
+        numbers = (
+            (signal.SIGINT, signal.SIGTERM)
+            if threading.current_thread() is threading.main_thread()
+            else ()
+        )
         with hearing(self.interrupt, *numbers):
             try:
                 self._play(arrivals)
@@ -99,7 +121,8 @@ class Stage:
         for fault in injector.faults:
             if fault.trigger is not None:
                 self._send_on_after(fault, fault.trigger)
-        after, launcher.after = launcher.after, self._at  # the injector takes this moment for time 0
+        # the injector takes this moment for time 0
+        after, launcher.after = launcher.after, self._at
         injector.schedule()  # its subscribers run after those above
         launcher.after = after
         self.until("load", timing.hostile_s, lambda: self.is_ending)
@@ -117,19 +140,26 @@ class Stage:
 
         until_s = launcher.now + quiet_time_s(timing, launcher.protocol, launcher.profile)
         until_s += 0.0 if launcher.plan.lengths.counts_attempts else expiry_s(launcher.profile)
-        self.until("quiet", min(until_s, launcher.now + PATIENCE_S * launcher.loop.speed), self._is_idle)
-        launcher.change_speed(max(REST_SPEED, launcher.loop.speed))  # only tombstones remain, so delays do no harm
+        self.until(
+            "quiet", min(until_s, launcher.now + PATIENCE_S * launcher.loop.speed), self._is_idle
+        )
+        # only tombstones remain, so delays do no harm
+        launcher.change_speed(max(REST_SPEED, launcher.loop.speed))
         self.until("quiet", until_s)
         launcher.survey()
 
     def _at(self, delay_s: float, function: Callable[..., Any], *arguments: Any) -> None:
-        """Call a function this long after time 0, so that requests and faults keep their order in a late launcher."""
+        """Call a function this long after time 0, so that requests and faults keep their order in a
+        late launcher.
+        """
         self.launcher.loop.after(delay_s - self.launcher.now, function, *arguments)
 
     def _submit(self, rid: str, arrival: Arrival) -> None:
         """Submit a client's request, unless the load was ended early."""
         if not self.is_ending:
-            self.launcher.router.submit(rid, arrival.input_tokens, arrival.output_tokens, arrival.room)
+            self.launcher.router.submit(
+                rid, arrival.input_tokens, arrival.output_tokens, arrival.room
+            )
 
     def _is_idle(self) -> bool:
         """Whether the router and every rank report no open request."""
@@ -139,7 +169,9 @@ class Stage:
         )
 
     def until(self, phase: str, t: float, enough: Callable[[], bool] = lambda: False) -> None:
-        """Enter a phase, and run the cluster until its clock reaches ``t`` or ``enough()`` is true."""
+        """Enter a phase, and run the cluster until its clock reaches ``t`` or ``enough()``
+        is true.
+        """
         launcher, self.phase = self.launcher, phase
         while not launcher.loop.has_reached(t) and not enough():
             launcher.run_until(min(t, launcher.now + LOOK_S * launcher.loop.speed))
@@ -148,7 +180,9 @@ class Stage:
                 raise KeyboardInterrupt
 
     def _send_on_after(self, fault: Fault, trigger: Mapping[str, Any]) -> None:
-        """Unblock the first rank that reports the trigger once the fault has begun, and any other rank at once."""
+        """Unblock the first rank that reports the trigger once the fault has begun, and any other
+        rank at once.
+        """
         launcher = self.launcher
         seen: list[str] = []
 
@@ -167,26 +201,34 @@ class Stage:
 
 
 def patient(bounds: Bounds, speed: float) -> Bounds:
-    """The spec's bounds, with CORE_WAIT_S of wall time, at the run's highest speed, added to the short ones.
+    """The spec's bounds, with CORE_WAIT_S of wall time, at the run's highest speed, added to the
+    short ones.
 
-    No protocol can help a process that is waiting for a core, and at speed 20 L2 would otherwise allow a tenth of a
-    second. The bounds remain shorter than the deadlines that end a request whose failure was never reported.
+    No protocol can help a process that is waiting for a core, and at speed 20 L2 would otherwise
+    allow a tenth of a second. The bounds remain shorter than the deadlines that end a request whose
+    failure was never reported.
     """
     wait_s = CORE_WAIT_S * max(speed, REST_SPEED)
-    soon = {name: getattr(bounds, name) + wait_s for name in ("propagate_s", "step_s", "recover_s", "stall_s")}
+    soon = {
+        name: getattr(bounds, name) + wait_s
+        for name in ("propagate_s", "step_s", "recover_s", "stall_s")
+    }
     return bounds._replace(**soon)
 
 
 @dataclass
 class Staging(Run):
-    """A run on real processes. speed: its seconds per wall-clock second. stage: the ``Stage`` that runs its phases."""
+    """A run on real processes. speed: its seconds per wall-clock second. stage: the ``Stage`` that
+    runs its phases.
+    """
 
     speed: float = 20.0
     transport: str = "shm"
     stage: Callable[..., Stage] = Stage
 
     def __call__(self) -> Outcome:
-        """Start the cluster, run the scenario, stop the cluster, and check the traces of all processes.
+        """Start the cluster, run the scenario, stop the cluster, and check the traces of all
+        processes.
 
         Raises BadInput if the scenario cannot run on real processes, or one of them does not start.
         """
@@ -209,7 +251,9 @@ class Staging(Run):
             finally:
                 launcher.close()
             failed = [
-                f"{each.node}: {told}" for each in launcher.members.values() for told in each.stats.get("failed", ())
+                f"{each.node}: {told}"
+                for each in launcher.members.values()
+                for told in each.stats.get("failed", ())
             ]
             if wrong := launcher.unexpected + failed:
                 raise BadInput(f"{scenario.source.name}: the cluster failed: {wrong[0]}")
@@ -219,10 +263,15 @@ class Staging(Run):
         """The cluster of the scenario's topology."""
         topology = self.scenario.topology
         prefill, decode = (
-            replace(each, kv_pages=min(each.kv_pages, KV_PAGES_MAX)) for each in (topology.prefill, topology.decode)
+            replace(each, kv_pages=min(each.kv_pages, KV_PAGES_MAX))
+            for each in (topology.prefill, topology.decode)
         )
         heads = max(PAGE.heads, prefill.sizes.tp, decode.sizes.tp)
-        layout = replace(PAGE, heads=1, head_dim=64, kind="mla") if topology.mla else replace(PAGE, heads=heads)
+        layout = (
+            replace(PAGE, heads=1, head_dim=64, kind="mla")
+            if topology.mla
+            else replace(PAGE, heads=heads)
+        )
         return Plan(
             prefill=prefill,
             decode=decode,
@@ -294,34 +343,55 @@ class Staging(Run):
         self.scenario.require_plain(self.profile, "a run on real processes")
         if self.speed > SPEED_MAX:
             raise BadInput(
-                f"--speed {self.speed:g}: must be at most {SPEED_MAX:g}; above that, normal delays look like timeouts"
+                f"--speed {self.speed:g}: must be at most {SPEED_MAX:g}; above that, "
+                "normal delays look like timeouts"
             )
         if self.scenario.order:
-            raise source.error(("order",), "only the simulator can follow an `order`; remove --real")
+            raise source.error(
+                ("order",), "only the simulator can follow an `order`; remove --real"
+            )
         if self.scenario.topology.prefill.sizes.cp > 1:
             told = "--real does not support context parallelism; use cp = 1"
             raise source.error(("topology", "prefill", "cp"), told)
         if self.scenario.topology.decode.sizes.pp > 1:
-            raise source.error(("topology", "decode", "pp"), "--real does not support decode pipelines; use pp = 1")
+            raise source.error(
+                ("topology", "decode", "pp"), "--real does not support decode pipelines; use pp = 1"
+            )
         if self.scenario.topology.scheduler != "batch":
             told = "--real runs the batch scheduler; remove scheduler"
             raise source.error(("topology",), told)
         if self.scenario.topology.fails_over:
-            raise source.error(("topology", "fails_over"), "only the simulated router fails over; remove --real")
+            raise source.error(
+                ("topology", "fails_over"), "only the simulated router fails over; remove --real"
+            )
         if not self.scenario.topology.has_digest:
-            raise source.error(("topology", "has_digest"), "only simulated engines have this setting; remove --real")
+            raise source.error(
+                ("topology", "has_digest"),
+                "only simulated engines have this setting; remove --real",
+            )
         for index, fault in enumerate(faults):
             if (fault.trigger or {}).get("node", "")[:1] == "B":
-                told = "with --real a fault cannot be triggered by a bootstrap server event; use at_s"
+                told = (
+                    "with --real a fault cannot be triggered by a bootstrap server event; use at_s"
+                )
                 raise source.error(("fault", index, "trigger"), told)
-        unstaged = {fault.kind.name: index for index, fault in enumerate(faults) if fault.kind.effect not in STAGEABLE}
+        unstaged = {
+            fault.kind.name: index
+            for index, fault in enumerate(faults)
+            if fault.kind.effect not in STAGEABLE
+        }
         if unstaged:
             told = f"{', '.join(sorted(unstaged))} cannot be injected into real processes"
-            raise source.error(("fault", min(unstaged.values())), f"{told}; remove them, or pass --faults none")
+            raise source.error(
+                ("fault", min(unstaged.values())), f"{told}; remove them, or pass --faults none"
+            )
 
 
-def real_run(prepared: Prepared, seed: int, speed: float | None = None, transport: str | None = None) -> Staging:
-    """The run of one seed on real processes. Raises BadInput, before anything starts, if they cannot run it.
+def real_run(
+    prepared: Prepared, seed: int, speed: float | None = None, transport: str | None = None
+) -> Staging:
+    """The run of one seed on real processes. Raises BadInput, before anything starts, if they
+    cannot run it.
 
     transport: by default that of the scenario's adapter, or else shm.
     """
@@ -329,7 +399,9 @@ def real_run(prepared: Prepared, seed: int, speed: float | None = None, transpor
     default = ADAPTERS[adapter].transport if adapter else "shm"
     transport = transport or default
     speed = prepared.scenario.timing.real_speed if speed is None else speed
-    more = ["--real", "--speed", f"{speed:g}"] + (["--transport", transport] if transport != default else [])
+    more = ["--real", "--speed", f"{speed:g}"] + (
+        ["--transport", transport] if transport != default else []
+    )
     staging = Staging(**vars(prepared.run(seed)), speed=speed, transport=transport)
     staging.line = prepared.plan.line(seed, *more)
     staging.require_stageable()

@@ -1,4 +1,6 @@
-"""Tests a transport by writing through it in a child process, so that a crash or a hang is a result like any other."""
+"""Tests a transport by writing through it in a child process, so that a crash or a hang is a result
+like any other.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,9 @@ LIBRARY_ERROR: Final = re.compile(r"(?:UCX +ERROR|^E\d{4,8} .*?\]) (.*)", re.MUL
 
 
 class Finding(NamedTuple):
-    """The result for one transport. usable: bytes have arrived. note: what is missing and the fix, or a caveat."""
+    """The result for one transport. usable: bytes have arrived. note: what is missing and the fix,
+    or a caveat.
+    """
 
     name: str
     usable: bool
@@ -35,7 +39,9 @@ class Finding(NamedTuple):
 
 def try_one(name: str, limit_s: float) -> Finding:
     """Test one transport in a child process, for at most ``limit_s`` seconds."""
-    with tempfile.NamedTemporaryFile("r", prefix="kvpoll-doctor-", encoding="utf-8", errors="replace") as log:
+    with tempfile.NamedTemporaryFile(
+        "r", prefix="kvpoll-doctor-", encoding="utf-8", errors="replace"
+    ) as log:
         child = Child()
         child.begin(Path(log.name), use, name)
         child.wait(limit_s)
@@ -50,15 +56,25 @@ def try_one(name: str, limit_s: float) -> Finding:
         return Finding(name, True, "; ".join(filter(None, notes)))
     _, is_told, why = last.removeprefix("kvpoll: ").partition(": ")  # drop the exception type
     if status < 0 or not is_told:
-        how = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"
+        how = (
+            f"was killed by {signal.Signals(-status).name}"
+            if status < 0
+            else f"exited with status {status}"
+        )
         why = f"the test process {how}" + (f": {last}" if last else "")
     return Finding(name, False, explained(why, output))
 
 
 def explained(why: str, output: str) -> str:
-    """A transport's error, with the reason that its library has printed. The user does not see that output."""
+    """A transport's error, with the reason that its library has printed. The user does not see that
+    output.
+    """
     cause, own = cause_in(output), LIBRARY_ERROR.search(output)
-    logged = f"the library logged: {' '.join(own[1].split())[:300]}" if own else "the library logged no error"
+    logged = (
+        f"the library logged: {' '.join(own[1].split())[:300]}"
+        if own
+        else "the library logged no error"
+    )
     if cause is None or cause.is_general:
         return why.replace(SEE_LOG, logged)
     if SEE_LOG in why:  # the list of usual remedies follows
@@ -71,7 +87,9 @@ def use(name: str) -> None:
     properties = properties_of(name)
     if properties.listens_everywhere:
         leave_network()
-    ends: list[Any] = [make(name, node, 0, lambda: None, lambda *life: None) for node in ("owner", "writer")]
+    ends: list[Any] = [
+        make(name, node, 0, lambda: None, lambda *life: None) for node in ("owner", "writer")
+    ]
     release = getattr(ends[0], "library", None)
     if release is not None:
         print(f"{RELEASE}{release}", flush=True)
@@ -83,8 +101,13 @@ def use(name: str) -> None:
     owner.accept(room, lambda at, nbytes: True)
     writer.register([source])
     swapped = Copies(np.array([0, half]), np.array([0, half]), np.array([half, half]))
-    handle, until_s = writer.post(writer.connect(descriptor, "owner", 0), swapped, Tag(room, 1)), time.monotonic() + 20
+    handle, until_s = (
+        writer.post(writer.connect(descriptor, "owner", 0), swapped, Tag(room, 1)),
+        time.monotonic() + 20,
+    )
     while (progress := writer.poll(handle)).state == "pending" and time.monotonic() < until_s:
         time.sleep(0.001)
     if progress.state != "done" or not np.array_equal(as_array(source), as_array(target)):
-        raise RuntimeError(f"a write of {NBYTES} bytes did not arrive intact: {progress.reason or progress.state}")
+        raise RuntimeError(
+            f"a write of {NBYTES} bytes did not arrive intact: {progress.reason or progress.state}"
+        )

@@ -1,9 +1,10 @@
 """Tools for your own tests. docs/library.md has examples.
 
-``assert_holds`` and ``invariant`` go with ``kvpoll.sim``. ``kvpoll.testing.strategies`` generates scenarios with
-Hypothesis, and ``kvpoll.testing.plugin`` makes pytest collect scenario files. ``TransportConformance`` is the test
-suite for a byte transport, and ``BackendConformance`` the one for a KV-transfer backend of SGLang. ``fuzz``
-searches such a backend or a vLLM connector for violations, and ``replay`` runs a finding again (docs/fuzz.md).
+``assert_holds`` and ``invariant`` go with ``kvpoll.sim``. ``kvpoll.testing.strategies`` generates
+scenarios with Hypothesis, and ``kvpoll.testing.plugin`` makes pytest collect scenario files.
+``TransportConformance`` is the test suite for a byte transport, and ``BackendConformance`` the one
+for a KV-transfer backend of SGLang. ``fuzz`` searches such a backend or a vLLM connector for
+violations, and ``replay`` runs a finding again (docs/fuzz.md).
 
 Names are imported on first use, because each needs other optional packages.
 """

@@ -1,4 +1,6 @@
-"""``assert_holds``, and the message with which a test fails: the invariant, the shortest steps, and a command."""
+"""``assert_holds``, and the message with which a test fails: the invariant, the shortest steps, and
+a command.
+"""
 
 from __future__ import annotations
 
@@ -18,18 +20,22 @@ STEPS_SHOWN: Final = 40
 
 
 class InvariantViolated(AssertionError):
-    """A run or an exploration violated an invariant. The message names it, the shortest steps, and a command to repeat
-    them.
+    """A run or an exploration violated an invariant. The message names it, the shortest steps, and
+    a command to repeat them.
     """
 
 
 def assert_holds(
-    result: sim.RunResult | sim.ExploreResult, *, shrink_s: float = SHRINK_S, require_checked: bool = False
+    result: sim.RunResult | sim.ExploreResult,
+    *,
+    shrink_s: float = SHRINK_S,
+    require_checked: bool = False,
 ) -> None:
-    """Raise InvariantViolated unless every invariant held in ``result``, from ``kvpoll.sim.run`` or ``explore``.
+    """Raise InvariantViolated unless every invariant held in ``result``, from ``kvpoll.sim.run`` or
+    ``explore``.
 
-    A failing run is first shrunk for up to ``shrink_s`` seconds. An exploration that stopped at a limit proves nothing,
-    and raises AssertionError. An interrupted run raises KeyboardInterrupt.
+    A failing run is first shrunk for up to ``shrink_s`` seconds. An exploration that stopped at a
+    limit proves nothing, and raises AssertionError. An interrupted run raises KeyboardInterrupt.
 
     An invariant of yours that was never called gives an ``UncheckedWarning``, or an AssertionError
     with ``require_checked``.
@@ -38,11 +44,14 @@ def assert_holds(
     if isinstance(result, sim.RunResult) and result.interrupted:
         raise KeyboardInterrupt
     if not result.holds:
-        raise InvariantViolated(str(result.violations[0]) if _is_searching() else explain(result, shrink_s=shrink_s))
+        raise InvariantViolated(
+            str(result.violations[0]) if _is_searching() else explain(result, shrink_s=shrink_s)
+        )
     if isinstance(result, sim.ExploreResult) and not result.complete:
         told = f"the search stopped after {result.states:,} states without a verdict"
         raise AssertionError(
-            f"{told}; raise `states` or `memory_gib`, or explore a smaller scenario\n  {result.repeat}"
+            f"{told}; raise `states` or `memory_gib`, "
+            f"or explore a smaller scenario\n  {result.repeat}"
         )
     idle = never_called_messages(result.coverage)
     if idle and require_checked:
@@ -51,10 +60,16 @@ def assert_holds(
         warnings.warn(text, UncheckedWarning, stacklevel=2)
 
 
-def explain(result: sim.RunResult | sim.ExploreResult, invariant: str | None = None, shrink_s: float = SHRINK_S) -> str:
-    """Describe the violation of ``invariant`` in a failed ``result``; by default, its first violation.
+def explain(
+    result: sim.RunResult | sim.ExploreResult,
+    invariant: str | None = None,
+    shrink_s: float = SHRINK_S,
+) -> str:
+    """Describe the violation of ``invariant`` in a failed ``result``; by default, its first
+    violation.
 
-    A run is shrunk for up to ``shrink_s`` seconds. The shortest scenario is written to ``.kvpoll/``.
+    A run is shrunk for up to ``shrink_s`` seconds. The shortest scenario is written to
+    ``.kvpoll/``.
     """
     name = invariant or result.violations[0].invariant
     if isinstance(result, sim.ExploreResult):
@@ -86,6 +101,12 @@ def _last(steps: Sequence[str]) -> list[str]:
 
 
 def _is_searching() -> bool:
-    """Whether Hypothesis is still looking for its smallest example. Only the one that it reports is worth a report."""
+    """Whether Hypothesis is still looking for its smallest example. Only the one that it reports is
+    worth a report.
+    """
     control = sys.modules.get("hypothesis.control")
-    return control is not None and control.currently_in_test_context() and not control.current_build_context().is_final
+    return (
+        control is not None
+        and control.currently_in_test_context()
+        and not control.current_build_context().is_final
+    )

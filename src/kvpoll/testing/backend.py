@@ -1,7 +1,9 @@
-"""The protocol checks for a KV-transfer backend with SGLang's interface, as one class of pytest tests.
+"""The protocol checks for a KV-transfer backend with SGLang's interface, as one class of pytest
+tests.
 
-Each check starts a bootstrap server, a prefill rank and a decode rank as processes on loopback, and calls the backend
-as SGLang's schedulers do. There is no router, so a failure must reach the other side through the backend itself.
+Each check starts a bootstrap server, a prefill rank and a decode rank as processes on loopback, and
+calls the backend as SGLang's schedulers do. There is no router, so a failure must reach the other
+side through the backend itself.
 """
 
 from __future__ import annotations
@@ -25,7 +27,9 @@ ROOM = 4711
 
 
 class BackendClasses(NamedTuple):
-    """The four classes of a backend, derived from those in ``sglang.srt.disaggregation.base.conn``."""
+    """The four classes of a backend, derived from those
+    in ``sglang.srt.disaggregation.base.conn``.
+    """
 
     manager: Any
     sender: Any
@@ -34,13 +38,15 @@ class BackendClasses(NamedTuple):
 
 
 class BackendConformance:
-    """The test suite for an SGLang KV-transfer backend. Derive a class whose name starts with ``Test``, define
-    ``classes``, and run pytest.
+    """The test suite for an SGLang KV-transfer backend. Derive a class whose name starts with
+    ``Test``, define ``classes``, and run pytest.
 
-    limit_s: seconds after which a step counts as hanging. prompt_s: seconds within which an abort must reach the other
-    side. recover_s: seconds within which a killed peer must be noticed, and service must resume after a restart.
-    known_failures: test name -> reason, for checks that the backend is known to fail; they must then fail. mixed_tp:
-    the backend can copy between different TP sizes in host memory; only the fuzzer tries that.
+    limit_s: seconds after which a step counts as hanging. prompt_s: seconds within which an abort
+    must reach the other side. recover_s: seconds within which a killed peer must be noticed, and
+    service must resume after a restart.
+    known_failures: test name -> reason, for checks that the backend is known to fail; they must
+    then fail. mixed_tp: the backend can copy between different TP sizes in host memory; only the
+    fuzzer tries that.
     libraries: for the fuzzer, stand-ins by module name: a module, or a dictionary of its members.
     """
 
@@ -53,20 +59,30 @@ class BackendConformance:
 
     def classes(self) -> BackendClasses:
         """Import the backend here, and return its classes."""
-        raise TypeError(f"{type(self).__name__} must define classes(), which returns BackendClasses")
+        raise TypeError(
+            f"{type(self).__name__} must define classes(), which returns BackendClasses"
+        )
 
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
-        """Create the manager, in the rank's process. Override it to set up what the backend needs first."""
+        """Create the manager, in the rank's process. Override it to set up what the backend needs
+        first.
+        """
         return self.classes().manager(kv_args, mode, server_args, False)
 
     def opened(self, transfer: Any, prompt: bytes) -> None:
-        """A sender or receiver has been created. Override it if the backend's hooks would hand it the prompt."""
+        """A sender or receiver has been created. Override it if the backend's hooks would hand it
+        the prompt.
+        """
 
     def begin_step(self, manager: Any) -> None:
-        """A scheduler step of the fuzzer begins. Override it if the backend has a hook in the scheduler's loop."""
+        """A scheduler step of the fuzzer begins. Override it if the backend has a hook in the
+        scheduler's loop.
+        """
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        """Whether the backend supports a deployment under SGLang's schedulers. The fuzzer leaves the others out."""
+        """Whether the backend supports a deployment under SGLang's schedulers. The fuzzer leaves
+        the others out.
+        """
         return True
 
     @pytest.fixture
@@ -75,7 +91,9 @@ class BackendConformance:
         import_module("kvpoll.testing.sglang_rank")
         self.classes()
         if reason := self.known_failures.get(request.node.name):
-            request.applymarker(pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True))
+            request.applymarker(
+                pytest.mark.xfail(reason=reason, raises=AssertionError, strict=True)
+            )
         cluster = Cluster(self, tmp_path)
         yield cluster
         cluster.kill(*cluster.processes)
@@ -87,7 +105,9 @@ class BackendConformance:
         return stopped
 
     def _recovers(self, cluster: Cluster) -> None:
-        """Requests may fail for a while, but one that starts within ``recover_s`` must succeed (L4)."""
+        """Requests may fail for a while, but one that starts within ``recover_s`` must succeed
+        (L4).
+        """
         end_s, room = time.monotonic() + self.recover_s, ROOM + 100
         while True:
             request = Request(cluster, room := room + 1)
@@ -97,7 +117,9 @@ class BackendConformance:
                 request.send_first().send_last().clear()
                 return
             except AssertionError as error:
-                assert time.monotonic() < end_s, f"no request succeeds within {self.recover_s:g} s: {error}"
+                assert time.monotonic() < end_s, (
+                    f"no request succeeds within {self.recover_s:g} s: {error}"
+                )
             for side in OTHER:
                 with contextlib.suppress(AssertionError):
                     request.call(side, "abort")
@@ -173,8 +195,13 @@ class BackendConformance:
     @pytest.mark.parametrize("side", OTHER)
     def test_abort(self, cluster: Cluster, side: str, state: str) -> None:
         """An abort on {side} in {state} fails both sides, and no other request (L2, S10)."""
-        bystander, request = Request(cluster, ROOM + 1).open().publish().send_first(), Request(cluster, ROOM)
-        request.open("prefill").call("decode", "open", ROOM, side == "decode" and state == "Bootstrapping")
+        bystander, request = (
+            Request(cluster, ROOM + 1).open().publish().send_first(),
+            Request(cluster, ROOM),
+        )
+        request.open("prefill").call(
+            "decode", "open", ROOM, side == "decode" and state == "Bootstrapping"
+        )
         if state != "Bootstrapping":
             request.publish().wait("prefill", "WaitingForInput")
         if state == "Transferring":
@@ -183,7 +210,8 @@ class BackendConformance:
         request.wait(side, "Failed", within_s=self.prompt_s)
         request.clear(side)
         bystander.send_last()
-        if side == "prefill" and state == "Bootstrapping":  # prefill learns of decode only from its pages
+        # prefill learns of decode only from its pages
+        if side == "prefill" and state == "Bootstrapping":
             until(lambda: request.poll("decode") != "Bootstrapping", self.limit_s)
             if request.poll("decode") == "WaitingForInput":
                 request.call("decode", "publish", request.target)
@@ -214,7 +242,9 @@ class BackendConformance:
         Request(cluster, ROOM).serve()
 
     def test_room_is_reused_after_late_metadata(self, cluster: Cluster) -> None:
-        """A room serves another request after pages were published for one that prefill had cleared (S4)."""
+        """A room serves another request after pages were published for one that prefill had cleared
+        (S4).
+        """
         request = Request(cluster, ROOM).open()
         request.wait("decode", "WaitingForInput")
         request.call("prefill", "abort")

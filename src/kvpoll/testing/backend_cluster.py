@@ -22,7 +22,9 @@ STEP_S: Final = 0.02
 
 
 class Process:
-    """A forked process with one rank or bootstrap server. It is forked so that SGLang is imported only once."""
+    """A forked process with one rank or bootstrap server. It is forked so that SGLang is imported
+    only once.
+    """
 
     def __init__(self, suite: Any, side: str, port: int, folder: Path) -> None:
         module = import_module("kvpoll.testing.sglang_rank")
@@ -31,7 +33,9 @@ class Process:
         self._worker.start(lambda _: kind(suite, side, port, folder), explains=True)
 
     def call(self, method: str, *arguments: Any) -> Any:
-        """Call a method of the rank. It is an AssertionError if that raises, hangs or ends the process."""
+        """Call a method of the rank. It is an AssertionError if that raises, hangs or ends the
+        process.
+        """
         result = self._worker.expect(method, *arguments)
         self._worker.post("step")  # as a scheduler's loop does between any two calls
         return result
@@ -42,7 +46,9 @@ class Process:
 
 
 class Cluster:
-    """One bootstrap server, one prefill rank and one decode rank, each started and killed separately."""
+    """One bootstrap server, one prefill rank and one decode rank, each started and killed
+    separately.
+    """
 
     def __init__(self, suite: Any, folder: Path) -> None:
         self.suite, self._folder = suite, folder
@@ -57,7 +63,9 @@ class Cluster:
             if wait:
                 self.processes[side].call("step")
             if side == "bootstrap":
-                assert until(self._is_listening, self.suite.limit_s), "the bootstrap server does not listen"
+                assert until(self._is_listening, self.suite.limit_s), (
+                    "the bootstrap server does not listen"
+                )
 
     def _is_listening(self) -> bool:
         with socket.socket() as probe:
@@ -80,7 +88,9 @@ def until(holds: Callable[[], bool], limit_s: float) -> bool:
 
 
 class Request:
-    """One request of four pages, which are sent in two chunks. Each request has pages of its own."""
+    """One request of four pages, which are sent in two chunks. Each request has pages of
+    its own.
+    """
 
     def __init__(self, cluster: Cluster, room: int) -> None:
         self.cluster, self.room, self.number = cluster, room, next(cluster.numbers)
@@ -98,7 +108,9 @@ class Request:
         return self
 
     def poll(self, side: str) -> str:
-        """The state on one side. It must never have moved backwards, or out of a final state (S3)."""
+        """The state on one side. It must never have moved backwards, or out of a final
+        state (S3).
+        """
         polls = [NAMES[number] for number in self.call(side, "polls")]
         is_ordered = polls == sorted(polls, key=ORDER.index) and not set(polls[:-1]) & set(ENDED)
         assert is_ordered, f"{side} went from {polls[-2]} to {polls[-1]}"
@@ -110,7 +122,9 @@ class Request:
         until(lambda: self.poll(side) in (*wanted, *ENDED), limit_s)
         found = self.poll(side)
         after = "" if found in ENDED else f" after {limit_s:g} s"
-        assert found in wanted, f"{side} is {found}{after}, not {' or '.join(wanted)}\n{self.call(side, 'cause')}"
+        assert found in wanted, (
+            f"{side} is {found}{after}, not {' or '.join(wanted)}\n{self.call(side, 'cause')}"
+        )
 
     def publish(self) -> Request:
         """Have decode find prefill and publish its pages."""
@@ -128,7 +142,9 @@ class Request:
         """Send the last chunk. Both sides must succeed, and decode must have every byte (S5)."""
         self.call("prefill", "send", self.source[2:], 2, 4)
         self.wait("decode", "Success")
-        assert self.call("decode", "has_arrived", self.target, True), "decode reports Success with wrong bytes"
+        assert self.call("decode", "has_arrived", self.target, True), (
+            "decode reports Success with wrong bytes"
+        )
         self.wait("prefill", "Success")
         return self
 

@@ -1,8 +1,9 @@
 """The checks that every transport must pass, as one class of pytest tests.
 
-Each check runs a writer (prefill) and an owner of the memory (decode) as two real processes, moves real bytes, and
-compares memory byte by byte. Some pause or kill a process in the middle of a write. All of them defend invariant S1:
-**once the transport or the operating system has reported a write as drained, no byte of its pages changes**.
+Each check runs a writer (prefill) and an owner of the memory (decode) as two real processes, moves
+real bytes, and compares memory byte by byte. Some pause or kill a process in the middle of a write.
+All of them defend invariant S1: **once the transport or the operating system has reported a write
+as drained, no byte of its pages changes**.
 
 A check of a capability that the transport does not claim (``Caps``) is skipped with a reason.
 """
@@ -32,8 +33,8 @@ Ranges = tuple[Numbers, Numbers, Numbers]
 
 
 class Stage:
-    """A connected writer and owner, each with regions of ``sizes`` bytes: the writer's hold a pattern, the owner's are
-    blank.
+    """A connected writer and owner, each with regions of ``sizes`` bytes: the writer's hold a
+    pattern, the owner's are blank.
 
     slow: use ``make_slow``. The methods raise AssertionError when the transport does not conform.
     """
@@ -57,24 +58,32 @@ class Stage:
         self.peer = self.writer.connect(self.descriptor, OWNER, self.owner_epoch)
 
     def accept(self, incarnation: Incarnation, below: int = 1 << 62) -> None:
-        """Have the owner publish its memory for an incarnation; only once, so that a revoked one stays revoked."""
+        """Have the owner publish its memory for an incarnation; only once, so that a revoked one
+        stays revoked.
+        """
         if not self.caps.one_sided and incarnation not in self._accepted:
             self._accepted.add(incarnation)
             self.owner.accept(incarnation, below)
 
     def post(self, copies: Ranges, *, attempt: int = 0, peer: int | None = None) -> int:
-        """Post a write for this attempt of room 1, and return its handle. peer: by default the latest owner."""
+        """Post a write for this attempt of room 1, and return its handle. peer: by default the
+        latest owner.
+        """
         self._writes += 1
         incarnation = Incarnation(1, attempt, self.owner_epoch)
         self.accept(incarnation)
-        handle = self.writer.post(self.peer if peer is None else peer, copies, incarnation, self._writes)
+        handle = self.writer.post(
+            self.peer if peer is None else peer, copies, incarnation, self._writes
+        )
         assert isinstance(handle, int)
         return handle
 
     def ended(self, handle: int) -> Progress:
         """Wait until a write is done or has failed, and return its progress."""
         progress: Progress = self.writer.await_end(handle, self.limit_s, drained=False)
-        assert progress.state != "pending", f"a write must finish: still {progress} after {self.limit_s:g} s"
+        assert progress.state != "pending", (
+            f"a write must finish: still {progress} after {self.limit_s:g} s"
+        )
         return progress
 
     def drained(self, handle: int) -> Progress:
@@ -86,19 +95,25 @@ class Stage:
         """Write into blank memory, and assert that exactly these bytes arrive."""
         self.owner.blank()
         progress = self.ended(self.post(copies, attempt=attempt))
-        assert progress == ("done", True, None), f"a valid write must complete and drain: it is {progress}"
+        assert progress == ("done", True, None), (
+            f"a valid write must complete and drain: it is {progress}"
+        )
         self.expect_exactly(copies, "done")
 
     def expect_exactly(self, copies: Ranges, said: str) -> None:
-        """Assert that the owner holds the bytes of these copies and no others. said: the write's state, for the
-        message.
+        """Assert that the owner holds the bytes of these copies and no others. said: the write's
+        state, for the message.
         """
         wrong, strayed = self.owner.damage(7, self.nbytes, copies)
         assert not strayed, f"only the posted ranges may change: {strayed} bytes outside them did"
-        assert not wrong, f"every byte must be in place when a write is {said}: {wrong} bytes are wrong or missing"
+        assert not wrong, (
+            f"every byte must be in place when a write is {said}: "
+            f"{wrong} bytes are wrong or missing"
+        )
 
     def expect_quiet(self, because: str) -> None:
-        """Blank the owner's pages as if they were reused, and assert that they stay blank. because: for the message.
+        """Blank the owner's pages as if they were reused, and assert that they stay blank. because:
+        for the message.
 
         An owner that can fence does so first.
         """
@@ -110,9 +125,11 @@ class Stage:
         assert not changed, f"no byte may change after {because}: {changed} bytes were overwritten"
 
     def post_and_catch(self) -> int:
-        """Post a write of the whole memory, and return its handle once part of it has arrived. Skips if it is too fast.
+        """Post a write of the whole memory, and return its handle once part of it has arrived.
+        Skips if it is too fast.
 
-        The write continues, and may finish before the caller acts: a check that needs it to fail must try again.
+        The write continues, and may finish before the caller acts: a check that needs it to fail
+        must try again.
         """
         for attempt in range(self.suite.catch_attempts):
             self.owner.blank()
@@ -120,11 +137,15 @@ class Stage:
             self.attempt = attempt
             changed = self.owner.await_changed(self.nbytes // 32, self.limit_s)
             progress = self.writer.poll(handle)
-            assert changed or progress.state != "pending", f"a write must start to arrive within {self.limit_s:g} s"
+            assert changed or progress.state != "pending", (
+                f"a write must start to arrive within {self.limit_s:g} s"
+            )
             if progress.state == "pending":
                 return handle
             assert progress.state == "done", f"a valid write must complete: it is {progress}"
-        pytest.skip("writes finish too fast to be interrupted: define make_slow, or raise big_bytes")
+        pytest.skip(
+            "writes finish too fast to be interrupted: define make_slow, or raise big_bytes"
+        )
 
     @property
     def caught(self) -> Incarnation:
@@ -133,17 +154,20 @@ class Stage:
 
 
 class TransportConformance:
-    """The test suite for a transport. Derive a class whose name starts with ``Test``, define ``make``, and run pytest.
+    """The test suite for a transport. Derive a class whose name starts with ``Test``, define
+    ``make``, and run pytest.
 
     These attributes may be overridden:
 
     * transport_name: the name of an installed transport, in place of a method ``make``.
     * in_process: the transport only works within one process, and ``drive`` advances it.
     * page_bytes, pages: the memory of the small checks.
-    * big_bytes: the memory of the checks that interrupt a write. catch_attempts: how often they try to.
+    * big_bytes: the memory of the checks that interrupt a write. catch_attempts: how often they try
+      to.
     * limit_s: seconds after which anything counts as hanging.
     * quiet_s: seconds for which memory is watched after a write has drained.
-    * poll_limit_s, close_limit_s: seconds that ``poll`` and ``close`` may take. They detect blocking, not slowness.
+    * poll_limit_s, close_limit_s: seconds that ``poll`` and ``close`` may take. They detect
+      blocking, not slowness.
     """
 
     transport_name: ClassVar[str] = ""
@@ -157,33 +181,37 @@ class TransportConformance:
     close_limit_s: ClassVar[float] = 10.0
     catch_attempts: ClassVar[int] = 4
 
-    # --- what to override --------------------------------------------------------------------------
+    # --- what to override -------------------------------------------------------------------------
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
         """Create the transport, in the process that will use it.
 
         Raises TypeError unless this method is overridden, or ``transport_name`` is set.
-        Pass the arguments on to it. node, epoch: this process instance. wake: called when a write ends. on_death:
-        called with the node and epoch of a writer that is proven to have ended.
+        Pass the arguments on to it. node, epoch: this process instance. wake: called when a write
+        ends. on_death: called with the node and epoch of a writer that is proven to have ended.
         """
         if self.transport_name:
             return transports.make(self.transport_name, node, epoch, wake, on_death)
-        raise TypeError(f"{type(self).__name__} must define make(self, node, epoch, wake, on_death)")
+        raise TypeError(
+            f"{type(self).__name__} must define make(self, node, epoch, wake, on_death)"
+        )
 
     def make_slow(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
-        """Like ``make``, but so slow that ``big_bytes`` take a second or longer, if the transport can be
-        slowed down.
+        """Like ``make``, but so slow that ``big_bytes`` take a second or longer, if the transport
+        can be slowed down.
         """
         return self.make(node, epoch, wake, on_death)
 
     def allocate(self, nbytes: int) -> Region:
-        """Allocate ``nbytes`` of memory that a writer or an owner can register. Default: shareable host memory."""
+        """Allocate ``nbytes`` of memory that a writer or an owner can register. Default: shareable
+        host memory.
+        """
         return allocate(nbytes)
 
     def drive(self) -> None:
         """Advance an in-process transport by one step. Default: no-op."""
 
-    # --- what the checks use -----------------------------------------------------------------------
+    # --- what the checks use ----------------------------------------------------------------------
 
     def spawn(self) -> Any:
         """A new ``Party``: in this process if ``in_process``, otherwise in a child process."""
@@ -199,26 +227,34 @@ class TransportConformance:
 
     @contextmanager
     def stage(self, *, sizes: list[int] | None = None, slow: bool = False) -> Iterator[Stage]:
-        """A connected writer and owner, until the block ends. sizes: bytes of each region. slow: use ``make_slow``."""
-        stage = Stage(self, sizes or [self.big_bytes if slow else self.page_bytes * self.pages], slow)
+        """A connected writer and owner, until the block ends. sizes: bytes of each region. slow:
+        use ``make_slow``.
+        """
+        stage = Stage(
+            self, sizes or [self.big_bytes if slow else self.page_bytes * self.pages], slow
+        )
         try:
             yield stage
         finally:
             for party in (stage.writer, stage.owner):
                 party.end() if self.in_process else party.kill()
 
-    def scattered(self, nbytes: int, share: float, *, page_bytes: int | None = None, seed: int = 0) -> Ranges:
-        """Copies of a ``share`` (0 to 1) of the pages in ``nbytes``, shuffled: source offsets, target offsets and
-        lengths.
+    def scattered(
+        self, nbytes: int, share: float, *, page_bytes: int | None = None, seed: int = 0
+    ) -> Ranges:
+        """Copies of a ``share`` (0 to 1) of the pages in ``nbytes``, shuffled: source offsets,
+        target offsets and lengths.
         """
         page = page_bytes or self.page_bytes
         draw = np.random.default_rng(seed)
         count = nbytes // page
         chosen = max(1, int(count * share))
-        source, target = (draw.permutation(count)[:chosen].astype(np.int64) * page for _ in range(2))
+        source, target = (
+            draw.permutation(count)[:chosen].astype(np.int64) * page for _ in range(2)
+        )
         return source, target, np.full(chosen, page, np.int64)
 
-    # --- bytes -------------------------------------------------------------------------------------
+    # --- bytes ------------------------------------------------------------------------------------
 
     def test_pages_arrive_byte_by_byte_and_nothing_else_changes(self) -> None:
         with self.stage() as stage:
@@ -244,13 +280,17 @@ class TransportConformance:
         page = self.page_bytes
         with self.stage(sizes=[3 * page, 5 * page]) as stage:
             target = np.array([7, 0, 3, 2], np.int64) * page
-            stage.expect_delivery((np.array([0, 2, 3, 7], np.int64) * page, target, np.full(4, page, np.int64)))
+            stage.expect_delivery(
+                (np.array([0, 2, 3, 7], np.int64) * page, target, np.full(4, page, np.int64))
+            )
 
     def test_a_write_of_nothing_is_done_at_once(self) -> None:
         nothing = np.empty(0, np.int64)
         with self.stage() as stage:
             progress = stage.writer.poll(stage.post((nothing, nothing, nothing)))
-            assert progress == ("done", True, None), f"an empty write must complete at once: it is {progress}"
+            assert progress == ("done", True, None), (
+                f"an empty write must complete at once: it is {progress}"
+            )
             assert not stage.owner.changed(), "an empty write must change nothing"
 
     def test_a_range_outside_the_regions_is_refused(self) -> None:
@@ -269,16 +309,22 @@ class TransportConformance:
                 assert progress.state == "failed" and progress.reason, (
                     f"{what} must be rejected with a reason: {progress}"
                 )
-                assert progress.drained, f"{what} must be rejected before any byte moves, and report drained"
-                assert not stage.owner.changed(), f"{what} must change nothing, not even its valid ranges"
+                assert progress.drained, (
+                    f"{what} must be rejected before any byte moves, and report drained"
+                )
+                assert not stage.owner.changed(), (
+                    f"{what} must change nothing, not even its valid ranges"
+                )
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5), attempt=1)
 
-    # --- calls -------------------------------------------------------------------------------------
+    # --- calls ------------------------------------------------------------------------------------
 
     def test_wake_is_called_when_a_write_ends(self) -> None:
         with self.stage() as stage:
             handle = stage.post(self.scattered(stage.nbytes, 0.5))
-            assert stage.writer.await_wake(handle, self.limit_s), "wake must be called once the result can be polled"
+            assert stage.writer.await_wake(handle, self.limit_s), (
+                "wake must be called once the result can be polled"
+            )
 
     def test_an_end_is_final(self) -> None:
         copies = self.scattered(self.page_bytes * self.pages, 0.5)
@@ -286,7 +332,9 @@ class TransportConformance:
             handle = stage.post(copies)
             stage.ended(handle)
             aborted = stage.writer.abort(handle)
-            assert aborted == ("done", True, None), f"abort must not affect a completed write: {aborted}"
+            assert aborted == ("done", True, None), (
+                f"abort must not affect a completed write: {aborted}"
+            )
             stage.expect_exactly(copies, "done")
             stage.expect_quiet("a write is done")
             again = stage.writer.poll(handle)
@@ -298,7 +346,9 @@ class TransportConformance:
         with self.stage(slow=True) as stage:
             handle = stage.post_and_catch()
             took_s, threads = stage.writer.close()
-            assert took_s <= self.close_limit_s, f"close must return promptly: it took {took_s:.1f} s"
+            assert took_s <= self.close_limit_s, (
+                f"close must return promptly: it took {took_s:.1f} s"
+            )
             assert not threads, f"close must stop all threads: {threads} are left"
             progress = stage.writer.poll(handle)
             assert progress.state != "pending", "close must end all pending writes"
@@ -307,12 +357,19 @@ class TransportConformance:
 
     def test_a_descriptor_of_something_else_is_refused(self) -> None:
         with self.stage() as stage:
-            for foreign in (b"", b"{}", b"\0" * 64, descriptors.encode("carrier-pigeon", descriptors.Body(OWNER, 1))):
+            for foreign in (
+                b"",
+                b"{}",
+                b"\0" * 64,
+                descriptors.encode("carrier-pigeon", descriptors.Body(OWNER, 1)),
+            ):
                 message = stage.writer.refuses(foreign, OWNER, 1)
-                assert message is not None, f"connect must reject the descriptor {foreign!r} with TransportError"
+                assert message is not None, (
+                    f"connect must reject the descriptor {foreign!r} with TransportError"
+                )
                 assert "\n" not in str(message), "an error message must be one line"
 
-    # --- abort, revoke, incarnations ---------------------------------------------------------------
+    # --- abort, revoke, incarnations --------------------------------------------------------------
 
     def test_an_aborted_write_drains_and_is_quiet(self) -> None:
         with self.stage(slow=True) as stage:
@@ -321,19 +378,27 @@ class TransportConformance:
             if at_once.drained:
                 stage.expect_quiet("abort reported the write as drained")
             progress = stage.drained(handle)
-            assert progress.drained, f"an aborted write must drain while both sides are running: it is {progress}"
+            assert progress.drained, (
+                f"an aborted write must drain while both sides are running: it is {progress}"
+            )
             stage.expect_quiet("an aborted write has drained")
 
     def test_revoked_pages_are_quiet_at_once_or_once_the_writer_says_so(self) -> None:
         with self.stage(slow=True) as stage:
             handle = stage.post_and_catch()
             fenced = stage.owner.revoke(stage.caught)
-            assert not (fenced and stage.caps.one_sided), "a one-sided transport cannot fence by itself"
+            assert not (fenced and stage.caps.one_sided), (
+                "a one-sided transport cannot fence by itself"
+            )
             progress = stage.drained(handle)
-            assert progress.drained, f"a revoked write must drain while both sides are running: it is {progress}"
+            assert progress.drained, (
+                f"a revoked write must drain while both sides are running: it is {progress}"
+            )
             self.let_time_pass()
             changed = stage.owner.changed() if fenced else 0
-            assert not changed, f"revoke reported that the pages are fenced: {changed} bytes were overwritten"
+            assert not changed, (
+                f"revoke reported that the pages are fenced: {changed} bytes were overwritten"
+            )
             stage.expect_quiet("a revoked write has drained")
             stage.expect_delivery(self.scattered(stage.nbytes, 1 / 16), attempt=self.catch_attempts)
 
@@ -344,7 +409,9 @@ class TransportConformance:
             progress = stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))
             if not fenced and progress.state == "done":
                 pytest.skip("this transport does not claim to notify writers of revoked pages")
-            assert progress.state == "failed", f"a write to revoked pages must fail: it is {progress}"
+            assert progress.state == "failed", (
+                f"a write to revoked pages must fail: it is {progress}"
+            )
             assert not stage.owner.changed(), "a write to revoked pages must change nothing"
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5), attempt=1)
 
@@ -359,9 +426,11 @@ class TransportConformance:
             copies = self.scattered(stage.nbytes, 1 / 16, seed=3)
             stage.expect_delivery(copies, attempt=self.catch_attempts)
             progress = stage.writer.poll(former)
-            assert progress.state == "failed", f"the older attempt must stay failed: it is {progress}"
+            assert progress.state == "failed", (
+                f"the older attempt must stay failed: it is {progress}"
+            )
 
-    # --- what an endpoint relies on ----------------------------------------------------------------
+    # --- what an endpoint relies on ---------------------------------------------------------------
 
     def test_two_endpoints_serve_a_request(self) -> None:
         with self.stage() as stage:
@@ -370,16 +439,24 @@ class TransportConformance:
             while None in (problems := [party.served() for party in parties]) and not any(problems):
                 assert time.monotonic() < until_s, f"a request must end within {self.limit_s:g} s"
                 time.sleep(0.002)
-            assert not any(problems), f"two endpoints must serve a request: {next(filter(None, problems))}"
+            assert not any(problems), (
+                f"two endpoints must serve a request: {next(filter(None, problems))}"
+            )
 
     def test_an_invited_writer_is_served_again_after_it_has_let_go(self) -> None:
         with self.stage() as stage:
             for attempt in range(2):
-                descriptor = stage.owner.call_transport("invite", WRITER, Incarnation(1, attempt, 1))
+                descriptor = stage.owner.call_transport(
+                    "invite", WRITER, Incarnation(1, attempt, 1)
+                )
                 stage.peer = stage.writer.connect(descriptor, OWNER, 1)
-                stage.expect_delivery(self.scattered(stage.nbytes, 0.5, seed=attempt), attempt=attempt)
+                stage.expect_delivery(
+                    self.scattered(stage.nbytes, 0.5, seed=attempt), attempt=attempt
+                )
                 stage.writer.call_transport("let_go", OWNER)
-            assert not stage.owner.deaths(), "a writer that lets go may write again, so it must not be reported dead"
+            assert not stage.owner.deaths(), (
+                "a writer that lets go may write again, so it must not be reported dead"
+            )
 
     @pytest.mark.parametrize("wrong", ["pages", "writer"])
     def test_an_owner_places_only_what_it_has_published_to_that_writer(self, wrong: str) -> None:
@@ -389,7 +466,9 @@ class TransportConformance:
             stage.peer = stage.writer.connect(
                 stage.owner.call_transport("invite", WRITER, Incarnation(1, 1, 1)), OWNER, 1
             )
-            stage.owner.call_transport("invite", "another" if wrong == "writer" else WRITER, stage.caught)
+            stage.owner.call_transport(
+                "invite", "another" if wrong == "writer" else WRITER, stage.caught
+            )
             stage.accept(stage.caught, self.page_bytes if wrong == "pages" else stage.nbytes)
             second_page = np.array([self.page_bytes], np.int64)
             progress = stage.ended(stage.post((second_page, second_page, second_page)))
@@ -405,26 +484,38 @@ class TransportConformance:
             if stage.owner.call_transport("fence", WRITER, 1) and stage.caps.one_sided:
                 stage.owner.blank()
                 stage.ended(stage.post(self.scattered(stage.nbytes, 0.5), attempt=1))
-                assert not stage.owner.changed(), "fence reported that this writer places no more bytes"
+                assert not stage.owner.changed(), (
+                    "fence reported that this writer places no more bytes"
+                )
 
-    # --- epochs ------------------------------------------------------------------------------------
+    # --- epochs -----------------------------------------------------------------------------------
 
     def test_a_write_for_an_older_life_never_enters_a_newer_one(self) -> None:
         with self.stage() as stage:
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5))
             older = stage.peer
             stage.owner.end()
-            until_s = time.monotonic() + self.limit_s  # a small write may be done until that end is known
-            while (progress := stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))).state == "done":
-                assert time.monotonic() < until_s, "writes to an owner that has exited must fail: they still complete"
-            assert progress.state == "failed" and progress.reason, f"the write must fail with a reason: {progress}"
+            # a small write may be done until that end is known
+            until_s = time.monotonic() + self.limit_s
+            while (
+                progress := stage.ended(stage.post(self.scattered(stage.nbytes, 0.5)))
+            ).state == "done":
+                assert time.monotonic() < until_s, (
+                    "writes to an owner that has exited must fail: they still complete"
+                )
+            assert progress.state == "failed" and progress.reason, (
+                f"the write must fail with a reason: {progress}"
+            )
             stage.owner_epoch = 2
             stage.connect_new_owner()
             progress = stage.ended(stage.post(self.scattered(stage.nbytes, 0.5), peer=older))
-            assert progress.state == "failed", f"a write to an old epoch must fail: it is {progress}"
+            assert progress.state == "failed", (
+                f"a write to an old epoch must fail: it is {progress}"
+            )
             changed = stage.owner.changed()
             assert not changed, (
-                f"a write to an old epoch must not change the restarted process: {changed} bytes changed"
+                "a write to an old epoch must not change the restarted process: "
+                f"{changed} bytes changed"
             )
             stage.expect_delivery(self.scattered(stage.nbytes, 0.5), attempt=1)
 
@@ -448,7 +539,9 @@ class TransportConformance:
                 stage.connect_new_owner()
                 if progress.state != "done":
                     break
-            assert progress.state == "failed" and progress.reason, f"the write must fail with a reason: {progress}"
+            assert progress.state == "failed" and progress.reason, (
+                f"the write must fail with a reason: {progress}"
+            )
             stage.expect_delivery(self.scattered(stage.nbytes, 1 / 16))
 
     def test_a_killed_writer_is_reported_once_and_is_quiet(self) -> None:
@@ -460,9 +553,13 @@ class TransportConformance:
             assert not stage.owner.deaths(), "on_death must not be called before the writer dies"
             stage.writer.kill()
             deaths = stage.owner.await_death(self.limit_s)
-            assert deaths == [(WRITER, 1)], f"on_death must report the writer's node and epoch: {deaths}"
+            assert deaths == [(WRITER, 1)], (
+                f"on_death must report the writer's node and epoch: {deaths}"
+            )
             stage.expect_quiet("the writer's process has exited")
-            assert stage.owner.deaths() == deaths, f"on_death must be called once: {stage.owner.deaths()}"
+            assert stage.owner.deaths() == deaths, (
+                f"on_death must be called once: {stage.owner.deaths()}"
+            )
 
     def test_a_closed_writer_is_reported_as_over(self) -> None:
         with self.stage() as stage:
@@ -472,7 +569,9 @@ class TransportConformance:
             assert not stage.owner.deaths(), "on_death must not be called before the writer closes"
             stage.writer.close()
             deaths = stage.owner.await_death(self.limit_s)
-            assert deaths == [(WRITER, 1)], f"on_death must report the node and epoch of a closed writer: {deaths}"
+            assert deaths == [(WRITER, 1)], (
+                f"on_death must report the node and epoch of a closed writer: {deaths}"
+            )
             stage.expect_quiet("a closed writer was reported dead")
 
     def test_a_stopped_owner_blocks_nobody(self) -> None:
@@ -482,7 +581,9 @@ class TransportConformance:
             stage.owner.stop()
             try:
                 longest_s = stage.writer.slowest_poll_s(handle, 100)
-                assert longest_s <= self.poll_limit_s, f"poll must not block: it took {longest_s:.2f} s"
+                assert longest_s <= self.poll_limit_s, (
+                    f"poll must not block: it took {longest_s:.2f} s"
+                )
                 stage.writer.abort(handle)
                 self.let_time_pass()
             finally:
@@ -504,7 +605,9 @@ class TransportConformance:
             finally:
                 stage.writer.resume()
             progress = stage.drained(handle)
-            assert not fenced or not stage.owner.changed(), "revoke reported that the pages are fenced"
+            assert not fenced or not stage.owner.changed(), (
+                "revoke reported that the pages are fenced"
+            )
             if progress.drained:
                 stage.expect_quiet("the resumed writer reported its write as drained")
 

@@ -1,7 +1,7 @@
 """One side of a transport conformance check: a transport and its memory.
 
-For a transport between processes, each ``Party`` runs in a child process (``SpawnedParty``), so that it can be killed
-and paused. For an in-process transport the check calls it directly.
+For a transport between processes, each ``Party`` runs in a child process (``SpawnedParty``), so
+that it can be killed and paused. For an in-process transport the check calls it directly.
 
 Memory is filled with a pattern in which every 8-byte word differs, so a misplaced byte is detected.
 """
@@ -25,7 +25,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from kvpoll.runtime.pools.pool import bytes_of, to_host
-from kvpoll.runtime.transports.interface import Caps, Copies, Progress, Region, Tag, Transport, TransportError
+from kvpoll.runtime.transports.interface import (
+    Caps,
+    Copies,
+    Progress,
+    Region,
+    Tag,
+    Transport,
+    TransportError,
+)
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.staging.harness.worker import Place, Report, Worker
 from kvpoll.testing.serving import Serving
@@ -61,8 +69,8 @@ def write(region: Region, content: Bytes | int) -> None:
 
 
 class Party:
-    """A writer or an owner, made by ``suite``. Methods take and return plain data, so they can be called through a
-    pipe.
+    """A writer or an owner, made by ``suite``. Methods take and return plain data, so they can be
+    called through a pipe.
     """
 
     def __init__(self, suite: Any) -> None:
@@ -76,10 +84,14 @@ class Party:
         self._deaths: list[tuple[str, int]] = []
         self._threads = set(threading.enumerate())
 
-    def begin(self, node: str, epoch: int, sizes: list[int], seed: int | None, slow: bool) -> tuple[bytes, Caps]:
-        """Create a transport over new regions of ``sizes`` bytes. Returns its descriptor and capabilities.
+    def begin(
+        self, node: str, epoch: int, sizes: list[int], seed: int | None, slow: bool
+    ) -> tuple[bytes, Caps]:
+        """Create a transport over new regions of ``sizes`` bytes. Returns its descriptor and
+        capabilities.
 
-        seed: of the pattern that fills them; None leaves them blank. slow: use the suite's ``make_slow``.
+        seed: of the pattern that fills them; None leaves them blank. slow: use the suite's
+        ``make_slow``.
         """
         make = self._suite.make_slow if slow else self._suite.make
         self._transport = make(node, epoch, self._wake, self._died)
@@ -103,7 +115,7 @@ class Party:
         assert self._transport is not None, "call begin first"
         return self._transport
 
-    # --- as writer ---------------------------------------------------------------------------------
+    # --- as writer --------------------------------------------------------------------------------
 
     def connect(self, descriptor: bytes, node: str, epoch: int) -> int:
         """Connect to an owner, and return the peer number for ``post``."""
@@ -118,8 +130,16 @@ class Party:
             return str(error)
         return None
 
-    def post(self, peer: int, copies: tuple[Numbers, Numbers, Numbers], incarnation: Incarnation, number: int) -> int:
-        """Start a write and return its handle. copies: source offsets, target offsets and lengths, in bytes."""
+    def post(
+        self,
+        peer: int,
+        copies: tuple[Numbers, Numbers, Numbers],
+        incarnation: Incarnation,
+        number: int,
+    ) -> int:
+        """Start a write and return its handle. copies: source offsets, target offsets and lengths,
+        in bytes.
+        """
         return self._made.post(self._peers[peer], Copies(*copies), Tag(incarnation, number))
 
     def poll(self, handle: int) -> Progress:
@@ -137,12 +157,18 @@ class Party:
         return longest
 
     def await_end(self, handle: int, limit_s: float, *, drained: bool) -> Progress:
-        """Poll, and sleep until woken, until the write has ended (or drained), for at most ``limit_s``."""
+        """Poll, and sleep until woken, until the write has ended (or drained), for at most
+        ``limit_s``.
+        """
         until_s = time.monotonic() + limit_s
         while True:
             self._rang.clear()
             progress = self.poll(handle)
-            if progress.drained or (progress.state != "pending" and not drained) or time.monotonic() > until_s:
+            if (
+                progress.drained
+                or (progress.state != "pending" and not drained)
+                or time.monotonic() > until_s
+            ):
                 return progress
             self._rang.wait(0 if self._suite.in_process else 0.05)
 
@@ -163,19 +189,24 @@ class Party:
         """Have the transport forget a write."""
         self._made.forget(handle)
 
-    # --- as owner ----------------------------------------------------------------------------------
+    # --- as owner ---------------------------------------------------------------------------------
 
     def accept(self, incarnation: Incarnation, below: int = 1 << 62) -> None:
         """Publish the memory below an offset, by default all, for this incarnation."""
-        if hasattr(self._made, "accept"):  # a transport written for the first release accepts everything
-            self._made.accept(incarnation, lambda target, nbytes: bool((target + nbytes <= below).all()))
+        # a transport written for the first release accepts everything
+        if hasattr(self._made, "accept"):
+            self._made.accept(
+                incarnation, lambda target, nbytes: bool((target + nbytes <= below).all())
+            )
 
     def call_transport(self, method: str, *arguments: Any) -> Any:
         """Call a method of the transport whose arguments and result are plain data."""
         return getattr(self._made, method)(*arguments)
 
     def serve(self, bootstrap: str, is_prefill: bool) -> str:
-        """Start an endpoint on a new transport, and one side of a request. Returns ``Serving.bootstrap``."""
+        """Start an endpoint on a new transport, and one side of a request. Returns
+        ``Serving.bootstrap``.
+        """
         self._serving = Serving(self._suite, bootstrap, is_prefill)
         return self._serving.bootstrap
 
@@ -186,7 +217,9 @@ class Party:
         return self._serving.outcome()
 
     def revoke(self, incarnation: Incarnation) -> bool:
-        """Revoke an incarnation. Returns whether that fenced it; if so, all memory is blanked at once, as if reused."""
+        """Revoke an incarnation. Returns whether that fenced it; if so, all memory is blanked at
+        once, as if reused.
+        """
         fenced = self._made.revoke(incarnation)
         if fenced:
             self.blank()
@@ -202,22 +235,31 @@ class Party:
         return int((self._all() != BLANK).sum())
 
     def await_changed(self, nbytes: int, limit_s: float) -> int:
-        """Busy-wait at most ``limit_s`` until ``nbytes`` have changed. Returns an estimate of how many have."""
+        """Busy-wait at most ``limit_s`` until ``nbytes`` have changed. Returns an estimate of how
+        many have.
+        """
         until_s = time.monotonic() + limit_s
         step = max(1, sum(region.nbytes for region in self._regions) // 8192)
         while time.monotonic() < until_s:
             self._suite.drive()
-            sample = sum(int((read(region)[::step] != BLANK).sum()) for region in self._regions) * step
+            sample = (
+                sum(int((read(region)[::step] != BLANK).sum()) for region in self._regions) * step
+            )
             if sample >= nbytes:
                 return sample  # the write could end while all are counted
         return self.changed()
 
-    def damage(self, seed: int, total: int, copies: tuple[Numbers, Numbers, Numbers]) -> tuple[int, int]:
+    def damage(
+        self, seed: int, total: int, copies: tuple[Numbers, Numbers, Numbers]
+    ) -> tuple[int, int]:
         """Compare memory with the result of these copies from ``pattern(total, seed)``.
 
         Returns how many bytes inside the copies are wrong, and how many outside them have changed.
         """
-        sent, want = pattern(total, seed), np.full(sum(r.nbytes for r in self._regions), BLANK, np.uint8)
+        sent, want = (
+            pattern(total, seed),
+            np.full(sum(r.nbytes for r in self._regions), BLANK, np.uint8),
+        )
         meant = np.zeros(len(want), bool)
         for begin, to, nbytes in zip(*(column.tolist() for column in copies), strict=True):
             want[to : to + nbytes] = sent[begin : begin + nbytes]
@@ -236,7 +278,7 @@ class Party:
             time.sleep(0.01)
         return list(self._deaths)
 
-    # --- both --------------------------------------------------------------------------------------
+    # --- both -------------------------------------------------------------------------------------
 
     def _all(self) -> Bytes:
         parts = [read(region) for region in self._regions]
@@ -249,14 +291,18 @@ class Party:
             at += region.nbytes
 
     def close(self) -> tuple[float, list[str]]:
-        """Close the transport. Returns the seconds that took, and the names of its threads that still run."""
+        """Close the transport. Returns the seconds that took, and the names of its threads that
+        still run.
+        """
         began = time.monotonic()
         if self._serving is not None:
             self._serving.close()
         if self._transport is not None:
             self._transport.close()
         took_s = time.monotonic() - began
-        return took_s, [thread.name for thread in threading.enumerate() if thread not in self._threads]
+        return took_s, [
+            thread.name for thread in threading.enumerate() if thread not in self._threads
+        ]
 
     def end(self) -> None:
         """Close and forget everything; ``begin`` may be called again."""
@@ -264,13 +310,14 @@ class Party:
         self.__init__(self._suite)  # type: ignore[misc]
 
 
-# --- a party in a child process ---------------------------------------------------------------------
+# --- a party in a child process -------------------------------------------------------------------
 
 
 class SpawnedParty:
     """A ``Party`` in a child process, with the same methods.
 
-    A call raises AssertionError if the method raises, takes over ``limit_s`` seconds, or ends the process.
+    A call raises AssertionError if the method raises, takes over ``limit_s`` seconds, or ends the
+    process.
     """
 
     def __init__(self, suite: type, limit_s: float) -> None:

@@ -6,7 +6,15 @@ from typing import Any, Final
 
 import numpy as np
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    KVPool,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.runtime.pools.pool import to_host
 from kvpoll.runtime.transports.gpu.cuda_device import index_of, torch_with_cuda
 from kvpoll.runtime.transports.interface import Death, Wake
@@ -21,11 +29,16 @@ TOKEN: Final = 7
 class Serving:
     """An endpoint with the transport and the memory of a ``TransportConformance``.
 
-    Without the address of a bootstrap server it starts one, since a suite may put its processes in a network namespace.
+    Without the address of a bootstrap server it starts one, since a suite may put its processes in
+    a network namespace.
     """
 
     def __init__(self, suite: Any, bootstrap: str, is_prefill: bool) -> None:
-        self._server = None if bootstrap else BootstrapServer(load(), load().profile(REFERENCE), port=0).start()
+        self._server = (
+            None
+            if bootstrap
+            else BootstrapServer(load(), load().profile(REFERENCE), port=0).start()
+        )
         self.bootstrap = bootstrap = bootstrap if self._server is None else self._server.address
 
         class Tested:
@@ -37,7 +50,10 @@ class Serving:
             def __init__(self, node: str, epoch: int, wake: Wake, on_death: Death) -> None:
                 """It has no options."""
 
-        self._pool, self._is_prefill = KVPool(LAYOUT, [suite.allocate(LAYOUT.total_bytes)]), is_prefill
+        self._pool, self._is_prefill = (
+            KVPool(LAYOUT, [suite.allocate(LAYOUT.total_bytes)]),
+            is_prefill,
+        )
         self._has_begun = False
         self.endpoint: PrefillEndpoint | DecodeEndpoint
         self._transfer: Any
@@ -46,7 +62,9 @@ class Serving:
         if self._pool.kind == "cuda":  # transports copy on streams of their own
             torch_with_cuda("CUDA memory").cuda.synchronize(index_of(self._pool.regions()))
         if is_prefill:
-            self.endpoint = PrefillEndpoint(Settings(LAYOUT, pool=self._pool, transport=Tested, bootstrap=bootstrap))
+            self.endpoint = PrefillEndpoint(
+                Settings(LAYOUT, pool=self._pool, transport=Tested, bootstrap=bootstrap)
+            )
             self._transfer = self.endpoint.admit(1)
         else:
             self.endpoint = DecodeEndpoint(Settings(LAYOUT, pool=self._pool, transport=Tested))
@@ -59,11 +77,15 @@ class Serving:
             self._server.close()
 
     def outcome(self) -> str | None:
-        """Take the request's next step. Returns None until it has ended; then what went wrong, or ""."""
+        """Take the request's next step. Returns None until it has ended; then what went wrong, or
+        "".
+        """
         transfer, poll = self._transfer, self._transfer.poll()
         if poll is KVPoll.WaitingForInput and not self._has_begun:
             self._has_begun = True
-            transfer.send(SENT, last=True, first_token=TOKEN) if self._is_prefill else transfer.publish(PUBLISHED)
+            transfer.send(
+                SENT, last=True, first_token=TOKEN
+            ) if self._is_prefill else transfer.publish(PUBLISHED)
         if problem := "; ".join(self.endpoint.health()["defects"]) or transfer.failure:
             return str(problem)
         if poll is not KVPoll.Success:
@@ -72,5 +94,7 @@ class Serving:
 
     def _has_arrived(self) -> bool:
         row, pairs = self._transfer.aux(), zip(SENT, PUBLISHED, strict=True)
-        is_right = all((to_host(self._pool.get(0, "v", page)) == sent + 1).all() for sent, page in pairs)
+        is_right = all(
+            (to_host(self._pool.get(0, "v", page)) == sent + 1).all() for sent, page in pairs
+        )
         return is_right and row is not None and row.first_token == TOKEN

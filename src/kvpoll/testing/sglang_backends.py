@@ -1,4 +1,6 @@
-"""SGLang's Mooncake and NIXL backends, and kvpoll's, set up for a CPU and loopback. Their classes are unmodified."""
+"""SGLang's Mooncake and NIXL backends, and kvpoll's, set up for a CPU and loopback. Their classes
+are unmodified.
+"""
 
 from __future__ import annotations
 
@@ -26,13 +28,18 @@ def use_launch_time() -> None:
     It normally uses the start time of the parent process, which all engines share here.
     """
     if LAUNCHED in os.environ:
-        vars(import_module("kvpoll.engines.sglang.backend"))["_parent_start_us"] = lambda: int(os.environ[LAUNCHED])
+        vars(import_module("kvpoll.engines.sglang.backend"))["_parent_start_us"] = lambda: int(
+            os.environ[LAUNCHED]
+        )
 
 
 def _built_in(module: str, prefix: str) -> BackendClasses:
     found = vars(import_module(f"sglang.srt.disaggregation.{module}.conn"))
     return BackendClasses(
-        *(found[f"{prefix}KV{part}"] for part in ("Manager", "Sender", "Receiver", "BootstrapServer"))
+        *(
+            found[f"{prefix}KV{part}"]
+            for part in ("Manager", "Sender", "Receiver", "BootstrapServer")
+        )
     )
 
 
@@ -64,14 +71,17 @@ class Nixl(BackendConformance):
     def make_manager(self, kv_args: Any, mode: Any, server_args: Any) -> Any:
         """Create the manager, for KV in host memory."""
         agent = import_module("nixl._api").nixl_agent
-        if bindings := getattr(sys.modules[agent.__module__], "nixlBind", None):  # the fuzzer's stand-in has none
+        # the fuzzer's stand-in has none
+        if bindings := getattr(sys.modules[agent.__module__], "nixlBind", None):
             _adapt_nixl(agent, bindings)
         return super().make_manager(kv_args, mode, server_args)
 
 
 @functools.cache
 def _adapt_nixl(agent: type, bindings: Any) -> None:
-    """Let the progress thread sleep when idle, or it takes a core for each rank. Read SGLang's VRAM as DRAM."""
+    """Let the progress thread sleep when idle, or it takes a core for each rank. Read SGLang's VRAM
+    as DRAM.
+    """
     create = bindings.nixlAgent
 
     def sleeping(name: str, config: Any) -> Any:
@@ -79,17 +89,22 @@ def _adapt_nixl(agent: type, bindings: Any) -> None:
         return create(name, config)
 
     def set_attribute(self: Any, name: str, value: Any) -> None:
-        object.__setattr__(self, name, value | {"VRAM": value["DRAM"]} if name == "nixl_mems" else value)
+        object.__setattr__(
+            self, name, value | {"VRAM": value["DRAM"]} if name == "nixl_mems" else value
+        )
 
     bindings.nixlAgent = sleeping
     setattr(agent, "__setattr__", set_attribute)  # noqa: B010
 
 
 class Mori(BackendConformance):
-    """SGLang's mori backend. Its library needs an AMD GPU, so it runs only in the fuzzer, over a stand-in."""
+    """SGLang's mori backend. Its library needs an AMD GPU, so it runs only in the fuzzer, over a
+    stand-in.
+    """
 
     def __init__(self) -> None:
-        Mori.libraries = import_module("kvpoll.testing.fuzzing.libraries.mori").LIBRARIES  # which needs greenlet
+        # which needs greenlet
+        Mori.libraries = import_module("kvpoll.testing.fuzzing.libraries.mori").LIBRARIES
 
     def classes(self) -> BackendClasses:
         return _built_in("mori", "Mori")
@@ -103,7 +118,10 @@ class Kvpoll(BackendConformance):
     """The suite for kvpoll's backend. Its methods do what the backend's hooks do in a server."""
 
     def classes(self) -> BackendClasses:
-        for slow in ("sglang.srt.managers.scheduler", "transformers.models.llama.configuration_llama"):
+        for slow in (
+            "sglang.srt.managers.scheduler",
+            "transformers.models.llama.configuration_llama",
+        ):
             import_module(slow)  # once here, and not again in every forked rank
         return BackendClasses(**import_module("kvpoll.engines.sglang.backend").CLASSES)
 
@@ -129,5 +147,7 @@ BUILT_IN: Final = {"mooncake": Mooncake, "nixl": Nixl, "mori": Mori, "kvpoll": K
 
 def title_of(suite: BackendConformance) -> str:
     """The installed release of SGLang, and the name of a backend."""
-    name = next((name for name, kind in BUILT_IN.items() if type(suite) is kind), type(suite).__name__)
+    name = next(
+        (name for name, kind in BUILT_IN.items() if type(suite) is kind), type(suite).__name__
+    )
     return f"SGLang {import_module('sglang.version').__version__}, {name}"

@@ -1,4 +1,5 @@
-"""One rank of the backend conformance suite: what SGLang's launcher and scheduler would do, without a model or a GPU.
+"""One rank of the backend conformance suite: what SGLang's launcher and scheduler would do, without
+a model or a GPU.
 
 Importing this module imports SGLang, with stand-ins for the GPU packages that are not installed.
 """
@@ -27,8 +28,12 @@ from sglang.srt.disaggregation.base.conn import KVArgs, KVPoll
 from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers
 from sglang.srt.server_args import ServerArgs
 
-CONTEXT: Final[Any] = find_spec("sglang.srt.runtime_context") and import_module("sglang.srt.runtime_context")
-"""None in older releases. It has taken over the server's arguments first, and the ranks' places later."""
+CONTEXT: Final[Any] = find_spec("sglang.srt.runtime_context") and import_module(
+    "sglang.srt.runtime_context"
+)
+"""None in older releases. It has taken over the server's arguments first, and the ranks' places
+later.
+"""
 
 LAYERS, PAGES, HEADS, HEAD_DIM, ROWS = 2, 256, 4, 32, 64
 HEAD_BYTES: Final = HEAD_DIM * 2
@@ -61,18 +66,25 @@ def configure(side: str, port: int, folder: Path, place: Place = ALONE) -> Any:
     Its process groups have the sizes of the engine, but a collective involves only this rank.
     """
     arguments = server_arguments(side, port, folder, place._replace(tp=0, dp=0))
-    torch.distributed.init_process_group("gloo", f"file://{tempfile.mkdtemp(dir=folder)}/store", rank=0, world_size=1)
-    (_set_context if CONTEXT and hasattr(CONTEXT.get_parallel(), "clear_stamp") else _set_globals)(arguments, place)
+    torch.distributed.init_process_group(
+        "gloo", f"file://{tempfile.mkdtemp(dir=folder)}/store", rank=0, world_size=1
+    )
+    (_set_context if CONTEXT and hasattr(CONTEXT.get_parallel(), "clear_stamp") else _set_globals)(
+        arguments, place
+    )
     return arguments
 
 
 @functools.cache
 def server_arguments(side: str, port: int, folder: Path, place: Place) -> Any:
-    """The arguments of an engine. They are slow to make, so a caller that forks many ranks makes them first."""
+    """The arguments of an engine. They are slow to make, so a caller that forks many ranks makes
+    them first.
+    """
     os.environ |= {"SGLANG_HOST_IP": "127.0.0.1", "HF_HUB_OFFLINE": "1"}
     model = Path(tempfile.mkdtemp(prefix="model-", dir=folder))
     (model / "config.json").write_text(json.dumps(MODEL), encoding="utf-8")
-    (model / "weights.pt").write_bytes(b"never loaded")  # a backend may compare the two sides' files
+    # a backend may compare the two sides' files
+    (model / "weights.pt").write_bytes(b"never loaded")
     options = {
         "host": "127.0.0.1",
         "model_path": str(model),
@@ -129,12 +141,16 @@ def _set_globals(arguments: Any, place: Place) -> None:
     vars(import_module("sglang.srt.distributed.parallel_state")).update(
         _ATTN_TP=_group(place.tp, place.tp_size), _ATTN_CP=_group(), _PP=_group(), _WORLD=_group()
     )
-    vars(import_module("sglang.srt.layers.dp_attention")).update(_ATTN_DP_RANK=place.dp, _ATTN_DP_SIZE=place.dp_size)
+    vars(import_module("sglang.srt.layers.dp_attention")).update(
+        _ATTN_DP_RANK=place.dp, _ATTN_DP_SIZE=place.dp_size
+    )
 
 
 @dataclass
 class Request:
-    """One request on this rank. polls: each new value that ``poll`` has returned. lookups: how many have failed."""
+    """One request on this rank. polls: each new value that ``poll`` has returned. lookups: how many
+    have failed.
+    """
 
     transfer: Any
     room: int
@@ -146,9 +162,13 @@ class Request:
 
 
 class Rank:
-    """A manager with its memory and requests. The suite calls these methods from another process."""
+    """A manager with its memory and requests. The suite calls these methods from
+    another process.
+    """
 
-    def __init__(self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE) -> None:
+    def __init__(
+        self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE
+    ) -> None:
         server_args = configure(side, port, folder, place)
         self.side, self.address, self.place = side, f"127.0.0.1:{port}", place
         self.heads = HEADS // place.tp_size
@@ -160,13 +180,18 @@ class Rank:
 
     def _kv_args(self) -> Any:
         args = KVArgs()
-        lists = "kv_layer_ids state_types state_data_ptrs state_data_lens state_item_lens state_layer_ids"
+        lists = (
+            "kv_layer_ids state_types state_data_ptrs state_data_lens state_item_lens "
+            "state_layer_ids"
+        )
         lists += " state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
         lists += " state_sub_pools state_wire_keys state_window_tails"
         vars(args).update(
             {name: [] for name in lists.split()},
             **dict.fromkeys(("pp_rank", "gpu_id", "num_draft_entries"), 0),
-            **dict.fromkeys(("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_compression_ratios")),
+            **dict.fromkeys(
+                ("rust_http_port", "kv_layout", "swa_kv_cache_layout", "mla_compression_ratios")
+            ),
             kv_data_ptrs=[plane.ctypes.data for plane in self.kv],
             kv_data_lens=[plane.nbytes for plane in self.kv],
             kv_item_lens=[self.kv.shape[2]] * len(self.kv),
@@ -199,12 +224,17 @@ class Rank:
         if time.monotonic() < request.next_lookup_s:
             return
         manager = self.manager
-        if manager.prefill_info_table.get(self.address) is not None or manager.try_ensure_parallel_info(self.address):
+        if manager.prefill_info_table.get(
+            self.address
+        ) is not None or manager.try_ensure_parallel_info(self.address):
             if (prefill_dp := self._prefill_dp(request.room)) is not None:
                 request.is_set_up = True
                 request.transfer.init(prefill_dp)
             return
-        request.lookups, request.next_lookup_s = request.lookups + 1, time.monotonic() + LOOKUP_GAP_S
+        request.lookups, request.next_lookup_s = (
+            request.lookups + 1,
+            time.monotonic() + LOOKUP_GAP_S,
+        )
         if request.lookups >= LOOKUPS:
             request.is_set_up = True
             request.transfer.abort()
@@ -227,7 +257,9 @@ class Rank:
         is_old = "dest_tp_ranks" in inspect.signature(kind).parameters
         transfer = kind(self.manager, self.address, room, *([[self.place.tp], 0] if is_old else []))
         self.suite.opened(transfer, b"prompt %d" % number)
-        self.requests[number] = Request(transfer, room, number % ROWS, is_set_up=is_sender or is_held)
+        self.requests[number] = Request(
+            transfer, room, number % ROWS, is_set_up=is_sender or is_held
+        )
 
     def polls(self, number: int) -> list[int]:
         """The values that a request's ``poll`` has returned, up to now."""
@@ -237,12 +269,16 @@ class Rank:
     def publish(self, number: int, pages: list[int]) -> None:
         """Publish decode's pages for a request."""
         request = self.requests[number]
-        has_prefix = "decode_prefix_len" in inspect.signature(request.transfer.send_metadata).parameters
-        request.transfer.send_metadata(np.array(pages, np.int32), request.row, None, *[0] * has_prefix)
+        has_prefix = (
+            "decode_prefix_len" in inspect.signature(request.transfer.send_metadata).parameters
+        )
+        request.transfer.send_metadata(
+            np.array(pages, np.int32), request.row, None, *[0] * has_prefix
+        )
 
     def send(self, number: int, pages: list[int], first: int, total: int) -> None:
-        """Fill and send a request's pages from position ``first``, of ``total``. Their content names request and
-        position.
+        """Fill and send a request's pages from position ``first``, of ``total``. Their content
+        names request and position.
         """
         request = self.requests[number]
         if first == 0:
@@ -255,9 +291,13 @@ class Rank:
         request.transfer.send(np.array(pages, np.int32))
 
     def has_arrived(self, number: int, pages: list[int], with_token: bool) -> bool:
-        """Whether decode's pages hold what prefill computed for this request, and its row the first token."""
+        """Whether decode's pages hold what prefill computed for this request, and its row the first
+        token.
+        """
         has_token = int(self.metadata.output_ids[self.requests[number].row][0]) == 1000 + number
-        return np.array_equal(self.kv[:, pages], self._content(number, 0, len(pages))) and (has_token or not with_token)
+        return np.array_equal(self.kv[:, pages], self._content(number, 0, len(pages))) and (
+            has_token or not with_token
+        )
 
     def abort(self, number: int) -> None:
         """Abort a request on this side only, as when its client has left."""
@@ -283,7 +323,8 @@ class Rank:
         """This rank's heads of these pages of a request."""
         shape, width = (2 * LAYERS, HEADS * HEAD_BYTES), self.kv.shape[2]
         pages = [
-            np.random.default_rng([number, first + page]).integers(0, 256, shape, np.uint8) for page in range(count)
+            np.random.default_rng([number, first + page]).integers(0, 256, shape, np.uint8)
+            for page in range(count)
         ]
         return np.stack(pages, axis=1)[:, :, self.place.tp * width : (self.place.tp + 1) * width]
 
@@ -291,7 +332,9 @@ class Rank:
 class Server:
     """The process of the bootstrap server."""
 
-    def __init__(self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE) -> None:
+    def __init__(
+        self, suite: Any, side: str, port: int, folder: Path, place: Place = ALONE
+    ) -> None:
         configure("prefill", port, folder, place)
         self.server = suite.classes().bootstrap_server("127.0.0.1", port)
 

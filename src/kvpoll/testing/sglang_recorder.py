@@ -1,6 +1,8 @@
-"""Records what SGLang's own KV managers do, as a trace that ``kvpoll validate`` reads. SGLang needs no change.
+"""Records what SGLang's own KV managers do, as a trace that ``kvpoll validate`` reads. SGLang needs
+no change.
 
-``kvpoll.judge.sglang_trace`` describes the format. Processes of one machine may record into the same file.
+``kvpoll.judge.sglang_trace`` describes the format. Processes of one machine may record into the
+same file.
 """
 
 from __future__ import annotations
@@ -22,30 +24,49 @@ METHODS: Final = (
     "add_transfer_request", "conclude_transfer", "apply_prefill_status", "record_failure", "_send_abort_ack",
     "note_abort_ack", "_handle_node_failure",
 )  # fmt: skip
-ARGUMENTS: Final = ("bootstrap_room", "room", "status", "failure_reason", "prefill_rank", "is_last_chunk")
+ARGUMENTS: Final = (
+    "bootstrap_room",
+    "room",
+    "status",
+    "failure_reason",
+    "prefill_rank",
+    "is_last_chunk",
+)
 LINE_BYTES_MAX: Final = 1 << 13
 
 
 def recording(manager: type, node: str, path: Path | str) -> type:
-    """A subclass of a ``CommonKVManager`` class that appends its events to a file. node: "P0", "P1", "D0", ..."""
+    """A subclass of a ``CommonKVManager`` class that appends its events to a file. node: "P0",
+    "P1", "D0", ...
+    """
     if node[:1] not in ("P", "D"):
         raise ValueError(f"node must start with P (prefill) or D (decode), got {node!r}")
     log = _Log(path, node)
 
     def set_attribute(self: Any, name: str, value: Any) -> None:
-        """The table and the socket are instrumented as the constructor makes them, before its threads use them."""
+        """The table and the socket are instrumented as the constructor makes them, before its
+        threads use them.
+        """
         if name == "server_socket":
             value.recv_multipart = _logged_receive(value.recv_multipart, log)
-        object.__setattr__(self, name, _StatusTable(value, log) if name == "request_status" else value)
+        object.__setattr__(
+            self, name, _StatusTable(value, log) if name == "request_status" else value
+        )
 
-    methods = {name: _logged(getattr(manager, name), name, log) for name in METHODS if hasattr(manager, name)}
+    methods = {
+        name: _logged(getattr(manager, name), name, log)
+        for name in METHODS
+        if hasattr(manager, name)
+    }
     return type(manager.__name__, (manager,), {**methods, "__setattr__": set_attribute})
 
 
 def _logged_receive(receive: Callable[..., Any], log: _Log) -> Callable[..., Any]:
     def received(*arguments: Any, **options: Any) -> Any:
         frames = receive(*arguments, **options)
-        texts = [f"<{len(each)}B>" if len(each) > 24 else each.decode("latin-1") for each in frames[:9]]
+        texts = [
+            f"<{len(each)}B>" if len(each) > 24 else each.decode("latin-1") for each in frames[:9]
+        ]
         log.write("recv", frames=texts)
         return frames
 
@@ -66,8 +87,16 @@ class _Log:
                 start = max(os.fstat(self._file).st_size - LINE_BYTES_MAX, 0)
                 last = os.pread(self._file, LINE_BYTES_MAX, start).splitlines()[-1:]
                 seq = json.loads(last[0])["seq"] + 1 if last else 0
-                head = {"seq": seq, "t": time.monotonic(), "thr": threading.current_thread().name, "node": self._node}
-                os.write(self._file, json.dumps({**head, "ev": kind, **fields}, default=int).encode() + b"\n")
+                head = {
+                    "seq": seq,
+                    "t": time.monotonic(),
+                    "thr": threading.current_thread().name,
+                    "node": self._node,
+                }
+                os.write(
+                    self._file,
+                    json.dumps({**head, "ev": kind, **fields}, default=int).encode() + b"\n",
+                )
             finally:
                 fcntl.flock(self._file, fcntl.LOCK_UN)
 
@@ -97,9 +126,13 @@ def _logged(method: Callable[..., Any], name: str, log: _Log) -> Callable[..., A
     def call(*arguments: Any, **options: Any) -> Any:
         given = signature.bind(*arguments, **options).arguments
         fields = {
-            key: value[:500] if isinstance(value, str) else value for key, value in given.items() if key in ARGUMENTS
+            key: value[:500] if isinstance(value, str) else value
+            for key, value in given.items()
+            if key in ARGUMENTS
         }
-        log.write(name, **fields | ({"status": POLLS[fields["status"]]} if "status" in fields else {}))
+        log.write(
+            name, **fields | ({"status": POLLS[fields["status"]]} if "status" in fields else {})
+        )
         return method(*arguments, **options)
 
     return call

@@ -1,4 +1,5 @@
-"""Hypothesis strategies for scenarios and their parts. Each value is what a scenario file would hold at that place.
+"""Hypothesis strategies for scenarios and their parts. Each value is what a scenario file would
+hold at that place.
 
 Examples shrink towards one prefill rank, one decode rank, one short request and no fault.
 """
@@ -28,8 +29,8 @@ def topologies(
 ) -> st.SearchStrategy[Document]:
     """``[topology]`` tables: parallel sizes, the transport and the load balancer.
 
-    The limits are inclusive and apply to each side, except that only prefill has pipeline stages. TP sizes are powers
-    of two.
+    The limits are inclusive and apply to each side, except that only prefill has pipeline stages.
+    TP sizes are powers of two.
     """
     sizes = {
         "count": st.integers(1, max_engines),
@@ -52,8 +53,8 @@ def workloads(
     max_output_tokens: int = 64,
     duration_s: float = DURATION_S,
 ) -> st.SearchStrategy[Document]:
-    """``[workload]`` tables of 1 to ``max_requests`` requests, which arrive in the first ``duration_s`` simulated
-    seconds.
+    """``[workload]`` tables of 1 to ``max_requests`` requests, which arrive in the first
+    ``duration_s`` simulated seconds.
     """
     request = st.fixed_dictionaries(
         {
@@ -75,24 +76,31 @@ def faults(
     duration_s: float = DURATION_S,
     longest_s: float = 0.0,
 ) -> st.SearchStrategy[list[Document]]:
-    """``[[fault]]`` lists for a ``[topology]`` table (default: one rank on each side), drawn for ``duration_s``
-    simulated seconds.
+    """``[[fault]]`` lists for a ``[topology]`` table (default: one rank on each side), drawn for
+    ``duration_s`` simulated seconds.
 
-    kinds: names from `kvpoll list faults`; default: all that apply. Raises BadInput for a kind that is unknown or
-    cannot occur in the topology.
-    longest_s: faults may last until this time, beyond their usual durations, so that they outlast the timeouts.
+    kinds: names from `kvpoll list faults`; default: all that apply. Raises BadInput for a kind that
+    is unknown or cannot occur in the topology.
+    longest_s: faults may last until this time, beyond their usual durations, so that they outlast
+    the timeouts.
     """
     cluster = _cluster(topology or {})
     possible = {kind.name: kind for kind in drawable(cluster)}
     names = list(possible if kinds is None else kinds)
     for name in names:
         if name not in possible:
-            told = "cannot occur in this topology" if name in all_kinds() else f"is unknown{nearest(name, possible)}"
+            told = (
+                "cannot occur in this topology"
+                if name in all_kinds()
+                else f"is unknown{nearest(name, possible)}"
+            )
             raise BadInput(f"the fault {name!r} {told}")
 
     def entry(name: str, seed: int) -> Document:
         rng = random.Random(seed)
-        return fault_entry(prolonged(rng, draw_fault(rng, possible[name], cluster, duration_s), longest_s))
+        return fault_entry(
+            prolonged(rng, draw_fault(rng, possible[name], cluster, duration_s), longest_s)
+        )
 
     fault = st.builds(entry, st.sampled_from(names), st.integers(0, 2**32))
     return st.lists(fault, min_size=min_faults, max_size=max_faults)
@@ -111,12 +119,17 @@ def scenarios(
 ) -> Document:
     """Whole scenarios, for ``kvpoll.sim.run``.
 
-    topology, workload: strategies that replace ``topologies()`` and ``workloads()``. kinds, max_faults, longest_s:
+    topology, workload: strategies that replace ``topologies()`` and ``workloads()``. kinds,
+    max_faults, longest_s:
     as for ``faults``. duration_s: simulated seconds in which requests arrive and faults begin.
     """
     cluster = draw(topologies() if topology is None else topology)
     traffic = draw(workloads(duration_s=duration_s) if workload is None else workload)
-    drawn = draw(faults(cluster, kinds=kinds, max_faults=max_faults, duration_s=duration_s, longest_s=longest_s))
+    drawn = draw(
+        faults(
+            cluster, kinds=kinds, max_faults=max_faults, duration_s=duration_s, longest_s=longest_s
+        )
+    )
     ends_s = [min(longest_s, each["at_s"] + each["for_s"]) for each in drawn]
     return {
         "topology": cluster,
@@ -128,5 +141,9 @@ def scenarios(
 
 
 def _cluster(topology: Mapping[str, Any]) -> Topology:
-    document = {"title": "", "topology": dict(topology), "workload": {"kind": "requests", "requests": []}}
+    document = {
+        "title": "",
+        "topology": dict(topology),
+        "workload": {"kind": "requests", "requests": []},
+    }
     return read(document, load()).topology

@@ -1,4 +1,6 @@
-"""What a connector takes from the scheduler's thread: the time of its calls, and the GIL time of its other threads."""
+"""What a connector takes from the scheduler's thread: the time of its calls, and the GIL time of
+its other threads.
+"""
 
 import ctypes
 import time
@@ -10,17 +12,27 @@ _library.gil_calibrate()
 _takes, _held_ns = (ctypes.c_long.in_dll(_library, name) for name in ("gil_takes", "gil_held_ns"))
 
 CLOCK_NS = median(-time.thread_time_ns() + time.thread_time_ns() for _ in range(1001))
-"""The cost of reading the clock. Left in, it would bring the ratio of two cheap calls closer to 1."""
+"""The cost of reading the clock. Left in, it would bring the ratio of two cheap calls closer
+to 1.
+"""
 
 
 class Meter:
-    """Measures from its creation on. counts: by figure; those that end in "_ms" are time of the scheduler's thread."""
+    """Measures from its creation on. counts: by figure; those that end in "_ms" are time of the
+    scheduler's thread.
+    """
 
     def __init__(self):
-        self._before, self.counts, self._is_timing = (_takes.value, _held_ns.value), Counter(), False
+        self._before, self.counts, self._is_timing = (
+            (_takes.value, _held_ns.value),
+            Counter(),
+            False,
+        )
 
     def call(self, figure, function, *given, **named):
-        """Call a function, and add its CPU time to a figure, unless an outer call is being timed."""
+        """Call a function, and add its CPU time to a figure, unless an outer call is
+        being timed.
+        """
         if self._is_timing:
             return function(*given, **named)
         self._is_timing, began_ns = True, time.thread_time_ns()
@@ -30,6 +42,11 @@ class Meter:
         return result
 
     def per_request(self, count):
-        own_ms = sum(value for figure, value in self.counts.copy().items() if figure.endswith("_ms"))
-        whole = {"takes": _takes.value - self._before[0], "gil_ms": own_ms + (_held_ns.value - self._before[1]) / 1e6}
+        own_ms = sum(
+            value for figure, value in self.counts.copy().items() if figure.endswith("_ms")
+        )
+        whole = {
+            "takes": _takes.value - self._before[0],
+            "gil_ms": own_ms + (_held_ns.value - self._before[1]) / 1e6,
+        }
         return {figure: value / count for figure, value in {**self.counts, **whole}.items()}

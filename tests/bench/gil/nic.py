@@ -1,4 +1,5 @@
-"""NIXL and Mooncake as with a 400 Gb/s NIC: KV takes its time and no CPU, and is not moved. Aux rows are.
+"""NIXL and Mooncake as with a 400 Gb/s NIC: KV takes its time and no CPU, and is not moved. Aux
+rows are.
 
 NIXL is real except for posting KV. Each call releases the GIL once, as the libraries' calls do.
 """
@@ -33,15 +34,20 @@ def under_nixl(nic):
         agent.peer = real.add_remote_agent(agent, metadata)
         return agent.peer
 
-    def make_prepped_xfer(agent, operation, own, indices, theirs, their_indices, notif_msg=b"", **more):
-        handle = real.make_prepped_xfer(agent, operation, own, indices, theirs, their_indices, notif_msg, **more)
+    def make_prepped_xfer(
+        agent, operation, own, indices, theirs, their_indices, notif_msg=b"", **more
+    ):
+        handle = real.make_prepped_xfer(
+            agent, operation, own, indices, theirs, their_indices, notif_msg, **more
+        )
         posted[id(handle)] = SimpleNamespace(nbytes=len(indices) * nic.page_bytes, note=notif_msg)
         return handle
 
     def initialize_xfer(agent, operation, own, *rest, **more):
         handle = real.initialize_xfer(agent, operation, own, *rest, **more)
         posted.pop(id(handle), None)
-        if (count := own.descCount()) >= 32:  # runs of pages; reading every length would count as the connector's time
+        # runs of pages; reading every length would count as the connector's time
+        if (count := own.descCount()) >= 32:
             posted[id(handle)] = SimpleNamespace(nbytes=count * own[0][1], note=b"")
         return handle
 
@@ -76,7 +82,9 @@ def under_mooncake(nic):
     """An engine's port is its process id, so this needs a PID namespace, where those are small."""
 
     class TransferEngine:
-        initialize = register_memory = batch_register_memory = unregister_memory = send_probe = lambda *given: 0
+        initialize = register_memory = batch_register_memory = unregister_memory = send_probe = (
+            lambda *given: 0
+        )
         transfer_check_status = staticmethod(lambda batch: 1)
         get_rpc_port = staticmethod(os.getpid)
 
@@ -84,7 +92,9 @@ def under_mooncake(nic):
             self._done_s, pid = nic.queue(sum(lengths)), int(session.rpartition(":")[2])
             rows = [at for at in range(-min(len(lengths), 32), 0) if lengths[at] % nic.page_bytes]
             vectors = (ctypes.c_long * 2) * len(rows)
-            here, there = (vectors(*((int(side[at]), lengths[at]) for at in rows)) for side in (own, theirs))
+            here, there = (
+                vectors(*((int(side[at]), lengths[at]) for at in rows)) for side in (own, theirs)
+            )
             assert _holding.process_vm_writev(pid, here, len(rows), there, len(rows), 0) >= 0
 
         def batch_transfer_async_write(self, *batch):

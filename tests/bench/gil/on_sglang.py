@@ -1,4 +1,6 @@
-"""Requests through SGLang's backend classes, between two processes that stand for its schedulers."""
+"""Requests through SGLang's backend classes, between two processes that stand for
+its schedulers.
+"""
 
 import ctypes
 import gc
@@ -32,7 +34,8 @@ _sleep_with_gil = ctypes.PyDLL(None).usleep
 class Scheduler(sglang_rank.Rank):
     def __init__(self, report, suite, library, side, port, folder):
         os.environ.update(
-            KVPOLL_OPTIONS=json.dumps({"transport": library, "numbers": steady.NUMBERS}), UCX_NET_DEVICES="lo"
+            KVPOLL_OPTIONS=json.dumps({"transport": library, "numbers": steady.NUMBERS}),
+            UCX_NET_DEVICES="lo",
         )
         classes = suite.classes()
         suite.classes, self._port, self._rooms = lambda: classes, port, itertools.count(1)
@@ -59,7 +62,9 @@ class Scheduler(sglang_rank.Rank):
         return arguments
 
     def stream(self, load, begin_s):
-        """Report the figures of a steady stream. As in SGLang, a step admits requests and then polls all of them."""
+        """Report the figures of a steady stream. As in SGLang, a step admits requests and then
+        polls all of them.
+        """
         sys.setswitchinterval(self._switch_s)
         stream, queued, waiting, moving = steady.Stream(load, self.side, begin_s), [], {}, {}
         free = [*enumerate(self._prompts(load))]
@@ -87,7 +92,9 @@ class Scheduler(sglang_rank.Rank):
         self._report(stream.figures())
 
     def hand_over(self, load):
-        """Report the costs of single requests under a scheduler that never sleeps, and when each began and ended."""
+        """Report the costs of single requests under a scheduler that never sleeps, and when each
+        began and ended.
+        """
         sys.setswitchinterval(load.switch_s or self._switch_s)
         meter, times, pages = Meter(), [], self._prompts(load)[0]
         for _ in range(HAND_OVERS):
@@ -102,7 +109,11 @@ class Scheduler(sglang_rank.Rank):
         self._report((meter.per_request(HAND_OVERS), times))
 
     def _prompts(self, load):
-        order = np.random.default_rng(len(self.side)).permutation(PAGES) if load.is_scattered else np.arange(PAGES)
+        order = (
+            np.random.default_rng(len(self.side)).permutation(PAGES)
+            if load.is_scattered
+            else np.arange(PAGES)
+        )
         return order.astype(np.int32).reshape(-1, load.tokens // PAGE_TOKENS)
 
     def _create(self, tokens):
@@ -148,7 +159,9 @@ def start(stack, folder, library, is_kvpoll):
         for rank in ranks:
             rank.post("hand_over", load)
         (here, sent), (there, received) = (rank.receive() for rank in ranks)
-        took_s = [max(ours[1], theirs[1]) - ours[0] for ours, theirs in zip(sent, received, strict=True)]
+        took_s = [
+            max(ours[1], theirs[1]) - ours[0] for ours, theirs in zip(sent, received, strict=True)
+        ]
         return [here, there | {"hand_over_ms": 1e3 * median(took_s)}]
 
     return measure

@@ -29,7 +29,9 @@ vllm_without_model.Engine._blocks = lambda *given: ()
 
 def caches(config):
     config.scheduler_config.max_num_seqs = 32
-    config.scheduler_config.max_num_batched_tokens = config.scheduler_config.max_num_scheduled_tokens = CONTEXT
+    config.scheduler_config.max_num_batched_tokens = (
+        config.scheduler_config.max_num_scheduled_tokens
+    ) = CONTEXT
     for layer in range(LAYERS):
         vllm_cache_sets._attention(config, f"model.layers.{layer}.attn", 1)
 
@@ -44,24 +46,49 @@ class Side:
     def __init__(self, report, model, is_kvpoll, side, router):
         os.environ.update(UCX_TLS="self,tcp", UCX_NET_DEVICES="lo")
         nic.under_nixl(nic.Nic(PAGE_BYTES))
-        connector, options = ("kvpoll", {"transport": "nixl", "numbers": steady.NUMBERS}) if is_kvpoll else ("nixl", {})
-        shape = {"num_hidden_layers": LAYERS, "num_key_value_heads": 1, "max_position_embeddings": CONTEXT}
-        more = {"block_size": PAGE_TOKENS, "hf_overrides": shape, "max_model_len": CONTEXT, "async_scheduling": False}
+        connector, options = (
+            ("kvpoll", {"transport": "nixl", "numbers": steady.NUMBERS})
+            if is_kvpoll
+            else ("nixl", {})
+        )
+        shape = {
+            "num_hidden_layers": LAYERS,
+            "num_key_value_heads": 1,
+            "max_position_embeddings": CONTEXT,
+        }
+        more = {
+            "block_size": PAGE_TOKENS,
+            "hf_overrides": shape,
+            "max_model_len": CONTEXT,
+            "async_scheduling": False,
+        }
         cores = os.sched_getaffinity(0)
         keep_nixl_unpinned()
-        self._engine = vllm_without_model.Engine(model, caches, connector, ROLES[side], options, **more)
-        assert os.sched_getaffinity(0) == cores, f"the comparison is not fair: {connector} has pinned its engine"
-        self._report, self._side, self._router, self._numbers = report, side, router, itertools.count()
+        self._engine = vllm_without_model.Engine(
+            model, caches, connector, ROLES[side], options, **more
+        )
+        assert os.sched_getaffinity(0) == cores, (
+            f"the comparison is not fair: {connector} has pinned its engine"
+        )
+        self._report, self._side, self._router, self._numbers = (
+            report,
+            side,
+            router,
+            itertools.count(),
+        )
         worker = self._engine.ranks[0].connector
         self._time_hooks(self._engine.scheduler.connector, "hooks_ms")
         self._time_hooks(worker, "worker_ms")
         self._pickle_results(self._engine.scheduler.connector, "build_connector_meta")
         self._pickle_results(self._engine.ranks[0].hooks, "post_forward")
-        if is_kvpoll:  # a server does this in its input thread, where only a part of it holds the GIL
+        # a server does this in its input thread, where only a part of it holds the GIL
+        if is_kvpoll:
             from kvpoll.engines.vllm import prompts
 
             digest = prompts.digest_early
-            prompts.digest_early = lambda *given: self._stream.meter.call("input_ms", digest, *given)
+            prompts.digest_early = lambda *given: self._stream.meter.call(
+                "input_ms", digest, *given
+            )
         if is_kvpoll and side == "prefill":
             worker.sender.event = lambda: steady.Event(self._stream)
         gc.freeze()
@@ -74,13 +101,21 @@ class Side:
             return self._stream.meter.call(figure, method, *given, **named)
 
         for name in dir(type(connector)):
-            if not name.startswith("_") and inspect.isfunction(inspect.getattr_static(connector, name)):
+            if not name.startswith("_") and inspect.isfunction(
+                inspect.getattr_static(connector, name)
+            ):
                 setattr(connector, name, functools.partial(call, getattr(connector, name)))
 
     def _pickle_results(self, owner, name):
-        """As between a scheduler and its workers, which are other processes with more than one GPU."""
+        """As between a scheduler and its workers, which are other processes with more than
+        one GPU.
+        """
         method = getattr(owner, name)
-        setattr(owner, name, lambda *given: self._stream.meter.call("pickling_ms", pickled, method(*given)))
+        setattr(
+            owner,
+            name,
+            lambda *given: self._stream.meter.call("pickling_ms", pickled, method(*given)),
+        )
 
     def stream(self, load, begin_s):
         self._stream = steady.Stream(load, self._side, begin_s)
@@ -90,7 +125,9 @@ class Side:
     def _add(self, rid, params):
         self._stream.admit(rid)
         self._engine.add(
-            rid, np.random.default_rng(int(rid)).integers(WORDS, size=self._stream.load.tokens).tolist(), params
+            rid,
+            np.random.default_rng(int(rid)).integers(WORDS, size=self._stream.load.tokens).tolist(),
+            params,
         )
 
     def _step(self):

@@ -1,4 +1,6 @@
-"""One side's part in a steady stream of requests: when it steps, what arrives, and which requests are measured."""
+"""One side's part in a steady stream of requests: when it steps, what arrives, and which requests
+are measured.
+"""
 
 import itertools
 import time
@@ -25,20 +27,27 @@ class Stream:
         self.load, self.meter = load, Meter()
         self._begin_s = begin_s + load.step_s / 2 * (side == "prefill")
         self._first, self._count = (
-            load.at_once * max(1, round(load.per_s * each / load.at_once)) for each in (WARM_S, load.length_s)
+            load.at_once * max(1, round(load.per_s * each / load.at_once))
+            for each in (WARM_S, load.length_s)
         )
         self.total = self._first + self._count + 1
         self._step, self._admitted_in, self._steps_taken = 0, {}, []
 
     def steps(self):
-        """Sleep until each step, as during a forward pass, and yield the numbers of the requests that have arrived."""
+        """Sleep until each step, as during a forward pass, and yield the numbers of the requests
+        that have arrived.
+        """
         load, arrived = self.load, 0
         with self._counting_bytes() if load.counts_bytes else nullcontext():
             for self._step in itertools.count():
                 if len(self._steps_taken) == self.total:
                     return
                 assert time.monotonic() < self._begin_s + LIMIT_S, "a request has not ended"
-                time.sleep(max(load.step_s / 4, self._begin_s + self._step * load.step_s - time.monotonic()))
+                time.sleep(
+                    max(
+                        load.step_s / 4, self._begin_s + self._step * load.step_s - time.monotonic()
+                    )
+                )
                 batches = 1 + int(self._step * load.step_s * load.per_s / load.at_once + 1e-6)
                 yield range(arrived, arrived := min(self.total, batches * load.at_once))
 
@@ -70,7 +79,9 @@ class Stream:
 
 
 class Event:
-    """A device event that happens ``Load.event_s`` after it was recorded. It counts the polls before that."""
+    """A device event that happens ``Load.event_s`` after it was recorded. It counts the polls
+    before that.
+    """
 
     def __init__(self, stream):
         self._stream, self._due_s = stream, time.monotonic() + stream.load.event_s
@@ -89,6 +100,10 @@ def play(sides, load):
     begin_s = time.monotonic() + 0.05
     for side in sides:
         side.post("stream", load, begin_s)
-    first = wait([side.pipe for side in sides], 2 * LIMIT_S)  # if one side fails, the other would wait for it
-    found = {side: side.receive("a stream") for side in sorted(sides, key=lambda side: side.pipe not in first)}
+    # if one side fails, the other would wait for it
+    first = wait([side.pipe for side in sides], 2 * LIMIT_S)
+    found = {
+        side: side.receive("a stream")
+        for side in sorted(sides, key=lambda side: side.pipe not in first)
+    }
     return [found[side] for side in sides]

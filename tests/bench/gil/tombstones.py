@@ -1,9 +1,18 @@
-"""How many objects a finished request leaves for the garbage collector to visit, until its tombstones expire."""
+"""How many objects a finished request leaves for the garbage collector to visit, until its
+tombstones expire.
+"""
 
 import gc
 from contextlib import ExitStack
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.spec.protocol import load
 from kvpoll.staging.harness.worker import Worker
 

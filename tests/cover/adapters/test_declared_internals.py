@@ -1,8 +1,8 @@
 """An adapter touches no internal of its engine that its table does not declare.
 
-The engines' objects have no types here, so this goes by names. A name that the adapter looks up by a string, imports or
-patches must be declared: a renaming of those can be silent. A plain attribute must be declared unless kvpoll, Python or
-torch has one of the same name.
+The engines' objects have no types here, so this goes by names. A name that the adapter looks up by
+a string, imports or patches must be declared: a renaming of those can be silent. A plain attribute
+must be declared unless kvpoll, Python or torch has one of the same name.
 """
 
 import ast
@@ -79,15 +79,18 @@ COMPUTED_LOOKUPS = {
         "timeouts._variable": None,
     },
 }
-"""The functions that pass a variable to ``getattr`` or ``hasattr``, each with the constant that has its values. None
-stands for a function that has them itself, or that looks into something other than the engine.
+"""The functions that pass a variable to ``getattr`` or ``hasattr``, each with the constant that has
+its values. None stands for a function that has them itself, or that looks into something other than
+the engine.
 """
 
 
 def declared_names(engine, monkeypatch):
     """Return every word of the names in an adapter's table."""
     monkeypatch.setattr(sglang_releases, "_has_stage_store", lambda: True)
-    table = vllm_releases.INTERNALS if engine == "vllm" else sglang_releases._internals.__wrapped__()[0]
+    table = (
+        vllm_releases.INTERNALS if engine == "vllm" else sglang_releases._internals.__wrapped__()[0]
+    )
     names = list(table.imports())
     if engine == "sglang":
         names += sglang_releases.PLUGIN_MEMBERS
@@ -129,7 +132,9 @@ def touched_names(source, engine):
         if is_lookup(node) and isinstance(node.args[1], ast.Constant):
             found.add(node.args[1].value)
         elif isinstance(node, ast.Attribute) and node.attr not in own_attributes():
-            is_of_other_module = re.fullmatch(r"(\w+)[\w.]*|.*", ast.unparse(node.value))[1] in imported_elsewhere
+            is_of_other_module = (
+                re.fullmatch(r"(\w+)[\w.]*|.*", ast.unparse(node.value))[1] in imported_elsewhere
+            )
             if not is_of_other_module:
                 found.add(node.attr)
     return found
@@ -138,17 +143,24 @@ def touched_names(source, engine):
 def computed_lookups(source):
     """Return the functions of a file that look up a name which is not a literal."""
     functions = [
-        node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        node
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     ]
     return {
         function.name
         for function in functions
-        if any(is_lookup(node) and not isinstance(node.args[1], ast.Constant) for node in ast.walk(function))
+        if any(
+            is_lookup(node) and not isinstance(node.args[1], ast.Constant)
+            for node in ast.walk(function)
+        )
     }
 
 
 def values_of(constant, sources):
-    """Return the strings in a constant of an adapter. Most of its modules cannot be imported without the engine."""
+    """Return the strings in a constant of an adapter. Most of its modules cannot be imported
+    without the engine.
+    """
     [source] = [each for each in sources if f"\n{constant}: Final" in each]
     assignments = [node for node in ast.parse(source).body if isinstance(node, ast.AnnAssign)]
     [value] = [ast.literal_eval(node.value) for node in assignments if node.target.id == constant]
@@ -158,7 +170,12 @@ def values_of(constant, sources):
 @pytest.mark.parametrize(("engine", "patches"), [("vllm", vllm_patches), ("sglang", sglang_hooks)])
 def test_every_internal_that_an_adapter_touches_is_declared(engine, patches, monkeypatch):
     sources = {path.stem: path.read_text() for path in (ADAPTERS / engine).glob("*.py")}
-    touched = {target.rpartition(".")[2] for row in patches.PATCHES.rows for target in row.targets if "*" not in target}
+    touched = {
+        target.rpartition(".")[2]
+        for row in patches.PATCHES.rows
+        for target in row.targets
+        if "*" not in target
+    }
     computed = set()
     for module, source in sources.items():
         touched |= touched_names(source, engine)

@@ -23,7 +23,12 @@ class Request:
 @pytest.fixture(autouse=True)
 def engine(tmp_path, monkeypatch):
     (tmp_path / "toy").mkdir()
-    for name, text in {"__init__": "", "core": CORE, "broken": "import a_missing_dependency", "bad": "1 / 0"}.items():
+    for name, text in {
+        "__init__": "",
+        "core": CORE,
+        "broken": "import a_missing_dependency",
+        "bad": "1 / 0",
+    }.items():
         (tmp_path / "toy" / f"{name}.py").write_text(text)
     monkeypatch.syspath_prepend(tmp_path)
     yield
@@ -36,10 +41,18 @@ def check(version, members):
 
 
 @pytest.mark.parametrize(
-    ("version", "is_tested"), [("0.3.2+cpu", True), ("1.0.1.post1", True), ("0.31.0", False), ("1.0.10", False)]
+    ("version", "is_tested"),
+    [("0.3.2+cpu", True), ("1.0.1.post1", True), ("0.31.0", False), ("1.0.10", False)],
 )
-def test_a_release_with_every_internal_is_accepted_and_named_if_untested(version, is_tested, caplog):
-    members = ["toy:core", "toy.core:Request.declared", "toy.core:Request.assigned", "toy.old:Gone|toy.core:Request"]
+def test_a_release_with_every_internal_is_accepted_and_named_if_untested(
+    version, is_tested, caplog
+):
+    members = [
+        "toy:core",
+        "toy.core:Request.declared",
+        "toy.core:Request.assigned",
+        "toy.old:Gone|toy.core:Request",
+    ]
     check(version, dict.fromkeys(members, ()) | {"toy.core:Request.step": ("self", "count")})
     assert (f"has not been tested with Toy {version}" in caplog.text) != is_tested
 
@@ -62,9 +75,14 @@ def test_the_imports_of_an_adapter_are_read_from_its_source():
 
 
 def test_members_of_a_newer_release_are_needed_only_where_it_is_installed():
-    needs = {"toy.core:Request.step": {"toy.core:Request.steps": ()}, "toy.core:Newer": {"toy.core:Newer.field": ()}}
+    needs = {
+        "toy.core:Request.step": {"toy.core:Request.steps": ()},
+        "toy.core:Newer": {"toy.core:Newer.field": ()},
+    }
     with pytest.raises(BadInput, match=r"Toy 1\.0: toy\.core\.Request\.steps is missing; install"):
-        Internals("Toy", "toy", ("0.3", "1.0"), if_present=needs).check("1.0", logging.getLogger("toy"))
+        Internals("Toy", "toy", ("0.3", "1.0"), if_present=needs).check(
+            "1.0", logging.getLogger("toy")
+        )
 
 
 STEPS = Feature("steps", "drop --steps", {"toy.core:Request.step": ("self", "count")})
@@ -76,7 +94,10 @@ def test_a_missing_internal_turns_off_only_the_feature_that_needs_it(caplog):
     internals = Internals("Toy", "toy", ("0.3", "1.0"), features=(STEPS, IMAGES, DRAFTS))
     internals.check("2.0.dev7", logging.getLogger("toy"))
     assert [internals.has(each) for each in internals.features] == [True, False, False]
-    assert "without support for images in Toy 2.0.dev7: toy.core.Request.images is missing" in caplog.text
+    assert (
+        "without support for images in Toy 2.0.dev7: toy.core.Request.images is missing"
+        in caplog.text
+    )
     assert "steps" not in caplog.text
     internals.require("2.0.dev7", [STEPS])
     with pytest.raises(BadInput) as error:
@@ -89,23 +110,37 @@ def test_a_missing_internal_turns_off_only_the_feature_that_needs_it(caplog):
 
 
 def test_an_import_that_a_feature_lists_does_not_refuse_the_release(monkeypatch):
-    monkeypatch.setattr(Internals, "imports", lambda self: iter(["toy.core:Request.images", "toy.core:Gone"]))
+    monkeypatch.setattr(
+        Internals, "imports", lambda self: iter(["toy.core:Request.images", "toy.core:Gone"])
+    )
     with pytest.raises(BadInput, match=r"Toy 1\.0: toy\.core\.Gone is missing; install"):
-        Internals("Toy", "toy", ("0.3", "1.0"), features=[IMAGES]).check("1.0", logging.getLogger("toy"))
+        Internals("Toy", "toy", ("0.3", "1.0"), features=[IMAGES]).check(
+            "1.0", logging.getLogger("toy")
+        )
 
 
 @pytest.mark.parametrize(
     ("version", "missing"),
-    [("0.3.2+cpu", "older"), ("0.4", "older"), ("1.0", "newer"), ("2.0rc1", "newer"), ("0.1.dev7", "newer")],
+    [
+        ("0.3.2+cpu", "older"),
+        ("0.4", "older"),
+        ("1.0", "newer"),
+        ("2.0rc1", "newer"),
+        ("0.1.dev7", "newer"),
+    ],
 )
-def test_a_used_name_gives_a_warning_only_in_a_release_that_should_have_it(version, missing, caplog):
+def test_a_used_name_gives_a_warning_only_in_a_release_that_should_have_it(
+    version, missing, caplog
+):
     rows = [
         Use("core:Request", "declared assigned step"),
         Use("core:Request", "older", until="0.3"),
         Use("core:Request", "newer", since="1.0"),
         Mention("core", "count"),
     ]
-    Internals("Toy", "toy", ("0.3", "1.0"), uses={"stepping": rows}).check(version, logging.getLogger("toy"))
+    Internals("Toy", "toy", ("0.3", "1.0"), uses={"stepping": rows}).check(
+        version, logging.getLogger("toy")
+    )
     expected = f"kvpoll has not found toy.core.Request.{missing} in Toy {version}, so this may not work: stepping"
     assert caplog.messages[0] == expected and "found every internal" not in caplog.text
     assert "toy.core" not in sys.modules

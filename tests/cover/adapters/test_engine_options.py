@@ -30,27 +30,40 @@ def test_an_unknown_option_is_refused_with_the_nearest_one() -> None:
 def test_what_is_given_becomes_settings_and_the_rest_has_its_default(tmp_path: Path) -> None:
     (tmp_path / "secret").write_text("abc\n")
     pool = KVPool.on_host(Layout((0,), 4, 16, 1, 8))
-    given = {"secret_file": str(tmp_path / "secret"), "numbers": {"waiting_timeout_s": 30}, "trace": "here.jsonl"}
+    given = {
+        "secret_file": str(tmp_path / "secret"),
+        "numbers": {"waiting_timeout_s": 30},
+        "trace": "here.jsonl",
+    }
     given |= {"transport": "tcp", "numbers": timeouts.numbers(given["numbers"])}
     decode = options.settings(given, pool, name="host:30000")
     assert (decode.name, decode.bootstrap, decode.transport) == ("host:30000", "", "tcp")
     assert (decode.secret, decode.token, decode.trace) == (b"abc", None, Path("here.jsonl"))
     assert decode.numbers == {"waiting_timeout_s": 30, **ADAPTERS["vllm"].numbers}
-    prefill = options.settings({"name": "of decode", "transport": "shm"}, pool, bootstrap="127.0.0.1:8998")
+    prefill = options.settings(
+        {"name": "of decode", "transport": "shm"}, pool, bootstrap="127.0.0.1:8998"
+    )
     assert (prefill.name, prefill.bootstrap, prefill.transport) == ("", "127.0.0.1:8998", "shm")
 
 
-@pytest.mark.parametrize("chosen", ["heartbeat_interval_s", "heartbeat_max_failure", "heartbeat_retry_s"])
+@pytest.mark.parametrize(
+    "chosen", ["heartbeat_interval_s", "heartbeat_max_failure", "heartbeat_retry_s"]
+)
 def test_quick_retries_do_not_shorten_a_wait_that_the_operator_has_chosen(chosen: str) -> None:
     numbers = timeouts.numbers({chosen: 15})
-    assert {name: value for name, value in numbers.items() if name.startswith("heartbeat")} == {chosen: 15}
+    assert {name: value for name, value in numbers.items() if name.startswith("heartbeat")} == {
+        chosen: 15
+    }
 
 
 def test_a_secret_is_any_bytes_in_a_file_that_can_be_read(tmp_path: Path) -> None:
     """``secrets.token_bytes`` makes such, as who has none is told."""
     pool, secret = KVPool.on_host(Layout((0,), 4, 16, 1, 8)), bytes(range(128, 160))
     (tmp_path / "secret").write_bytes(secret)
-    assert options.settings({"secret_file": str(tmp_path / "secret")}, pool, name="D0").secret == secret
+    assert (
+        options.settings({"secret_file": str(tmp_path / "secret")}, pool, name="D0").secret
+        == secret
+    )
     with pytest.raises(BadInput, match=r"token_file: .*nowhere: No such file"):
         options.read({"token_file": str(tmp_path / "nowhere")}, "token")
 
@@ -65,7 +78,11 @@ def write_weights(folder: Path, **files: dict[str, bytes]) -> str:
     for file, tensors in files.items():
         at, header = 0, dict[str, object]()
         for name, data in tensors.items():
-            header[name] = {"dtype": "U8", "shape": [len(data)], "data_offsets": [at, at + len(data)]}
+            header[name] = {
+                "dtype": "U8",
+                "shape": [len(data)],
+                "data_offsets": [at, at + len(data)],
+            }
             at += len(data)
         said = json.dumps({"__metadata__": {"format": file}, **header}).encode()
         (folder / f"{file}.safetensors").write_bytes(
@@ -74,11 +91,15 @@ def write_weights(folder: Path, **files: dict[str, bytes]) -> str:
     return weights(folder)
 
 
-def test_weights_are_the_same_however_they_are_split_and_not_where_one_tensor_differs(tmp_path: Path) -> None:
+def test_weights_are_the_same_however_they_are_split_and_not_where_one_tensor_differs(
+    tmp_path: Path,
+) -> None:
     """Two models of one shape write KV that looks alike and means something else."""
     tensors = {f"layer{number}": bytes([number % 251]) * 9000 for number in range(300)}
     known = write_weights(tmp_path / "one", all=tensors)
-    halves = {name: dict(list(tensors.items())[number::2]) for number, name in enumerate(("even", "odd"))}
+    halves = {
+        name: dict(list(tensors.items())[number::2]) for number, name in enumerate(("even", "odd"))
+    }
     assert known and write_weights(tmp_path / "two", **halves) == known
     assert write_weights(tmp_path / "other", all=tensors | {"layer0": b"0" * 9000}) != known
     assert write_weights(tmp_path / "none") == weights(tmp_path / "nowhere") == ""
@@ -86,20 +107,35 @@ def test_weights_are_the_same_however_they_are_split_and_not_where_one_tensor_di
 
 def differs(*sides: identity.Identity) -> str:
     """What a prefill and a decode with these identities tell each other."""
-    layouts = [replace(Layout((0,), 4, 16, 1, 8), weights=each.weights, traits=each.traits) for each in sides]
+    layouts = [
+        replace(Layout((0,), 4, 16, 1, 8), weights=each.weights, traits=each.traits)
+        for each in sides
+    ]
     return mismatch(*(Layout.from_bytes(each.to_bytes()) for each in layouts)) or ""
 
 
-def test_a_fine_tune_is_told_apart_although_the_even_sample_misses_its_tensors(tmp_path: Path) -> None:
-    tensors = {f"layers.{number:03}.self_attn.{part}_proj": b"a" * 64 for number in range(150) for part in "kv"}
+def test_a_fine_tune_is_told_apart_although_the_even_sample_misses_its_tensors(
+    tmp_path: Path,
+) -> None:
+    tensors = {
+        f"layers.{number:03}.self_attn.{part}_proj": b"a" * 64
+        for number in range(150)
+        for part in "kv"
+    }
     tuned = {name: b"b" * 64 if ".v_" in name else data for name, data in tensors.items()}
-    assert write_weights(tmp_path / "base", all=tensors) == write_weights(tmp_path / "tuned", all=tuned)
+    assert write_weights(tmp_path / "base", all=tensors) == write_weights(
+        tmp_path / "tuned", all=tuned
+    )
     sides = [identity.identify({}, {}, 0, str(tmp_path / name)) for name in ("base", "tuned")]
     assert "weights of the model differs" in differs(*sides)
 
 
 def test_weights_of_other_formats_count(tmp_path: Path) -> None:
-    for name, file in (("a", "pytorch_model.bin"), ("b", "pytorch_model.bin"), ("cut", "model.safetensors")):
+    for name, file in (
+        ("a", "pytorch_model.bin"),
+        ("b", "pytorch_model.bin"),
+        ("cut", "model.safetensors"),
+    ):
         (tmp_path / name).mkdir()
         (tmp_path / name / file).write_bytes(name.encode() * 9000)
     assert "" != weights(tmp_path / "a") != weights(tmp_path / "b")
@@ -117,18 +153,32 @@ LONG = {"rope_parameters": {"rope_type": "longrope", "original_max_position_embe
 @pytest.mark.parametrize(
     ("prefill", "decode", "context", "says"),
     [
-        (ROPE, ROPE | {"rope_parameters": {"rope_type": "linear", "factor": 4.0}}, 4096, "RoPE configuration differs"),
+        (
+            ROPE,
+            ROPE | {"rope_parameters": {"rope_type": "linear", "factor": 4.0}},
+            4096,
+            "RoPE configuration differs",
+        ),
         (ROPE, ROPE | {"sliding_window": 64}, 4096, "model configuration differs"),
         (LONG, LONG, 8192, "RoPE configuration differs"),
-        (ROPE, ROPE | {"max_position_embeddings": 8192, "_name_or_path": "b", "sliding_window": None}, 8192, ""),
+        (
+            ROPE,
+            ROPE | {"max_position_embeddings": 8192, "_name_or_path": "b", "sliding_window": None},
+            8192,
+            "",
+        ),
     ],
 )
 def test_settings_that_change_the_kv_are_named(
     prefill: dict, decode: dict, context: int, says: str, tmp_path: Path
 ) -> None:
-    sides = [identity.identify({}, *each, str(tmp_path)) for each in ((prefill, 4096), (decode, context))]
+    sides = [
+        identity.identify({}, *each, str(tmp_path)) for each in ((prefill, 4096), (decode, context))
+    ]
     assert differs(*sides).partition(":")[0] == says
-    assert differs(sides[0], identity.Identity("", ())) == "", "a peer of an earlier release names no traits"
+    assert differs(sides[0], identity.Identity("", ())) == "", (
+        "a peer of an earlier release names no traits"
+    )
 
 
 @pytest.mark.parametrize("tokens", [[], [0, 7, 2**40], [5, -1, 6]])
@@ -140,7 +190,9 @@ def test_a_prompt_has_the_digest_that_older_peers_compute(tokens: list[int]) -> 
 def test_a_prompt_is_its_tokens_its_adapter_and_its_images(tmp_path: Path) -> None:
     for name, data in (("one", b"1"), ("copy", b"1"), ("other", b"2")):
         write_weights(tmp_path / name, adapter_model={"lora_A": data})
-    one, copy, other = (identity.adapter("name", str(tmp_path / name), 1) for name in ("one", "copy", "other"))
+    one, copy, other = (
+        identity.adapter("name", str(tmp_path / name), 1) for name in ("one", "copy", "other")
+    )
     assert one == copy != other
     more = [[], [one], [other], ["image"], [one, "image"], ["ima", "ge"]]
     assert len({identity.digest([1, 2], each) for each in more}) == len(more)
@@ -154,7 +206,11 @@ def test_each_replica_stage_and_rank_has_its_own_trace_and_name() -> None:
 
 
 def test_hosts_have_any_form_and_a_second_node_may_not_listen_on_loopback() -> None:
-    assert [options.host({"host": each}) for each in ("[::1]", "http://Node-1/", "*")] == ["::1", "node-1", "0.0.0.0"]
+    assert [options.host({"host": each}) for each in ("[::1]", "http://Node-1/", "*")] == [
+        "::1",
+        "node-1",
+        "0.0.0.0",
+    ]
     with pytest.raises(BadInput, match=r"here: advertise 'a:80' is not a host"):
         options.check({"advertise": "a:80"}, "here")
     options.check_node({"host": "0.0.0.0"}, "another machine")

@@ -12,7 +12,14 @@ LOADS = {"a": ([[1], [2]], b""), "b": ([[3], [4]], b"")}
 
 @pytest.fixture
 def deploy(monkeypatch):
-    def kernels(method=None, has_state=False, replays=False, vllm_waits=False, batches=2, defers_freeing=True):
+    def kernels(
+        method=None,
+        has_state=False,
+        replays=False,
+        vllm_waits=False,
+        batches=2,
+        defers_freeing=True,
+    ):
         monkeypatch.setattr(releases, "output_waits_for_drafter", lambda: vllm_waits)
         monkeypatch.setattr(kinds, "is_recurrent", lambda group: has_state)
         config = SimpleNamespace(
@@ -20,14 +27,18 @@ def deploy(monkeypatch):
             speculative_config=SimpleNamespace(method=method) if method else None,
             cache_config=SimpleNamespace(use_replayssm=replays),
         )
-        return QueuedKernels(config, groups=["group"], scheduler=SimpleNamespace(defers_freeing=defers_freeing))
+        return QueuedKernels(
+            config, groups=["group"], scheduler=SimpleNamespace(defers_freeing=defers_freeing)
+        )
 
     return kernels
 
 
 def step(tokens=0, zeroed=None, copies=None):
     return SimpleNamespace(
-        total_num_scheduled_tokens=tokens, new_block_ids_to_zero=zeroed, kv_cache_block_copies=copies
+        total_num_scheduled_tokens=tokens,
+        new_block_ids_to_zero=zeroed,
+        kv_cache_block_copies=copies,
     )
 
 
@@ -60,7 +71,9 @@ def test_loads_wait_only_where_a_kernel_can_outlast_its_request(deploy, deployme
         step(copies=[SimpleNamespace(src_block_id=2, dst_block_id=9)]),
     ],
 )
-def test_a_zeroed_or_copied_block_is_waited_for_until_a_later_pass_has_ended(deploy, preparing, batches):
+def test_a_zeroed_or_copied_block_is_waited_for_until_a_later_pass_has_ended(
+    deploy, preparing, batches
+):
     kernels = deploy(batches=batches)
     assert kernels.plan_step(preparing, LOADS) == {"a"}
     for tokens in [0, 0, 0] + [1] * batches:

@@ -1,4 +1,6 @@
-"""The settings of the built-in connectors become kvpoll's options, or are named; and each rank gets its NICs."""
+"""The settings of the built-in connectors become kvpoll's options, or are named; and each rank gets
+its NICs.
+"""
 
 import json
 import os
@@ -51,11 +53,15 @@ ADDED = [
 @pytest.mark.parametrize("number", range(len(ADDED)))
 def test_the_recipes_of_the_guide_carry_over_without_a_warning(number):
     diff = re.findall(r"```diff\n(.*?)```", PAGE, re.DOTALL)[number]
-    words = shlex.split(" ".join(line[1:].rstrip("\\") for line in diff.splitlines() if line[0] != "-"))
+    words = shlex.split(
+        " ".join(line[1:].rstrip("\\") for line in diff.splitlines() if line[0] != "-")
+    )
     os.environ.update(word.split("=", 1) for word in words if "=" in word)
     flags = dict(pairwise(words))
     if "sglang" in words:
-        recipe = recipes.from_sglang(json.loads(os.environ["KVPOLL_OPTIONS"]), flags.get("--disaggregation-ib-device"))
+        recipe = recipes.from_sglang(
+            json.loads(os.environ["KVPOLL_OPTIONS"]), flags.get("--disaggregation-ib-device")
+        )
     else:
         recipe = from_vllm(json.loads(flags["--kv-transfer-config"])["kv_connector_extra_config"])
     assert recipe == (recipe.options | ADDED[number], [])
@@ -80,13 +86,20 @@ def test_what_has_no_effect_is_named_and_opens_no_port():
 def test_an_option_wins_and_another_nodes_address_is_not_advertised():
     os.environ.update(VLLM_NIXL_SIDE_CHANNEL_HOST="10.0.0.9", VLLM_HOST_IP="10.0.0.1")
     own = {"transport": "nixl", "host": "0.0.0.0", "options": {"backend": "UCX"}}
-    found, warnings = from_vllm(own | {"backends": ["LIBFABRIC"], "ucx_backend_params": {"num_workers": 2}})
-    assert found == own | {"advertise": "10.0.0.1", "options": {"backend": "UCX", "parameters": {"num_workers": "2"}}}
+    found, warnings = from_vllm(
+        own | {"backends": ["LIBFABRIC"], "ucx_backend_params": {"num_workers": 2}}
+    )
+    assert found == own | {
+        "advertise": "10.0.0.1",
+        "options": {"backend": "UCX", "parameters": {"num_workers": "2"}},
+    }
     assert [each.split()[4] for each in warnings] == ["backends:", "VLLM_NIXL_SIDE_CHANNEL_HOST:"]
     assert own["options"] == {"backend": "UCX"}
 
 
-@pytest.mark.parametrize("bad", [{"backends": ["UCX", "GDS"]}, {"ucx_backend_params": "{"}, {"kv_lease_duration": []}])
+@pytest.mark.parametrize(
+    "bad", [{"backends": ["UCX", "GDS"]}, {"ucx_backend_params": "{"}, {"kv_lease_duration": []}]
+)
 def test_a_value_that_cannot_be_translated_is_refused_by_its_name(bad):
     with pytest.raises(BadInput, match=f"^{next(iter(bad))} is "):
         from_vllm({"transport": "nixl"} | bad)
@@ -94,32 +107,49 @@ def test_a_value_that_cannot_be_translated_is_refused_by_its_name(bad):
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_every_form_gives_a_gpu_its_nics(tmp_path, encoding):
-    (path := tmp_path / "my nics.json").write_text(json.dumps(TABLE, indent=1), encoding, newline="\r\n")
+    (path := tmp_path / "my nics.json").write_text(
+        json.dumps(TABLE, indent=1), encoding, newline="\r\n"
+    )
     for given in (TABLE, json.dumps(TABLE), str(path), " mlx5_1,mlx5_2,"):
         assert nics.chosen(given, 1, None) == ["mlx5_1", "mlx5_2"]
 
 
 @pytest.mark.parametrize(
-    ("given", "message"), [(TABLE, "no NIC for GPU 2"), ("none.json", "cannot be read"), ("mlx5_9", "has mlx5_0, ")]
+    ("given", "message"),
+    [(TABLE, "no NIC for GPU 2"), ("none.json", "cannot be read"), ("mlx5_9", "has mlx5_0, ")],
 )
 def test_nics_that_do_not_fit_are_refused(given, message):
     with pytest.raises(TransportError, match=message):
         nics.chosen(given, 2, None)
 
 
-@pytest.mark.parametrize(("variables", "listed"), [({}, "mlx5_1, mlx5_2"), ({"UCX_NET_DEVICES": "all"}, None)])
+@pytest.mark.parametrize(
+    ("variables", "listed"), [({}, "mlx5_1, mlx5_2"), ({"UCX_NET_DEVICES": "all"}, None)]
+)
 def test_nixl_is_given_the_nics_of_its_gpu(monkeypatch, caplog, variables, listed):
     nixl_double.Library(monkeypatch)
     os.environ.update(variables)
     given = {}
-    monkeypatch.setattr(nixl_double.Agent, "create_backend", lambda agent, name, parameters: given.update(parameters))
-    with closing(make("nixl", "d", 0, print, print, nics=TABLE, device=1, **nixl_double.OPTIONS)) as transport:
+    monkeypatch.setattr(
+        nixl_double.Agent,
+        "create_backend",
+        lambda agent, name, parameters: given.update(parameters),
+    )
+    with closing(
+        make("nixl", "d", 0, print, print, nics=TABLE, device=1, **nixl_double.OPTIONS)
+    ) as transport:
         transport.register([zeros(64)])
     assert given.get("device_list") == listed
-    assert "NET_DEVICES" not in given["engine_config"] if listed else "UCX_NET_DEVICES takes precedence" in caplog.text
+    assert (
+        "NET_DEVICES" not in given["engine_config"]
+        if listed
+        else "UCX_NET_DEVICES takes precedence" in caplog.text
+    )
 
 
-@pytest.mark.parametrize(("variables", "listed"), [({}, "mlx5_1,mlx5_2"), ({"MC_FORCE_TCP": "1"}, "")])
+@pytest.mark.parametrize(
+    ("variables", "listed"), [({}, "mlx5_1,mlx5_2"), ({"MC_FORCE_TCP": "1"}, "")]
+)
 def test_mooncake_is_given_its_nics_without_spaces(monkeypatch, variables, listed):
     os.environ.update(variables)
     monkeypatch.setitem(sys.modules, "mooncake.engine", library := mock.Mock())

@@ -44,7 +44,8 @@ def serve(arguments: list[str]) -> None:
 
 
 def test_a_launched_server_reports_to_the_launcher(tmp_path: Path) -> None:
-    # A process has one fork server. If this test starts it empty, every later ``Child`` imports kvpoll by itself.
+    # A process has one fork server. If this test starts it empty, every later ``Child`` imports
+    # kvpoll by itself.
     IMPORTER.set_forkserver_preload(PRELOAD)
     with (
         closing(ControlPlane(LAUNCHER, 1, secret=own_secret())) as launcher,

@@ -35,13 +35,17 @@ Tensors = dict[str, torch.Tensor]
 
 def tensors(seed: int, count: int) -> Tensors:
     draw = torch.Generator().manual_seed(seed)
-    return {f"layers.{layer}.mlp": torch.rand(64, 64, generator=draw).bfloat16() for layer in range(count)}
+    return {
+        f"layers.{layer}.mlp": torch.rand(64, 64, generator=draw).bfloat16()
+        for layer in range(count)
+    }
 
 
 OLD = tensors(1, 12)
 NEW = tensors(2, 12)
 
-# These have more tensors than ``identity.SAMPLED``, which is all that a checkpoint's identity covers.
+# These have more tensors than ``identity.SAMPLED``, which is all that a checkpoint's identity
+# covers.
 MANY_OLD = tensors(1, 300)
 MANY_NEW = tensors(2, 300)
 
@@ -68,7 +72,9 @@ def new(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 class Model:
-    """It copies tensors in another thread, as some of SGLang's loaders do. skips: what it has no place for."""
+    """It copies tensors in another thread, as some of SGLang's loaders do. skips: what it has no
+    place for.
+    """
 
     def __init__(self, skips: str = "mtp|layers.300") -> None:
         self.skips = re.compile(skips)
@@ -78,7 +84,8 @@ class Model:
             for name, tensor in weights:
                 if self.skips.search(name):
                     continue
-                # The thread matters only for a tensor that kvpoll watches, and it costs more than all the rest.
+                # The thread matters only for a tensor that kvpoll watches, and it costs more than
+                # all the rest.
                 is_watched = type(tensor) is not torch.Tensor
                 values = pool.submit(torch.cat, [tensor]).result() if is_watched else tensor
                 if values.max().item() == math.inf:
@@ -128,7 +135,13 @@ def test_equal_weights_match_whatever_way_they_came(caplog: pytest.LogCaptureFix
     for names in (list(NEW)[4:], list(NEW)[3::-1]):
         load(in_parts, {name: NEW[name] for name in names})
     repackaged = {f"model.{name}": each.float() for name, each in NEW.items()}
-    sides = [start(NEW), start(repackaged), load(start(OLD), NEW), load(start(OLD), repackaged), in_parts]
+    sides = [
+        start(NEW),
+        start(repackaged),
+        load(start(OLD), NEW),
+        load(start(OLD), repackaged),
+        in_parts,
+    ]
     sides.append(load(start({}, load_format="dummy"), NEW))
     assert {problem(one, other) for one in sides for other in sides} == {""}
     outdated = start(OLD)
@@ -137,27 +150,53 @@ def test_equal_weights_match_whatever_way_they_came(caplog: pytest.LogCaptureFix
     assert problem(load(in_parts, OLD), outdated) == "" == caplog.text
 
 
-def test_tensors_that_the_model_does_not_use_make_no_difference(caplog: pytest.LogCaptureFixture) -> None:
+def test_tensors_that_the_model_does_not_use_make_no_difference(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     def whole(layers: Tensors, *more: str) -> Tensors:
-        return layers | {name: layers["layers.0.mlp"].clone() for name in ("embed_tokens.weight", *more)}
+        return layers | {
+            name: layers["layers.0.mlp"].clone() for name in ("embed_tokens.weight", *more)
+        }
 
     unused = "mtp.layers.0.mlp", "layers.300.mlp", "lm_head.weight"
-    sides = [load(start(whole(OLD, *unused)), whole(NEW)), start(whole(NEW)), start(whole(NEW, *unused))]
-    sides.append(load(start(whole(OLD)), whole(NEW) | {name: OLD["layers.1.mlp"].clone() for name in unused[:2]}))
+    sides = [
+        load(start(whole(OLD, *unused)), whole(NEW)),
+        start(whole(NEW)),
+        start(whole(NEW, *unused)),
+    ]
+    sides.append(
+        load(
+            start(whole(OLD)),
+            whole(NEW) | {name: OLD["layers.1.mlp"].clone() for name in unused[:2]},
+        )
+    )
     assert {problem(one, other) for one in sides for other in sides} == {""} and not caplog.text
-    untied = [start(whole(NEW) | {"lm_head.weight": OLD[name]}) for name in ("layers.1.mlp", "layers.2.mlp")]
+    untied = [
+        start(whole(NEW) | {"lm_head.weight": OLD[name]})
+        for name in ("layers.1.mlp", "layers.2.mlp")
+    ]
     assert "they differ in: output head;" in problem(*untied)
 
 
 def test_a_rank_counts_the_layers_and_experts_of_other_ranks() -> None:
-    found = MANY_OLD | {f"layers.7.mlp.experts.{number}.up": MANY_NEW[f"layers.{number}.mlp"] for number in range(2)}
+    found = MANY_OLD | {
+        f"layers.7.mlp.experts.{number}.up": MANY_NEW[f"layers.{number}.mlp"] for number in range(2)
+    }
     stage = start(found, skips=r"layers\.\d\d|experts\.1")
     assert problem(stage, start(found)) == ""
-    load(stage, {"layers.7.mlp.experts.1.up": MANY_OLD["layers.0.mlp"], "layers.77.mlp": MANY_OLD["layers.0.mlp"]})
+    load(
+        stage,
+        {
+            "layers.7.mlp.experts.1.up": MANY_OLD["layers.0.mlp"],
+            "layers.77.mlp": MANY_OLD["layers.0.mlp"],
+        },
+    )
     assert "they differ in: experts, other layers;" in problem(stage, start(found))
 
 
-def test_ranks_join_what_they_have_loaded(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> None:
+def test_ranks_join_what_they_have_loaded(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     def joined(*shares: Tensors) -> Weights:
         meeting, offered = Barrier(len(shares), timeout=LIMIT_S), dict[int, Any]()
 
@@ -180,20 +219,26 @@ def test_ranks_join_what_they_have_loaded(monkeypatch: pytest.MonkeyPatch, caplo
     first = {"embed_tokens.weight": NEW["layers.0.mlp"]}
     assert problem(joined(OLD, first), start(OLD | first)) == "" == caplog.text
     for one in (OLD, NEW):
-        assert "they differ in" in problem(joined(OLD, NEW), start(one)), "the files changed between two ranks"
+        assert "they differ in" in problem(joined(OLD, NEW), start(one)), (
+            "the files changed between two ranks"
+        )
 
 
 def test_tensors_in_another_form_are_not_compared_and_replace_the_earlier_ones(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     def separate(found: Tensors) -> Tensors:
-        return {f"layers.0.experts.{number}.up": found[f"layers.{number}.mlp"] for number in range(2)}
+        return {
+            f"layers.0.experts.{number}.up": found[f"layers.{number}.mlp"] for number in range(2)
+        }
 
     def fused(found: Tensors) -> Tensors:
         return {"layers.0.experts.up": torch.stack([*separate(found).values()])}
 
     prefill, decode = load(start(OLD | separate(OLD)), fused(NEW)), start(OLD | separate(OLD))
-    assert "prefill has replaced the weights that the other server still has" in problem(prefill, decode)
+    assert "prefill has replaced the weights that the other server still has" in problem(
+        prefill, decode
+    )
     for equal in (start(OLD | fused(NEW)), load(start(OLD | separate(NEW)), fused(NEW))):
         assert problem(prefill, equal) == "" == caplog.text
     assert problem(prefill, start(OLD | separate(NEW))) == ""
@@ -202,7 +247,9 @@ def test_tensors_in_another_form_are_not_compared_and_replace_the_earlier_ones(
 
 
 @pytest.mark.parametrize("place", [(0, 0), (-1, -1)])
-def test_one_changed_tensor_of_many_is_seen_even_under_the_same_version(place: tuple[int, int]) -> None:
+def test_one_changed_tensor_of_many_is_seen_even_under_the_same_version(
+    place: tuple[int, int],
+) -> None:
     changed = {"layers.7.mlp": MANY_OLD["layers.7.mlp"].clone()}
     changed["layers.7.mlp"][place] += 1
     prefill = load(start(MANY_OLD), changed, "v2")
@@ -216,7 +263,9 @@ def test_an_update_during_a_request_fails_it_unless_nothing_has_changed() -> Non
     prefill, decode = start(OLD), start(OLD)
     mark, stamp = prefill.mark, prefill.stamp()
     assert problem(load(prefill, OLD), decode, mark) == ""
-    assert "prefill updated them during this request" in problem(load(prefill, NEW), load(decode, NEW), mark)
+    assert "prefill updated them during this request" in problem(
+        load(prefill, NEW), load(decode, NEW), mark
+    )
     assert "prefill has" in str(decode.problem(stamp.data))
     decode.begin()
     assert "decode updated them" in problem(prefill, load(decode, NEW))
@@ -224,21 +273,31 @@ def test_an_update_during_a_request_fails_it_unless_nothing_has_changed() -> Non
     assert problem(prefill, decode) == ""
 
 
-def test_an_update_that_is_not_seen_is_left_to_the_version(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_update_that_is_not_seen_is_left_to_the_version(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     prefill, decode = load(start(OLD), {}, "v2"), start(OLD)
     assert "prefill has replaced the weights" in problem(prefill, decode)
     decode.named("v2")
     decode.begin()
     decode.end()
-    assert "the same weight version" in problem(prefill, decode), "the version was that of the earlier weights"
-    assert problem(decode, decode) == "" and "give each set of weights its own weight version" in caplog.text
+    assert "the same weight version" in problem(prefill, decode), (
+        "the version was that of the earlier weights"
+    )
+    assert (
+        problem(decode, decode) == ""
+        and "give each set of weights its own weight version" in caplog.text
+    )
     decode.named("v3")
-    assert "prefill has unknown weights (version v2), decode has unknown weights (version v3)" in problem(
-        prefill, decode
+    assert (
+        "prefill has unknown weights (version v2), decode has unknown weights (version v3)"
+        in problem(prefill, decode)
     )
     decode.named("v2")
     assert problem(prefill, decode) == ""
-    assert "they differ in" in problem(load(prefill, OLD), load(decode, NEW)), "both are known again"
+    assert "they differ in" in problem(load(prefill, OLD), load(decode, NEW)), (
+        "both are known again"
+    )
 
 
 def test_a_failed_update_leaves_unknown_only_what_it_has_touched() -> None:
@@ -259,7 +318,9 @@ def test_a_label_stands_for_the_weights_until_they_are_updated() -> None:
     assert problem(prefill, load(decode, NEW)) == ""
 
 
-def test_weights_that_were_not_seen_at_the_start_are_left_to_the_version(caplog: pytest.LogCaptureFixture) -> None:
+def test_weights_that_were_not_seen_at_the_start_are_left_to_the_version(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     unseen, seen = start({}, load_format="remote_instance"), start(OLD)
     assert problem(unseen, seen) == "" and "it has not seen them being loaded" in caplog.text
     seen.named("v1")
@@ -286,13 +347,22 @@ def test_drafts_are_compared_where_both_servers_have_one() -> None:
 
 
 def adapter(found: Tensors, alpha: float, path: str = "") -> Adapter:
-    return Adapter.of({name: sample(each, torch.bfloat16) for name, each in found.items()}, {"lora_alpha": alpha}, path)
+    return Adapter.of(
+        {name: sample(each, torch.bfloat16) for name, each in found.items()},
+        {"lora_alpha": alpha},
+        path,
+    )
 
 
-def test_an_adapter_is_its_tensors_and_its_scale(old: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_adapter_is_its_tensors_and_its_scale(
+    old: str, caplog: pytest.LogCaptureFixture
+) -> None:
     weights, own = start(OLD), adapter(NEW, 8, old)._replace(prompt=b"one")
     stamp = weights.stamp(adapter=own).data
-    assert weights.problem(stamp, adapter({name: each.float() for name, each in NEW.items()}, 8.0)) is None
+    assert (
+        weights.problem(stamp, adapter({name: each.float() for name, each in NEW.items()}, 8.0))
+        is None
+    )
     for found, alpha in ((OLD, 8), (NEW, 16), (dict([*NEW.items()][1:]), 8)):
         assert "adapter differs" in str(weights.problem(stamp, adapter(found, alpha)))
     assert weights.problem(stamp, adapter({}, 8)) is None and "a LoRA adapter" in caplog.text
@@ -303,31 +373,55 @@ def test_an_adapter_is_its_tensors_and_its_scale(old: str, caplog: pytest.LogCap
 def test_the_longest_stamp_fits() -> None:
     weights = load(start(OLD, left=network()), {"layers.0.fused": NEW["layers.0.mlp"]}, "v" * 500)
     weights.draft = start(NEW)
-    assert len(weights.stamp(adapter=adapter(NEW, 8)._replace(prompt=bytes(32))).packed()) == STAMP_BYTES
+    assert (
+        len(weights.stamp(adapter=adapter(NEW, 8)._replace(prompt=bytes(32))).packed())
+        == STAMP_BYTES
+    )
 
 
 def network(tp: int = 1, changed: str = "", quantized: str = "") -> torch.nn.Module:
-    """The first TP rank's share of a model. changed: a matrix with other values. quantized: a module."""
+    """The first TP rank's share of a model. changed: a matrix with other values. quantized: a
+    module.
+    """
 
     def share(name: str, number: int, axis: int = 0) -> torch.Tensor:
         return (NEW if name == changed else OLD)[f"layers.{number}.mlp"].chunk(tp, axis)[0]
 
     fused = torch.cat([share(name, at) for at, name in enumerate("qkv")])
     model = torch.nn.Module()
-    for name, weight in {"attn": fused, "mlp": share("down", 3, 1), "embed": share("embed", 4)}.items():
+    for name, weight in {
+        "attn": fused,
+        "mlp": share("down", 3, 1),
+        "embed": share("embed", 4),
+    }.items():
         model.add_module(name, layer := torch.nn.Module())
-        layer.weight, layer.quant_method = torch.nn.Parameter(weight), object() if name == quantized else None
+        layer.weight, layer.quant_method = (
+            torch.nn.Parameter(weight),
+            object() if name == quantized else None,
+        )
     model.attn.output_partition_sizes = [64 // tp] * 3
     return model
 
 
-def test_a_loader_that_bypasses_load_weights_is_checked_by_the_parameters(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_loader_that_bypasses_load_weights_is_checked_by_the_parameters(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     for prefill in (start(OLD, left=network()), start({}, left=network())):
         assert problem(prefill, start({}, left=network(2))) == "" == caplog.text
-        for changed, part in {"v": "attention", "down": "other layers", "embed": "embeddings"}.items():
-            assert f"they differ in: {part};" in problem(prefill, start({}, left=network(2, changed)))
-        assert "prefill has replaced the weights" in problem(load(prefill, NEW), start({}, left=network()))
-    assert problem(prefill, start({}, left=network(changed="v"))) == "", "it may have started from the new weights"
+        for changed, part in {
+            "v": "attention",
+            "down": "other layers",
+            "embed": "embeddings",
+        }.items():
+            assert f"they differ in: {part};" in problem(
+                prefill, start({}, left=network(2, changed))
+            )
+        assert "prefill has replaced the weights" in problem(
+            load(prefill, NEW), start({}, left=network())
+        )
+    assert problem(prefill, start({}, left=network(changed="v"))) == "", (
+        "it may have started from the new weights"
+    )
 
 
 def test_health_and_a_metric_count_what_was_served_without_comparing() -> None:
@@ -338,12 +432,20 @@ def test_health_and_a_metric_count_what_was_served_without_comparing() -> None:
         for each in (prefill, decode):
             each.named("v1")
         assert problem(prefill, decode) == ""
-        assert stage.decode.health()["uncompared_weights"] == {"other layers": 2} and stage.decode.health()["ok"]
-        assert b'kvpoll_uncompared_weights_total{node="D",part="other layers"} 2.0' in stage.decode.metrics.text()
+        assert (
+            stage.decode.health()["uncompared_weights"] == {"other layers": 2}
+            and stage.decode.health()["ok"]
+        )
+        assert (
+            b'kvpoll_uncompared_weights_total{node="D",part="other layers"} 2.0'
+            in stage.decode.metrics.text()
+        )
 
 
 def test_a_watched_loader_keeps_its_identity_and_gets_ordinary_tensors() -> None:
-    """SGLang's flash_rl checks the function, and some models make a parameter of what they are given."""
+    """SGLang's flash_rl checks the function, and some models make a parameter of what they are
+    given.
+    """
 
     class Keeping:
         def load_weights(self, weights: Any) -> Any:
@@ -363,7 +465,13 @@ def modules_of(commit: str, *names: str) -> dict[str, Any]:
     found: dict[str, Any] = {}
     with pytest.MonkeyPatch.context() as patch:
         for name in names:
-            command = ["git", "-C", Path(__file__).parent, "show", f"{commit}:src/kvpoll/engines/{name}.py"]
+            command = [
+                "git",
+                "-C",
+                Path(__file__).parent,
+                "show",
+                f"{commit}:src/kvpoll/engines/{name}.py",
+            ]
             if (source := processes.run(command, status=None)).returncode:
                 pytest.skip("needs a clone")
             found[name] = ModuleType(f"kvpoll.engines.{name}")
@@ -386,17 +494,33 @@ def test_a_peer_of_0_4_0_is_served_in_either_role(caplog: pytest.LogCaptureFixtu
     older, own = release["stamps"].Weights({}, loaded), start(MANY_OLD, left=network())
     assert problem(older, own) == problem(own, older) == "" == caplog.text
     assert problem(older, unseen := start({}, left=network())) == problem(unseen, older) == ""
-    assert "they differ in" in problem(older, load(own, MANY_NEW)) and "they differ in" in problem(own, older)
+    assert "they differ in" in problem(older, load(own, MANY_NEW)) and "they differ in" in problem(
+        own, older
+    )
     kinds = torch.bfloat16, torch.float16, torch.float32, torch.float8_e4m3fn, torch.int32
     whole = torch.rand(99, 101) * 9
-    for tensor in (whole, whole.T, whole[:, 3], whole[0, 0], whole[:0], whole[:20], whole * torch.nan):
+    for tensor in (
+        whole,
+        whole.T,
+        whole[:, 3],
+        whole[0, 0],
+        whole[:0],
+        whole[:20],
+        whole * torch.nan,
+    ):
         for each in map(tensor.to, kinds):
             assert sample(each, torch.bfloat16) == release["tensors"].sample(each, torch.bfloat16)
 
 
-def test_the_class_of_0_3_0s_manual_decides_as_it_did(released: Any, old: str, new: str, tmp_path: Path) -> None:
+def test_the_class_of_0_3_0s_manual_decides_as_it_did(
+    released: Any, old: str, new: str, tmp_path: Path
+) -> None:
     def story(module: Any) -> list[Any]:
-        weights, peers, model = module.Weights({}, old), [released.Weights({}, each) for each in (old, new)], Model()
+        weights, peers, model = (
+            module.Weights({}, old),
+            [released.Weights({}, each) for each in (old, new)],
+            Model(),
+        )
         bad, told = {"layers.0.mlp": MANY_OLD["layers.0.mlp"] * torch.inf}, []
         from_files = {"checkpoint": (old, None, None)}
         for found, fields in (
@@ -411,19 +535,35 @@ def test_the_class_of_0_3_0s_manual_decides_as_it_did(released: Any, old: str, n
             with suppress(ValueError), weights.update(model) as update:
                 model.load_weights(found.items())
                 vars(update).update(fields)
-            told += [(problem(weights, peer), problem(peer, weights), problem(weights, peer, mark)) for peer in peers]
-        adapters = module.adapter_weights(old), module.adapter_weights("", MANY_OLD), module.adapter_weights(new), ""
+            told += [
+                (problem(weights, peer), problem(peer, weights), problem(weights, peer, mark))
+                for peer in peers
+            ]
+        adapters = (
+            module.adapter_weights(old),
+            module.adapter_weights("", MANY_OLD),
+            module.adapter_weights(new),
+            "",
+        )
         with pytest.raises(BadInput, match="no weights found"):
             module.Weights({}, str(tmp_path))
-        return [*told, *(weights.problem(weights.stamp(None, adapters[0]).data, each) for each in adapters)]
+        return [
+            *told,
+            *(weights.problem(weights.stamp(None, adapters[0]).data, each) for each in adapters),
+        ]
 
     assert story(identity) == story(released)
 
 
 @pytest.mark.parametrize("packaging", ["plain", "unlisted", "bin"])
-def test_a_peer_of_0_3_0_is_served_in_either_role(released: Any, new: str, packaging: str, tmp_path: Path) -> None:
+def test_a_peer_of_0_3_0_is_served_in_either_role(
+    released: Any, new: str, packaging: str, tmp_path: Path
+) -> None:
     def problems(own: Weights, older: Any, ours: Any = None, theirs: Any = None) -> list[str]:
-        found = own.problem(older.stamp(None, theirs).data, ours), older.problem(own.stamp(None, ours).data, theirs)
+        found = (
+            own.problem(older.stamp(None, theirs).data, ours),
+            older.problem(own.stamp(None, ours).data, theirs),
+        )
         return [each or "" for each in found]
 
     offered = MANY_OLD | {"mtp.unused": MANY_NEW["layers.0.mlp"]}
@@ -437,20 +577,31 @@ def test_a_peer_of_0_3_0_is_served_in_either_role(released: Any, new: str, packa
         Path(path, "model.safetensors").rename(f"{path}/pytorch_model.bin")
     own, older = start(offered, path=path), released.Weights({}, path)
     own.draft, older.draft = start(MANY_NEW, path=new), released.Weights({}, new)
-    assert problems(own, older) == problems(own, older, adapter(MANY_NEW, 0), released.adapter_weights(new)) == ["", ""]
+    assert (
+        problems(own, older)
+        == problems(own, older, adapter(MANY_NEW, 0), released.adapter_weights(new))
+        == ["", ""]
+    )
     assert all(
-        "adapter differs" in each for each in problems(own, older, adapter(MANY_OLD, 0), released.adapter_weights(new))
+        "adapter differs" in each
+        for each in problems(own, older, adapter(MANY_OLD, 0), released.adapter_weights(new))
     )
     assert all("load the same weights" in each for each in problems(own, released.Weights({}, new)))
-    assert all("weights of the model differs" in each for each in problems(load(own, MANY_NEW), older))
+    assert all(
+        "weights of the model differs" in each for each in problems(load(own, MANY_NEW), older)
+    )
     with older.update(model := Model()):
         model.load_weights(MANY_NEW.items())
     assert problems(own, older) == ["", ""]
-    assert all(problems(start(MANY_OLD, path=new), released.Weights({}, new))), "the files have changed since the load"
+    assert all(problems(start(MANY_OLD, path=new), released.Weights({}, new))), (
+        "the files have changed since the load"
+    )
 
 
 def layout(path: str, is_stamped: bool = True) -> dict[str, Any]:
-    """The settings of a server that has started from these files. Without stamps, those of release 0.2.0."""
+    """The settings of a server that has started from these files. Without stamps, those of release
+    0.2.0.
+    """
     weights, traits = identity.identify({}, {}, 0, path)
     more = {"stamped": STAMPED, "row_bytes": 96 + STAMP_BYTES} if is_stamped else {"row_bytes": 96}
     return {"layout": replace(LAYOUT, weights=weights, traits=traits, **more)}
@@ -466,7 +617,9 @@ def transferred(stage: Stage, prefill: Weights | None, decode: Weights | None) -
     return found or ""
 
 
-def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(old: str, new: str) -> None:
+def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(
+    old: str, new: str
+) -> None:
     prefill, decode = start(MANY_NEW, path=new), start(MANY_OLD, path=old)
     with Stage(prefill=layout(new), decode=layout(old)) as stage:
         assert "weights of the model differs" in transferred(stage, prefill, decode)
@@ -480,7 +633,9 @@ def test_endpoints_compare_the_weights_of_now_and_not_those_of_the_start(old: st
 def test_a_peer_without_stamps_is_served_until_an_update(old: str, older: str) -> None:
     own = start(MANY_OLD, path=old)
     sides = (None, own) if older == "prefill" else (own, None)
-    with Stage(prefill=layout(old, older != "prefill"), decode=layout(old, older != "decode")) as stage:
+    with Stage(
+        prefill=layout(old, older != "prefill"), decode=layout(old, older != "decode")
+    ) as stage:
         assert transferred(stage, *sides) == ""
         load(own, MANY_NEW)
         found = transferred(stage, *sides)

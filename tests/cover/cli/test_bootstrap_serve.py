@@ -1,4 +1,6 @@
-"""``kvpoll serve`` as a user meets it: one line when it listens, one line when it cannot, and a clean end."""
+"""``kvpoll serve`` as a user meets it: one line when it listens, one line when it cannot, and a
+clean end.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +24,18 @@ from kvpoll.commands.screen import BAD_INPUT
 @contextmanager
 def serving(*options: str) -> Iterator[tuple[processes.Process, str]]:
     """The running command and the first line that it printed."""
-    with processes.Process(processes.kvpoll("serve", "--port", "0", *options), forked=True) as process:
+    with processes.Process(
+        processes.kvpoll("serve", "--port", "0", *options), forked=True
+    ) as process:
         yield process, process.read_line()
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_it_says_where_it_listens_and_ends_when_told(number: int) -> None:
     with serving() as (process, line):
-        found = re.fullmatch(r"bootstrap server at (http://127\.0\.0\.1:\d+), profile reference, epoch \d+", line)
+        found = re.fullmatch(
+            r"bootstrap server at (http://127\.0\.0\.1:\d+), profile reference, epoch \d+", line
+        )
         assert found, line
         assert requests.get(f"{found[1]}/health", timeout=WAIT_S).text == "OK"
         process.send_signal(number)
@@ -79,7 +85,9 @@ def test_a_taken_port_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
         (("--token-file", os.devnull), "the token must be printable ASCII"),
     ],
 )
-def test_bad_input_is_one_line(options: tuple[str, ...], told: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_input_is_one_line(
+    options: tuple[str, ...], told: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert verbs.perform(["serve", *options]) == BAD_INPUT
     said = capsys.readouterr()
     assert said.out == "" and said.err.count("\n") == 1 and told in said.err

@@ -1,4 +1,6 @@
-"""The command line as a user meets it: what it prints, what it returns, and what it says of bad input."""
+"""The command line as a user meets it: what it prints, what it returns, and what it says of bad
+input.
+"""
 
 from __future__ import annotations
 
@@ -96,7 +98,7 @@ def without_wall(found: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in found.items() if name not in WALL}
 
 
-# --- the face ---------------------------------------------------------------------------------------
+# --- the face -------------------------------------------------------------------------------------
 
 
 def test_the_version_is_the_one_in_pyproject(capsys: pytest.CaptureFixture[str]) -> None:
@@ -108,7 +110,9 @@ def test_the_version_is_the_one_in_pyproject(capsys: pytest.CaptureFixture[str])
 
 
 def test_embedding_the_machine_costs_no_simulator_and_no_command_line() -> None:
-    code = "import sys, kvpoll.statemachine; print({'simpy', 'rich', 'argparse'} & set(sys.modules))"
+    code = (
+        "import sys, kvpoll.statemachine; print({'simpy', 'rich', 'argparse'} & set(sys.modules))"
+    )
     assert processes.run(processes.python("-c", code)).stdout == "set()\n"
 
 
@@ -131,7 +135,11 @@ sys.exit(main(sys.argv[1:]))
     ("words", "status", "said"),
     [
         pytest.param("doctor shm", 0, "the named transports work", marks=pytest.mark.slow),
-        ("list numbers profiles defects decisions invariants --set request_timeout_s=3601", 0, "3601"),
+        (
+            "list numbers profiles defects decisions invariants --set request_timeout_s=3601",
+            0,
+            "3601",
+        ),
         (
             "run happy",
             2,
@@ -139,19 +147,29 @@ sys.exit(main(sys.argv[1:]))
         ),
     ],
 )
-def test_what_an_embedding_engine_installs_is_enough_for_its_verbs(words: str, status: int, said: str) -> None:
+def test_what_an_embedding_engine_installs_is_enough_for_its_verbs(
+    words: str, status: int, said: str
+) -> None:
     told = processes.run(processes.python("-c", BARE, *words.split()), status=status)
     assert said in told.stdout + told.stderr and "Traceback" not in told.stderr
 
 
-# --- list -------------------------------------------------------------------------------------------
+# --- list -----------------------------------------------------------------------------------------
 
 
 def test_list_names_everything(tell: Any) -> None:
     told = tell("list")
     assert told.status == 0
     headings = [line for line in told.out.splitlines() if line.isupper()]
-    assert headings == ["SCENARIOS", "PROFILES", "DEFECTS", "DECISIONS", "NUMBERS", "INVARIANTS", "FAULTS"]
+    assert headings == [
+        "SCENARIOS",
+        "PROFILES",
+        "DEFECTS",
+        "DECISIONS",
+        "NUMBERS",
+        "INVARIANTS",
+        "FAULTS",
+    ]
     assert told.last == "kvpoll list --profile reference"
     found = tell("list", "--json").object
     assert [entry["id"] for entry in found["invariants"]] == list(INVARIANTS)
@@ -162,19 +180,32 @@ def test_list_names_everything(tell: Any) -> None:
 
 
 def test_list_shows_what_a_profile_has(tell: Any) -> None:
-    told = tell("list", "numbers", "defects", "--profile", "before-sglang-25125", "--set", "http_timeout_s=3", "--json")
-    numbers, defects = ({entry["name"]: entry for entry in told.object[name]} for name in ("numbers", "defects"))
+    told = tell(
+        "list",
+        "numbers",
+        "defects",
+        "--profile",
+        "before-sglang-25125",
+        "--set",
+        "http_timeout_s=3",
+        "--json",
+    )
+    numbers, defects = (
+        {entry["name"]: entry for entry in told.object[name]} for name in ("numbers", "defects")
+    )
     profile = "before-sglang-25125+http_timeout_s=3"
     assert [numbers[name][profile] for name in ("register_attempts", "http_timeout_s")] == [1, 3]
     assert defects["one-attempt-to-register"][profile] == "has it"
     assert defects["set-up-overwrites-failed"][profile] is None
 
 
-# --- reproduce --------------------------------------------------------------------------------------
+# --- reproduce ------------------------------------------------------------------------------------
 
 
 CRASHING = "sglang-0.5.23+set-up-overwrites-failed"
-"""The profile under which sglang-24772 also stops the scheduler, so that further invariants break."""
+"""The profile under which sglang-24772 also stops the scheduler, so that further
+invariants break.
+"""
 
 
 def test_reproduce_one_race_under_one_profile(tell: Any) -> None:
@@ -189,7 +220,9 @@ def test_reproduce_one_race_under_one_profile(tell: Any) -> None:
 
 
 def test_reproduce_says_everything_that_is_not_as_expected(tell: Any) -> None:
-    text = SMALL.replace('marks = ["fault', 'shows = ["S1"]\ncauses = ["sunspots"]\nmarks = ["never", "fault')
+    text = SMALL.replace(
+        'marks = ["fault', 'shows = ["S1"]\ncauses = ["sunspots"]\nmarks = ["never", "fault'
+    )
     Path("wrong.toml").write_text(text.replace("at_s = 0.2", "at_s = 0.2\nshare = 0"))
     told = tell("reproduce", "wrong.toml", "--verbose")
     assert told.status == 1
@@ -209,7 +242,7 @@ def test_reproduce_says_everything_that_is_not_as_expected(tell: Any) -> None:
     ]
 
 
-# --- run --------------------------------------------------------------------------------------------
+# --- run ------------------------------------------------------------------------------------------
 
 
 def test_an_expectation_can_be_at_least(tell: Any) -> None:
@@ -226,7 +259,10 @@ def test_run_tells_what_happened_and_how_to_repeat_it(tell: Any) -> None:
     told = tell("run", "small.toml", "--seed", "3")
     assert (told.status, told.err) == (0, "")
     lines = told.out.splitlines()
-    assert lines[:2] == ["small: a small cluster", "profile reference, seed 3, 5 s of requests and faults"]
+    assert lines[:2] == [
+        "small: a small cluster",
+        "profile reference, seed 3, 5 s of requests and faults",
+    ]
     assert lines[3:5] == ["holds: no invariant broke", "exactly as small expects"]
     assert lines[6] == "fault: dp override on R at 0.2 s"
     assert re.match(r"checked \d+ of 28 invariants on 5 requests; not exercised: S2", lines[8])
@@ -250,27 +286,35 @@ def test_a_label_or_its_changes_name_the_same_run(tell: Any) -> None:
     changes = tell("run", "sglang-22901", "--set", "dp_lookup=query", "--json").object
     assert label["as_expected"] and changes["as_expected"]
     assert label["repeat"] == "kvpoll run sglang-22901 --profile reference+dp_lookup=query --seed 0"
-    assert changes["repeat"] == "kvpoll run sglang-22901 --profile reference --set dp_lookup=query --seed 0"
+    assert (
+        changes["repeat"]
+        == "kvpoll run sglang-22901 --profile reference --set dp_lookup=query --seed 0"
+    )
     label["repeat"] = changes["repeat"]
     assert without_wall(label) == without_wall(changes)
 
 
 def test_main_draws_a_fault_of_every_kind(tell: Any) -> None:
     found = tell("run", *SHORT, "--json").object
-    assert sorted(fault["kind"] for fault in found["faults"]) == sorted(kinds().keys() - {"engine_call"})
+    assert sorted(fault["kind"] for fault in found["faults"]) == sorted(
+        kinds().keys() - {"engine_call"}
+    )
     assert found["verdict"] == "holds" and "as_expected" not in found
     assert found["repeat"] == "kvpoll run main --profile reference --minutes 0.1 --seed 0"
     other = tell("run", *SHORT, "--json", "--seed", "1").object
     assert other["faults"] != found["faults"]
     none = tell("run", *SHORT, "--json", "--faults", "none").object
     assert none["faults"] == [] and none["failed_by_first_cause"] == {}
-    assert none["repeat"] == "kvpoll run main --profile reference --minutes 0.1 --faults none --seed 0"
+    assert (
+        none["repeat"] == "kvpoll run main --profile reference --minutes 0.1 --faults none --seed 0"
+    )
 
 
 def test_run_replays_a_recorded_workload(tell: Any) -> None:
     Path("hour.jsonl").write_text("".join(REQUEST.format(1000 * number) for number in range(60)))
     found = tell("run", "--trace", "hour.jsonl", *SHORT, "--faults", "none", "--json").object
-    assert found["requests"] == found["succeeded"] == 6 + 8  # 6 s of the trace, and the probes of main
+    # 6 s of the trace, and the probes of main
+    assert found["requests"] == found["succeeded"] == 6 + 8
     assert set(found["ttft_s"]) == {"p50", "p90", "p99"} and 0 < found["ttft_s"]["p50"] < 1
 
 
@@ -282,18 +326,24 @@ def test_the_last_line_repeats_the_run(tell: Any) -> None:
 
 def test_a_seed_repeats_byte_for_byte_in_another_process() -> None:
     for hash_seed in ("1", "2"):
-        command = processes.kvpoll("run", "--minutes", "0.05", "--seed", "7", "--record", f"{hash_seed}.jsonl")
+        command = processes.kvpoll(
+            "run", "--minutes", "0.05", "--seed", "7", "--record", f"{hash_seed}.jsonl"
+        )
         processes.run(command, variables={"PYTHONHASHSEED": hash_seed})
     first, second = Path("1.jsonl").read_bytes(), Path("2.jsonl").read_bytes()
     assert first.count(b"\n") > 1000 and first == second
 
 
 def test_percentiles_are_values_that_occurred() -> None:
-    assert [percentile([3.0, 1.0, 2.0, 4.0], share) for share in (0.5, 0.9, 0.99)] == [2.0, 4.0, 4.0]
+    assert [percentile([3.0, 1.0, 2.0, 4.0], share) for share in (0.5, 0.9, 0.99)] == [
+        2.0,
+        4.0,
+        4.0,
+    ]
     assert percentile([], 0.5) is None
 
 
-# --- replay -----------------------------------------------------------------------------------------
+# --- replay ---------------------------------------------------------------------------------------
 
 
 def test_replay_compares_with_the_recording(tell: Any) -> None:
@@ -330,11 +380,15 @@ def test_replay_sees_that_a_recording_was_cut_or_goes_on(tell: Any) -> None:
     number = len(text.splitlines())
     Path("small.jsonl").write_text(text[: text.rindex("\n", 0, -1) + 1])
     told = tell("replay", "small.jsonl")
-    assert told.status == 1 and told.out.startswith(f"small.jsonl:{number}: differs\n  recorded: (end of trace)\n")
+    assert told.status == 1 and told.out.startswith(
+        f"small.jsonl:{number}: differs\n  recorded: (end of trace)\n"
+    )
     Path("small.jsonl").write_text(text + "{}\n")
     told = tell("replay", "small.jsonl")
     assert told.status == 1
-    assert told.out.startswith(f"small.jsonl:{number + 1}: differs\n  recorded: {{}}\n  repeated: (end of trace)\n")
+    assert told.out.startswith(
+        f"small.jsonl:{number + 1}: differs\n  recorded: {{}}\n  repeated: (end of trace)\n"
+    )
 
 
 def test_replay_says_that_the_scenario_has_changed(tell: Any) -> None:
@@ -346,7 +400,7 @@ def test_replay_says_that_the_scenario_has_changed(tell: Any) -> None:
     assert "since the recording: the scenario file has changed" in told.out
 
 
-# --- Ctrl-C --------------------------------------------------------------------------------------------
+# --- Ctrl-C ---------------------------------------------------------------------------------------
 
 
 def test_ctrl_c_in_one_run_leaves_a_readable_trace() -> None:
@@ -357,7 +411,10 @@ def test_ctrl_c_in_one_run_leaves_a_readable_trace() -> None:
         done = process.finish(status=130)
     assert done.stderr == ""
     out = done.stdout
-    assert "interrupted after " in out and out.splitlines()[-1] == "kvpoll run main --profile reference --seed 0"
+    assert (
+        "interrupted after " in out
+        and out.splitlines()[-1] == "kvpoll run main --profile reference --seed 0"
+    )
     with path.open() as file:
         header, events = read_trace(file, "main.jsonl")
         assert header["seed"] == 0 and sum(1 for _ in events) > 100
@@ -377,7 +434,7 @@ def test_ctrl_c_while_the_simulator_is_still_loading_is_no_traceback() -> None:
     assert (told.returncode, told.stdout, told.stderr) == (130, "", "kvpoll: interrupted\n")
 
 
-# --- bad input: one line with place, cause and mend, status 2 ---------------------------------------
+# --- bad input: one line with place, cause and mend, status 2 -------------------------------------
 
 
 def assert_refused(told: Told, message: str) -> None:
@@ -388,8 +445,16 @@ def assert_refused(told: Told, message: str) -> None:
     ("old", "new", "message"),
     [
         ("hostile_s", "hostil_s", "11: unknown key 'hostil_s' (did you mean 'hostile_s'?)"),
-        ("hostile_s = 5", "hostile_s = -5", "11: `hostile_s` must be a non-negative number, got -5"),
-        ("dp_override", "dp_overide", "14: unknown fault 'dp_overide' (did you mean 'dp_override'?)"),
+        (
+            "hostile_s = 5",
+            "hostile_s = -5",
+            "11: `hostile_s` must be a non-negative number, got -5",
+        ),
+        (
+            "dp_override",
+            "dp_overide",
+            "14: unknown fault 'dp_overide' (did you mean 'dp_override'?)",
+        ),
         ("at_s = 0.2", "at_s = -0.2", "15: `at_s` must be a non-negative number, got -0.2"),
         ("at_s = 0.2", 'target = "P7"', "15: unknown node 'P7' (did you mean 'P0'?)"),
         ("at_s = 0.5", "at_s = -0.5", "8: `at_s` must be a non-negative number, got -0.5"),
@@ -430,7 +495,10 @@ def test_a_bad_scenario_is_refused(tell: Any, old: str, new: str, message: str) 
             REQUEST.format(0) + REQUEST.format(2000)[:40],
             "2: not a whole JSON object; is the line truncated? Fetch the file again, or delete the line",
         ),
-        (REQUEST.format(-1), "1: the time must be a number from 0 on, or a date like 2024-05-10 09:00:01.5, got '-1'"),
+        (
+            REQUEST.format(-1),
+            "1: the time must be a number from 0 on, or a date like 2024-05-10 09:00:01.5, got '-1'",
+        ),
         ("", "1: the file is empty; give a workload with one request a row"),
     ],
 )
@@ -446,42 +514,75 @@ def test_a_bad_workload_is_refused(tell: Any, text: str, message: str) -> None:
         ("runn", "unknown subcommand 'runn' (did you mean 'run'?)"),
         ("--hlep", "unrecognized arguments: --hlep; see `kvpoll --help`"),
         ("run hapy", "unknown scenario 'hapy' (did you mean 'happy'?)"),
-        ("run nowhere.toml", "nowhere.toml: cannot be read: No such file or directory; check the path"),
+        (
+            "run nowhere.toml",
+            "nowhere.toml: cannot be read: No such file or directory; check the path",
+        ),
         ("run --profile refrence", "unknown profile 'refrence' (did you mean 'reference'?)"),
         ("run --sed 3", "kvpoll run has no option '--sed' (did you mean '--seed'?)"),
         ("run --sed=3", "kvpoll run has no option '--sed' (did you mean '--seed'?)"),
         ("run happy sad", "unexpected argument 'sad'; see `kvpoll run --help`"),
         ("run --seed x", "argument --seed: must be an integer, got 'x'; see `kvpoll run --help`"),
         ("run --seeds 0", "argument --seeds: must be 1 or more, got '0'; see `kvpoll run --help`"),
-        ("run --minutes -3", "argument --minutes: must be a number above 0, got '-3'; see `kvpoll run --help`"),
-        ("run --minutes ten", "argument --minutes: must be a number above 0, got 'ten'; see `kvpoll run --help`"),
+        (
+            "run --minutes -3",
+            "argument --minutes: must be a number above 0, got '-3'; see `kvpoll run --help`",
+        ),
+        (
+            "run --minutes ten",
+            "argument --minutes: must be a number above 0, got 'ten'; see `kvpoll run --help`",
+        ),
         ("run --faults som", "unknown --faults 'som' (valid: all, none, scenario)"),
         (
             "run --set dp_lookup",
             "--set dp_lookup: expected NAME=VALUE; `kvpoll list decisions numbers` shows the names",
         ),
-        ("run --set dp_lokup=1", "unknown decision or number 'dp_lokup' (did you mean 'dp_lookup'?)"),
+        (
+            "run --set dp_lokup=1",
+            "unknown decision or number 'dp_lokup' (did you mean 'dp_lookup'?)",
+        ),
         ("run --set dp_lookup=ask", "dp_lookup cannot be 'ask' (valid: derive, query)"),
         ("run --set http_timeout_s=-1", "http_timeout_s must be a non-negative number, got '-1'"),
-        ("run --defect gone.toml", "gone.toml: cannot be read: No such file or directory; check the path"),
-        ("run --seeds 2 --record x", "--seeds cannot be combined with --record, --real or --engine"),
+        (
+            "run --defect gone.toml",
+            "gone.toml: cannot be read: No such file or directory; check the path",
+        ),
+        (
+            "run --seeds 2 --record x",
+            "--seeds cannot be combined with --record, --real or --engine",
+        ),
         ("run --store x", "--store requires --seeds N"),
         ("run --jobs 2", "--jobs requires --seeds N"),
-        ("run happy --record small.toml/x", "small.toml/x: cannot be written: File exists; choose another path"),
+        (
+            "run happy --record small.toml/x",
+            "small.toml/x: cannot be written: File exists; choose another path",
+        ),
         (
             "run happy --seeds 1 --store small.toml/x",
             "small.toml/x: cannot be used as a store: File exists; choose another --store",
         ),
-        ("explore one-room-small --out small.toml", "small.toml: cannot be written: File exists; choose another path"),
+        (
+            "explore one-room-small --out small.toml",
+            "small.toml: cannot be written: File exists; choose another path",
+        ),
         ("reproduce hapy", "unknown scenario 'hapy' (did you mean 'happy'?)"),
         (
             "reproduce happy --profile refrence",
             "--profile: none of these scenarios has an expectation for 'refrence' (did you mean 'reference'?)",
         ),
         ("list fault", "unknown section 'fault' (did you mean 'faults'?)"),
-        ("list numbers --profile refrence", "unknown profile 'refrence' (did you mean 'reference'?)"),
-        ("replay nowhere.jsonl", "nowhere.jsonl: cannot be read: No such file or directory; check the path"),
-        ("replay small.toml", 'small.toml:1: a kvpoll trace starts with a header line {"kvpoll_trace": 1, ...}'),
+        (
+            "list numbers --profile refrence",
+            "unknown profile 'refrence' (did you mean 'reference'?)",
+        ),
+        (
+            "replay nowhere.jsonl",
+            "nowhere.jsonl: cannot be read: No such file or directory; check the path",
+        ),
+        (
+            "replay small.toml",
+            'small.toml:1: a kvpoll trace starts with a header line {"kvpoll_trace": 1, ...}',
+        ),
     ],
 )
 def test_a_bad_command_is_refused(tell: Any, words: str, message: str) -> None:
@@ -496,7 +597,10 @@ def test_a_trace_that_cannot_be_repeated_is_refused(tell: Any) -> None:
     message = "other.jsonl:1: cannot repeat 'rm -r x': it does not begin with `kvpoll run`"
     assert_refused(tell("replay", "other.jsonl"), message)
     Path("other.jsonl").write_bytes(b"\xff\xfe")
-    assert_refused(tell("replay", "other.jsonl"), "other.jsonl:1: is not UTF-8 text; a kvpoll trace was expected")
+    assert_refused(
+        tell("replay", "other.jsonl"),
+        "other.jsonl:1: is not UTF-8 text; a kvpoll trace was expected",
+    )
 
 
 def test_a_scenario_without_expectations_cannot_be_reproduced(tell: Any) -> None:
@@ -511,10 +615,12 @@ def test_no_verb_shows_the_verbs(tell: Any) -> None:
     assert told.status == 2 and "reproduce" in told.err and told.out == ""
 
 
-# --- defects, pipes, terminals ----------------------------------------------------------------------
+# --- defects, pipes, terminals --------------------------------------------------------------------
 
 
-def test_a_defect_is_one_line_and_its_details_wait_for_kvpoll_debug(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_defect_is_one_line_and_its_details_wait_for_kvpoll_debug(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def broken() -> None:
         raise RuntimeError("two\nlines")
 
@@ -535,7 +641,9 @@ def test_a_reader_that_leaves_early_is_no_error() -> None:
     assert told.stderr == ""
 
 
-def test_a_narrow_terminal_gets_the_seed_lines_below_the_table(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_narrow_terminal_gets_the_seed_lines_below_the_table(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("COLUMNS", "90")
     line = "kvpoll run sglang-24772 --profile before-sglang-24772 --seed 0"
@@ -548,7 +656,9 @@ def test_a_narrow_terminal_gets_the_seed_lines_below_the_table(tell: Any, monkey
     assert "4 of 4" in wide.err or "3 of 4" in wide.err
 
 
-def test_seed_lines_stay_whole_beside_a_progress_bar(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_seed_lines_stay_whole_beside_a_progress_bar(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("COLUMNS", "60")
     told = tell("run", "small.toml", "--verbose", "--seeds", "1")
@@ -556,11 +666,13 @@ def test_seed_lines_stay_whole_beside_a_progress_bar(tell: Any, monkeypatch: pyt
     assert "seed 0 " in line and line.rstrip().endswith("failed")
 
 
-# --- verbs that hand over ---------------------------------------------------------------------------
+# --- verbs that hand over -------------------------------------------------------------------------
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("adapter_minutes", [0.2, pytest.param(None, marks=pytest.mark.long)], ids=["short", "whole"])
+@pytest.mark.parametrize(
+    "adapter_minutes", [0.2, pytest.param(None, marks=pytest.mark.long)], ids=["short", "whole"]
+)
 def test_demo_shows_the_races_and_a_run(
     tell: Any, monkeypatch: pytest.MonkeyPatch, adapter_minutes: float | None
 ) -> None:
@@ -575,7 +687,9 @@ def test_demo_shows_the_races_and_a_run(
     for race in ("sglang#24772", "sglang#26912", "sglang#22901", "sglang#25125", "sglang#21299"):
         rows = [cells for line in lines if (cells := re.split(r"\s{2,}", line))[0] == race]
         verdicts = {cells[1]: cells[2] for cells in rows}
-        assert next(iter(verdicts)).startswith("before-") and next(iter(verdicts.values())) == "breaks"
+        assert (
+            next(iter(verdicts)).startswith("before-") and next(iter(verdicts.values())) == "breaks"
+        )
         assert verdicts["reference"] == "holds"
     assert "runs exactly as expected" in told.out and "holds: no invariant broke" in told.out
     assert told.last == "kvpoll demo --seed 0"

@@ -16,7 +16,9 @@ TITLE = "Zoë 预填充"
 PROGRAM = "program"
 LIBRARY = "library"
 RESTARTED = "restarted"
-"""The program after it has restarted itself in UTF-8 mode, which it does before it reads its arguments."""
+"""The program after it has restarted itself in UTF-8 mode, which it does before it reads its
+arguments.
+"""
 CALLS_MAIN = "import sys; from kvpoll.cli import main; sys.exit(main(sys.argv[1:]))"
 BUG = "--profile before-sglang-24772"
 
@@ -32,15 +34,25 @@ def _files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def run(line: str, how: str = RESTARTED, **more: str) -> tuple[int, bytes, bytes]:
     words = line.split()
-    command = processes.python("-c", CALLS_MAIN, *words) if how == LIBRARY else processes.kvpoll(*words)
+    command = (
+        processes.python("-c", CALLS_MAIN, *words) if how == LIBRARY else processes.kvpoll(*words)
+    )
     variables = ASCII | more | ({"PYTHONUTF8": "1"} if how == RESTARTED else {})
     done = processes.run(command, status=None, variables=variables, forked=how == RESTARTED)
-    return done.returncode, done.stdout.encode(errors="surrogateescape"), done.stderr.encode(errors="surrogateescape")
+    return (
+        done.returncode,
+        done.stdout.encode(errors="surrogateescape"),
+        done.stderr.encode(errors="surrogateescape"),
+    )
 
 
 @pytest.mark.parametrize(
     ("line", "how"),
-    [("run é.toml", RESTARTED), (f"reproduce é.toml {BUG}", RESTARTED), ("list defects --defect mine.toml", PROGRAM)],
+    [
+        ("run é.toml", RESTARTED),
+        (f"reproduce é.toml {BUG}", RESTARTED),
+        ("list defects --defect mine.toml", PROGRAM),
+    ],
 )
 def test_a_title_is_printed(line: str, how: str) -> None:
     status, out, err = run(line, how)
@@ -48,7 +60,9 @@ def test_a_title_is_printed(line: str, how: str) -> None:
 
 
 @pytest.mark.parametrize("terminal", [{}, {"FORCE_COLOR": "1"}])
-def test_a_program_that_calls_main_gets_escapes_and_paths_that_can_be_pasted(terminal: dict[str, str]) -> None:
+def test_a_program_that_calls_main_gets_escapes_and_paths_that_can_be_pasted(
+    terminal: dict[str, str],
+) -> None:
     status, out, _ = run("run é.toml", LIBRARY, **terminal)
     assert status == 0 and rb"Zo\xeb \u9884" in out and "kvpoll run 'é.toml'".encode() in out
 
@@ -76,7 +90,9 @@ def test_files_of_a_utf8_locale_replay_validate_and_resume() -> None:
 def test_a_path_inside_a_scenario_is_found() -> None:
     request = {"timestamp": 0, "input_length": 600, "output_length": 5, "hash_ids": [0, 1]}
     Path("é.jsonl").write_text(json.dumps(request) + "\n")
-    Path("load.toml").write_text('title = "x"\n[workload]\nkind = "mooncake"\npath = "é.jsonl"\n', encoding="utf-8")
+    Path("load.toml").write_text(
+        'title = "x"\n[workload]\nkind = "mooncake"\npath = "é.jsonl"\n', encoding="utf-8"
+    )
     assert run("run load.toml", PROGRAM)[::2] == (0, b"")
 
 
@@ -86,7 +102,9 @@ def test_a_program_that_calls_main_is_told_how_to_open_such_a_path() -> None:
     assert status == 2 and err.endswith(b"set PYTHONUTF8=1\n")
 
 
-@pytest.mark.parametrize("line", ["é", "list é", "doctor é", "up --kill é", "serve --token-file é", "bench é"])
+@pytest.mark.parametrize(
+    "line", ["é", "list é", "doctor é", "up --kill é", "serve --token-file é", "bench é"]
+)
 def test_a_bad_argument_is_quoted_as_it_was_typed(line: str) -> None:
     status, _, err = run(line, PROGRAM if line == "é" else RESTARTED)
     assert (status, err.count(b"\n")) == (2, 1) and "é".encode() in err

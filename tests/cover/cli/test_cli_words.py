@@ -1,4 +1,6 @@
-"""The command line explains itself: every row is described, and every invariant id comes with words."""
+"""The command line explains itself: every row is described, and every invariant id comes with
+words.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +21,18 @@ from kvpoll.sim.outcomes.symptoms import SYMPTOMS
 from kvpoll.spec.invariants import INVARIANTS
 
 RACE = "sglang-24772 --profile before-sglang-24772"
-PRIVATE_WORDS = re.compile(r"\b(mend|verbs?|life|lives|judged?|deeds?|nobody|stands? still|(is|it) away|says)\b", re.I)
+PRIVATE_WORDS = re.compile(
+    r"\b(mend|verbs?|life|lives|judged?|deeds?|nobody|stands? still|(is|it) away|says)\b", re.I
+)
 
 
 def test_list_numbers_describes_every_row(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["list", "numbers", "--json"]) == 0
     rows = json.loads(capsys.readouterr().out)["numbers"]
-    assert len(rows) >= 20 and [row["name"] for row in rows if len((row["says"] or "").split()) < 5] == []
+    assert (
+        len(rows) >= 20
+        and [row["name"] for row in rows if len((row["says"] or "").split()) < 5] == []
+    )
 
 
 def test_every_invariant_has_its_own_symptom() -> None:
@@ -40,23 +47,38 @@ def test_the_demo_is_narrow_and_leads_with_the_five_races_in_words(
     monkeypatch.setattr(demo, "RUN", ("run", "--minutes", "0.2"))
     # The runs with each adapter's settings have their full length in test_cli.py.
     monkeypatch.setattr(
-        demo, "Plan", lambda name, *more, **named: Plan(name, *more, **named, minutes=0.2 if name == MAIN else None)
+        demo,
+        "Plan",
+        lambda name, *more, **named: Plan(
+            name, *more, **named, minutes=0.2 if name == MAIN else None
+        ),
     )
     assert main(["demo"]) == 0
     out = capsys.readouterr().out
     assert max(map(len, out.splitlines())) <= 100
     races = out.split("\n\n")[1:6]
-    assert [race.partition(":")[0] for race in races] == [f"sglang#{n}" for n in (24772, 26912, 22901, 25125, 21299)]
+    assert [race.partition(":")[0] for race in races] == [
+        f"sglang#{n}" for n in (24772, 26912, 22901, 25125, 21299)
+    ]
     for race, invariant in zip(races, ("S3", "R1", "S6", "L4", "S7"), strict=True):
         assert f"- {SYMPTOMS[invariant]} ({invariant})" in race
         assert "breaks under before-" in race and "holds under after-" in race
     assert "(+" not in out and "events/s" not in out and "holds: no invariant broke" in out
 
 
-def test_the_words_come_from_the_run_and_not_from_the_expectation(capsys: pytest.CaptureFixture[str]) -> None:
-    [row] = reproduce.play(read(["reproduce", "sglang-22901", "--profile", "before-sglang-22901"]), Screen())
-    for broken, expected in (({"R1": row.outcome.violations["R1"]}, SYMPTOMS["R1"]), ({}, "holds under before-")):
-        reproduce.show_race([row._replace(outcome=replace(row.outcome, violations=broken))], False, Screen())
+def test_the_words_come_from_the_run_and_not_from_the_expectation(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    [row] = reproduce.play(
+        read(["reproduce", "sglang-22901", "--profile", "before-sglang-22901"]), Screen()
+    )
+    for broken, expected in (
+        ({"R1": row.outcome.violations["R1"]}, SYMPTOMS["R1"]),
+        ({}, "holds under before-"),
+    ):
+        reproduce.show_race(
+            [row._replace(outcome=replace(row.outcome, violations=broken))], False, Screen()
+        )
         out = capsys.readouterr().out
         assert expected in out and SYMPTOMS["S6"] not in out
 
@@ -95,4 +117,6 @@ def test_the_lists_are_plain(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_the_command_reference_is_not_stale() -> None:
     page = Path(__file__).resolve().parents[3] / "docs" / "commands.md"
-    assert page.read_text(encoding="utf-8") == reference.page(), "docs/commands.md is stale: run `make docs`"
+    assert page.read_text(encoding="utf-8") == reference.page(), (
+        "docs/commands.md is stale: run `make docs`"
+    )

@@ -13,7 +13,9 @@ def test_shrink_names_the_flag_that_it_refuses(capsys):
 
 def test_the_repeat_line_of_validate_keeps_a_defect_file(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    Path("mine.toml").write_text('title = "mine"\n[receiver]\nSetupFinished = ["+ Failed -> WaitingForInput"]\n')
+    Path("mine.toml").write_text(
+        'title = "mine"\n[receiver]\nSetupFinished = ["+ Failed -> WaitingForInput"]\n'
+    )
     assert main(["run", "happy", "--defect", "mine.toml", "--record", "trace.jsonl"]) == 0
     assert main(["validate", "trace.jsonl", "--defect", "mine.toml"]) == 0
     repeat = shlex.split(capsys.readouterr().out.splitlines()[-1])

@@ -1,4 +1,6 @@
-"""`kvpoll run FILE --engine NAME`: what cannot be staged is told in one line before anything starts."""
+"""`kvpoll run FILE --engine NAME`: what cannot be staged is told in one line before anything
+starts.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,10 @@ def test_what_cannot_be_staged_is_named() -> None:
     assert refused(scenario("write-late")) == (
         "cannot inject fault 'write_late': the own connector has no fault hooks; remove it, or pass --faults none"
     )
-    assert refused(scenario("room-again")) == "requests cannot set a room number with the own connector"
+    assert (
+        refused(scenario("room-again"))
+        == "requests cannot set a room number with the own connector"
+    )
     assert refused(scenario("sglang-25125")).startswith("prefill has several engines or ranks")
     killed = scenario("prefill-killed")
     server = dataclasses.replace(killed.faults[0], target="B0")
@@ -95,17 +100,24 @@ def test_options_that_would_do_nothing_are_refused(
 
 
 @pytest.mark.skipif(find_spec("vllm") is not None, reason="vLLM is installed here")
-def test_an_engine_that_is_not_installed_is_told_with_the_way_to_it(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_engine_that_is_not_installed_is_told_with_the_way_to_it(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     assert main(["run", "prefill-killed", "--engine", "vllm"]) == 2
     assert (
-        "not installed in this environment; in a checkout, run `make .venv-vllm/.installed`" in capsys.readouterr().err
+        "not installed in this environment; in a checkout, run `make .venv-vllm/.installed`"
+        in capsys.readouterr().err
     )
     assert main(["run", "prefill-killed", "--connector", "nixl"]) == 2
     assert "requires --engine" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(("message", "is_kept"), [("its whole log is {log}", True), ("another problem", False)])
-def test_the_servers_folder_is_kept_only_if_the_error_names_a_log_in_it(message, is_kept, tmp_path, monkeypatch):
+@pytest.mark.parametrize(
+    ("message", "is_kept"), [("its whole log is {log}", True), ("another problem", False)]
+)
+def test_the_servers_folder_is_kept_only_if_the_error_names_a_log_in_it(
+    message, is_kept, tmp_path, monkeypatch
+):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with pytest.raises(BadInput), scratch_folder("vllm") as folder:
         log = folder / "prefill.log"

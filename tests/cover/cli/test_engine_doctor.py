@@ -1,4 +1,6 @@
-"""``kvpoll doctor``: every transport is tried in a child, and what goes wrong there is a finding."""
+"""``kvpoll doctor``: every transport is tried in a child, and what goes wrong there is
+a finding.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,10 @@ def test_the_default_transports_are_really_used(capsys: pytest.CaptureFixture[st
     assert verbs.perform(["doctor", "--json", "shm", "tcp"]) == HOLDS
     told = json.loads(capsys.readouterr().out)
     assert told["healthy"] is True
-    assert [(found["name"], found["usable"]) for found in told["findings"]] == [("shm", True), ("tcp", True)]
+    assert [(found["name"], found["usable"]) for found in told["findings"]] == [
+        ("shm", True),
+        ("tcp", True),
+    ]
 
 
 def test_what_is_missing_is_told_with_the_mend(
@@ -52,7 +57,9 @@ def test_what_is_missing_is_told_with_the_mend(
     assert "nixl       no      nixl is not installed; pip install nixl" in lines
     assert lines[-1] == "kvpoll doctor nixl"
     assert verbs.perform(["doctor"]) == VIOLATED
-    assert "failed: shm, tcp\n" in capsys.readouterr().out, "an extra that was not named may be missing"
+    assert "failed: shm, tcp\n" in capsys.readouterr().out, (
+        "an extra that was not named may be missing"
+    )
 
 
 def lacks_a_gid(name: str) -> None:
@@ -65,7 +72,10 @@ def test_the_librarys_output_and_the_checks_of_the_host_give_the_cause(monkeypat
     monkeypatch.setenv("UCX_NET_DEVICES", "absent:1")
     assert verbs.perform(["doctor", "mooncake"]) == VIOLATED
     printed = capsys.readouterr().out
-    assert "MC_GID_INDEX" in printed and "no-device on this host: UCX_NET_DEVICES names absent:1" in printed
+    assert (
+        "MC_GID_INDEX" in printed
+        and "no-device on this host: UCX_NET_DEVICES names absent:1" in printed
+    )
 
 
 LOCAL = "--hosts localhost localhost"
@@ -91,12 +101,18 @@ def test_a_qualification_with_bad_arguments_does_not_start(arguments, message, c
 
 def test_an_engine_that_crashes_is_a_finding(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transport_check, "use", crashes)
-    assert try_one("nixl", LIMIT_S) == Finding("nixl", False, "the test process was killed by SIGSEGV")
+    assert try_one("nixl", LIMIT_S) == Finding(
+        "nixl", False, "the test process was killed by SIGSEGV"
+    )
     monkeypatch.setattr(transport_check, "use", leaves)
-    assert try_one("mooncake", LIMIT_S).note == "the test process exited with status 3: the last line"
+    assert (
+        try_one("mooncake", LIMIT_S).note == "the test process exited with status 3: the last line"
+    )
 
 
-def test_an_engine_that_hangs_is_a_finding_and_leaves_no_process(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_engine_that_hangs_is_a_finding_and_leaves_no_process(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(transport_check, "use", hangs)
     assert try_one("nixl", 1.0) == Finding("nixl", False, "timed out after 1 s")
     assert multiprocessing.active_children() == []
@@ -104,4 +120,7 @@ def test_an_engine_that_hangs_is_a_finding_and_leaves_no_process(monkeypatch: py
 
 def test_an_unknown_name_is_bad_input(capsys: pytest.CaptureFixture[str]) -> None:
     assert verbs.perform(["doctor", "mooncak"]) == BAD_INPUT
-    assert capsys.readouterr().err == "kvpoll: unknown transport 'mooncak' (did you mean 'mooncake'?)\n"
+    assert (
+        capsys.readouterr().err
+        == "kvpoll: unknown transport 'mooncak' (did you mean 'mooncake'?)\n"
+    )

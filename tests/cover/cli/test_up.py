@@ -1,4 +1,6 @@
-"""`kvpoll up` and `kvpoll run --real` before anything runs: what they understand, and what they refuse in one line."""
+"""`kvpoll up` and `kvpoll run --real` before anything runs: what they understand, and what they
+refuse in one line.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,10 @@ def _nothing_starts(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_what_is_to_be_done_has_its_times_and_the_line_says_it_again() -> None:
     words = "--kill decode0 --at 3 --for 1 --kill D1 --stop bootstrap1 --at 7 --for 2 --restart prefill0 --seed 0"
     asked = verbs.read(["up", *words.split()])
-    found = [(fault.id, fault.target, fault.at_s, fault.for_s) for fault in up.wanted(asked).scenario.faults]
+    found = [
+        (fault.id, fault.target, fault.at_s, fault.for_s)
+        for fault in up.wanted(asked).scenario.faults
+    ]
     assert found == [
         ("kill-0", "D0", 3, 1),
         ("kill-1", "D1", 5, 2),
@@ -49,25 +54,35 @@ def test_what_is_to_be_done_has_its_times_and_the_line_says_it_again() -> None:
         ("up --transport carrier-pigeon", "unknown --transport 'carrier-pigeon'"),
         ("up --record /proc/nowhere/trace", "cannot be written"),
         ("up --kil D0", "kvpoll up has no option '--kil' (did you mean '--kill'?)"),
-        ("run main --real", "cannot be injected into real processes; remove them, or pass --faults none"),
+        (
+            "run main --real",
+            "cannot be injected into real processes; remove them, or pass --faults none",
+        ),
         ("run happy --real --seeds 3", "--seeds cannot be combined with"),
         ("run happy --real --speed 1000", "--speed 1000: must be at most 200"),
         ("run happy --speed 3", "--speed requires --real"),
         ("reproduce happy --transport tcp", "--transport requires --real"),
     ],
 )
-def test_bad_input_is_one_line_and_nothing_starts(words: str, told: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_input_is_one_line_and_nothing_starts(
+    words: str, told: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main(words.split()) == 2
     out, err = capsys.readouterr()
     assert out == "" and err.startswith("kvpoll: ") and err.count("\n") == 1 and told in err
 
 
-def test_an_order_is_not_staged_on_real_processes(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_order_is_not_staged_on_real_processes(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     """It was left out in silence, and the verdict was of another run."""
     path = tmp_path / "ordered.toml"
     path.write_text('title = "x"\norder = ["R dispatches: r0"]\n[workload]\nkind = "synthetic"\n')
     assert main(["run", str(path), "--real"]) == 2
-    assert f"{path}:2: only the simulator can follow an `order`; remove --real" in capsys.readouterr().err
+    assert (
+        f"{path}:2: only the simulator can follow an `order`; remove --real"
+        in capsys.readouterr().err
+    )
 
 
 def test_the_line_of_a_real_run_stages_it_again() -> None:
@@ -79,7 +94,9 @@ def test_the_line_of_a_real_run_stages_it_again() -> None:
 
 
 @pytest.mark.parametrize(("more", "transport"), [("", "tcp"), (" --transport shm", "shm")])
-def test_a_real_run_has_its_adapters_transport_unless_another_is_chosen(more: str, transport: str) -> None:
+def test_a_real_run_has_its_adapters_transport_unless_another_is_chosen(
+    more: str, transport: str
+) -> None:
     line = f"kvpoll run happy --profile reference --adapter vllm --seed 0 --real --speed 20{more}"
     arguments = verbs.read(line.split()[1:])
     staging = staged(prepare(plan_of(arguments)), arguments)

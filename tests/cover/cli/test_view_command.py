@@ -1,4 +1,6 @@
-"""``kvpoll view``: its inputs, its three outputs, and the timeline that they share. The page itself is tested in a browser."""
+"""``kvpoll view``: its inputs, its three outputs, and the timeline that they share. The page itself
+is tested in a browser.
+"""
 
 import base64
 import gzip
@@ -60,7 +62,11 @@ def test_a_recorded_run_shows_the_same_as_its_simulation():
 def test_a_step_that_the_profile_forbids_is_marked():
     recorded()
     _, fixed = runs_of("race.jsonl", "--compare", "after-sglang-24772")
-    marked = [label for kind, label, tone, _ in fixed["notes"] if kind == "Stepped" and tone == "violation"]
+    marked = [
+        label
+        for kind, label, tone, _ in fixed["notes"]
+        if kind == "Stepped" and tone == "violation"
+    ]
     assert marked == ["SetupFinished: Failed → WaitingForInput"]
 
 
@@ -69,7 +75,11 @@ def test_endpoint_traces_are_merged_and_their_lanes_get_roles():
     for path in ENDPOINTS:
         Path("traces", path.name).write_bytes(path.read_bytes())
     (run,) = runs_of("traces")
-    assert run["lanes"] == [["B:127.0.0.1:34279", "bootstrap"], ["127.0.0.1:34279", "prefill"], ["decode0", "decode"]]
+    assert run["lanes"] == [
+        ["B:127.0.0.1:34279", "bootstrap"],
+        ["127.0.0.1:34279", "prefill"],
+        ["decode0", "decode"],
+    ]
     assert Counter((link[0], link[-1]) for link in run["links"]) == {
         ("message", "arrived"): 5,
         ("request", "arrived"): 4,
@@ -94,7 +104,9 @@ def test_a_truncated_trace_keeps_its_violation_and_says_so(cut):
 
 
 def test_a_trace_of_an_unknown_profile_keeps_its_recorded_violations():
-    Path("own.jsonl").write_bytes(recorded().replace(b'"before-sglang-24772"', b'"reference+my-bug"'))
+    Path("own.jsonl").write_bytes(
+        recorded().replace(b'"before-sglang-24772"', b'"reference+my-bug"')
+    )
     (run,) = runs_of("own.jsonl")
     assert "reference+my-bug is not known" in run["notices"][0] and "(S3)" in run["headline"]
 
@@ -145,7 +157,9 @@ def test_the_page_needs_no_matplotlib():
 
 
 def test_a_trace_of_an_instrumented_sglang_shows_the_steps_that_explain_it():
-    own, reference = runs_of(sglang_lines.written(Path("sglang.jsonl"), sglang_lines.happy()), "--compare", "reference")
+    own, reference = runs_of(
+        sglang_lines.written(Path("sglang.jsonl"), sglang_lines.happy()), "--compare", "reference"
+    )
     assert own["first"] is None and ["poll", "Success"] in [span[2:4] for span in own["spans"]]
     assert reference["notices"][0].startswith("reference does not explain line ")
 
@@ -167,7 +181,10 @@ def test_the_perfetto_export_follows_the_schema_and_joins_each_message_by_a_flow
         if packet.HasField("track_descriptor"):
             track = packet.track_descriptor
             assert track.uuid not in tracks
-            tracks[track.uuid] = (*(tracks[track.parent_uuid] if track.parent_uuid else ()), track.name)
+            tracks[track.uuid] = (
+                *(tracks[track.parent_uuid] if track.parent_uuid else ()),
+                track.name,
+            )
             continue
         event, track = packet.track_event, packet.track_event.track_uuid
         assert packet.trusted_packet_sequence_id and packet.timestamp >= now[track]
@@ -178,9 +195,16 @@ def test_the_perfetto_export_follows_the_schema_and_joins_each_message_by_a_flow
         elif event.type == TrackEvent.TYPE_SLICE_END:
             slices.add((*tracks[track], open_slices.pop(track)))
         starts |= dict.fromkeys(event.flow_ids, (event.name, tracks[track][1]))
-        flows += [(*starts.pop(flow), event.name, tracks[track][1]) for flow in event.terminating_flow_ids]
+        flows += [
+            (*starts.pop(flow), event.name, tracks[track][1]) for flow in event.terminating_flow_ids
+        ]
     assert not open_slices and not starts
-    assert ("sends Metadata to P0/pp1", "D0 decode", "receives Metadata from D0", "P0/pp1 prefill") in flows
+    assert (
+        "sends Metadata to P0/pp1",
+        "D0 decode",
+        "receives Metadata from D0",
+        "P0/pp1 prefill",
+    ) in flows
     assert ("after-sglang-27028", "D0 decode", "poll", "WaitingForInput (r0)") in slices
 
 
@@ -195,15 +219,22 @@ def test_pages_change_owner_one_release_at_a_time_and_a_write_in_flight_links_bo
             trace.WriteLanded(0, "D0", 1, old, (1, 2)),
         ]
     )
-    holds = [(hold.pair[0], set(hold.pages), hold.begin, hold.end, hold.is_open) for hold in timeline.holds]
+    holds = [
+        (hold.pair[0], set(hold.pages), hold.begin, hold.end, hold.is_open)
+        for hold in timeline.holds
+    ]
     assert holds == [(1, {2}, 0, 2, False), (1, {1}, 0, 4, True), (2, {2}, 3, 4, True)]
     assert [(link.pair, owner) for link, owner in timeline.trespasses] == [(old.pair, new.pair)]
 
 
-@pytest.mark.parametrize(("violation", "kept"), [(None, range(22, 30)), (2, range(8)), (15, range(10, 18))])
+@pytest.mark.parametrize(
+    ("violation", "kept"), [(None, range(22, 30)), (2, range(8)), (15, range(10, 18))]
+)
 def test_an_excerpt_of_a_long_run_keeps_the_first_violation(violation, kept):
     excerpt = Excerpt(limit=8)
     for t in range(30):
-        excerpt.append(trace.Violated(t, "D0", "S1", None, "") if t == violation else trace.Healed(t, "R"))
+        excerpt.append(
+            trace.Violated(t, "D0", "S1", None, "") if t == violation else trace.Healed(t, "R")
+        )
     assert [event.t for event in excerpt.events] == list(kept)
     assert excerpt.notices == [f"Only events {kept[0] + 1} to {kept[-1] + 1} of 30 are shown."]

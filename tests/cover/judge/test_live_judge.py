@@ -1,4 +1,6 @@
-"""A cluster judged while it runs: traces that grow are merged, and what breaks is told once, as early as it can be."""
+"""A cluster judged while it runs: traces that grow are merged, and what breaks is told once, as
+early as it can be.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,9 @@ def test_two_traces_are_judged_in_order_of_time(judge: LiveJudge, tmp_path: Path
     assert judge.watch.counts == {}
 
 
-def test_a_line_that_is_cut_waits_and_one_that_is_late_is_judged_as_it_comes(judge: LiveJudge, tmp_path: Path) -> None:
+def test_a_line_that_is_cut_waits_and_one_that_is_late_is_judged_as_it_comes(
+    judge: LiveJudge, tmp_path: Path
+) -> None:
     one, other = Trace(judge, tmp_path / "D0"), Trace(judge, tmp_path / "R")
     one.write(reserved(1.0, 1))
     other.write(NodeStarted(5.0, "P0", 0))
@@ -77,8 +81,26 @@ def test_a_bound_is_judged_although_nothing_more_happens(judge: LiveJudge, tmp_p
     steps = [("P0", "sender", "Bootstrapping", 1.0), ("D0", "receiver", "Bootstrapping", 1.0)]
     own = Incarnation(7, 0, 0)
     empty: tuple[Any, ...] = ("Unreserved", "Unreserved", None, ())
-    trace.write(*(Stepped(t, n, r, own, "RequestOpened", own, None, "Absent", p, *empty) for n, r, p, t in steps))
-    trace.write(Stepped(2.0, "D0", "receiver", own, "AbortRequested", own, None, "Bootstrapping", "Failed", *empty))
+    trace.write(
+        *(
+            Stepped(t, n, r, own, "RequestOpened", own, None, "Absent", p, *empty)
+            for n, r, p, t in steps
+        )
+    )
+    trace.write(
+        Stepped(
+            2.0,
+            "D0",
+            "receiver",
+            own,
+            "AbortRequested",
+            own,
+            None,
+            "Bootstrapping",
+            "Failed",
+            *empty,
+        )
+    )
     assert judge.look(2.0 + BOUNDS.propagate_s) == []
     (violated,) = judge.look(2.1 + BOUNDS.propagate_s)
     assert (violated.invariant, violated.node) == ("L2", "P0")

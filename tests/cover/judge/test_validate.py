@@ -1,4 +1,6 @@
-"""`kvpoll validate` on traces of kvpoll: what a profile explains, what it does not, and what is no trace at all."""
+"""`kvpoll validate` on traces of kvpoll: what a profile explains, what it does not, and what is no
+trace at all.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +80,10 @@ def test_the_mended_profile_names_the_step_of_the_old_defect() -> None:
     found = judged.first
     assert found is not None and judged.unexplained == 1
     assert judged.line == line_of(DEFECTIVE, fact="SetupFinished", poll_before="Failed")
-    assert found.event.startswith("D0 SetupFinished, room ") and "Failed/Unreserved -> WaitingForInput" in found.event
+    assert (
+        found.event.startswith("D0 SetupFinished, room ")
+        and "Failed/Unreserved -> WaitingForInput" in found.event
+    )
     assert found.before == "Failed/Unreserved (route_refused)"
     assert found.allowed[0] == "SetupFinished is ignored in Failed/Unreserved (route_refused)"
     assert found.explained_by == ("before-sglang-24772",)
@@ -94,28 +99,66 @@ def spoil_field(name: str, value: Any) -> Spoil:
 
 
 SPOILED: dict[str, tuple[dict[str, Any], Spoil, int]] = {
-    "a step is missing": ({"fact": "RequestOpened", "role": "receiver"}, lambda objects, at: objects.pop(at), 1),
-    "a step happens twice": ({"fact": "SetupFinished"}, lambda objects, at: objects.insert(at, objects[at]), 1),
-    "another poll": ({"fact": "DestinationRegistered"}, spoil_field("poll_after", "Transferring"), 0),
-    "another poll before": ({"fact": "DestinationRegistered"}, spoil_field("poll_before", "Success"), 0),
+    "a step is missing": (
+        {"fact": "RequestOpened", "role": "receiver"},
+        lambda objects, at: objects.pop(at),
+        1,
+    ),
+    "a step happens twice": (
+        {"fact": "SetupFinished"},
+        lambda objects, at: objects.insert(at, objects[at]),
+        1,
+    ),
+    "another poll": (
+        {"fact": "DestinationRegistered"},
+        spoil_field("poll_after", "Transferring"),
+        0,
+    ),
+    "another poll before": (
+        {"fact": "DestinationRegistered"},
+        spoil_field("poll_before", "Success"),
+        0,
+    ),
     "another lease": ({"fact": "PagesReserved"}, spoil_field("lease_after", "Exposed"), 0),
     "another action": ({"fact": "RequestOpened"}, spoil_field("actions", ["ReleasePages"]), 0),
     "no action": ({"fact": "StatusReceived"}, spoil_field("actions", []), 0),
     "a cause of nothing": ({"fact": "PagesReserved"}, spoil_field("cause", "bad luck"), 0),
-    "another room's identity": ({"fact": "PagesReserved"}, spoil_field("incarnation", [1, 0, 0]), 0),
+    "another room's identity": (
+        {"fact": "PagesReserved"},
+        spoil_field("incarnation", [1, 0, 0]),
+        0,
+    ),
     "an unknown fact": ({"fact": "PagesReserved"}, spoil_field("fact", "PagesEaten"), 0),
-    "a failure reported as success": ({"fact": "StatusReceived"}, spoil_field("detail", [0, "Failed"]), 0),
-    "a detail of the wrong kind": ({"fact": "DestinationRegistered"}, spoil_field("detail", "all"), 0),
+    "a failure reported as success": (
+        {"fact": "StatusReceived"},
+        spoil_field("detail", [0, "Failed"]),
+        0,
+    ),
+    "a detail of the wrong kind": (
+        {"fact": "DestinationRegistered"},
+        spoil_field("detail", "all"),
+        0,
+    ),
     "a detail below zero": ({"fact": "DestinationRegistered"}, spoil_field("detail", [-1, 1]), 0),
-    "a detail that would fill memory": ({"fact": "DestinationRegistered"}, spoil_field("detail", [10**15, 1]), 0),
-    "a mask that would fill memory": ({"fact": "RoutesResolved"}, spoil_field("detail", [1 << BITS_MAX, 1]), 0),
+    "a detail that would fill memory": (
+        {"fact": "DestinationRegistered"},
+        spoil_field("detail", [10**15, 1]),
+        0,
+    ),
+    "a mask that would fill memory": (
+        {"fact": "RoutesResolved"},
+        spoil_field("detail", [1 << BITS_MAX, 1]),
+        0,
+    ),
     "no detail": ({"fact": "StatusReceived"}, spoil_field("detail", None), 0),
 }
 
 
 @pytest.mark.parametrize("name", SPOILED)
 def test_a_spoiled_step_is_found(name: str) -> None:
-    """``later``: a missing or doubled step shows at the next event of that room, at that line or after it."""
+    """``later``: a missing or doubled step shows at the next event of that room, at that line or
+    after it.
+    """
     where, spoil, later = SPOILED[name]
     objects = copied(REFERENCE)
     at = line_of(objects, event="Stepped", **where) - 1
@@ -129,7 +172,11 @@ def test_a_trace_may_begin_under_way() -> None:
     begun = [REFERENCE[0], *REFERENCE[line_of(REFERENCE, fact="PagesReserved") - 1 :]]
     judged = verdict(begun)
     assert judged.first is None and "rooms are older than the trace" in judged.notes[0]
-    started = [REFERENCE[0], *(each for each in REFERENCE if each.get("event") == "NodeStarted"), *begun[1:]]
+    started = [
+        REFERENCE[0],
+        *(each for each in REFERENCE if each.get("event") == "NodeStarted"),
+        *begun[1:],
+    ]
     assert verdict(started).first is not None, "a node that starts in the trace has no older rooms"
 
 
@@ -153,19 +200,39 @@ BAD: dict[str, tuple[list[str], str]] = {
     "another version": (['{"kvpoll_trace": 2}'], "1: a kvpoll trace starts with a header line"),
     "cut off": ([HEADER, STARTED, STEPPED[:60]], "3: Input data was truncated"),
     "cut off to a value": ([HEADER, "1"], "2: Expected `object`, got `int`"),
-    "unknown event": ([HEADER, STARTED.replace("NodeStarted", "NodeStartled")], "2: Invalid value 'NodeStartled'"),
-    "missing field": ([HEADER, STARTED.replace(',"epoch":0', "")], "2: Object missing required field `epoch`"),
-    "unknown field": ([HEADER, STARTED.replace("}", ',"age":1}')], "2: Object contains unknown field `age`"),
-    "a word for a number": ([HEADER, STARTED.replace('"epoch":0', '"epoch":"0"')], "2: Expected `int`, got `str`"),
+    "unknown event": (
+        [HEADER, STARTED.replace("NodeStarted", "NodeStartled")],
+        "2: Invalid value 'NodeStartled'",
+    ),
+    "missing field": (
+        [HEADER, STARTED.replace(',"epoch":0', "")],
+        "2: Object missing required field `epoch`",
+    ),
+    "unknown field": (
+        [HEADER, STARTED.replace("}", ',"age":1}')],
+        "2: Object contains unknown field `age`",
+    ),
+    "a word for a number": (
+        [HEADER, STARTED.replace('"epoch":0', '"epoch":"0"')],
+        "2: Expected `int`, got `str`",
+    ),
     "no number": ([HEADER, STARTED.replace('"t":0', '"t":NaN')], "2: JSON is malformed"),
     "unknown role": ([HEADER, STEPPED.replace('"role": "', '"role": "X')], "2: Invalid enum value"),
-    "half an identity": ([HEADER, STEPPED.replace(', 0, 0], "fact"', '], "fact"')], "2: Expected `array`"),
-    "time runs back": ([HEADER, STARTED.replace('"t":0', '"t":2'), STARTED], "3: 0.0 comes after 2.0"),
+    "half an identity": (
+        [HEADER, STEPPED.replace(', 0, 0], "fact"', '], "fact"')],
+        "2: Expected `array`",
+    ),
+    "time runs back": (
+        [HEADER, STARTED.replace('"t":0', '"t":2'), STARTED],
+        "3: 0.0 comes after 2.0",
+    ),
 }
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_bad_input_is_told_by_line(name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_bad_input_is_told_by_line(
+    name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     text, said = BAD[name]
     place = tmp_path / "bad.jsonl"
     place.write_text("".join(f"{line}\n" for line in text))
@@ -179,12 +246,22 @@ def test_bad_input_is_told_by_line(name: str, tmp_path: Path, capsys: pytest.Cap
     [
         ("none.jsonl", "none.jsonl: cannot be read: No such file"),
         (".", ".: cannot be read: Is a directory"),
-        ("good.jsonl --profile referense", "unknown profile 'referense' (did you mean 'reference'?)"),
-        ("changed.jsonl", "changed.jsonl:1: unknown decision or number 'helth' (did you mean 'health'?)"),
+        (
+            "good.jsonl --profile referense",
+            "unknown profile 'referense' (did you mean 'reference'?)",
+        ),
+        (
+            "changed.jsonl",
+            "changed.jsonl:1: unknown decision or number 'helth' (did you mean 'health'?)",
+        ),
     ],
 )
 def test_what_cannot_be_judged_is_one_line(
-    words: str, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    words: str,
+    said: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("good.jsonl").write_text(HEADER + "\n")
@@ -194,7 +271,9 @@ def test_what_cannot_be_judged_is_one_line(
     assert told.startswith(f"kvpoll: {said}"), told
 
 
-def test_a_line_without_end_is_not_read_into_memory(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_line_without_end_is_not_read_into_memory(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(trace_file, "LINE_MAX", 1000)
     place = tmp_path / "long.jsonl"
     place.write_text(HEADER + '\n{"t":0,"event":"Marked","node":"R","mark":"' + "x" * 5000 + '"}\n')
@@ -205,7 +284,9 @@ def test_a_line_without_end_is_not_read_into_memory(monkeypatch: pytest.MonkeyPa
 
 
 @pytest.fixture
-def tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
+def tell(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Any:
     monkeypatch.chdir(tmp_path)
     for name, lines in (("good", map(json.dumps, REFERENCE)), ("bad", map(json.dumps, DEFECTIVE))):
         Path(f"{name}.jsonl").write_text("".join(f"{line}\n" for line in lines))
@@ -232,13 +313,21 @@ def test_what_people_see(tell: Any) -> None:
     assert "  before: Failed/Unreserved (route_refused)" in lines
     assert "  allowed: SetupFinished is ignored in Failed/Unreserved (route_refused)" in lines
     assert "  explained by: before-sglang-24772" in lines
-    assert any(line.startswith("bad.jsonl:32: S3 breaks on D0: SetupFinished moved the room") for line in lines)
+    assert any(
+        line.startswith("bad.jsonl:32: S3 breaks on D0: SetupFinished moved the room")
+        for line in lines
+    )
 
 
 def test_one_object_for_programs(tell: Any) -> None:
     status, [line] = tell("bad.jsonl", "--profile", "after-sglang-24772", "--json")
     told = json.loads(line)
-    assert (status, told["verdict"], told["lines"], told["unexplained"]) == (1, "breaks", len(DEFECTIVE), 1)
+    assert (status, told["verdict"], told["lines"], told["unexplained"]) == (
+        1,
+        "breaks",
+        len(DEFECTIVE),
+        1,
+    )
     assert (told["first"]["line"], told["first"]["explained_by"]) == (32, ["before-sglang-24772"])
     assert told["violations"][0]["invariant"] == "S3" and told["violations"][0]["line"] == 32
 
@@ -249,7 +338,9 @@ def test_archives_and_pipes(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     assert tell("packed.jsonl.gz")[0] == 0
     Path("packed.jsonl.gz").write_bytes(packed[:-20])
     assert tell("packed.jsonl.gz")[0] == 2
-    monkeypatch.setattr("sys.stdin", SimpleNamespace(buffer=io.BytesIO(Path("good.jsonl").read_bytes())))
+    monkeypatch.setattr(
+        "sys.stdin", SimpleNamespace(buffer=io.BytesIO(Path("good.jsonl").read_bytes()))
+    )
     assert tell("-")[1][-1] == "kvpoll validate - --profile reference"
 
 

@@ -28,14 +28,17 @@ def test_both_sides_are_judged_together_over_two_lives_of_prefill(
     assert main(["validate", *names]) == 0
     assert "explained by reference; no invariant broke" in capsys.readouterr().out
 
-    # the control: prefill's first write ends after decode has given its pages to others, which no side sees alone
+    # the control: prefill's first write ends after decode has given its pages to others, which no
+    # side sees alone
     events = [json.loads(line) for line in traces[0].read_text().splitlines()]
     late = [
         event | {"t": events[-1]["t"]}
         for event in events
         if event.get("write") == 1 and event["event"] != "WritePosted"
     ]
-    events = [event for event in events if event.get("write") != 1 or event["event"] == "WritePosted"] + late
+    events = [
+        event for event in events if event.get("write") != 1 or event["event"] == "WritePosted"
+    ] + late
     traces[0].write_text("".join(json.dumps(event) + "\n" for event in events))
     assert main(["validate", names[0]]) == 0
     assert main(["validate", *names]) == 1
@@ -45,7 +48,14 @@ def test_both_sides_are_judged_together_over_two_lives_of_prefill(
 def test_traces_without_a_common_clock_are_not_read_together(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    header = {"kvpoll_trace": 1, "profile": "reference", "node": "P", "epoch": 0, "origin": 5.0, "clock": "here"}
+    header = {
+        "kvpoll_trace": 1,
+        "profile": "reference",
+        "node": "P",
+        "epoch": 0,
+        "origin": 5.0,
+        "clock": "here",
+    }
     names = [tmp_path / "a.jsonl", tmp_path / "b.jsonl"]
     for path, more, told in (
         (names[1], {"clock": "there"}, "another machine"),
@@ -53,6 +63,9 @@ def test_traces_without_a_common_clock_are_not_read_together(
     ):
         for each in names:
             each.write_text(json.dumps(header) + "\n")
-        path.write_text(json.dumps({key: value for key, value in (header | more).items() if value is not None}) + "\n")
+        path.write_text(
+            json.dumps({key: value for key, value in (header | more).items() if value is not None})
+            + "\n"
+        )
         assert main(["validate", *map(str, names)]) == 2
         assert told in capsys.readouterr().err

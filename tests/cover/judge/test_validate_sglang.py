@@ -1,4 +1,6 @@
-"""``kvpoll validate`` on traces of an instrumented SGLang: good ones, known races, and spoiled ones."""
+"""``kvpoll validate`` on traces of an instrumented SGLang: good ones, known races, and spoiled
+ones.
+"""
 
 from pathlib import Path
 
@@ -45,10 +47,16 @@ def verdict(events, profile="sglang-0.5.23"):
 
 def test_a_good_request_is_explained_by_sglang_and_not_by_the_reference(capsys):
     strict = verdict(happy(), "reference")
-    assert (strict.line, strict.first.why) == (4, "the message carries a room number and no incarnation")
+    assert (strict.line, strict.first.why) == (
+        4,
+        "the message carries a room number and no incarnation",
+    )
     assert "sglang-0.5.23" in strict.first.explained_by and not strict.broken
     assert main(["validate", "trace", "--format", "sglang"]) == 0
-    assert "explained by sglang-0.5.23; no invariant broke (14 lines, 15 steps checked)" in capsys.readouterr().out
+    assert (
+        "explained by sglang-0.5.23; no invariant broke (14 lines, 15 steps checked)"
+        in capsys.readouterr().out
+    )
     assert main(["validate", "trace", "--format", "kvpoll"]) == 2
 
 
@@ -83,19 +91,32 @@ RACES = {
 def test_a_known_race_is_explained_and_breaks_its_invariant_at_its_line(invariant):
     events, line = RACES[invariant]
     found = verdict(events)
-    assert found.first is None and {name: each.line for name, each in found.broken.items()} == {invariant: line}
+    assert found.first is None and {name: each.line for name, each in found.broken.items()} == {
+        invariant: line
+    }
 
 
 def test_success_before_publication_breaks_s5():
-    assert "S5" in verdict([*happy()[:3], heard("P0", "None", "127.0.0.1"), put("P0", B, W), *happy()[5:]]).broken
+    assert (
+        "S5"
+        in verdict(
+            [*happy()[:3], heard("P0", "None", "127.0.0.1"), put("P0", B, W), *happy()[5:]]
+        ).broken
+    )
 
 
 SPOILED = {
     "a put is missing": (lambda events: events.pop(4), 8),
-    "metadata is missing": (lambda events: events.__setitem__(3, heard("P0", "None", "127.0.0.1")), 5),
+    "metadata is missing": (
+        lambda events: events.__setitem__(3, heard("P0", "None", "127.0.0.1")),
+        5,
+    ),
     "success twice": (lambda events: events.insert(9, put("P0", W, S, WORKER)), 10),
     "backwards": (lambda events: events.insert(9, put("P0", S, W, WORKER)), 10),
-    "from Failed to Success": (lambda events: events.__setitem__(slice(8, 8), [put("P0", W, F), put("P0", F, S)]), 10),
+    "from Failed to Success": (
+        lambda events: events.__setitem__(slice(8, 8), [put("P0", W, F), put("P0", F, S)]),
+        10,
+    ),
     "decode before prefill": (lambda events: events.insert(7, events.pop(9)), 8),
     "decode without a report": (lambda events: events.pop(10), 11),
     "success of another rank": (lambda events: events.__setitem__(10, applied(rank=3)), 11),
@@ -109,7 +130,10 @@ SPOILED = {
     "cleared twice": (lambda events: events.append(put("D0", None, None)), 15),
     "failed by a stray thread": (lambda events: events.insert(5, put("P0", W, F, "Thread-99")), 6),
     "transferring on decode": (lambda events: events.insert(5, put("D0", W, T)), 6),
-    "an acknowledgement of nothing": (lambda events: events.insert(5, called("P0", "_send_abort_ack", room=ROOM)), 6),
+    "an acknowledgement of nothing": (
+        lambda events: events.insert(5, called("P0", "_send_abort_ack", room=ROOM)),
+        6,
+    ),
 }
 
 
@@ -126,12 +150,17 @@ def test_messages_of_mooncake_and_nixl():
     assert message_of(mooncake, "P") == Message("metadata", 17, "10.0.0.1:5001 10.0.0.1:7", 2)
     nixl = ["NixlMsgGuard", "17", "10.0.0.1", "5001", "<36B>", "pages", "1", "3", ""]
     assert message_of(nixl, "P") == Message("metadata", 17, "10.0.0.1:5001 <36B>", 3)
-    assert message_of(["KV_STATUS", "17", "0", "2", "broken"], "D") == Message("status", 17, "", 2, F)
+    assert message_of(["KV_STATUS", "17", "0", "2", "broken"], "D") == Message(
+        "status", 17, "", 2, F
+    )
 
 
 @pytest.mark.parametrize(
     ("old", "new", "told"),
-    [('"seq": 5', '"seq": 3', "6: seq 3 comes after 4"), (f'"to": "{S}"', '"to": "Sucess"', "9: 'to' is 'Sucess'")],
+    [
+        ('"seq": 5', '"seq": 3', "6: seq 3 comes after 4"),
+        (f'"to": "{S}"', '"to": "Sucess"', "9: 'to' is 'Sucess'"),
+    ],
 )
 def test_a_bad_line_is_named(old, new, told):
     Path("trace").write_text("\n".join(numbered(happy())).replace(old, new, 1))

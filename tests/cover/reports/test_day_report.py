@@ -1,4 +1,6 @@
-"""The comparison of an operator's day notices each way of being worse, and the committed day has none."""
+"""The comparison of an operator's day notices each way of being worse, and the committed day has
+none.
+"""
 
 from pathlib import Path
 
@@ -9,14 +11,23 @@ from kvpoll.reports.pages import day
 from kvpoll.reports.pages.day import ABORTED, RIGHT, WRONG, Episode, regressions
 
 REPORTS = Path(__file__).parents[3] / "reports"
-THEIRS = Episode("burst", "nixl", {"a": RIGHT, "b": "HTTP 400"}, {"pause": 24.0}, 9, {"/ready": 1}, [], "")
+THEIRS = Episode(
+    "burst", "nixl", {"a": RIGHT, "b": "HTTP 400"}, {"pause": 24.0}, 9, {"/ready": 1}, [], ""
+)
 
 
 @pytest.mark.parametrize(
     ("ours", "says"),
     [
         ({}, None),
-        ({"outcomes": {"a": ABORTED, "b": "HTTP 500"}, "took": {"pause": 30.0}, "failed_probes": {}}, None),
+        (
+            {
+                "outcomes": {"a": ABORTED, "b": "HTTP 500"},
+                "took": {"pause": 30.0},
+                "failed_probes": {},
+            },
+            None,
+        ),
         ({"outcomes": {"a": "HTTP 500"}}, "request 'a': HTTP 500"),
         ({"outcomes": {"b": WRONG}}, "request 'b': wrong"),
         ({"outcomes": {"only here": "HTTP 500"}}, "request 'only here'"),
@@ -35,4 +46,6 @@ def test_each_way_of_being_worse_is_named(ours, says):
 def test_the_page_is_current_and_kvpoll_is_worse_in_no_episode():
     days = day.read(REPORTS / "day.json")
     assert days.keys() == {"vllm", "sglang"} and (REPORTS / "day.md").read_text() == day.page(days)
-    assert [each for played in days.values() for both in played for each in regressions(*both)] == []
+    assert [
+        each for played in days.values() for both in played for each in regressions(*both)
+    ] == []

@@ -1,4 +1,6 @@
-"""Figures: what is read from a trace is tested by value, what is drawn is tested to be a figure at all."""
+"""Figures: what is read from a trace is tested by value, what is drawn is tested to be a figure at
+all.
+"""
 
 from __future__ import annotations
 
@@ -56,31 +58,53 @@ class Scribe:
     def add(self, *events: Any) -> None:
         self.events += events
 
-    def step(self, t: float, node: str, fact: str, poll: str | None = None, lease: str | None = None) -> None:
+    def step(
+        self, t: float, node: str, fact: str, poll: str | None = None, lease: str | None = None
+    ) -> None:
         was, held = self._poll.get(node, "Absent"), self._lease.get(node, "Unreserved")
         self._poll[node], self._lease[node] = poll or was, lease or held
         role = "sender" if node.startswith("P") else "receiver"
         self.add(
             trace.Stepped(
-                t, node, role, self.who, fact, self.who, None, was, poll or was, held, lease or held, None, ()
+                t,
+                node,
+                role,
+                self.who,
+                fact,
+                self.who,
+                None,
+                was,
+                poll or was,
+                held,
+                lease or held,
+                None,
+                (),
             )
         )
 
-    def message(self, t: float, node: str, to: str, kind: str, took_s: float = 0.002, lost: bool = False) -> None:
+    def message(
+        self, t: float, node: str, to: str, kind: str, took_s: float = 0.002, lost: bool = False
+    ) -> None:
         serial = next(self._serial)
         self.add(trace.Sent(t, node, to, kind, self.who, serial))
         ending = trace.Lost if lost else trace.Delivered
         self.add(ending(t + took_s, to, node, kind, self.who, serial))
 
-    def request(self, t: float, node: str, route: str, status: int | str, took_s: float = 0.004) -> None:
+    def request(
+        self, t: float, node: str, route: str, status: int | str, took_s: float = 0.004
+    ) -> None:
         self.add(trace.Requested(t, node, "B0", route, 0))
         self.add(trace.Answered(t + took_s, node, "B0", route, status))
 
-    def write(self, t: float, node: str, to: str, chunk: int, last: bool = False, ok: bool = True) -> None:
+    def write(
+        self, t: float, node: str, to: str, chunk: int, last: bool = False, ok: bool = True
+    ) -> None:
         write, took_s = next(self._write), 0.02
         pages = (4 * chunk, 4 * chunk + 1)
         self.add(
-            trace.WritePosted(t, node, write, self.who, to, chunk, last, pages, pages, 0 if last else None),
+            trace.WritePosted(
+                t, node, write, self.who, to, chunk, last, pages, pages, 0 if last else None
+            ),
             trace.WriteLanded(t + took_s, to, write, self.who, pages),
             trace.WriteSettled(t + took_s + 0.001, node, write, ok),
         )
@@ -89,7 +113,9 @@ class Scribe:
         return sorted(self.events, key=lambda event: event.t)
 
 
-def happy(prefill: tuple[str, ...] = ("P0",), decode: tuple[str, ...] = ("D0",), setup: bool = True) -> Scribe:
+def happy(
+    prefill: tuple[str, ...] = ("P0",), decode: tuple[str, ...] = ("D0",), setup: bool = True
+) -> Scribe:
     """One request from admission to retirement, with nothing going wrong."""
     s = Scribe()
     nodes = (*prefill, *decode)
@@ -114,7 +140,10 @@ def happy(prefill: tuple[str, ...] = ("P0",), decode: tuple[str, ...] = ("D0",),
     for place, rank in enumerate(prefill):
         skew = place * 0.05
         s.step(0.120, rank, "DestinationRegistered", "WaitingForInput", "Reserved")
-        s.add(trace.Queued(0.122, rank, "req-1", QUEUE, ""), trace.Decided(0.122, rank, "pp", "req-1", "admit"))
+        s.add(
+            trace.Queued(0.122, rank, "req-1", QUEUE, ""),
+            trace.Decided(0.122, rank, "pp", "req-1", "admit"),
+        )
         s.add(trace.CollectiveEntered(0.121, rank, "P0", 1, "min", 1, 4))
         for chunk, begin in ((0, 0.25), (1, 0.40)):
             t = begin + skew
@@ -149,7 +178,10 @@ def aborted_pipeline() -> Scribe:
     s.request(1.006, "D0", "GET /route", 404)
     s.request(1.206, "D0", "GET /route", 200)
     s.step(1.212, "D0", "RouteResolved", "WaitingForInput", "Reserved")
-    s.add(trace.FaultBegan(1.3, "P0/pp2", "f1", "delay", ()), trace.FaultEnded(1.9, "P0/pp2", "f1", "delay"))
+    s.add(
+        trace.FaultBegan(1.3, "P0/pp2", "f1", "delay", ()),
+        trace.FaultEnded(1.9, "P0/pp2", "f1", "delay"),
+    )
     s.add(trace.FaultBegan(1.35, "R", "f2", "client_abort", ()))
     s.add(trace.FaultEnded(1.35, "R", "f2", "client_abort"))
     s.message(1.352, "R", "P0/pp0", "Abort")
@@ -173,8 +205,17 @@ def stuck_pipeline() -> Scribe:
     s.step(31.37, "D0", "DeadlineReached", lease="Quarantined")
     s.add(trace.Resulted(1.38, "R", "req-1", s.pair, False, "aborted by client", None))
     for beat in range(298):
-        s.add(*(trace.CollectiveEntered(2.0 + beat, stage, "pp", beat, "min", 1, 4) for stage in STAGES))
-    s.add(trace.Violated(61.4, "P0/pp2", "L2", s.pair, "pp0 failed at 1.354 s, this stage still waits"))
+        s.add(
+            *(
+                trace.CollectiveEntered(2.0 + beat, stage, "pp", beat, "min", 1, 4)
+                for stage in STAGES
+            )
+        )
+    s.add(
+        trace.Violated(
+            61.4, "P0/pp2", "L2", s.pair, "pp0 failed at 1.354 s, this stage still waits"
+        )
+    )
     s.add(trace.Healed(120.0, "R"))
     text = "1 request is left in num_prefill_bootstrap_queue_reqs, which must be 0 with no traffic"
     s.add(*(trace.Violated(301.4, stage, "R1", s.pair, text) for stage in STAGES[2:]))
@@ -191,7 +232,10 @@ def mended_pipeline() -> Scribe:
         s.step(t + 0.2, stage, "DecisionReceived", "Failed", "Released")
     for place, stage in enumerate(STAGES):
         t = 1.37 + 0.2 * place
-        s.add(trace.Decided(t, stage, "pp", "req-1", "drop"), trace.Queued(t, stage, "req-1", QUEUE, ""))
+        s.add(
+            trace.Decided(t, stage, "pp", "req-1", "drop"),
+            trace.Queued(t, stage, "req-1", QUEUE, ""),
+        )
         s.step(t + 0.01, stage, "Cleared", "Retired")
     s.message(1.37, "D0", "P0/pp0", "Abort")
     s.message(1.39, "P0/pp0", "D0", "AbortAcknowledged")
@@ -202,9 +246,13 @@ def mended_pipeline() -> Scribe:
 
 
 def late_write() -> Scribe:
-    """Prefill dies after posting; decode gives its pages to room 78, and the write lands there (S1)."""
+    """Prefill dies after posting; decode gives its pages to room 78, and the write lands there
+    (S1).
+    """
     s = happy(setup=False)
-    s.events = [event for event in s.events if event.t <= 0.26 and not isinstance(event, trace.WriteLanded)]
+    s.events = [
+        event for event in s.events if event.t <= 0.26 and not isinstance(event, trace.WriteLanded)
+    ]
     other = Incarnation(78, 0, 0)
     s.add(
         trace.NodeStopped(0.262, "P0", 0),
@@ -219,13 +267,19 @@ def late_write() -> Scribe:
     s.step(0.8, "D0", "PeerDied", "Failed", "Released")
     s.step(0.8, "D0", "Cleared", "Retired")
     s.add(trace.Released(0.8, "D0", "kv", s.who, (0, 1, 4, 5), 8))
-    s.add(trace.Violated(0.31, "D0", "S1", (77, 0), "pages 4 and 5 of room 77 were written by room 78"))
+    s.add(
+        trace.Violated(
+            0.31, "D0", "S1", (77, 0), "pages 4 and 5 of room 77 were written by room 78"
+        )
+    )
     return s
 
 
-# --- time ------------------------------------------------------------------------------------------
+# --- time -----------------------------------------------------------------------------------------
 
-times = st.lists(st.floats(0, 1000).map(lambda t: round(t, 4)), min_size=2, max_size=40, unique=True)
+times = st.lists(
+    st.floats(0, 1000).map(lambda t: round(t, 4)), min_size=2, max_size=40, unique=True
+)
 
 
 @given(times)
@@ -299,12 +353,21 @@ def test_panels_share_an_axis_only_while_each_uses_enough_of_it() -> None:
     assert apart[0](mended.end_s) == 1.0 and apart[1](elsewhere.begin_s) == 0.0
 
 
-# --- lanes, bars, arrows ---------------------------------------------------------------------------
+# --- lanes, bars, arrows --------------------------------------------------------------------------
 
 
 def test_lanes_run_from_router_to_decode_and_count_as_people_do() -> None:
     nodes = ["D0", "P0/dp10", "P0/dp2", "B1", "R", "P0/dp2/tp1", "B0", "D1/tp0"]
-    assert sorted(nodes, key=lane_order) == ["R", "B0", "B1", "P0/dp2", "P0/dp2/tp1", "P0/dp10", "D0", "D1/tp0"]
+    assert sorted(nodes, key=lane_order) == [
+        "R",
+        "B0",
+        "B1",
+        "P0/dp2",
+        "P0/dp2/tp1",
+        "P0/dp10",
+        "D0",
+        "D1/tp0",
+    ]
 
 
 def test_only_nodes_that_took_part_get_a_lane() -> None:
@@ -350,7 +413,10 @@ def test_bars_of_a_happy_request() -> None:
 def test_a_stopped_process_takes_its_states_along() -> None:
     s = late_write()
     mine = [bar for bar in bars(s.done(), s.pair) if bar.node == "P0"]
-    assert mine[-2:] == [Bar("P0", "poll", "Transferring", 0.25, 0.262), Bar("P0", "lease", "Exposed", 0.25, 0.262)]
+    assert mine[-2:] == [
+        Bar("P0", "poll", "Transferring", 0.25, 0.262),
+        Bar("P0", "lease", "Exposed", 0.25, 0.262),
+    ]
 
 
 def test_a_stopped_engine_stops_all_its_ranks() -> None:
@@ -358,8 +424,12 @@ def test_a_stopped_engine_stops_all_its_ranks() -> None:
     s.events = [event for event in s.events if event.t < 0.2]
     s.add(trace.NodeStopped(0.21, "P0", 0), trace.Healed(0.5, "R"))
     found = bars(s.done(), s.pair)
-    assert {bar.end_s for bar in found if bar.state == "WaitingForInput" and bar.node in STAGES} == {0.21}
-    assert [bar.end_s for bar in found if bar.state == "WaitingForInput" and bar.node == "D0"] == [0.5]
+    assert {
+        bar.end_s for bar in found if bar.state == "WaitingForInput" and bar.node in STAGES
+    } == {0.21}
+    assert [bar.end_s for bar in found if bar.state == "WaitingForInput" and bar.node == "D0"] == [
+        0.5
+    ]
 
 
 def test_a_passing_state_is_a_bar_without_length_and_absence_is_none() -> None:
@@ -390,7 +460,9 @@ def test_messages_are_matched_by_serial_whatever_became_of_them() -> None:
     s.message(1.1, "P0", "D0", "Status", lost=True)
     s.add(trace.Sent(1.2, "D0", "P0", "Abort", s.who, 50))
     s.add(trace.Delivered(1.3, "P0", "D0", "Metadata", s.who, 1))
-    s.add(trace.Sent(1.4, "D0", "P0", "Metadata", Incarnation(77, 3, 0), 51), trace.Healed(2.0, "R"))
+    s.add(
+        trace.Sent(1.4, "D0", "P0", "Metadata", Incarnation(77, 3, 0), 51), trace.Healed(2.0, "R")
+    )
     assert arrows(s.done(), s.pair) == [
         Arrow("message", "Metadata", "D0", "P0", 1.0, 1.002, "arrived"),
         Arrow("message", "Metadata", "D0", "P0", 1.0, 1.3, "arrived"),
@@ -402,10 +474,18 @@ def test_messages_are_matched_by_serial_whatever_became_of_them() -> None:
 
 def test_requests_meet_their_answers_in_order() -> None:
     s = Scribe()
-    s.add(*(trace.Requested(t, "D0", "B0", "GET /route", place) for place, t in enumerate((1.0, 1.1, 1.8))))
+    s.add(
+        *(
+            trace.Requested(t, "D0", "B0", "GET /route", place)
+            for place, t in enumerate((1.0, 1.1, 1.8))
+        )
+    )
     s.add(trace.Answered(1.2, "D0", "B0", "GET /route", 503))
     s.add(trace.Answered(1.7, "D0", "B0", "GET /route", "timeout"))
-    found = [(arrow.begin_s, arrow.end_s, arrow.label, arrow.outcome) for arrow in arrows(s.done(), s.pair)]
+    found = [
+        (arrow.begin_s, arrow.end_s, arrow.label, arrow.outcome)
+        for arrow in arrows(s.done(), s.pair)
+    ]
     assert found == [
         (1.0, 1.2, "GET /route 503", "failed"),
         (1.1, 1.7, "GET /route timeout", "lost"),
@@ -418,7 +498,10 @@ def test_writes_end_where_they_land_and_fail_where_they_settle() -> None:
     s.write(1.0, "P0", "D0", 0)
     s.write(2.0, "P0", "D0", 1, last=True, ok=False)
     s.add(trace.WritePosted(3.0, "P0", 40, s.who, "D0", 2, False, (1,), (1,), None))
-    found = [(arrow.label, arrow.begin_s, arrow.end_s, arrow.outcome) for arrow in arrows(s.done(), s.pair)]
+    found = [
+        (arrow.label, arrow.begin_s, arrow.end_s, arrow.outcome)
+        for arrow in arrows(s.done(), s.pair)
+    ]
     assert found == [
         ("chunk 0", 1.0, 1.02, "arrived"),
         ("chunk 1, last", 2.0, pytest.approx(2.021), "failed"),
@@ -426,7 +509,7 @@ def test_writes_end_where_they_land_and_fail_where_they_settle() -> None:
     ]
 
 
-# --- the story of a request ------------------------------------------------------------------------
+# --- the story of a request -----------------------------------------------------------------------
 
 
 def test_the_story_follows_the_violating_request() -> None:
@@ -479,24 +562,34 @@ def test_a_heartbeat_through_a_long_wait_is_shown_by_its_first_and_last_try() ->
     for beat in range(100):
         s.request(0.2 + beat * 0.002, "D0", "GET /health", 200)
     told = story(s.done())
-    assert [round(a.begin_s, 3) for a in told.arrows if a.label == "GET /health 200"] == [0.2, 0.398]
+    assert [round(a.begin_s, 3) for a in told.arrows if a.label == "GET /health 200"] == [
+        0.2,
+        0.398,
+    ]
     assert told.begin_s == 0.02, "how the rank registered explains what became of the request"
     for beat in range(100):
         s.request(0.03 + beat * 0.0005, "D0", "GET /health", 200)
-    assert story(s.done()).begin_s == 0.1, "set-up before the request is left out once there is much of it"
+    assert story(s.done()).begin_s == 0.1, (
+        "set-up before the request is left out once there is much of it"
+    )
 
 
 def test_findings_count_what_is_alike() -> None:
     s = Scribe()
     s.add(trace.Admitted(0.0, "R", "r", s.pair, ("P0",), ("D0",)))
-    s.add(*(trace.Violated(1.5 + place, "P0", "S3", s.pair, "moved after Failed") for place in range(3)))
+    s.add(
+        *(
+            trace.Violated(1.5 + place, "P0", "S3", s.pair, "moved after Failed")
+            for place in range(3)
+        )
+    )
     s.add(*(trace.Violated(9.0, f"P{place}", "R1", None, "not empty") for place in range(7)))
     lines = findings(story(s.done()))
     assert lines[0] == "S3 at 1.5 s, P0: moved after Failed (and 2 more)"
     assert len(lines) == 7 and lines[-1] == "and 2 more"
 
 
-# --- gauges and curves -----------------------------------------------------------------------------
+# --- gauges and curves ----------------------------------------------------------------------------
 
 
 def test_gauge_series_of_a_queue() -> None:
@@ -520,7 +613,13 @@ def test_a_stopped_process_loses_its_queue() -> None:
 
 @pytest.mark.parametrize(
     ("successes", "total", "low", "high"),
-    [(0, 10, 0.0, 0.2775), (10, 10, 0.7225, 1.0), (5, 10, 0.2366, 0.7634), (81, 263, 0.2553, 0.3662), (0, 0, 0, 1)],
+    [
+        (0, 10, 0.0, 0.2775),
+        (10, 10, 0.7225, 1.0),
+        (5, 10, 0.2366, 0.7634),
+        (81, 263, 0.2553, 0.3662),
+        (0, 0, 0, 1),
+    ],
 )
 def test_wilson_interval_numbers(successes: int, total: int, low: float, high: float) -> None:
     """81 of 263 is the worked example of Newcombe (Statistics in Medicine 17, 1998), method 3."""
@@ -533,7 +632,7 @@ def test_impossible_counts_are_refused(successes: int, total: int) -> None:
         wilson(successes, total)
 
 
-# --- figures ---------------------------------------------------------------------------------------
+# --- figures --------------------------------------------------------------------------------------
 
 
 def size_of(png: Path) -> tuple[int, int]:
@@ -551,7 +650,9 @@ def race() -> list[Panel]:
 
 
 @pytest.mark.slow
-def test_a_race_is_drawn_before_and_mended_with_its_gauge(tmp_path: Path, race: list[Panel]) -> None:
+def test_a_race_is_drawn_before_and_mended_with_its_gauge(
+    tmp_path: Path, race: list[Panel]
+) -> None:
     drawn = draw(race, tmp_path / "race.png", "sglang#26912", extra=[gauge_row(QUEUE)])
     width, height = size_of(drawn)
     assert width == 1650 and 1200 < height < 1900
@@ -564,7 +665,9 @@ def test_a_race_is_drawn_before_and_mended_with_its_gauge(tmp_path: Path, race: 
 def test_the_same_trace_gives_the_same_bytes(tmp_path: Path) -> None:
     panels = [Panel("Before", "", late_write().done())]
     for suffix in (".png", ".svg"):
-        one, other = (draw(panels, tmp_path / f"{name}{suffix}", "S1").read_bytes() for name in "ab")
+        one, other = (
+            draw(panels, tmp_path / f"{name}{suffix}", "S1").read_bytes() for name in "ab"
+        )
         assert one == other
     assert b"Software" not in (tmp_path / "a.png").read_bytes()
 
@@ -594,14 +697,22 @@ def test_names_that_the_palette_does_not_know_are_neutral_and_still_drawn(tmp_pa
     assert style.poll_look("Parked") == style.neutral_look("Parked")
     assert style.poll_look("Absent") is None and style.lease_look("Unreserved") is None
     assert ("poll", "Parked") in {(bar.machine, bar.state) for bar in bars(s.done(), s.pair)}
-    assert draw([Panel("", "", s.done())], tmp_path / "odd.png", "unknown names").stat().st_size > 20_000
+    assert (
+        draw([Panel("", "", s.done())], tmp_path / "odd.png", "unknown names").stat().st_size
+        > 20_000
+    )
 
 
 def test_gauges_and_curves_are_files_too(tmp_path: Path) -> None:
     draw_gauge(tmp_path / "gauge.png", gauge_series(stuck_pipeline().done(), QUEUE), QUEUE)
     draw_gauge(tmp_path / "empty.png", {}, QUEUE)
-    points = {"before": [(0.0, 20, 20), (1.0, 3, 20)], "reference": [(0.0, 20, 20), (1.0, 20, 20), (2.0, 0, 0)]}
-    draw_success_curve(points, tmp_path / "curve.png", "aborts a second", "requests that ended well")
+    points = {
+        "before": [(0.0, 20, 20), (1.0, 3, 20)],
+        "reference": [(0.0, 20, 20), (1.0, 20, 20), (2.0, 0, 0)],
+    }
+    draw_success_curve(
+        points, tmp_path / "curve.png", "aborts a second", "requests that ended well"
+    )
     assert size_of(tmp_path / "gauge.png") == (1650, 360)
     assert size_of(tmp_path / "empty.png") == (1650, 360)
     assert size_of(tmp_path / "curve.png") == (1650, 630)
@@ -627,7 +738,10 @@ def test_a_target_that_cannot_be_written_is_named_before_anything_is_drawn(
 def test_without_matplotlib_only_drawing_fails_and_says_what_to_install() -> None:
     code = "import sys; sys.modules['matplotlib'] = None; import kvpoll.reports as r; print('read'); r.draw"
     ran = processes.run(processes.python("-c", code), status=None)
-    assert ran.stdout == "read\n" and "pip install '/path/to/kvpoll[reports]'" in ran.stderr.splitlines()[-1]
+    assert (
+        ran.stdout == "read\n"
+        and "pip install '/path/to/kvpoll[reports]'" in ran.stderr.splitlines()[-1]
+    )
 
 
 def test_a_figure_has_one_to_four_panels(tmp_path: Path, race: list[Panel]) -> None:
@@ -636,7 +750,7 @@ def test_a_figure_has_one_to_four_panels(tmp_path: Path, race: list[Panel]) -> N
             draw(panels, tmp_path / "race.png", "too many")
 
 
-# --- type, words and room --------------------------------------------------------------------------
+# --- type, words and room -------------------------------------------------------------------------
 
 
 def test_long_text_is_wrapped_to_its_width_and_loses_no_word() -> None:
@@ -651,7 +765,11 @@ def test_claimed_room_is_not_given_twice() -> None:
     places = style.Places((0, 0, 100, 100))
     places.claim((0, 0, 50, 100))
     places.cross((60, 0, 60, 100))
-    crossed, clear, outside = (55.0, 10.0, 65.0, 20.0), (70.0, 10.0, 80.0, 20.0), (95.0, 10.0, 105.0, 20.0)
+    crossed, clear, outside = (
+        (55.0, 10.0, 65.0, 20.0),
+        (70.0, 10.0, 80.0, 20.0),
+        (95.0, 10.0, 105.0, 20.0),
+    )
     assert not places.free((40, 10, 60, 20)) and not places.free(outside)
     assert places.copy().best([crossed, clear], crossings=9) == clear
     assert places.best([crossed], crossings=0) is None
@@ -676,4 +794,6 @@ def test_a_segment_knows_whether_it_enters_a_box(segment: style.Segment, enters:
 
 def test_every_poll_state_has_its_own_colour_and_short_name() -> None:
     looks = [look for look in style.POLL_LOOKS.values() if look is not None]
-    assert len({look.fill for look in looks}) == len({look.short for look in looks}) == len(looks) == 7
+    assert (
+        len({look.fill for look in looks}) == len({look.short for look in looks}) == len(looks) == 7
+    )

@@ -1,7 +1,7 @@
 """The repository's own conventions that no linter checks: size limits, names and links.
 
-Each rule is a function that returns a list of complaints. It is applied to the repository, which must give none, and to a
-bad example, which must give the expected one.
+Each rule is a function that returns a list of complaints. It is applied to the repository, which
+must give none, and to a bad example, which must give the expected one.
 """
 
 from __future__ import annotations
@@ -25,18 +25,27 @@ FILE_LINES_MAX = 700
 EMPTY_NAMES = {"utils", "util", "helpers", "helper", "common", "base"}
 
 
-# --- what the repository contains ----------------------------------------------------------------------
+# --- what the repository contains -----------------------------------------------------------------
 
 
 def python_files(*folders: str) -> list[PurePosixPath]:
-    """Python files below these folders of the repository, as paths from its top, each under its real name only."""
-    found = (path for folder in folders for path in (ROOT / folder).rglob("*.py") if path.resolve() == path)
+    """Python files below these folders of the repository, as paths from its top, each under its
+    real name only.
+    """
+    found = (
+        path
+        for folder in folders
+        for path in (ROOT / folder).rglob("*.py")
+        if path.resolve() == path
+    )
     return sorted(PurePosixPath(path.relative_to(ROOT).as_posix()) for path in found)
 
 
 @functools.cache
 def statements(text: str) -> list[ast.AST]:
-    """A file's module and all of its statements. Several rules look at every file, and few need its expressions."""
+    """A file's module and all of its statements. Several rules look at every file, and few need its
+    expressions.
+    """
     found: list[ast.AST] = [ast.parse(text)]
     for node in found:
         for block in ("body", "orelse", "handlers", "finalbody", "cases"):
@@ -72,7 +81,9 @@ def module_of(path: PurePosixPath) -> str:
 
 
 def imports(path: PurePosixPath, text: str) -> Iterator[tuple[int, str]]:
-    """(line, dotted name) of everything a file imports; relative and importlib imports are spelled out."""
+    """(line, dotted name) of everything a file imports; relative and importlib imports are spelled
+    out.
+    """
     package = module_of(path) if path.name == "__init__.py" else module_of(path).rpartition(".")[0]
     imports_by_call = "import_module" in text or "__import__" in text
     searched = nodes(text) if imports_by_call else statements(text)
@@ -81,7 +92,11 @@ def imports(path: PurePosixPath, text: str) -> Iterator[tuple[int, str]]:
             case ast.Import(names=names):
                 yield from ((node.lineno, name.name) for name in names)
             case ast.ImportFrom(module=module, names=names, level=level):
-                above = ".".join(package.split(".")[: len(package.split(".")) - level + 1]) if level else ""
+                above = (
+                    ".".join(package.split(".")[: len(package.split(".")) - level + 1])
+                    if level
+                    else ""
+                )
                 source = ".".join(filter(None, (above, module)))
                 yield from ((node.lineno, f"{source}.{name.name}") for name in names)
             case ast.Call(args=[ast.Constant(value=str(name)), *_]) if call_name(node) in (
@@ -109,7 +124,9 @@ def long_functions(path: PurePosixPath, text: str) -> list[str]:
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
             if lines > FUNCTION_LINES_MAX:
-                complaints.append(f"{path}:{node.lineno}: {node.name} has {lines} lines, over {FUNCTION_LINES_MAX}")
+                complaints.append(
+                    f"{path}:{node.lineno}: {node.name} has {lines} lines, over {FUNCTION_LINES_MAX}"
+                )
     return complaints
 
 
@@ -125,7 +142,7 @@ def empty_name(path: PurePosixPath, text: str) -> list[str]:
     return [f"{path}: the name {word} says nothing: name the idea inside" for word in empty]
 
 
-# --- rule: the runtime starts threads in one way ----------------------------------------------------
+# --- rule: the runtime starts threads in one way --------------------------------------------------
 
 STARTS_THREADS = {
     "Timer",
@@ -138,7 +155,9 @@ STARTS_THREADS = {
 
 
 def unwatched_threads(path: PurePosixPath, text: str) -> list[str]:
-    """Threads other than those of ``runtime/system/threads.py``, whose exceptions would not reach the endpoint's health."""
+    """Threads other than those of ``runtime/system/threads.py``, whose exceptions would not reach
+    the endpoint's health.
+    """
     lines = [line for line, name in imports(path, text) if name.startswith("threading.")]
     for node in nodes(text):
         if isinstance(node, ast.Call) and (
@@ -150,7 +169,9 @@ def unwatched_threads(path: PurePosixPath, text: str) -> list[str]:
 
 # --- rule: tests start processes and wait in one way ----------------------------------------------
 
-OWN_HELPER = re.compile(r"subprocess\.Popen\(|^def (?:_?until|eventually|wait_until)\(", re.MULTILINE)
+OWN_HELPER = re.compile(
+    r"subprocess\.Popen\(|^def (?:_?until|eventually|wait_until)\(", re.MULTILINE
+)
 MAY_HAVE_OWN_HELPERS = {
     "tests/support/": "It holds the helpers.",
     "tests/bench/": "`kvpoll bench` runs it without tests/ on the path.",
@@ -161,7 +182,9 @@ MAY_HAVE_OWN_HELPERS = {
 
 
 def own_helpers(path: PurePosixPath, text: str) -> list[str]:
-    """Places that start a process or define a wait without the shared helpers, which bound waits and clean up."""
+    """Places that start a process or define a wait without the shared helpers, which bound waits
+    and clean up.
+    """
     is_of_a_release = "programs" in path.parts
     if is_of_a_release or str(path).startswith(tuple(MAY_HAVE_OWN_HELPERS)):
         return []
@@ -175,7 +198,9 @@ CHECKING_CALLS = {"raises", "warns", "fail", "RaisesGroup"}
 
 
 def checks_something(node: ast.AST) -> bool:
-    """An assert about something that is not a constant, or a call like pytest.raises, anywhere below node."""
+    """An assert about something that is not a constant, or a call like pytest.raises, anywhere
+    below node.
+    """
     for inner in ast.walk(node):
         if isinstance(inner, ast.Assert) and not isinstance(inner.test, ast.Constant):
             return True
@@ -185,25 +210,36 @@ def checks_something(node: ast.AST) -> bool:
 
 
 def toothless_tests(path: PurePosixPath, text: str) -> list[str]:
-    """Test files and tests that assert nothing, themselves or through a function of the same file."""
+    """Test files and tests that assert nothing, themselves or through a function of the
+    same file.
+    """
     if not checks_something(statements(text)[0]):
         return [f"{path}: asserts nothing"]
-    functions = [node for node in statements(text) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+    functions = [
+        node
+        for node in statements(text)
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+    ]
     checkers = {function.name for function in functions if checks_something(function)}
     return [
         f"{path}:{function.lineno}: {function.name} asserts nothing"
         for function in functions
         if function.name.startswith("test_")
         and not checks_something(function)
-        and not any(isinstance(node, ast.Call) and call_name(node) in checkers for node in ast.walk(function))
+        and not any(
+            isinstance(node, ast.Call) and call_name(node) in checkers
+            for node in ast.walk(function)
+        )
     ]
 
 
-# --- rule: one relative link per package -------------------------------------------------------------
+# --- rule: one relative link per package ----------------------------------------------------------
 
 
 def bad_package_links(root: Path) -> list[str]:
-    """src/kvpoll holds one link for each package and no other, relative so that a checkout can be moved."""
+    """src/kvpoll holds one link for each package and no other, relative so that a checkout can be
+    moved.
+    """
     inner = root / "src" / "kvpoll"
     complaints = []
     for package in PACKAGES:
@@ -212,7 +248,9 @@ def bad_package_links(root: Path) -> list[str]:
             complaints.append(f"src/kvpoll/{package} is not a symbolic link")
         elif (target := str(link.readlink())) != f"../../{package}":
             complaints.append(f"src/kvpoll/{package} points to {target}, not to ../../{package}")
-    others = sorted(path.name for path in inner.rglob("*") if path.is_symlink() and path.name not in PACKAGES)
+    others = sorted(
+        path.name for path in inner.rglob("*") if path.is_symlink() and path.name not in PACKAGES
+    )
     return complaints + [f"src/kvpoll/{name} is a link to no package" for name in others]
 
 
@@ -228,7 +266,9 @@ LINKS = (
 
 
 def broken_links(root: Path, page: Path) -> list[str]:
-    """Links of one Markdown page to files that are not there. Web addresses and anchors are not followed."""
+    """Links of one Markdown page to files that are not there. Web addresses and anchors are not
+    followed.
+    """
     text = CODE.sub("", FENCE.sub("", page.read_text(encoding="utf-8")))
     complaints = []
     for target in (found for pattern in LINKS for found in pattern.findall(text)):
@@ -242,21 +282,27 @@ def broken_links(root: Path, page: Path) -> list[str]:
 
 
 def pages() -> list[Path]:
-    below = [page for folder in ("docs", "tests", *PACKAGES) for page in (ROOT / folder).rglob("*.md")]
+    below = [
+        page for folder in ("docs", "tests", *PACKAGES) for page in (ROOT / folder).rglob("*.md")
+    ]
     return sorted([*ROOT.glob("*.md"), *below])
 
 
-# --- the rules, applied to the repository --------------------------------------------------------------
+# --- the rules, applied to the repository ---------------------------------------------------------
 
 Rule = Callable[[PurePosixPath, str], list[str]]
 
 
 def complaints_of(rule: Rule, paths: list[PurePosixPath]) -> list[str]:
-    return [line for path in paths for line in rule(path, (ROOT / path).read_text(encoding="utf-8"))]
+    return [
+        line for path in paths for line in rule(path, (ROOT / path).read_text(encoding="utf-8"))
+    ]
 
 
 def assert_none(complaints: list[str]) -> None:
-    """All complaints, one a line: a bare comparison with [] would show the first and hide the rest."""
+    """All complaints, one a line: a bare comparison with [] would show the first and hide
+    the rest.
+    """
     assert not complaints, "\n" + "\n".join(complaints)
 
 
@@ -267,14 +313,17 @@ def test_there_is_a_repository_to_check() -> None:
 
 
 def test_there_is_no_import_cycle() -> None:
-    """Between modules, where import-linter checks packages. Imports inside functions and for type checking count too."""
+    """Between modules, where import-linter checks packages. Imports inside functions and for type
+    checking count too.
+    """
     paths = {module_of(path): path for path in SOURCES}
 
     def module_with(name: str) -> str:
         return name if name in paths or not name else module_with(name.rpartition(".")[0])
 
     graph = {
-        module: {module_with(name) for _, name in imports(path, (ROOT / path).read_text("utf-8"))} - {module, ""}
+        module: {module_with(name) for _, name in imports(path, (ROOT / path).read_text("utf-8"))}
+        - {module, ""}
         for module, path in paths.items()
     }
     assert "kvpoll.statemachine.ranks.rank" in graph["kvpoll.statemachine.prefill.sender"]
@@ -318,14 +367,20 @@ def test_links_in_pages_lead_to_files() -> None:
 
 def test_a_long_function_is_named_with_its_length() -> None:
     text = "class Rank:\n    async def drain(self):\n" + "        pass\n" * 70
-    assert long_functions(PurePosixPath("sim/a.py"), text) == ["sim/a.py:2: drain has 71 lines, over 70"]
+    assert long_functions(PurePosixPath("sim/a.py"), text) == [
+        "sim/a.py:2: drain has 71 lines, over 70"
+    ]
     assert long_functions(PurePosixPath("sim/a.py"), "def f():\n" + "    pass\n" * 69) == []
 
 
-@pytest.mark.parametrize("text", ["threading.Thread(target=f)", "from threading import Thread", "asyncio.to_thread(f)"])
+@pytest.mark.parametrize(
+    "text", ["threading.Thread(target=f)", "from threading import Thread", "asyncio.to_thread(f)"]
+)
 def test_an_unwatched_thread_is_named(text: str) -> None:
     path = PurePosixPath("runtime/a.py")
-    assert unwatched_threads(path, text) == ["runtime/a.py:1: use kvpoll.runtime.system.threads.Thread"]
+    assert unwatched_threads(path, text) == [
+        "runtime/a.py:1: use kvpoll.runtime.system.threads.Thread"
+    ]
     assert unwatched_threads(path, "threads.Thread('name', f)") == []
 
 
@@ -341,7 +396,9 @@ def test_a_long_file_is_named_with_its_length() -> None:
     assert long_file(PurePosixPath("sim/a.py"), "pass\n" * 700) == []
 
 
-@pytest.mark.parametrize("path", ["sim/utils.py", "runtime/common/tcp.py", "tests/cover/helpers.py", "spec/base.py"])
+@pytest.mark.parametrize(
+    "path", ["sim/utils.py", "runtime/common/tcp.py", "tests/cover/helpers.py", "spec/base.py"]
+)
 def test_an_empty_name_is_named(path: str) -> None:
     assert len(empty_name(PurePosixPath(path), "")) == 1
     assert empty_name(PurePosixPath("sim/baseline.py"), "") == []
@@ -352,7 +409,10 @@ def test_an_empty_name_is_named(path: str) -> None:
     [
         ("def test_a():\n    run()\n", "a.py: asserts nothing"),
         ("def test_a():\n    assert True\n", "a.py: asserts nothing"),
-        ("def test_a():\n    assert f()\ndef test_b():\n    f()\n", "a.py:3: test_b asserts nothing"),
+        (
+            "def test_a():\n    assert f()\ndef test_b():\n    f()\n",
+            "a.py:3: test_b asserts nothing",
+        ),
         (
             "class TestA:\n    async def test_a(self):\n        with open(x):\n            f()\nassert x\n",
             "a.py:2: test_a asserts nothing",
@@ -364,7 +424,13 @@ def test_a_toothless_test_is_named(text: str, complaint: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "body", ["assert f() == 1", "with pytest.raises(ValueError):\n        f()", "pytest.fail('no')", "judge(f())"]
+    "body",
+    [
+        "assert f() == 1",
+        "with pytest.raises(ValueError):\n        f()",
+        "pytest.fail('no')",
+        "judge(f())",
+    ],
 )
 def test_a_test_with_teeth_is_left_alone(body: str) -> None:
     text = f"def judge(x):\n    assert x == 1\n\ndef test_a():\n    {body}\n"
@@ -402,4 +468,6 @@ def test_a_broken_link_is_named(tmp_path: Path) -> None:
     bad = '[a](gone.md#x)\n![b](<gone.png>)\n<img src="../gone.svg">\n\n[c]: gone.txt\n'
     page.write_text(bad, encoding="utf-8")
     gone = ["gone.md#x", "gone.png", "gone.txt", "../gone.svg"]
-    assert broken_links(tmp_path, page) == [f"docs/page.md: links to {x}, which does not exist" for x in gone]
+    assert broken_links(tmp_path, page) == [
+        f"docs/page.md: links to {x}, which does not exist" for x in gone
+    ]

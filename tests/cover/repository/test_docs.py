@@ -1,4 +1,5 @@
-"""The manual matches the product: links resolve, examples run, and every failure cause has a troubleshooting row.
+"""The manual matches the product: links resolve, examples run, and every failure cause has a
+troubleshooting row.
 
 ``test_conventions.py`` checks that linked files exist; this file checks the anchors.
 """
@@ -23,7 +24,9 @@ from kvpoll.statemachine.decisions import MISMATCH
 
 ROOT = Path(__file__).resolve().parents[3]
 FOLDERS = ("docs", "tests", "spec", "statemachine", "reports")
-PAGES = sorted([*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in (ROOT / folder).rglob("*.md"))])
+PAGES = sorted(
+    [*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in (ROOT / folder).rglob("*.md"))]
+)
 FENCE = re.compile(r"^```.*?^```$", re.MULTILINE | re.DOTALL)
 
 
@@ -59,11 +62,16 @@ def anchors(page: Path) -> set[str]:
 def test_every_link_to_a_section_resolves() -> None:
     found = [(page, file, anchor) for page in PAGES for file, anchor in links(page) if anchor]
     assert len(found) > 30
-    assert [f"{page}: {file.name}#{anchor}" for page, file, anchor in found if anchor not in anchors(file)] == []
+    assert [
+        f"{page}: {file.name}#{anchor}"
+        for page, file, anchor in found
+        if anchor not in anchors(file)
+    ] == []
 
 
 @pytest.mark.parametrize(
-    ("index", "folder"), [("docs/README.md", "docs"), ("docs/decisions/README.md", "docs/decisions")]
+    ("index", "folder"),
+    [("docs/README.md", "docs"), ("docs/decisions/README.md", "docs/decisions")],
 )
 def test_every_page_is_listed_in_its_index(index: str, folder: str) -> None:
     listed = {file for file, _ in links(ROOT / index)}
@@ -72,17 +80,27 @@ def test_every_page_is_listed_in_its_index(index: str, folder: str) -> None:
 
 def test_no_page_or_message_installs_kvpoll_from_a_package_index() -> None:
     by_name = re.compile(r"""pip install ['"]?kvpoll(?![\w\[\],-]* @|-)""")
-    assert by_name.search("pip install 'kvpoll[sim]'") and not by_name.search('pip install "kvpoll[sim] @ git+ssh://x"')
+    assert by_name.search("pip install 'kvpoll[sim]'") and not by_name.search(
+        'pip install "kvpoll[sim] @ git+ssh://x"'
+    )
     packages = ("spec", "statemachine", "sim", "runtime", "reports", "src")
     sources = [path for package in packages for path in (ROOT / package).rglob("*.py")]
     assert [path for path in (*PAGES, *sources) if by_name.search(read(path))] == []
 
 
 def test_every_code_of_an_invariant_comes_with_its_name() -> None:
-    assert named("S1 fails (S10, L1).") == "S1 (page-lifetime) fails (S10 containment, L1 bounded-end)."
+    assert (
+        named("S1 fails (S10, L1).")
+        == "S1 (page-lifetime) fails (S10 containment, L1 bounded-end)."
+    )
     assert named(text := "no-stall (L9), `S1`, DeepSeek-R1") == text
     texts = {page: read(page) for page in PAGES if page.name != "CHANGELOG.md"}
-    lines = ((page, line) for page, text in texts.items() for line in named(text).splitlines() if line not in text)
+    lines = (
+        (page, line)
+        for page, text in texts.items()
+        for line in named(text).splitlines()
+        if line not in text
+    )
     assert [f"{page.name} should have: {line}" for page, line in lines] == []
 
 
@@ -109,13 +127,23 @@ def test_the_suggested_timeouts_are_accepted_and_every_metric_is_documented() ->
     (example,) = blocks("docs/engine-options.md", "json")
     layout = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2)
     with DecodeEndpoint(Settings(layout, **json.loads(example))) as endpoint:
-        metrics = set(re.findall(r"^# TYPE (\S+)(?<!_created) ", endpoint.metrics.text().decode(), re.MULTILINE))
+        metrics = set(
+            re.findall(
+                r"^# TYPE (\S+)(?<!_created) ", endpoint.metrics.text().decode(), re.MULTILINE
+            )
+        )
         keys = set(endpoint.health())
     alerts = set(re.findall(r"alert: (\w+)", read("examples/prometheus-alerts.yml")))
-    assert {name.partition("{")[0] for name in first_column(read("docs/monitoring.md"))} == metrics | keys | alerts
+    assert {
+        name.partition("{")[0] for name in first_column(read("docs/monitoring.md"))
+    } == metrics | keys | alerts
 
 
-SERVING = [f"{each} time {what}" for what in ("to first token", "between tokens") for each in ("median", "p99")]
+SERVING = [
+    f"{each} time {what}"
+    for what in ("to first token", "between tokens")
+    for each in ("median", "p99")
+]
 HEADLINES = (
     *(f"SGLang over Mooncake: {each}" for each in (*SERVING, "throughput")),
     "1P1D, 3,600 s, every invariant judged",
@@ -132,7 +160,11 @@ HEADLINES = (
 
 
 def test_each_headline_ratio_is_that_of_its_benchmark() -> None:
-    measured = {row[0]: row[1] for part in json.loads(read("reports/bench.json")).values() for row in part["rows"]}
+    measured = {
+        row[0]: row[1]
+        for part in json.loads(read("reports/bench.json")).values()
+        for row in part["rows"]
+    }
     ratios = re.findall(r"\d[\d.,]*x\b", read("README.md").partition("## Headline")[2])
     assert ratios == [f"{measured[name]:.3g}x" for name in HEADLINES]
 
@@ -154,7 +186,9 @@ CARRIES_A_CAUSE = {"AbortRequested", "RouteUnavailable", "Status Failed", "leg_a
 RETURNS_A_CAUSE = {"_unknown", "conflict"}
 
 LOOKALIKES = {"announced", "first token", "revoked by its owner"}
-"""Found by the search, but a timer's name, the label of an explorer step and the refusal of an offer."""
+"""Found by the search, but a timer's name, the label of an explorer step and the refusal of an
+offer.
+"""
 
 
 def name_of(node: ast.AST) -> object:
@@ -165,18 +199,26 @@ def cause_expressions(tree: ast.AST) -> Iterator[ast.AST | None]:
     """The expressions that a module uses as failure causes."""
     for node in ast.walk(tree):
         match node:
-            case ast.Call(func=function, args=[*_, cause, _]) if name_of(function) in EXPLAINS_A_CAUSE:
+            case ast.Call(func=function, args=[*_, cause, _]) if (
+                name_of(function) in EXPLAINS_A_CAUSE
+            ):
                 yield cause
             case ast.Call(func=function, args=[*before, last]):
-                if name_of(function) in TAKES_A_CAUSE or CARRIES_A_CAUSE & set(map(name_of, before)):
+                if name_of(function) in TAKES_A_CAUSE or CARRIES_A_CAUSE & set(
+                    map(name_of, before)
+                ):
                     yield last
-            case ast.BoolOp(op=ast.Or(), values=[first, *_, default]) if name_of(getattr(first, "func", first)) in (
+            case ast.BoolOp(op=ast.Or(), values=[first, *_, default]) if name_of(
+                getattr(first, "func", first)
+            ) in (
                 "cause",
                 "shared_cause",
             ):
                 yield default
             case ast.FunctionDef(name=name) if name in RETURNS_A_CAUSE:
-                yield from (inner.value for inner in ast.walk(node) if isinstance(inner, ast.Return))
+                yield from (
+                    inner.value for inner in ast.walk(node) if isinstance(inner, ast.Return)
+                )
             case ast.FunctionDef(name="abort"):
                 yield from node.args.defaults
 
@@ -203,7 +245,12 @@ def causes_in(sources: list[str]) -> set[str]:
     trees = [ast.parse(source) for source in sources]
     assigned = (node for tree in trees for node in tree.body if isinstance(node, ast.AnnAssign))
     constants = {name_of(node.target): node.value for node in assigned}
-    found = (text for tree in trees for node in cause_expressions(tree) for text in texts(node, constants))
+    found = (
+        text
+        for tree in trees
+        for node in cause_expressions(tree)
+        for text in texts(node, constants)
+    )
     return {text.partition(":")[0] for text in found}
 
 
@@ -220,8 +267,15 @@ print("not_a_cause")
 
 def test_troubleshooting_has_one_row_for_every_failure_cause() -> None:
     folders = ("spec", "statemachine", "runtime", "sim", "src/kvpoll/engines")
-    in_code = causes_in([read(path) for folder in folders for path in (ROOT / folder).rglob("*.py")])
+    in_code = causes_in(
+        [read(path) for folder in folders for path in (ROOT / folder).rglob("*.py")]
+    )
     tables = "\n".join(read(path) for path in (ROOT / "spec").rglob("*.toml"))
     in_spec = set(re.findall(r"(?:-> \w+|\"\w+(?:, \w+)*) because (\w+)", tables)) - {"detail"}
-    section = read("docs/troubleshooting.md").partition("## Failure causes")[2].partition("\n## ")[0]
-    assert first_column(section) == (in_code - LOOKALIKES) | in_spec | {f"topology_{MISMATCH}", *REFUSALS}
+    section = (
+        read("docs/troubleshooting.md").partition("## Failure causes")[2].partition("\n## ")[0]
+    )
+    assert first_column(section) == (in_code - LOOKALIKES) | in_spec | {
+        f"topology_{MISMATCH}",
+        *REFUSALS,
+    }

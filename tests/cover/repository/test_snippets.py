@@ -36,8 +36,12 @@ EXAMPLE = (ROOT / "examples/transformers_serving/handover.py").read_text(encodin
 
 
 def test_every_page_with_python_has_a_test_that_runs_it() -> None:
-    pages = [str(page.relative_to(ROOT)) for page in (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"))]
-    assert {(page, kind) for page in pages for kind in ("python", "py") if snippets(page, kind)} == RUN_BY.keys()
+    pages = [
+        str(page.relative_to(ROOT)) for page in (*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"))
+    ]
+    assert {
+        (page, kind) for page in pages for kind in ("python", "py") if snippets(page, kind)
+    } == RUN_BY.keys()
     for (page, _), test in RUN_BY.items():
         assert Path(page).name in (ROOT / test).read_text(encoding="utf-8")
 
@@ -50,7 +54,9 @@ def test_the_reference_lists_every_export(package: str) -> None:
 
 @pytest.mark.parametrize("page", API_PAGES["CONTENTS"])
 def test_the_reference_has_the_current_docstrings(page):
-    assert (ROOT / "docs/api" / page).read_text(encoding="utf-8") == API_PAGES["refreshed"](page), "run make docs"
+    assert (ROOT / "docs/api" / page).read_text(encoding="utf-8") == API_PAGES["refreshed"](page), (
+        "run make docs"
+    )
 
 
 def test_the_snippet_of_the_reference_runs() -> None:
@@ -68,7 +74,9 @@ def test_the_snippet_for_a_transport_passes(tmp_path: Path) -> None:
 
 
 class Engine:
-    """Stands in for the example's, which ``make example`` runs. A request is its prompt, and has two chunks."""
+    """Stands in for the example's, which ``make example`` runs. A request is its prompt, and has
+    two chunks.
+    """
 
     def __init__(self) -> None:
         self.allocated: list[int] = []
@@ -105,24 +113,36 @@ def tutorial() -> SimpleNamespace:
     names: dict[str, Any] = {"Engine": Engine}
     exec(EXAMPLE.partition("async def")[0].replace("from engine import Engine", ""), names)
     for code in snippets("docs/embedding.md"):
-        assert code in EXAMPLE or not code.startswith("async def"), "the tutorial differs from the example"
+        assert code in EXAMPLE or not code.startswith("async def"), (
+            "the tutorial differs from the example"
+        )
         exec(code, names)
     return SimpleNamespace(**names)
 
 
-def test_the_tutorial_serves_fails_and_is_cancelled_and_frees_each_page_once(tutorial: SimpleNamespace) -> None:
+def test_the_tutorial_serves_fails_and_is_cancelled_and_frees_each_page_once(
+    tutorial: SimpleNamespace,
+) -> None:
     def decode(room: int):
-        return asyncio.create_task(tutorial.decode(engines[1], stage.decode, room, stage.address, [room], 3))
+        return asyncio.create_task(
+            tutorial.decode(engines[1], stage.decode, room, stage.address, [room], 3)
+        )
 
     async def serve() -> None:
-        assert await asyncio.gather(tutorial.prefill(engines[0], stage.prefill, 1, [1]), decode(1)) == [
+        assert await asyncio.gather(
+            tutorial.prefill(engines[0], stage.prefill, 1, [1]), decode(1)
+        ) == [
             None,
             [40, 41, 42],
         ]
         with pytest.raises(tutorial.TransferFailed, match="another prompt"):
             await asyncio.gather(tutorial.prefill(engines[0], stage.prefill, 2, [7]), decode(2))
-        async with engines[0].last_pass:  # the client leaves while prefill computes its second chunk
-            computing, waiting = asyncio.create_task(tutorial.prefill(engines[0], stage.prefill, 3, [3])), decode(3)
+        # the client leaves while prefill computes its second chunk
+        async with engines[0].last_pass:
+            computing, waiting = (
+                asyncio.create_task(tutorial.prefill(engines[0], stage.prefill, 3, [3])),
+                decode(3),
+            )
             while 3 not in engines[0].begun:
                 await asyncio.sleep(0.002)
             waiting.cancel()
@@ -136,7 +156,10 @@ def test_the_tutorial_serves_fails_and_is_cancelled_and_frees_each_page_once(tut
     engines = Engine(), Engine()
     with Stage() as stage:
         asyncio.run(asyncio.wait_for(serve(), LIMIT_S))
-        assert [sorted(each.freed) for each in engines] == [[1, 3, 7], [1, 2, 3]] and not stage.decode.transfers
+        assert [sorted(each.freed) for each in engines] == [
+            [1, 3, 7],
+            [1, 2, 3],
+        ] and not stage.decode.transfers
 
 
 def test_the_tutorials_step_serves_both_sides(tutorial: SimpleNamespace) -> None:
@@ -152,8 +175,17 @@ def test_the_tutorials_step_serves_both_sides(tutorial: SimpleNamespace) -> None
     with Stage() as stage:
         groups = [RankGroup(each, lambda mine: [mine]) for each in (stage.prefill, stage.decode)]
         for room in (1, 2):
-            ends = [group.add(str(room), end) for group, end in zip(groups, stage.admit(room, 0), strict=True)]
+            ends = [
+                group.add(str(room), end)
+                for group, end in zip(groups, stage.admit(room, 0), strict=True)
+            ]
         for end in ends:
             end.abort("left")
-        until(lambda: not any([tutorial.step(group, scheduler) or len(group) for group in groups]), "the last event")  # noqa: C419
-    assert sorted(seen, key=str) == [("1", "free")] * 2 + [("1", 40)] + [("2", "free")] * 2 + [("2", "left")] * 2
+        until(
+            lambda: not any([tutorial.step(group, scheduler) or len(group) for group in groups]),
+            "the last event",
+        )  # noqa: C419
+    assert (
+        sorted(seen, key=str)
+        == [("1", "free")] * 2 + [("1", 40)] + [("2", "free")] * 2 + [("2", "left")] * 2
+    )

@@ -13,8 +13,14 @@ from support.wheel import PACKAGES, ROOT, copy_sources, wheel
 
 pytestmark = pytest.mark.slow
 
-DOC_TOOLS = {"kvpoll.commands.picture", "kvpoll.commands.reference", "kvpoll.reports.viewer.screenshot"}
-DOC_TOOLS |= {f"kvpoll.reports.pages.{name}" for name in ("day", "defect_pages", "engines", "race_list")}
+DOC_TOOLS = {
+    "kvpoll.commands.picture",
+    "kvpoll.commands.reference",
+    "kvpoll.reports.viewer.screenshot",
+}
+DOC_TOOLS |= {
+    f"kvpoll.reports.pages.{name}" for name in ("day", "defect_pages", "engines", "race_list")
+}
 
 
 def names_in_wheel():
@@ -31,7 +37,9 @@ def files(folders, *suffixes):
 def packaged(path):
     """Where a file of the repository lies in the wheel."""
     inside = path.relative_to(ROOT)
-    return (inside.relative_to("src") if inside.parts[0] == "src" else Path("kvpoll") / inside).as_posix()
+    return (
+        inside.relative_to("src") if inside.parts[0] == "src" else Path("kvpoll") / inside
+    ).as_posix()
 
 
 def test_the_wheel_holds_every_module_and_data_file_but_the_doc_tools():
@@ -40,7 +48,9 @@ def test_the_wheel_holds_every_module_and_data_file_but_the_doc_tools():
     absent = {packaged(path) for path in files([*PACKAGES, "src/kvpoll"], ".py")} - names
     assert absent == {name.replace(".", "/") + ".py" for name in DOC_TOOLS}
     graph = grimp.build_graph("kvpoll", cache_dir=None)
-    assert {user for name in DOC_TOOLS for user in graph.find_modules_that_directly_import(name)} <= DOC_TOOLS
+    assert {
+        user for name in DOC_TOOLS for user in graph.find_modules_that_directly_import(name)
+    } <= DOC_TOOLS
     assert "kvpoll/statemachine/__init__.py" in names
     assert "kvpoll/py.typed" in names
     data = {packaged(path) for path in files(["spec", "sim"], ".toml", ".tla", ".cfg")}
@@ -56,14 +66,20 @@ def built_files(source):
     return {path.relative_to(built).as_posix() for path in built.rglob("*") if path.is_file()}
 
 
-def test_a_checkout_without_symbolic_links_and_its_source_distribution_build_the_same_files(tmp_path):
-    """Where git cannot make a link, it writes a file with the link's target. Most modules were then left out silently."""
+def test_a_checkout_without_symbolic_links_and_its_source_distribution_build_the_same_files(
+    tmp_path,
+):
+    """Where git cannot make a link, it writes a file with the link's target. Most modules were then
+    left out silently.
+    """
     checkout = copy_sources(tmp_path / "checkout")
     for package in PACKAGES:
         link = checkout / "src" / "kvpoll" / package
         link.unlink()
         link.write_text(f"../../{package}", encoding="utf-8")
-    build_sdist = processes.python("-c", "from setuptools import build_meta; build_meta.build_sdist('..')")
+    build_sdist = processes.python(
+        "-c", "from setuptools import build_meta; build_meta.build_sdist('..')"
+    )
     processes.run(build_sdist, cwd=checkout)
     [sdist] = tmp_path.glob("kvpoll-*.tar.gz")
     with tarfile.open(sdist) as archive:

@@ -1,11 +1,20 @@
-"""Every way to write a host or an address gives the same result, in the parser and between real endpoints."""
+"""Every way to write a host or an address gives the same result, in the parser and between real
+endpoints.
+"""
 
 import socket
 
 import pytest
 from support.endpoint_stage import LIMIT_S
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, Layout, PrefillEndpoint, Settings
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+)
 from kvpoll.runtime.system.addresses import parse_address, parse_host
 from kvpoll.spec.protocol import load
 from kvpoll.spec.source import BadInput
@@ -17,7 +26,10 @@ LAYOUT = Layout(layers=(0,), pages=4, page_tokens=4, heads=1, head_dim=8, rows=2
     ("plain", "forms"),
     [
         ("10.0.0.5:8998", [" 10.0.0.5:8998\n", "http://10.0.0.5:8998/", "tcp://10.0.0.5:08998"]),
-        ("[fd00::5]:8998", ["fd00::5:8998", "HTTP://[FD00:0::5]:8998", "[fd00:0:0:0:0:0:0:5]:8998"]),
+        (
+            "[fd00::5]:8998",
+            ["fd00::5:8998", "HTTP://[FD00:0::5]:8998", "[fd00:0:0:0:0:0:0:5]:8998"],
+        ),
         ("prefill-0.svc:1", ["http://Prefill-0.svc:1"]),
     ],
 )
@@ -73,14 +85,19 @@ IPV6 = pytest.mark.skipif(not has_ipv6(), reason="no IPv6 loopback")
 )
 def test_a_request_is_served_whatever_the_form(host, bootstrap):
     with BootstrapServer(load(), load().profile("reference"), host, 0) as server:
-        address, given = bootstrap.format(server.port), {"host": host, "advertise": host, "transport": "tcp"}
+        address, given = (
+            bootstrap.format(server.port),
+            {"host": host, "advertise": host, "transport": "tcp"},
+        )
         with (
             PrefillEndpoint(Settings(LAYOUT, address, **given)) as prefill,
             DecodeEndpoint(Settings(LAYOUT, **given)) as decode,
         ):
             prefill.wait_registered(LIMIT_S)
             source, target = prefill.admit(1), decode.admit(1, address)
-            assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) is KVPoll.WaitingForInput, target.failure
+            assert (
+                target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) is KVPoll.WaitingForInput
+            ), target.failure
             target.publish([2])
             source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
             source.send([1], last=True)

@@ -54,5 +54,7 @@ def test_another_way_to_read_the_time_is_found(source):
 
 
 def test_without_a_test_clock_both_readings_are_the_monotonic_clock_itself():
-    """A wrapper would add Python calls to every request, and transports report ``heard_s`` in this time."""
+    """A wrapper would add Python calls to every request, and transports report ``heard_s`` in this
+    time.
+    """
     assert clock.now_s is clock.wall_s is time.monotonic

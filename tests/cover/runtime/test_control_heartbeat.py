@@ -14,7 +14,9 @@ LOST = ("suspected", "P0", 0)
 
 
 class Watcher(Observer):
-    """Watches P0 every 2 s, and gives up after 3 refused probes or 15 silent ones. alive: who answers, as which epoch."""
+    """Watches P0 every 2 s, and gives up after 3 refused probes or 15 silent ones. alive: who
+    answers, as which epoch.
+    """
 
     def __init__(self, profile: str = "reference") -> None:
         self.now = 100.0
@@ -36,7 +38,9 @@ class Watcher(Observer):
         self.asked.append((self.now, peer.name, serial))
 
     def run(self, seconds: float, step_s: float | None = None) -> None:
-        """A loop that ticks when it is wanted to (or every ``step_s``) and hears answers before it ticks."""
+        """A loop that ticks when it is wanted to (or every ``step_s``) and hears answers before it
+        ticks.
+        """
         end = self.now + seconds
         due = self.beats.tick(self.now)
         while self.now < end:
@@ -53,7 +57,9 @@ def watcher() -> Watcher:
     return Watcher()
 
 
-def test_a_peer_that_answers_is_asked_once_an_interval_and_nothing_is_said(watcher: Watcher) -> None:
+def test_a_peer_that_answers_is_asked_once_an_interval_and_nothing_is_said(
+    watcher: Watcher,
+) -> None:
     watcher.run(20)
     assert [t for t, _, _ in watcher.asked] == [100.0 + 2 * n for n in range(11)]
     assert [serial for _, _, serial in watcher.asked] == list(range(1, 12))
@@ -71,7 +77,8 @@ def test_a_peer_is_suspected_after_the_last_miss_that_is_allowed(watcher: Watche
     assert (watcher.said, watcher.state()) == ([LOST], "Lost")
     watcher.run(100)
     assert watcher.said == [LOST]
-    assert watcher.asked[-1][0] >= watcher.now - 2  # one that is lost is asked for ever: it may come back
+    # one that is lost is asked for ever: it may come back
+    assert watcher.asked[-1][0] >= watcher.now - 2
 
 
 def test_a_peer_whose_connection_stays_open_gets_more_time(watcher: Watcher) -> None:
@@ -84,7 +91,9 @@ def test_a_peer_whose_connection_stays_open_gets_more_time(watcher: Watcher) -> 
 
 
 def test_silence_says_nothing_of_a_successor(watcher: Watcher) -> None:
-    """A stopped process may still have a write in flight: silence proves nothing about its memory."""
+    """A stopped process may still have a write in flight: silence proves nothing about
+    its memory.
+    """
     watcher.run(4)
     del watcher.alive["P0"]
     watcher.run(1000)
@@ -92,7 +101,9 @@ def test_silence_says_nothing_of_a_successor(watcher: Watcher) -> None:
 
 
 @pytest.mark.parametrize("silence_s, state", [(4, "Suspect"), (30, "Lost")])
-def test_a_peer_that_comes_back_in_the_same_life_is_restored(watcher: Watcher, silence_s: float, state: str) -> None:
+def test_a_peer_that_comes_back_in_the_same_life_is_restored(
+    watcher: Watcher, silence_s: float, state: str
+) -> None:
     watcher.run(4)
     del watcher.alive["P0"]
     watcher.run(silence_s)
@@ -123,7 +134,9 @@ def test_a_restart_between_two_questions_is_seen_by_its_epoch(watcher: Watcher) 
     assert watcher.said == [("replaced", "P0", 0)]
 
 
-def test_a_life_that_is_known_beforehand_can_be_replaced_by_the_first_answer(watcher: Watcher) -> None:
+def test_a_life_that_is_known_beforehand_can_be_replaced_by_the_first_answer(
+    watcher: Watcher,
+) -> None:
     watcher.alive = {"P1": 8}
     watcher.peers.meet("P1", Listing(7))
     watcher.heard("P1", 8)
@@ -142,7 +155,9 @@ def test_a_letter_of_a_dead_life_is_no_sign_of_life(watcher: Watcher) -> None:
 
 
 def test_under_sglang_a_new_epoch_proves_nothing() -> None:
-    """What the driver does comes from the machine: with probes of the server nobody is ever replaced."""
+    """What the driver does comes from the machine: with probes of the server nobody is ever
+    replaced.
+    """
     watcher = Watcher("sglang-0.5.23")
     watcher.run(4)
     watcher.alive["P0"] = 1
@@ -185,11 +200,14 @@ def test_a_callback_may_unwatch_whom_it_hears_of() -> None:
     watcher.alive.clear()
     watcher.run(60)
     assert watcher.peers.instances() == ()
-    assert max(t for t, _, _ in watcher.asked) == 104.0  # before the third miss; nobody was asked after it
+    # before the third miss; nobody was asked after it
+    assert max(t for t, _, _ in watcher.asked) == 104.0
 
 
 def test_a_callback_may_unwatch_somebody_else() -> None:
-    """P0 is suspected, and whoever hears of it gives up P1 too, which was to be judged in the same round."""
+    """P0 is suspected, and whoever hears of it gives up P1 too, which was to be judged in the same
+    round.
+    """
     watcher = Watcher()
     watcher.suspect = lambda name, epoch: watcher.peers.ended("P1", 0)
     watcher.peers.meet("P1", Listing(0))
@@ -204,10 +222,13 @@ def test_a_callback_may_unwatch_somebody_else() -> None:
 
 @pytest.mark.parametrize("slept_s", [2.5, 60, 100_000])
 def test_who_slept_does_not_blame_the_others(watcher: Watcher, slept_s: float) -> None:
-    """SIGSTOP, then SIGCONT: a question was open, its answer waits in the kernel, and the clock has jumped."""
+    """SIGSTOP, then SIGCONT: a question was open, its answer waits in the kernel, and the clock has
+    jumped.
+    """
     watcher.run(5)
     asked = len(watcher.asked)
-    watcher.beats.tick(watcher.now)  # the question of t=104 was answered; ask the next one, then sleep
+    # the question of t=104 was answered; ask the next one, then sleep
+    watcher.beats.tick(watcher.now)
     watcher.now += 1.0
     watcher.beats.tick(watcher.now)
     assert len(watcher.asked) == asked + 1
@@ -230,8 +251,12 @@ def test_who_slept_still_finds_the_dead(watcher: Watcher) -> None:
     assert watcher.said == [LOST]
 
 
-def test_a_loop_slower_than_the_interval_finds_the_dead_late_but_finds_them(watcher: Watcher) -> None:
-    """A prefill step of seconds makes every tick look like a sleep; forgiving each would mean never to see."""
+def test_a_loop_slower_than_the_interval_finds_the_dead_late_but_finds_them(
+    watcher: Watcher,
+) -> None:
+    """A prefill step of seconds makes every tick look like a sleep; forgiving each would mean never
+    to see.
+    """
     del watcher.alive["P0"]
     watcher.run(60, step_s=2.5)
     assert watcher.said == [LOST]

@@ -61,8 +61,12 @@ PAGES = st.lists(st.integers(0, 2**31 - 1), max_size=40).map(pack_pages)
 ROOMS = incarnations()
 
 ANY: dict[type[msgspec.Struct], st.SearchStrategy[Any]] = {
-    Metadata: st.builds(Metadata, ROOMS, INDEX, INDEX, ROOMS, PAGES, st.integers(-1, 2**31 - 1), BLOB, BLOB),
-    AskingMetadata: st.builds(AskingMetadata, ROOMS, INDEX, INDEX, ROOMS, PAGES, st.just(-1), BLOB, BLOB),
+    Metadata: st.builds(
+        Metadata, ROOMS, INDEX, INDEX, ROOMS, PAGES, st.integers(-1, 2**31 - 1), BLOB, BLOB
+    ),
+    AskingMetadata: st.builds(
+        AskingMetadata, ROOMS, INDEX, INDEX, ROOMS, PAGES, st.just(-1), BLOB, BLOB
+    ),
     Abort: st.builds(Abort, ROOMS, INDEX, ROOMS),
     Status: st.builds(Status, ROOMS, INDEX, st.sampled_from(["Success", "Failed"]), CAUSE),
     AbortAck: st.builds(AbortAck, ROOMS, INDEX),
@@ -149,7 +153,9 @@ def test_what_cannot_be_written_is_refused_at_its_author(message: Any) -> None:
 
 @pytest.mark.parametrize("cause", ["x" * 5000, "no\udc80 Unicode", "\udc80" * 2000])
 def test_a_cause_is_cut_rather_than_its_notice_lost(cause: str) -> None:
-    """A traceback as the cause of a failure must not keep the peer from hearing that there was one."""
+    """A traceback as the cause of a failure must not keep the peer from hearing that there
+    was one.
+    """
     kept = cause.replace("\udc80", "?")[:CAUSE_CHARS_MAX]
     message = Status(ROOM, 0, "Failed", shortened(cause))
     assert message.cause == kept and decode(encode(ENVELOPE, [message]))[1] == (message,)
@@ -178,7 +184,9 @@ MALFORMED = {
     "an endpoint with a line more": wire(PING, ["D0", 0, "tcp://h:1\n", 1, "P0", None]),
     "a name without end": wire(PING, ["D" * 1000, 0, "tcp://h:1", 1, "P0", None]),
     "arrays without bottom": sealed(b"\x91" * 200_000),
-    "a list that claims 4 billion payloads": wire(msgspec.Raw(b"\x94\x0c\xa1g\x00\xdd\xff\xff\xff\xff")),
+    "a list that claims 4 billion payloads": wire(
+        msgspec.Raw(b"\x94\x0c\xa1g\x00\xdd\xff\xff\xff\xff")
+    ),
     "an array that claims 4 billion elements": sealed(b"\x92\xdd\xff\xff\xff\xff"),
 }
 MALFORMED_BODY = {
@@ -216,7 +224,9 @@ def test_several_messages_travel_in_one_frame() -> None:
 
 @pytest.mark.parametrize("version", [0, VERSION - 1, VERSION + 1, 255])
 def test_another_version_is_named(version: int) -> None:
-    with pytest.raises(MalformedMessage, match=f"version {version}, this is version {VERSION}") as caught:
+    with pytest.raises(
+        MalformedMessage, match=f"version {version}, this is version {VERSION}"
+    ) as caught:
         decode(b"KVP" + bytes([version]) + encode(ENVELOPE, [Ping(1)])[4:])
     assert caught.value.reason == "wrong_version"
 
@@ -227,7 +237,9 @@ def test_random_bodies_are_refused_with_a_reason(body: bytes) -> None:
 
 
 @given(st.sampled_from(MESSAGES).flatmap(lambda kind: ANY[kind]), st.data())
-def test_a_message_with_one_byte_changed_is_refused_or_still_one(message: Any, data: st.DataObject) -> None:
+def test_a_message_with_one_byte_changed_is_refused_or_still_one(
+    message: Any, data: st.DataObject
+) -> None:
     """Nothing but a message or MalformedMessage comes out, whatever a broken sender did to one."""
     frame = encode(ENVELOPE, [message])
     place = data.draw(st.integers(0, len(frame) - 1))

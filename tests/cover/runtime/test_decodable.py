@@ -1,4 +1,6 @@
-"""No message type is left for a thread to prepare: two that did so at once crashed decode on its first long write."""
+"""No message type is left for a thread to prepare: two that did so at once crashed decode on its
+first long write.
+"""
 
 from pathlib import Path
 

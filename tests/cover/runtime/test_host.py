@@ -1,4 +1,6 @@
-"""The outside of a rank and its loop, without sockets: what one listener, handler or timer raises concerns no other."""
+"""The outside of a rank and its loop, without sockets: what one listener, handler or timer raises
+concerns no other.
+"""
 
 from __future__ import annotations
 
@@ -50,13 +52,17 @@ class Wire:
         inbox, self.inbox = self.inbox, []
         return inbox
 
-    def send(self, endpoint: str, node: str, epoch: int | None, message: Any, may_wait: bool = False) -> bool:
+    def send(
+        self, endpoint: str, node: str, epoch: int | None, message: Any, may_wait: bool = False
+    ) -> bool:
         self.sent.append((node, message))
         return True
 
     def hear(self, node: str, *messages: Any, epoch: int = 1) -> None:
         """These messages arrive from a node."""
-        envelope = Envelope(node, epoch, f"tcp://127.0.0.1:{1000 + sum(node.encode())}", 1, self.node)
+        envelope = Envelope(
+            node, epoch, f"tcp://127.0.0.1:{1000 + sum(node.encode())}", 1, self.node
+        )
         self.inbox += [(envelope, message) for message in messages]
 
     def retire(self, endpoint: str) -> None:
@@ -114,7 +120,16 @@ class Rank:
 @pytest.fixture
 def host() -> Any:
     plane: Any = Wire()
-    made = Host(PROTOCOL, PROFILE, plane, Loop(plane), SimpleNamespace(page_tokens=4, chunk_tokens=0), {}, MEMORY, Rank)
+    made = Host(
+        PROTOCOL,
+        PROFILE,
+        plane,
+        Loop(plane),
+        SimpleNamespace(page_tokens=4, chunk_tokens=0),
+        {},
+        MEMORY,
+        Rank,
+    )
     made.start()
     yield made
     made.close()
@@ -131,7 +146,9 @@ def pinged(host: Any) -> list[str]:
     before = len(host.plane.sent)
     for _ in range(4):
         turn(host, 0.15)
-    return sorted({node for node, message in host.plane.sent[before:] if isinstance(message, wire.Ping)})
+    return sorted(
+        {node for node, message in host.plane.sent[before:] if isinstance(message, wire.Ping)}
+    )
 
 
 def test_a_message_that_raises_leaves_the_rest_of_the_inbox(host: Any) -> None:
@@ -141,7 +158,9 @@ def test_a_message_that_raises_leaves_the_rest_of_the_inbox(host: Any) -> None:
     assert dict(host.loop.failed) == {"LookupError: room 13": 1}
 
 
-def test_a_listener_that_raises_is_counted_and_the_others_hear_the_event(host: Any, caplog: Any) -> None:
+def test_a_listener_that_raises_is_counted_and_the_others_hear_the_event(
+    host: Any, caplog: Any
+) -> None:
     heard: list[Any] = []
 
     def full(event: Any) -> None:
@@ -156,7 +175,9 @@ def test_a_listener_that_raises_is_counted_and_the_others_hear_the_event(host: A
     assert len(caplog.records) == 1, "one line a kind, and not one an event"
 
 
-def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of_none(host: Any) -> None:
+def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of_none(
+    host: Any,
+) -> None:
     allowed: dict[Incarnation, Any] = {}
     host.transport.caps = host.transport.caps._replace(one_sided=False)
     host.transport.accept = allowed.__setitem__
@@ -164,7 +185,9 @@ def test_the_rank_that_fills_the_aux_row_may_do_so_though_the_others_are_told_of
     for node, row in (("P0/tp0", 1), ("P0/tp1", None)):
         host.rank.peers.meet(node, Listing(1))
         host.send("D0", node, messages.Metadata(own, Destination("D0", own, 0, (2, 3), row)))
-    assert allowed[own](np.array([2 * page, LAYOUT.row_offset(1)]), np.array([2 * page, LAYOUT.row_bytes]))
+    assert allowed[own](
+        np.array([2 * page, LAYOUT.row_offset(1)]), np.array([2 * page, LAYOUT.row_bytes])
+    )
 
 
 def test_failure_detection_goes_on_after_a_tick_that_raised(host: Any) -> None:
@@ -186,8 +209,8 @@ def test_failure_detection_goes_on_after_a_tick_that_raised(host: Any) -> None:
 
 
 def test_a_silent_peer_is_forgotten_once_no_room_waits_for_it(host: Any) -> None:
-    """Every decode process has a name of its own: what was kept of the crashed ones was never given back, nor that of 100,000
-    names that told of a room and asked nothing.
+    """Every decode process has a name of its own: what was kept of the crashed ones was never given
+    back, nor that of 100,000 names that told of a room and asked nothing.
     """
     host.rank.busy_with = {"busy"}
     own = Incarnation(1, 0, 1)
@@ -214,18 +237,32 @@ def test_what_was_dropped_for_want_of_a_channel_is_said_again_when_there_is_one(
             turn(host, 0.15)
             host.send("D0", "P0", messages.AbortAck(own, 0, 1))
         assert host.rank.told == told
-    assert sent.count(wire.Missed(1)) == 1, "decode has to ask again for the outcome of a room that is cleared"
+    assert sent.count(wire.Missed(1)) == 1, (
+        "decode has to ask again for the outcome of a room that is cleared"
+    )
 
 
-def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_successor(host: Any) -> None:
-    """Only the present life of a silent peer was looked after: source pages were kept for good after a quick restart."""
+def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_successor(
+    host: Any,
+) -> None:
+    """Only the present life of a silent peer was looked after: source pages were kept for good
+    after a quick restart.
+    """
     own, stuck = Incarnation(1, 0, 1), Progress("failed", False, "broken off")
     writer = SimpleNamespace(write_ended=lambda own, outcome: host.rank.told.append(outcome))
-    host.rank.declare_dead = partial(Chunks.settle_if_ended, SimpleNamespace(rank=host.rank, _writes=1))
+    host.rank.declare_dead = partial(
+        Chunks.settle_if_ended, SimpleNamespace(rank=host.rank, _writes=1)
+    )
     host.plane.hear("D", wire.Abort(own, 0, own))
     host.writes.use(Mock(poll=lambda handle: stuck))
     host.writes.post(
-        writer, own, Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)), 0, 0, (1,), True
+        writer,
+        own,
+        Destination("D", own, 0, (1,), None, memory=Reach(b"", LAYOUT.to_bytes(), 1)),
+        0,
+        0,
+        (1,),
+        True,
     )
     host.plane.hear("D", wire.Abort(own, 0, own), epoch=2)
     turn(host, 0.15)
@@ -237,7 +274,9 @@ def test_a_write_that_never_drains_is_over_with_its_owner_also_where_that_has_a_
 
 
 def test_a_trace_ends_where_the_disk_is_full(tmp_path: Path) -> None:
-    """It raises once, and keeps no file; a line that was cut short is the last one, as after SIGKILL."""
+    """It raises once, and keeps no file; a line that was cut short is the last one, as after
+    SIGKILL.
+    """
     trace = TraceFile(tmp_path / "trace", {})
     trace._file.close()
     room = 70
@@ -267,7 +306,9 @@ def test_a_trace_ends_where_the_disk_is_full(tmp_path: Path) -> None:
 
 
 def test_what_was_due_before_the_end_happens_however_late_the_process_is(host: Any) -> None:
-    """A load lost two thirds of its requests: its process had waited for a core, and found the time to be over."""
+    """A load lost two thirds of its requests: its process had waited for a core, and found the time
+    to be over.
+    """
     done: list[str] = []
     cluster: Any = SimpleNamespace(loop=host.loop, receive=host.receive)
     host.loop.after(0.0, lambda: setattr(host.loop, "origin", host.loop.origin - 100))
@@ -278,7 +319,9 @@ def test_what_was_due_before_the_end_happens_however_late_the_process_is(host: A
 
 
 def test_what_the_engine_asked_before_a_message_came_is_done_before_it_is_heard(host: Any) -> None:
-    """Decode published for a room that came back, and was told how its former use had ended on prefill."""
+    """Decode published for a room that came back, and was told how its former use had ended on
+    prefill.
+    """
     host.plane.hear("P0", wire.AbortAck(Incarnation(12, 0, 1), 0))
     host.loop.post(host.rank.told.append, "asked")
     turn(host)

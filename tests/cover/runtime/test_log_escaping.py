@@ -14,8 +14,13 @@ FORGED = "é\r\nERROR forged\x1b[2J\x85\u2028\u202e %s"
 ESCAPED = r"é\r\nERROR forged\x1b[2J\x85\u2028\u202e %s"
 
 
-def test_a_request_id_is_escaped_in_the_text_and_intact_in_the_fields(caplog: pytest.LogCaptureFixture) -> None:
-    with DecodeEndpoint(Settings(LAYOUT)) as decode, decode.admit(5, "no address", rid=FORGED) as transfer:
+def test_a_request_id_is_escaped_in_the_text_and_intact_in_the_fields(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with (
+        DecodeEndpoint(Settings(LAYOUT)) as decode,
+        decode.admit(5, "no address", rid=FORGED) as transfer,
+    ):
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
     (record,) = [each for each in caplog.records if "event=failed" in each.getMessage()]
     assert f"rid={ESCAPED} " in record.getMessage()
@@ -32,7 +37,9 @@ def test_a_failure_that_an_engine_may_log_has_one_line() -> None:
 
 
 @pytest.mark.parametrize("name", ["kvpoll", "kvpoll.engines.sglang.backend", "vllm.kvpoll"])
-def test_messages_and_exceptions_of_every_logger_are_escaped(name: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_messages_and_exceptions_of_every_logger_are_escaped(
+    name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     try:
         raise RuntimeError(FORGED) from ValueError(FORGED)
     except RuntimeError:

@@ -1,4 +1,6 @@
-"""kvpoll works on a Python that was built against an old C library, and a failed lazy import shows its cause."""
+"""kvpoll works on a Python that was built against an old C library, and a failed lazy import shows
+its cause.
+"""
 
 import json
 import os
@@ -28,7 +30,9 @@ def python(*arguments, **variables):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("transport", "seals"), [("tcp", []), ("shm", [7])])
-def test_a_transfer_works_without_the_newer_names(transport: str, seals: list[int], tmp_path: Path) -> None:
+def test_a_transfer_works_without_the_newer_names(
+    transport: str, seals: list[int], tmp_path: Path
+) -> None:
     (tmp_path / "sitecustomize.py").write_text(HIDE)
     path = os.pathsep.join(filter(None, (str(tmp_path), os.environ.get("PYTHONPATH"))))
     assert "AttributeError" in python("-c", "import os; os.memfd_create", PYTHONPATH=path).stderr
@@ -44,9 +48,13 @@ def test_a_transfer_works_without_the_newer_names(transport: str, seals: list[in
     }
 
 
-def test_the_system_call_is_made_directly_where_the_c_library_has_no_wrapper(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_system_call_is_made_directly_where_the_c_library_has_no_wrapper(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.delattr(os, "memfd_create", raising=False)
-    monkeypatch.setattr(linux, "_libc", type("Old", (), {"syscall": staticmethod(linux._libc.syscall)}))
+    monkeypatch.setattr(
+        linux, "_libc", type("Old", (), {"syscall": staticmethod(linux._libc.syscall)})
+    )
     with os.fdopen(linux.memfd_create("direct"), "rb") as file:
         assert Path(f"/proc/self/fd/{file.fileno()}").readlink().name == "memfd:direct (deleted)"
     with pytest.raises(OSError, match="Invalid argument"):
@@ -79,10 +87,18 @@ from {package} import {name}
     ],
 )
 def test_a_failed_lazy_import_shows_its_cause(package: str, name: str, module: str) -> None:
-    last = python("-c", BREAK.format(package=package, name=name, module=module)).stderr.splitlines()[-1]
-    assert last == f"ImportError: {module} cannot be imported: AttributeError: module 'fcntl' has no attribute 'F_NEW'"
+    last = python(
+        "-c", BREAK.format(package=package, name=name, module=module)
+    ).stderr.splitlines()[-1]
+    assert (
+        last
+        == f"ImportError: {module} cannot be imported: AttributeError: module 'fcntl' has no attribute 'F_NEW'"
+    )
 
 
 def test_the_check_of_other_pythons_says_what_it_needs(tmp_path: Path) -> None:
     done = python(PYTHONS / "check_pythons.py", PATH=str(tmp_path), **processes.WITH_SUPPORT)
-    assert (done.returncode, done.stderr.partition(";")[0]) == (1, "none of micromamba, mamba and conda is on PATH")
+    assert (done.returncode, done.stderr.partition(";")[0]) == (
+        1,
+        "none of micromamba, mamba and conda is on PATH",
+    )

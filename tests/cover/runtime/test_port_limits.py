@@ -1,4 +1,6 @@
-"""The rule by which a full port makes room, the manual's table of limits, and the limits of the metrics ports."""
+"""The rule by which a full port makes room, the manual's table of limits, and the limits of the
+metrics ports.
+"""
 
 from __future__ import annotations
 
@@ -30,12 +32,23 @@ def test_a_host_that_floods_a_port_evicts_only_itself() -> None:
 
 def test_among_many_hosts_the_oldest_connection_makes_room() -> None:
     limit = ConnectionLimit(4)
-    assert [limit.add(number, host) for number, host in enumerate("abcdd")] == [None, None, None, None, 0]
+    assert [limit.add(number, host) for number, host in enumerate("abcdd")] == [
+        None,
+        None,
+        None,
+        None,
+        0,
+    ]
 
 
 def test_the_manual_states_the_limits() -> None:
     manual = (Path(__file__).parents[3] / "docs/deployment.md").read_text(encoding="utf-8")
-    for name, limits in {"Control": CONTROL, "Bootstrap": BOOTSTRAP, "`tcp`": TCP, "Metrics": METRICS}.items():
+    for name, limits in {
+        "Control": CONTROL,
+        "Bootstrap": BOOTSTRAP,
+        "`tcp`": TCP,
+        "Metrics": METRICS,
+    }.items():
         (row,) = [line for line in manual.splitlines() if line.startswith(f"| {name} | Without ")]
         connections, size, time = row.split(" | ")[2:5]
         assert connections.split(",")[0] == str(limits.connections)
@@ -51,16 +64,23 @@ def echo(request: dict[str, Any], start: Any) -> list[bytes]:
 
 @pytest.fixture
 def clients(capfd: pytest.CaptureFixture[str]) -> Iterator[RawClients]:
-    """Clients of a metrics server, which they must not bring to record a defect or to print anything."""
+    """Clients of a metrics server, which they must not bring to record a defect or to print
+    anything.
+    """
     defects = Defects("metrics")
-    with closing(MetricsServer(echo, "127.0.0.1", 0, defects)) as server, RawClients(server.port) as made:
+    with (
+        closing(MetricsServer(echo, "127.0.0.1", 0, defects)) as server,
+        RawClients(server.port) as made,
+    ):
         yield made
     assert not defects.counts
     assert capfd.readouterr().err == ""
 
 
 def test_only_open_connections_count(clients: RawClients) -> None:
-    """A slow scrape was ended by the 16th request after it, even if all those had long been answered."""
+    """A slow scrape was ended by the 16th request after it, even if all those had long been
+    answered.
+    """
     slow = clients.connect(b"GET")
     for _ in range(METRICS.connections + 1):
         assert read_to_end(clients.connect(GET)).startswith(OK)
@@ -73,14 +93,18 @@ def test_only_open_connections_count(clients: RawClients) -> None:
 
 def test_the_size_of_a_request(clients: RawClients) -> None:
     def response(size: int) -> bytes:
-        return read_to_end(clients.connect(b"GET / HTTP/1.0\r\nA: ".ljust(size - 4, b"a") + b"\r\n\r\n"))
+        return read_to_end(
+            clients.connect(b"GET / HTTP/1.0\r\nA: ".ljust(size - 4, b"a") + b"\r\n\r\n")
+        )
 
     assert response(METRICS.request_bytes).startswith(OK)
     assert response(METRICS.request_bytes + 1) == b""
 
 
 @pytest.mark.parametrize("start", [b"GET /", b"POST / HTTP/1.0\r\nContent-Length: 4096\r\n\r\n"])
-def test_a_trickle_does_not_extend_the_time(clients: RawClients, monkeypatch: pytest.MonkeyPatch, start: bytes) -> None:
+def test_a_trickle_does_not_extend_the_time(
+    clients: RawClients, monkeypatch: pytest.MonkeyPatch, start: bytes
+) -> None:
     with monkeypatch.context() as patch:
         patch.setattr(metrics_server, "METRICS", METRICS._replace(request_s=0.1))
         trickle_until_ended(clients.connect(start))
@@ -101,6 +125,9 @@ def test_requests_beyond_the_burst_wait(monkeypatch: pytest.MonkeyPatch) -> None
 
 def test_a_deeply_nested_report_is_refused() -> None:
     body = b'{"a":'.ljust(4096, b"[")
-    with closing(Board(Address("127.0.0.1", 0), "token")) as board, RawClients(board.port) as clients:
+    with (
+        closing(Board(Address("127.0.0.1", 0), "token")) as board,
+        RawClients(board.port) as clients,
+    ):
         report = clients.connect(b"POST /report HTTP/1.0\r\nContent-Length: 4096\r\n\r\n" + body)
         assert read_to_end(report).startswith(b"HTTP/1.0 400")

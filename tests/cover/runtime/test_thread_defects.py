@@ -1,4 +1,6 @@
-"""An unexpected exception in any thread fails the affected requests only, or turns health to not ok."""
+"""An unexpected exception in any thread fails the affected requests only, or turns health to not
+ok.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +55,11 @@ class Fault:
         real, self.times, self.text = getattr(owner, name), times, f"{error.__name__}: injected"
 
         def faulty(*arguments: Any, **named: Any) -> Any:
-            if self.fired < self.times and threading.current_thread().name.startswith(thread) and when(*arguments):
+            if (
+                self.fired < self.times
+                and threading.current_thread().name.startswith(thread)
+                and when(*arguments)
+            ):
                 self.fired += 1
                 raise error("injected")
             return real(*arguments, **named)
@@ -61,7 +67,10 @@ class Fault:
         self._patch.setattr(owner, name, faulty)
 
     def assert_reported(self, defects: Callable[[], Any]) -> None:
-        until(lambda: defects() and self.text in self._caplog.text, "the defect is reported and logged")
+        until(
+            lambda: defects() and self.text in self._caplog.text,
+            "the defect is reported and logged",
+        )
         assert self.fired and list(defects()) == [self.text]
 
     def assert_survived(self, endpoint: Any) -> None:
@@ -75,7 +84,9 @@ def fault(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> 
 
 
 def fails(stage: Stage, pages: tuple[int, ...] = (0, 1)) -> str:
-    """Run a request that must fail on both sides and return its pages. Returns prefill's failure."""
+    """Run a request that must fail on both sides and return its pages. Returns
+    prefill's failure.
+    """
     source, target = stage.ready(pages)
     source.send(pages, last=True)
     assert source.wait(timeout_s=LIMIT_S) == target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
@@ -86,7 +97,9 @@ def fails(stage: Stage, pages: tuple[int, ...] = (0, 1)) -> str:
 def status_of(url: str) -> int | None:
     """None if the connection ends without a response."""
     try:
-        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=LIMIT_S) as response:
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(
+            url, timeout=LIMIT_S
+        ) as response:
             return response.status
     except urllib.error.HTTPError as error:
         error.close()
@@ -100,11 +113,16 @@ def test_every_thread_that_serves_a_request_reports_its_defects(
     transport: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     started, start = [], threading.Thread.start
-    monkeypatch.setattr(threading.Thread, "start", lambda thread: (started.append(thread), start(thread)))
+    monkeypatch.setattr(
+        threading.Thread, "start", lambda thread: (started.append(thread), start(thread))
+    )
     with Stage(transport=transport) as stage:
         stage.served()
         assert status_of(f"http://127.0.0.1:{stage.decode.serve_metrics(0)}/metrics") == 200
-    assert len(started) > 5 and [thread.name for thread in started if not isinstance(thread, threads.Thread)] == []
+    assert (
+        len(started) > 5
+        and [thread.name for thread in started if not isinstance(thread, threads.Thread)] == []
+    )
 
 
 @pytest.mark.parametrize("recover", [None, lambda reason: [][0]])
@@ -120,7 +138,9 @@ def test_a_thread_that_cannot_recover_turns_health_to_not_ok(recover: Any) -> No
 
 
 @pytest.mark.parametrize("error", ERRORS)
-def test_the_endpoint_survives_an_exception_while_it_waits(fault: Fault, error: type[BaseException]) -> None:
+def test_the_endpoint_survives_an_exception_while_it_waits(
+    fault: Fault, error: type[BaseException]
+) -> None:
     with Stage(transport="tcp") as stage:
         fault.inject(stage.decode.host.plane, "wait", "kvpoll D", error)
         stage.served()
@@ -128,7 +148,9 @@ def test_the_endpoint_survives_an_exception_while_it_waits(fault: Fault, error: 
         stage.served()
 
 
-def test_health_is_not_ok_while_a_thread_fails_at_every_step(fault: Fault, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_is_not_ok_while_a_thread_fails_at_every_step(
+    fault: Fault, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(threads, "PAUSE_S", 0.005)
     with Stage(transport="tcp") as stage:
         fault.inject(stage.decode.host.loop, "turn", "kvpoll D", times=float("inf"))
@@ -142,7 +164,12 @@ def test_health_is_not_ok_while_a_thread_fails_at_every_step(fault: Fault, monke
 
 def test_a_message_that_raises_fails_its_request(fault: Fault) -> None:
     with Stage(transport="tcp") as stage:
-        fault.inject(stage.decode.rank, "receive", "kvpoll D", when=lambda message: type(message).__name__ == "Status")
+        fault.inject(
+            stage.decode.rank,
+            "receive",
+            "kvpoll D",
+            when=lambda message: type(message).__name__ == "Status",
+        )
         source, target = stage.ready()
         source.send((0, 1), last=True)
         assert (target.wait(timeout_s=LIMIT_S), target.failure) == (KVPoll.Failed, "internal_error")
@@ -217,7 +244,9 @@ WRITES = {
 
 @pytest.mark.parametrize("error", quick(ERRORS, ERRORS[0]))
 @pytest.mark.parametrize("place", WRITES)
-def test_an_exception_in_a_transport_fails_one_request(fault: Fault, place: str, error: type[BaseException]) -> None:
+def test_an_exception_in_a_transport_fails_one_request(
+    fault: Fault, place: str, error: type[BaseException]
+) -> None:
     transport, owner, name, thread, side = WRITES[place]
     with Stage(transport=transport) as stage:
         fault.inject(owner, name, thread, error)
@@ -238,13 +267,19 @@ def test_an_idle_writer_thread_survives_an_exception(fault: Fault, transport: st
 
 
 def test_the_second_connection_of_a_long_write_survives_an_exception(fault: Fault) -> None:
-    layout, pages = Layout((0, 1), pages=40, page_tokens=64, heads=16, head_dim=128, rows=2), tuple(range(40))
+    layout, pages = (
+        Layout((0, 1), pages=40, page_tokens=64, heads=16, head_dim=128, rows=2),
+        tuple(range(40)),
+    )
     assert layout.total_bytes > 2 * tcp.FRAME_BYTES
     with Stage(transport="tcp", layout=layout) as stage:
         stage.served()
         [peer] = stage.prefill.transport.peers
         first = peer.begin
-        peer.begin = lambda *given: (until(lambda: fault.fired, "the other thread takes a frame"), first(*given))[1]
+        peer.begin = lambda *given: (
+            until(lambda: fault.fired, "the other thread takes a frame"),
+            first(*given),
+        )[1]
         fault.inject(peer._second, "_send_whole", "kvpoll-tcp-to-")
         assert "injected" in fails(stage, pages)
         fault.assert_survived(stage.prefill)
@@ -290,7 +325,9 @@ def test_a_part_that_an_engine_still_holds_keeps_its_pages_after_an_exception(fa
 
 
 @pytest.mark.parametrize("error", ERRORS)
-def test_a_fence_that_raises_is_not_taken_as_proof(fault: Fault, error: type[BaseException]) -> None:
+def test_a_fence_that_raises_is_not_taken_as_proof(
+    fault: Fault, error: type[BaseException]
+) -> None:
     with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
         transport, results = (
             SimpleNamespace(caps=endpoint.transport.caps, can_fence=True, close_generation=abs),
@@ -310,7 +347,9 @@ def test_a_fence_that_raises_is_not_taken_as_proof(fault: Fault, error: type[Bas
 
 @pytest.mark.parametrize("error", ERRORS)
 @pytest.mark.parametrize("name", ["__init__", "__aenter__", "topology"])
-def test_the_http_thread_survives_an_exception(fault: Fault, name: str, error: type[BaseException]) -> None:
+def test_the_http_thread_survives_an_exception(
+    fault: Fault, name: str, error: type[BaseException]
+) -> None:
     with Stage(transport="tcp", numbers=SOON) as stage:
         is_decode = lambda *arguments: threads.current() is stage.decode.host.loop.defects  # noqa: E731
         fault.inject(BootstrapClient, name, "kvpoll http", error, when=is_decode)
@@ -335,14 +374,19 @@ def test_a_name_lookup_that_raises_fails_its_call_only(fault: Fault) -> None:
         fault.assert_survived(stage.decode)
 
 
-def test_the_bootstrap_server_keeps_its_port_and_tables_when_its_event_loop_dies(fault: Fault) -> None:
+def test_the_bootstrap_server_keeps_its_port_and_tables_when_its_event_loop_dies(
+    fault: Fault,
+) -> None:
     with Stage(transport="tcp") as stage:
         loop, epoch = stage.server._loop, stage.server.epoch
         fault.inject(loop, "_run_once", "bootstrap ")
         loop.call_soon_threadsafe(int)
         fault.assert_reported(lambda: stage.server.defects.counts)
         assert status_of(f"http://{stage.address}/ready") == 200
-        assert (stage.server.epoch, stage.server.metrics.get_sample_value("kvpoll_bootstrap_defects")) == (epoch, 1)
+        assert (
+            stage.server.epoch,
+            stage.server.metrics.get_sample_value("kvpoll_bootstrap_defects"),
+        ) == (epoch, 1)
         stage.served()
     assert status_of(f"http://{stage.address}/health") is None
 
@@ -358,15 +402,23 @@ def test_prefill_is_not_ok_while_its_bootstrap_server_fails(fault: Fault) -> Non
         clock.advance_until(lambda: stage.prefill.health()["ok"], "prefill is ok again")
         stage.served()
         stage.server.close()
-        clock.advance_until(lambda: not stage.prefill.health()["ok"], "prefill notices that the server has ended")
-        assert stage.prefill.health()["bootstrap_down"] and not stage.decode.health()["bootstrap_down"]
+        clock.advance_until(
+            lambda: not stage.prefill.health()["ok"], "prefill notices that the server has ended"
+        )
+        assert (
+            stage.prefill.health()["bootstrap_down"] and not stage.decode.health()["bootstrap_down"]
+        )
 
 
 @pytest.mark.parametrize("thread", ["kvpoll-metrics-server", "kvpoll-metrics-request"])
 def test_the_metrics_server_survives_an_exception(fault: Fault, thread: str) -> None:
     with DecodeEndpoint(Settings(LAYOUT)) as endpoint:
         url = f"http://127.0.0.1:{endpoint.serve_metrics(0)}/metrics"
-        owner, name, status = (threads.Thread, "start", None) if "server" in thread else (endpoint, "last_status", 500)
+        owner, name, status = (
+            (threads.Thread, "start", None)
+            if "server" in thread
+            else (endpoint, "last_status", 500)
+        )
         fault.inject(owner, name, thread)
         assert list(map(status_of, itertools.repeat(url, 2))) == [status, 200]
         fault.assert_survived(endpoint)

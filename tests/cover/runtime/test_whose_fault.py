@@ -26,7 +26,9 @@ def test_silence_adds_up_over_all_writes_and_ends_with_a_sign_of_life():
     for at in range(LOOKS):
         assert not watch.look({PEER: 5.0, OTHER: at}, LOOK_S) and not watch.look({}, 3600)
     assert watch.look({PEER: 5.0, OTHER: LOOKS}, LOOK_S) == {PEER}
-    assert watch.look({PEER: 0.0}, LOOK_S) == {PEER}, "a new connection, over which nothing has arrived"
+    assert watch.look({PEER: 0.0}, LOOK_S) == {PEER}, (
+        "a new connection, over which nothing has arrived"
+    )
     assert not watch.look({PEER: 6.0}, LOOK_S)
 
 
@@ -60,11 +62,17 @@ def published(decode, stage, room):
 
 def test_a_rank_that_refuses_every_peer_is_not_ok_and_one_that_refuses_some_is(monkeypatch):
     monkeypatch.setattr(backlog, "UNOPENED_MAX", 2)
-    with Stage(transport="tcp") as stage, DecodeEndpoint(Settings(LAYOUT, transport="tcp", name="E")) as other:
+    with (
+        Stage(transport="tcp") as stage,
+        DecodeEndpoint(Settings(LAYOUT, transport="tcp", name="E")) as other,
+    ):
         stage.served(room=60)
         for decode, first, is_ok in ((other, 1, True), (stage.decode, 11, False)):
             *_, refused = (published(decode, stage, room) for room in range(first, first + 3))
-            assert refused.wait(timeout_s=LIMIT_S) == KVPoll.Failed and refused.failure == "too_many_rooms"
+            assert (
+                refused.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+                and refused.failure == "too_many_rooms"
+            )
             health = stage.prefill.health()
             assert (health["ok"], health["used_up"], bool(health["obstacles"])) == (
                 is_ok,
@@ -98,7 +106,9 @@ def test_a_call_into_nixl_that_does_not_return_is_an_obstacle(monkeypatch):
         library.on_call = lambda: may_return.wait(LIMIT_S)
         source.send((0, 1), last=True)
         until(lambda: not stage.prefill.health()["ok"], "the stuck call being noticed")
-        assert stage.prefill.health()["obstacles"] == ["a call into NIXL has not returned for 0.2 s"]
+        assert stage.prefill.health()["obstacles"] == [
+            "a call into NIXL has not returned for 0.2 s"
+        ]
         may_return.set()
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
         until(lambda: stage.prefill.health()["ok"], "its end being noticed")
@@ -112,7 +122,8 @@ def test_a_rank_without_a_free_file_descriptor_is_not_ok():
         with ExitStack() as undo:
             limits = resource.getrlimit(resource.RLIMIT_NOFILE)
             undo.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
-            # poll() refuses more descriptors than the limit, on which ZeroMQ aborts. So it cannot be tiny.
+            # poll() refuses more descriptors than the limit, on which ZeroMQ aborts. So it cannot
+            # be tiny.
             resource.setrlimit(resource.RLIMIT_NOFILE, (16, limits[1]))
             with pytest.raises(OSError, match="Too many open files"):
                 os.eventfd(0)
@@ -144,7 +155,9 @@ def blocked_in(call, library):
 
 
 @pytest.mark.parametrize("which", ["reading", "older generation", "replaced"])
-def test_a_stuck_call_counts_in_every_agent_that_peers_share_but_a_slow_close_does_not(monkeypatch, which):
+def test_a_stuck_call_counts_in_every_agent_that_peers_share_but_a_slow_close_does_not(
+    monkeypatch, which
+):
     library = Library(monkeypatch)
     monkeypatch.setattr(nixl.agent, "STUCK_S", -1)
     monkeypatch.setattr(nixl.NixlTransport, "_find_links", lambda *given: ("rdma",))

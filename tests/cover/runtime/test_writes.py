@@ -47,7 +47,11 @@ class Stage:
         self.told: dict[int, list[str]] = {}
         loop = SimpleNamespace(soon=lambda *call: self.calls.append(call), post=lambda call: call())
         host: Any = SimpleNamespace(
-            now=0.0, node="P0", loop=loop, wants=lambda kind: False, explain=lambda own, reason: None
+            now=0.0,
+            node="P0",
+            loop=loop,
+            wants=lambda kind: False,
+            explain=lambda own, reason: None,
         )
         self.transport: Any = Still()
         self.writes = Writes(host, KVPool.on_host(LAYOUT), self.transport)
@@ -58,7 +62,9 @@ class Stage:
     def send(self, node: str, room: int) -> None:
         memory = Reach(b"", LAYOUT.to_bytes(), 1)
         own = Incarnation(room, 0, 1)
-        self.writes.post(self.writer, own, Destination(node, own, 0, (1,), None, memory=memory), 0, 0, (1,), True)
+        self.writes.post(
+            self.writer, own, Destination(node, own, 0, (1,), None, memory=memory), 0, 0, (1,), True
+        )
 
     def settle(self, progress: Progress) -> None:
         """All that is under way ends so."""

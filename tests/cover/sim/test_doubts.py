@@ -57,7 +57,9 @@ def test_the_library_names_an_invariant_that_was_never_called(check) -> None:
         assert_holds(check(FILE, invariants=[busy]), require_checked=True)
 
 
-@pytest.mark.parametrize("command", ["run", "run -v", "run --json", "run --seeds 2 --jobs 1", "explore"])
+@pytest.mark.parametrize(
+    "command", ["run", "run -v", "run --json", "run --seeds 2 --jobs 1", "explore"]
+)
 def test_a_command_names_an_invariant_that_was_never_called(command: str, capsys) -> None:
     words = [*command.split(), FILE, "--check"]
     assert main([*words, "checks.py"]) == 0
@@ -71,7 +73,9 @@ def test_a_command_names_an_invariant_that_was_never_called(command: str, capsys
 @pytest.mark.parametrize(("flags", "status"), [([], 0), (["--kvpoll-require-checked"], 1)])
 def test_the_plugin_names_an_invariant_that_was_never_called(flags: list[str], status: int) -> None:
     Path("pytest.ini").write_text("[pytest]\nkvpoll_invariants = checks.py\n")
-    done = processes.run(processes.python("-m", "pytest", "-p", "kvpoll.testing.plugin", *flags), status=status)
+    done = processes.run(
+        processes.python("-m", "pytest", "-p", "kvpoll.testing.plugin", *flags), status=status
+    )
     assert NEVER_CALLED in done.stdout
 
 

@@ -29,7 +29,11 @@ def test_every_rewording_matches_a_text_of_its_monitor(invariant: str) -> None:
 @pytest.mark.parametrize(
     ("run", "shown", "recorded"),
     [
-        ("sglang-26912 --profile before-sglang-27028", "3 requests were never released", "3 in by_pair"),
+        (
+            "sglang-26912 --profile before-sglang-27028",
+            "3 requests were never released",
+            "3 in by_pair",
+        ),
         (
             "vllm-47021 --profile reference+expiry-is-compared-across-clocks",
             "page 0 should hold the KV of r1 from P0, but holds page 0 of r2",

@@ -35,7 +35,10 @@ def test_pages(pages):
     assert_holds(sim.run({"workload": {"kind": "requests", "requests": [request]}}, invariants=[short]))
 """
 ONE = {
-    "workload": {"kind": "requests", "requests": [{"at_s": 1, "input_tokens": 512, "output_tokens": 2}]},
+    "workload": {
+        "kind": "requests",
+        "requests": [{"at_s": 1, "input_tokens": 512, "output_tokens": 2}],
+    },
     "timing": {"probes": 0},
 }
 
@@ -79,7 +82,9 @@ def test_a_failure_shows_the_invariant_the_steps_and_commands_that_repeat_it(cap
     report = str(caught.value)
     assert "required: After Success or Failed no event changes" in report
     assert "from Failed to WaitingForInput" in report and "fault rank_crash begins" in report
-    assert [printed(capsys, line)[1]["violations"][0]["invariant"] for line in commands(report)] == ["S3", "S3"]
+    assert [
+        printed(capsys, line)[1]["violations"][0]["invariant"] for line in commands(report)
+    ] == ["S3", "S3"]
 
 
 @pytest.mark.parametrize("check", [sim.run, sim.explore])
@@ -109,7 +114,9 @@ def test_a_trace_does_not_run_the_python_file_that_it_names(capsys):
     Path("mine.py").write_text(EXAMPLES[0] + "open('ran', 'w').close()\n")
     assert main(["run", "happy", "--check", "mine.py", "--record", "t.jsonl"]) == 0
     Path("ran").unlink()
-    assert [main([verb, "t.jsonl"]) for verb in ("replay", "shrink")] == [2, 2] and not Path("ran").exists()
+    assert [main([verb, "t.jsonl"]) for verb in ("replay", "shrink")] == [2, 2] and not Path(
+        "ran"
+    ).exists()
     assert "if you trust that code, pass --check mine.py" in capsys.readouterr().err
     assert main(["replay", "t.jsonl", "--check", "mine.py"]) == 0
 
@@ -129,33 +136,49 @@ def test_mistakes_are_named():
         sim.run("happy", invariants=[S1])
 
 
-@given_quick_and_slow(strategies.scenarios(topology=strategies.topologies(max_engines=2, max_tp=4)), examples=25)
+@given_quick_and_slow(
+    strategies.scenarios(topology=strategies.topologies(max_engines=2, max_tp=4)), examples=25
+)
 def test_every_generated_scenario_runs_all_its_requests(scenario):
     assert sim.run(scenario).outcome.requests >= len(scenario["workload"]["requests"]) + 4
 
 
 def test_the_functions_survive_the_import_of_the_modules_of_the_same_names():
-    program = (
-        "import kvpoll.sim.run, kvpoll.sim.shrink; print(kvpoll.sim.run('happy').holds, kvpoll.sim.run.Run.__name__)"
-    )
+    program = "import kvpoll.sim.run, kvpoll.sim.shrink; print(kvpoll.sim.run('happy').holds, kvpoll.sim.run.Run.__name__)"
     assert processes.run(processes.python("-c", program)).stdout == "True Run\n"
 
 
 @pytest.mark.slow
 def test_a_users_repository_with_the_manuals_examples_and_the_plugin(capsys):
     for number, example in enumerate(EXAMPLES):
-        Path(f"test_manual_{number}.py").write_text(example.replace("max_examples=20", "max_examples=3"))
+        Path(f"test_manual_{number}.py").write_text(
+            example.replace("max_examples=20", "max_examples=3")
+        )
     Path("test_found.py").write_text(FOUND)
     Path("pyproject.toml").write_text(
-        re.search(r"```toml\n(.*?)```", MANUAL, re.DOTALL)[1].replace("tests/my_invariants", "test_manual_2")
+        re.search(r"```toml\n(.*?)```", MANUAL, re.DOTALL)[1].replace(
+            "tests/my_invariants", "test_manual_2"
+        )
     )
     race = sim.find("sglang-24772").read_text()
     Path("scenarios").mkdir()
     Path("scenarios/race.toml").write_text(race)
-    Path("bad.kvpoll.toml").write_text('profile = "before-sglang-24772"\n' + race.partition("[[expect]]")[0])
+    Path("bad.kvpoll.toml").write_text(
+        'profile = "before-sglang-24772"\n' + race.partition("[[expect]]")[0]
+    )
 
     def run_pytest(*words):
-        command = [sys.executable, "-P", "-m", "pytest", "-q", "-rA", "-p", "no:cacheprovider", *words]
+        command = [
+            sys.executable,
+            "-P",
+            "-m",
+            "pytest",
+            "-q",
+            "-rA",
+            "-p",
+            "no:cacheprovider",
+            *words,
+        ]
         return processes.run(command, variables={"COLUMNS": 200}, status=None, forked=True).stdout
 
     out = run_pytest()
@@ -164,8 +187,16 @@ def test_a_users_repository_with_the_manuals_examples_and_the_plugin(capsys):
         "test_found.py::test_pages",
     ], out
     assert (
-        out.count("PASSED scenarios/race.toml::") == race.count("[[expect]]") and out.count("PASSED test_manual") == 3
+        out.count("PASSED scenarios/race.toml::") == race.count("[[expect]]")
+        and out.count("PASSED test_manual") == 3
     )
-    assert len(list(Path(".kvpoll").glob("scenario-*"))) == 2, "only Hypothesis's smallest example is saved and shrunk"
+    assert len(list(Path(".kvpoll").glob("scenario-*"))) == 2, (
+        "only Hypothesis's smallest example is saved and shrunk"
+    )
     assert [printed(capsys, line)[0] for line in set(commands(out))] == [1] * 4
-    assert "toml" not in run_pytest("--collect-only", "-o", "addopts=", "scenarios").partition("warnings summary")[0]
+    assert (
+        "toml"
+        not in run_pytest("--collect-only", "-o", "addopts=", "scenarios").partition(
+            "warnings summary"
+        )[0]
+    )

@@ -41,7 +41,9 @@ Tell = Callable[..., tuple[int, list[str]]]
 
 
 @pytest.fixture
-def tell(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Tell:
+def tell(
+    capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Tell:
     """Runs a command in an empty folder: exit status, and the lines that it printed."""
     monkeypatch.chdir(tmp_path)
 
@@ -58,18 +60,27 @@ def tell(capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest
     [
         ({"report.toml": REPORT.replace("PROFILE", PROFILE) + WITHIN}, ()),
         ({"report.toml": REPORT.replace("PROFILE", PROFILE), "my-bug.toml": APART}, ()),
-        ({"report.toml": REPORT.replace("PROFILE", ""), "far/my-bug.toml": APART}, ("--defect", "far/my-bug.toml")),
+        (
+            {"report.toml": REPORT.replace("PROFILE", ""), "far/my-bug.toml": APART},
+            ("--defect", "far/my-bug.toml"),
+        ),
     ],
     ids=["within the scenario", "beside it", "given by its path"],
 )
-def test_a_defect_of_ones_own_is_played(tell: Tell, files: dict[str, str], more: tuple[str, ...]) -> None:
+def test_a_defect_of_ones_own_is_played(
+    tell: Tell, files: dict[str, str], more: tuple[str, ...]
+) -> None:
     for name, text in files.items():
         Path(name).parent.mkdir(exist_ok=True)
         Path(name).write_text(text)
     status, lines = tell("run", "report.toml", *more)
-    assert (status, lines[1].split(",")[0]) == (1, "profile reference+my-bug") and any("S9" in line for line in lines)
+    assert (status, lines[1].split(",")[0]) == (1, "profile reference+my-bug") and any(
+        "S9" in line for line in lines
+    )
     assert tell(*shlex.split(lines[-1])[1:])[1][-1] == lines[-1], "the last line repeats it"
-    assert tell("run", "report.toml", "--profile", "reference")[0] == 0, "it is the defect that breaks S9"
+    assert tell("run", "report.toml", "--profile", "reference")[0] == 0, (
+        "it is the defect that breaks S9"
+    )
 
 
 @pytest.mark.parametrize("verb", ["run", "explore"])
@@ -77,13 +88,17 @@ def test_a_defect_of_the_file_that_is_not_played_is_named(tell: Tell, verb: str)
     """Who forgot `profile` read that no invariant breaks."""
     Path("report.toml").write_text(REPORT.replace("PROFILE", "") + WITHIN)
     status, lines = tell(verb, "report.toml")
-    assert status == 0 and lines[1].startswith("profile reference (without my-bug, which the file defines), ")
+    assert status == 0 and lines[1].startswith(
+        "profile reference (without my-bug, which the file defines), "
+    )
 
 
 def test_the_bug_of_the_tutorial_is_seen_in_the_scenario_that_it_names(tell: Tell) -> None:
     """Under the reference nothing broke: there no set-up fails so early."""
     house = Path(__file__).parents[3]
-    _, block = re.findall(r"```toml\n(.*?)```", (house / "docs/library.md").read_text(encoding="utf-8"), re.DOTALL)
+    _, block = re.findall(
+        r"```toml\n(.*?)```", (house / "docs/library.md").read_text(encoding="utf-8"), re.DOTALL
+    )
     profile, defect = block.split("\n", 1)
     scenario = (house / "sim" / "scenarios" / "sglang-24772.toml").read_text(encoding="utf-8")
     Path("my-bug.toml").write_text("\n".join([profile, scenario, defect]))
@@ -106,10 +121,15 @@ def test_what_is_shrunk_and_what_is_recorded_can_be_used_elsewhere(tell: Tell) -
 
 
 def test_a_defect_that_contradicts_another_is_named_with_it(tell: Tell) -> None:
-    Path("report.toml").write_text(REPORT.replace("PROFILE", 'profile = "sglang-0.5.23+my-bug"') + WITHIN)
+    Path("report.toml").write_text(
+        REPORT.replace("PROFILE", 'profile = "sglang-0.5.23+my-bug"') + WITHIN
+    )
     status, (line,) = tell("run", "report.toml")
     assert status == 2 and line.startswith("kvpoll: report.toml:2: report.toml:")
-    assert "Waiting has no such row on LegFailed any more: contradicts defect 'router-waits-for-both-legs' (" in line
+    assert (
+        "Waiting has no such row on LegFailed any more: contradicts defect 'router-waits-for-both-legs' ("
+        in line
+    )
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,6 @@
-"""What the spec says, and what its loader refuses: every mistake gets one line with file, line, cause and fix."""
+"""What the spec says, and what its loader refuses: every mistake gets one line with file, line,
+cause and fix.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,9 @@ REFERENCE = load().profile("reference")
 
 
 def changed(old: str, new: str, after: str = "") -> tuple[str, int]:
-    """The real text with the first ``old`` behind ``after`` replaced by ``new``, and the line of that."""
+    """The real text with the first ``old`` behind ``after`` replaced by ``new``, and the line of
+    that.
+    """
     begin = TEXT.index(old, TEXT.index(after))
     return TEXT[:begin] + new + TEXT[begin + len(old) :], TEXT.count("\n", 0, begin) + 1
 
@@ -43,7 +47,9 @@ def test_every_machine_can_be_made_under_every_profile() -> None:
 
 
 def test_every_defect_can_stand_alone() -> None:
-    """None needs another one, so a person may add any to any profile that does not contradict it."""
+    """None needs another one, so a person may add any to any profile that does not
+    contradict it.
+    """
     for name, defect in load().defects.items():
         alone = load().profile(f"reference+{name}")
         assert alone.digest != REFERENCE.digest, f"{name} changes nothing"
@@ -54,7 +60,10 @@ def test_every_defect_can_stand_alone() -> None:
 def test_rooms_speak_of_polls_and_of_nothing_else() -> None:
     for name in ("sender", "receiver"):
         role = REFERENCE.roles[name]
-        assert set(role.states) <= POLL_NUMBERS.keys() | UNPOLLED and set(role.terminal) == TERMINAL_POLLS
+        assert (
+            set(role.states) <= POLL_NUMBERS.keys() | UNPOLLED
+            and set(role.terminal) == TERMINAL_POLLS
+        )
 
 
 def test_a_pair_of_profiles_differs_from_sglang_in_its_defect_alone() -> None:
@@ -80,7 +89,10 @@ def test_every_timeout_and_limit_is_read_by_some_run(monkeypatch: pytest.MonkeyP
     one = {"workload": {"kind": "requests", "requests": [request]}}
     late = {"kind": "write_late", "target": "P0", "share": 1.0, "late_s": 3.0, "for_s": 1.2}
     abort = {"kind": "decode_abort", "share": 1.0, "after_s": 0.5, "for_s": 1.2}
-    again = {"workload": {"kind": "requests", "requests": [request, request | {"at_s": 1.6}]}, "fault": [late, abort]}
+    again = {
+        "workload": {"kind": "requests", "requests": [request, request | {"at_s": 1.6}]},
+        "fault": [late, abort],
+    }
     sim.run("main", minutes=0.5)
     sim.run("unheard-request")
     sim.run(one, values={"transfer": "pull"})
@@ -95,7 +107,9 @@ def test_every_timeout_and_limit_is_read_by_some_run(monkeypatch: pytest.MonkeyP
 
 
 def test_a_label_names_a_profile_and_all_that_is_changed_in_it() -> None:
-    profile = load().profile("reference+waiting_timeout_s=30,set-up-overwrites-failed,dp_lookup=query")
+    profile = load().profile(
+        "reference+waiting_timeout_s=30,set-up-overwrites-failed,dp_lookup=query"
+    )
     assert profile.name == "reference+set-up-overwrites-failed,dp_lookup=query,waiting_timeout_s=30"
     assert profile["dp_lookup"] == "query" and profile.number("waiting_timeout_s") == 30.0
     assert [defect.name for defect in profile.defects] == ["set-up-overwrites-failed"]
@@ -107,11 +121,20 @@ def test_a_label_names_a_profile_and_all_that_is_changed_in_it() -> None:
     ("label", "cause"),
     [
         ("sglang-0.5.32", "unknown profile 'sglang-0.5.32' (did you mean 'sglang-0.5.23'?)"),
-        ("reference+set-up-overwrite", "unknown defect 'set-up-overwrite' (did you mean 'set-up-overwrites-failed'?)"),
-        ("reference+dp_lokup=query", "unknown decision or number 'dp_lokup' (did you mean 'dp_lookup'?)"),
+        (
+            "reference+set-up-overwrite",
+            "unknown defect 'set-up-overwrite' (did you mean 'set-up-overwrites-failed'?)",
+        ),
+        (
+            "reference+dp_lokup=query",
+            "unknown decision or number 'dp_lokup' (did you mean 'dp_lookup'?)",
+        ),
         ("reference+dp_lookup=ask", "dp_lookup cannot be 'ask' (valid: derive, query)"),
         ("reference+drain_timeout_s=-5", "drain_timeout_s must be a non-negative number, got '-5'"),
-        ("reference+drain_timeout_s=5 s", "drain_timeout_s must be a non-negative number, got '5 s'"),
+        (
+            "reference+drain_timeout_s=5 s",
+            "drain_timeout_s must be a non-negative number, got '5 s'",
+        ),
     ],
 )
 def test_a_label_that_names_what_there_is_not(label: str, cause: str) -> None:
@@ -121,7 +144,9 @@ def test_a_label_that_names_what_there_is_not(label: str, cause: str) -> None:
 
 
 def test_numbers_stand_to_each_other_as_they_must_but_where_a_defect_breaks_it_anyway() -> None:
-    """Prefill gave up on a decode that waited for memory, and the only word about it was a comment."""
+    """Prefill gave up on a decode that waited for memory, and the only word about it was
+    a comment.
+    """
     with pytest.raises(BadInput) as refused:
         load().sound(load().profile("reference+admission_timeout_s=200"))
     assert str(refused.value) == (
@@ -141,7 +166,9 @@ def test_numbers_stand_to_each_other_as_they_must_but_where_a_defect_breaks_it_a
 
 def with_defect(rows: str, name: str = "mine", protocol: Protocol | None = None) -> Protocol:
     known = protocol or load()
-    return known.with_defects([known.read_defect(Source(f"{name}.toml", f'title = "{name}"\n{rows}'))])
+    return known.with_defects(
+        [known.read_defect(Source(f"{name}.toml", f'title = "{name}"\n{rows}'))]
+    )
 
 
 KEEPS_THE_OTHER_LEG = """
@@ -154,7 +181,10 @@ LegFailed = [
 
 
 def test_a_defect_changes_a_step_and_leaves_the_reference_as_it_was() -> None:
-    protocol, fails = with_defect(KEEPS_THE_OTHER_LEG), (STARTS["router"], "LegFailed", ("prefill", "why"))
+    protocol, fails = (
+        with_defect(KEEPS_THE_OTHER_LEG),
+        (STARTS["router"], "LegFailed", ("prefill", "why")),
+    )
     _, orders = Machine("router", protocol.profile("reference+mine")).step(*fails)
     assert orders == (("AnswerClient", "failed"),)
     _, orders = Machine("router", protocol.profile("reference")).step(*fails)
@@ -178,8 +208,12 @@ Cleared = ["+ Failed ignored"]
         " if not no_write_outstanding: AcknowledgeAbort(peer)",
         ": note_abort",
     ]
-    assert [str(row) for row in sender.rows("Failed", "Cleared")] == [" ignored"], "what stood there is out of reach"
-    assert sender.rows("Success", "PeerAborted") == REFERENCE.roles["sender"].rows("Success", "PeerAborted")
+    assert [str(row) for row in sender.rows("Failed", "Cleared")] == [" ignored"], (
+        "what stood there is out of reach"
+    )
+    assert sender.rows("Success", "PeerAborted") == REFERENCE.roles["sender"].rows(
+        "Success", "PeerAborted"
+    )
 
 
 DEFECTS = [
@@ -198,7 +232,9 @@ DEFECTS = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize(("text", "line", "cause"), [case[1:] for case in DEFECTS], ids=[case[0] for case in DEFECTS])
+@pytest.mark.parametrize(
+    ("text", "line", "cause"), [case[1:] for case in DEFECTS], ids=[case[0] for case in DEFECTS]
+)
 def test_a_mistake_in_a_defect_is_named_on_its_line(text: str, line: int, cause: str) -> None:
     with pytest.raises(BadInput) as refused:
         with_defect(text)
@@ -227,8 +263,12 @@ TAKEN_OUT = '"- Waiting -> Answered because detail: AnswerClient(failed), Cancel
         ),
     ],
 )
-def test_defects_that_contradict_the_protocol_or_each_other_are_both_named(rows: str, said: str) -> None:
-    protocol = with_defect(f"[router]\nLegFailed = [{rows}]", protocol=with_defect(KEEPS_THE_OTHER_LEG, "other"))
+def test_defects_that_contradict_the_protocol_or_each_other_are_both_named(
+    rows: str, said: str
+) -> None:
+    protocol = with_defect(
+        f"[router]\nLegFailed = [{rows}]", protocol=with_defect(KEEPS_THE_OTHER_LEG, "other")
+    )
     with pytest.raises(BadInput) as refused:
         protocol.profile("reference+other,mine" if "other" in said else "reference+mine")
     assert str(refused.value) == said
@@ -239,11 +279,17 @@ def test_two_defects_that_decide_otherwise_contradict_each_other() -> None:
     protocol = with_defect("numbers = { drain_timeout_s = 8 }", "other", protocol)
     with pytest.raises(BadInput) as refused:
         protocol.profile("reference+mine,other")
-    assert str(refused.value) == "other.toml:2: drain_timeout_s contradicts defect 'mine' (mine.toml:2)"
+    assert (
+        str(refused.value)
+        == "other.toml:2: drain_timeout_s contradicts defect 'mine' (mine.toml:2)"
+    )
 
 
 def test_a_name_is_taken_once() -> None:
-    with pytest.raises(BadInput, match=r"^health-says-alive.toml:1: defect 'health-says-alive' is already defined \(/"):
+    with pytest.raises(
+        BadInput,
+        match=r"^health-says-alive.toml:1: defect 'health-says-alive' is already defined \(/",
+    ):
         with_defect("", "health-says-alive")
 
 
@@ -254,8 +300,14 @@ def test_a_name_is_taken_once() -> None:
     ("entry", "cause"),
     [
         ('base = "refrence"', "2: unknown profile 'refrence' (did you mean 'reference'?)"),
-        ('defects = ["set-up"]', "2: unknown defect 'set-up' (did you mean 'set-up-overwrites-failed'?)"),
-        ("numbers = { drain_s = 3 }", "1: unknown decision or number 'drain_s' (did you mean 'drain_timeout_s'?)"),
+        (
+            'defects = ["set-up"]',
+            "2: unknown defect 'set-up' (did you mean 'set-up-overwrites-failed'?)",
+        ),
+        (
+            "numbers = { drain_s = 3 }",
+            "1: unknown decision or number 'drain_s' (did you mean 'drain_timeout_s'?)",
+        ),
         ('without = { set-up = "why" }', "2: unknown defect of the base 'set-up' (valid: )"),
     ],
 )
@@ -269,7 +321,8 @@ def test_a_mistake_in_a_profile(entry: str, cause: str) -> None:
 
 SENDER, ROUTER = "[role.sender]", "[role.router]"
 
-# name, what stands there, what is written instead, behind which text, the message behind "protocol.toml:LINE"
+# name, what stands there, what is written instead, behind which text, the message behind
+# "protocol.toml:LINE"
 ON_THE_LINE = [
     ("section", "[bounds]", "[bound]", "", "unknown key 'bound' (did you mean 'bounds'?)"),
     ("poll", "[poll]", "[poll]\nOdd = 7", "", f"the poll values must match the engines': {POLL_NUMBERS}"),
@@ -298,7 +351,9 @@ def test_a_mistake_is_named_on_its_line(old: str, new: str, after: str, cause: s
 
 
 def test_a_cell_of_which_nothing_is_said() -> None:
-    text, _ = changed('"Absent, Announced, Success', '"Announced, Success', "[role.sender.AbortRequested]")
+    text, _ = changed(
+        '"Absent, Announced, Success', '"Announced, Success', "[role.sender.AbortRequested]"
+    )
     said = "role 'sender': no row handles AbortRequested in Absent; add a row, or mark it ignored or illegal"
     assert refusal(text).endswith(said)
     text, _ = changed('"Unknown, Known -> Known', '"Unknown, Known if rank_is_known -> Known')
@@ -306,22 +361,34 @@ def test_a_cell_of_which_nothing_is_said() -> None:
 
 
 def test_a_state_that_nothing_leads_to_and_a_way_out_of_a_terminal_one() -> None:
-    text = TEXT.replace('states = ["Waiting", "Answered"]', 'states = ["Waiting", "Answered", "Limbo"]')
+    text = TEXT.replace(
+        'states = ["Waiting", "Answered"]', 'states = ["Waiting", "Answered", "Limbo"]'
+    )
     text = text.replace('"Answered ignored"', '"Answered, Limbo ignored"')
     assert refusal(text).endswith("role 'router': no row ever leads to state 'Limbo'")
     text, line = changed('"Answered ignored"', '"Answered -> Waiting"', ROUTER)
-    assert refusal(text).endswith(f"terminal state 'Answered' has an exit to 'Waiting' (protocol.toml:{line})")
+    assert refusal(text).endswith(
+        f"terminal state 'Answered' has an exit to 'Waiting' (protocol.toml:{line})"
+    )
 
 
 def test_what_no_code_carries_out_is_refused_where_machines_are_made() -> None:
     text, line = changed("was_last_write", "was_last_rite", SENDER)
-    with pytest.raises(BadInput, match=rf"^protocol.toml:{line}: unknown guard 'was_last_rite' \(did you mean"):
+    with pytest.raises(
+        BadInput, match=rf"^protocol.toml:{line}: unknown guard 'was_last_rite' \(did you mean"
+    ):
         Machine("sender", parse(Source("protocol.toml", text)).profile("reference"))
     text, line = changed("uncount_write", "discount_write", SENDER)
-    with pytest.raises(BadInput, match=rf"^protocol.toml:{line}: unknown update 'discount_write' \(did you mean"):
+    with pytest.raises(
+        BadInput, match=rf"^protocol.toml:{line}: unknown update 'discount_write' \(did you mean"
+    ):
         Machine("sender", parse(Source("protocol.toml", text)).profile("reference"))
     for old, new, cause in (
-        ("[numbers]", '[decision.mood]\nasks = "?"\ngood = "1"\nbad = "2"\n[numbers]', "carries out mood = 'bad'"),
+        (
+            "[numbers]",
+            '[decision.mood]\nasks = "?"\ngood = "1"\nbad = "2"\n[numbers]',
+            "carries out mood = 'bad'",
+        ),
         ("stops_scheduler =", "ends_scheduler =", "lacks the answer 'stops_scheduler'"),
     ):
         protocol = parse(Source("protocol.toml", changed(old, new)[0]))
@@ -335,7 +402,9 @@ def test_what_no_code_carries_out_is_refused_where_machines_are_made() -> None:
 def test_toml_that_does_not_parse_names_its_line() -> None:
     text, line = changed('title = "', "title = ", SENDER)
     assert refusal(text).startswith(f"protocol.toml:{line}: not valid TOML: ")
-    assert refusal('[role.sender]\nstates = ["Absent",\n').startswith("protocol.toml:3: not valid TOML: ")
+    assert refusal('[role.sender]\nstates = ["Absent",\n').startswith(
+        "protocol.toml:3: not valid TOML: "
+    )
 
 
 def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
@@ -348,7 +417,10 @@ def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
 
 def test_nearest_lists_what_is_valid_when_nothing_is_close() -> None:
     assert nearest("zzz", ["b", "a"]) == " (valid: a, b)"
-    assert nearest("zzz", map(str, range(13))) == f" (valid: {', '.join(sorted(map(str, range(13)))[:12])}, ...)"
+    assert (
+        nearest("zzz", map(str, range(13)))
+        == f" (valid: {', '.join(sorted(map(str, range(13)))[:12])}, ...)"
+    )
 
 
 # --- pages that show the spec ---------------------------------------------------------------------
@@ -377,25 +449,42 @@ def test_pictures_follow_the_profile() -> None:
     assert mermaid(REFERENCE.roles["router"]) == (
         "stateDiagram-v2\n    [*] --> Waiting\n    Waiting --> Answered : DecodeAnswered<br/>LegFailed<br/>ClientLeft\n"
     )
-    assert "Waiting --> HalfFailed : LegFailed\n" in mermaid(sglang) and ">HalfFailed<" in svg(sglang, "sglang")
+    assert "Waiting --> HalfFailed : LegFailed\n" in mermaid(sglang) and ">HalfFailed<" in svg(
+        sglang, "sglang"
+    )
 
 
 def test_texts_of_a_picture_never_overlap() -> None:
-    """A monospaced letter is at most 0.61 of its size wide, so the room that a text takes is known."""
+    """A monospaced letter is at most 0.61 of its size wide, so the room that a text takes
+    is known.
+    """
     for profile in load().profiles.values():
         for role in profile.roles.values():
-            drawn = re.findall(r'<text x="(\d+)" y="(\d+)" [^>]*size="(\d+)"[^>]*>([^<]+)<', svg(role, profile.name))
-            boxes = sorted((int(y), int(x), int(x) + len(text) * int(size) * 0.61) for x, y, size, text in drawn)
+            drawn = re.findall(
+                r'<text x="(\d+)" y="(\d+)" [^>]*size="(\d+)"[^>]*>([^<]+)<',
+                svg(role, profile.name),
+            )
+            boxes = sorted(
+                (int(y), int(x), int(x) + len(text) * int(size) * 0.61)
+                for x, y, size, text in drawn
+            )
             assert len(boxes) > len(role.states) / 2
             for number, (y, left, right) in enumerate(boxes):
                 below = itertools.takewhile(lambda box, y=y: box[0] < y + 11, boxes[number + 1 :])
-                assert not [box for box in below if box[1] < right and left < box[2]], (role.name, profile.name)
+                assert not [box for box in below if box[1] < right and left < box[2]], (
+                    role.name,
+                    profile.name,
+                )
 
 
 def test_a_protocol_file_gets_the_bundled_attempts_and_endings_unless_it_has_its_own() -> None:
     """The files of earlier releases have neither."""
     assert "[role.ending]" not in TEXT
     assert parse(Source("mine.toml", TEXT)).roles["ending"] == REFERENCE.roles["ending"]
-    own = "".join((SPEC / "endings.toml").read_text(encoding="utf-8").partition("[role.ending]")[1:])
-    roles = parse(Source("mine.toml", TEXT + own.replace("Listed: KeepListed", "Listed ignored"))).roles
+    own = "".join(
+        (SPEC / "endings.toml").read_text(encoding="utf-8").partition("[role.ending]")[1:]
+    )
+    roles = parse(
+        Source("mine.toml", TEXT + own.replace("Listed: KeepListed", "Listed ignored"))
+    ).roles
     assert [row.end for row in roles["ending"].rows("Listed", "ListingDue")] == ["ignored"]

@@ -9,5 +9,7 @@ from kvpoll.staging.cluster.child import PRELOAD
 
 @pytest.fixture(autouse=True)
 def preloaded_fork_server():
-    """A process has one fork server. If a ``Server`` starts it empty, each later ``Child`` imports kvpoll by itself."""
+    """A process has one fork server. If a ``Server`` starts it empty, each later ``Child`` imports
+    kvpoll by itself.
+    """
     multiprocessing.set_forkserver_preload(PRELOAD)

@@ -9,5 +9,7 @@ def test_servers_that_start_together_get_different_ports():
 
 
 def test_the_kernel_cannot_give_the_backend_suites_port_to_another_socket(tmp_path):
-    """Linux assigns ports from 32768 by default, and the suite's bootstrap server starts late and restarts."""
+    """Linux assigns ports from 32768 by default, and the suite's bootstrap server starts late and
+    restarts.
+    """
     assert Cluster(None, tmp_path)._port < 32_768

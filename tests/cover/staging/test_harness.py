@@ -1,4 +1,6 @@
-"""The harness on real endpoints: a worker's calls and failures, and the engine's detection of wrong bytes."""
+"""The harness on real endpoints: a worker's calls and failures, and the engine's detection of wrong
+bytes.
+"""
 
 import os
 import signal
@@ -53,17 +55,27 @@ def test_a_worker_is_called_paused_and_restarted(tmp_path):
 def test_an_engine_reports_a_write_to_a_free_page_and_follows_its_script():
     reports = []
     with Stage(transport="shm") as stage:
-        prefill, decode = Engine(stage.prefill, lambda report: None), Engine(stage.decode, reports.append)
+        prefill, decode = (
+            Engine(stage.prefill, lambda report: None),
+            Engine(stage.decode, reports.append),
+        )
 
         def serve(room, script):
             prefill.admit_request(room, None, stage.address, Script(script.pages, chunks=2))
             decode.admit_request(room, None, stage.address, script)
-            until(lambda: prefill.step() or decode.step() or not (prefill.requests or decode.requests), "the end")
+            until(
+                lambda: (
+                    prefill.step() or decode.step() or not (prefill.requests or decode.requests)
+                ),
+                "the end",
+            )
 
         stage.decode.pool.get(1, "v", 2)[7] ^= 1
         serve(1, Script(3))
         serve(2, Script(3, abort_at="waiting"))
-        assert [each._replace(t=0) if isinstance(each, Ended) else type(each) for each in reports] == [
+        assert [
+            each._replace(t=0) if isinstance(each, Ended) else type(each) for each in reports
+        ] == [
             Overwritten,
             Ended((1, 0), None, 0, [True] * 3, True),
             Over,

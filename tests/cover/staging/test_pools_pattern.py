@@ -1,4 +1,6 @@
-"""Pages that prove where they come from: read back after real copies, and every kind of damage told."""
+"""Pages that prove where they come from: read back after real copies, and every kind of damage
+told.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +23,11 @@ PAIR = (2**62 + 12345, 1)
 
 
 def move(
-    source: KVPool, target: KVPool, source_pages: list[int], target_pages: list[int], most: int | None = None
+    source: KVPool,
+    target: KVPool,
+    source_pages: list[int],
+    target_pages: list[int],
+    most: int | None = None,
 ) -> None:
     """Carry out a plan between two pools of one region each: all of it, or its first ranges."""
     (ours,), (theirs,) = source.regions(), target.regions()
@@ -37,13 +43,20 @@ def _memory(region: Any) -> Any:
 
 
 class Cluster:
-    """Prefill ranks (name -> pool) of some stages and TP ranks, and the decode ranks, over one model."""
+    """Prefill ranks (name -> pool) of some stages and TP ranks, and the decode ranks, over one
+    model.
+    """
 
     def __init__(self, model: Layout, prefill_tp: int, decode_tp: int, stages: int = 1) -> None:
         size = len(model.layers) // stages
         self.prefill = {
             f"P0/pp{stage}/tp{rank}": KVPool.on_host(
-                replace(model, layers=model.layers[stage * size : (stage + 1) * size], tp_size=prefill_tp, tp_rank=rank)
+                replace(
+                    model,
+                    layers=model.layers[stage * size : (stage + 1) * size],
+                    tp_size=prefill_tp,
+                    tp_rank=rank,
+                )
             )
             for stage in range(stages)
             for rank in range(prefill_tp)
@@ -54,8 +67,12 @@ class Cluster:
         ]
         self.sources = {name: pool.layout for name, pool in self.prefill.items()}
 
-    def send(self, pair: tuple[int, int], parts: dict[int, tuple[int, int]], only: str = "P0") -> None:
-        """Fill and copy: part of the prompt -> (prefill page, decode page), from ranks whose name begins so."""
+    def send(
+        self, pair: tuple[int, int], parts: dict[int, tuple[int, int]], only: str = "P0"
+    ) -> None:
+        """Fill and copy: part of the prompt -> (prefill page, decode page), from ranks whose name
+        begins so.
+        """
         for name, pool in self.prefill.items():
             if name.startswith(only):
                 for part, (page, _) in parts.items():
@@ -101,22 +118,28 @@ def test_what_arrives_names_each_rank_that_filled_its_share(
             filled |= set(found)
         assert cluster.read(rank, 5) == {}
     dummies = {name for name in cluster.sources if name not in filled}
-    assert dummies == ({"P0/pp0/tp1", "P0/pp0/tp3"} if model is LATENT and prefill_tp == 4 else set())
+    assert dummies == (
+        {"P0/pp0/tp1", "P0/pp0/tp3"} if model is LATENT and prefill_tp == 4 else set()
+    )
 
 
 @pytest.mark.parametrize("page_tokens, page_bytes", [(8, 16 << 10), (512, 1 << 20)])
 def test_pages_of_real_size(page_tokens: int, page_bytes: int) -> None:
-    """Llama-like: 8 heads of 128 bfloat16 elements; 16 KiB and 1 MiB a page of a plane, TP 2 to TP 1."""
+    """Llama-like: 8 heads of 128 bfloat16 elements; 16 KiB and 1 MiB a page of a plane, TP 2 to TP
+    1.
+    """
     cluster = Cluster(Layout((0, 1), 2, page_tokens, heads=8, head_dim=128), 2, 1)
     assert cluster.decode[0].layout.page_bytes == page_bytes
     cluster.send(PAIR, {0: (0, 1), 1: (1, 2)})
     for part in (0, 1):
-        assert cluster.read(0, part + 1) == {name: PageTag(PAIR, name, part, 0) for name in cluster.sources}
+        assert cluster.read(0, part + 1) == {
+            name: PageTag(PAIR, name, part, 0) for name in cluster.sources
+        }
     cluster.decode[0].get(1, "v", 2)[page_bytes - 1] ^= 0x80
     assert [is_corrupt(tag) for tag in cluster.read(0, 2).values()] == [False, True]
 
 
-# --- damage -----------------------------------------------------------------------------------------
+# --- damage ---------------------------------------------------------------------------------------
 
 
 def arrived(model: Layout = GQA) -> Cluster:
@@ -150,7 +173,10 @@ def test_one_wrong_byte_anywhere_corrupts_exactly_the_share_it_is_in(
     hit = f"P0/pp{stage}/tp{head * 2 // layout.heads}"
     assert [key for key, tag in found.items() if is_corrupt(tag)] == [hit]
     assert {**found, hit: sound[hit]} == sound
-    assert found[hit].source.startswith("corrupt: ") and f"layer {layer} {name} token" in found[hit].source
+    assert (
+        found[hit].source.startswith("corrupt: ")
+        and f"layer {layer} {name} token" in found[hit].source
+    )
 
 
 def test_every_single_byte_of_a_small_page_is_guarded() -> None:
@@ -213,9 +239,13 @@ def test_the_right_bytes_in_the_wrong_place_are_corrupt(axis: str) -> None:
     """Two layers, keys and values, two heads, or two tokens change places within one page."""
     cluster = Cluster(GQA, 1, 1)
     cluster.send(PAIR, {0: (0, 1)})
-    planes = {"layers": ((1, "k"), (2, "k")), "parts": ((1, "k"), (1, "v"))}.get(axis, ((1, "k"), (1, "k")))
+    planes = {"layers": ((1, "k"), (2, "k")), "parts": ((1, "k"), (1, "v"))}.get(
+        axis, ((1, "k"), (1, "k"))
+    )
     one, other = (cluster.decode[0].get(*plane, 1).reshape(16, 4, 64) for plane in planes)
-    here, there = {"heads": (np.s_[:, 0], np.s_[:, 1]), "tokens": (np.s_[4], np.s_[5])}.get(axis, (np.s_[:], np.s_[:]))
+    here, there = {"heads": (np.s_[:, 0], np.s_[:, 1]), "tokens": (np.s_[4], np.s_[5])}.get(
+        axis, (np.s_[:], np.s_[:])
+    )
     kept = one[here].copy()
     one[here], other[there] = other[there], kept
     (tag,) = cluster.read(0, 1).values()
@@ -223,7 +253,9 @@ def test_the_right_bytes_in_the_wrong_place_are_corrupt(axis: str) -> None:
 
 
 def test_the_slice_of_another_rank_is_corrupt() -> None:
-    """Prefill TP rank 1 writes its heads where those of rank 0 belong, as a wrong TP rank in a descriptor does."""
+    """Prefill TP rank 1 writes its heads where those of rank 0 belong, as a wrong TP rank in a
+    descriptor does.
+    """
     cluster = Cluster(GQA, 2, 2)
     wrong = replace(cluster.decode[0].layout, tp_rank=1)
     pool = cluster.prefill["P0/pp0/tp1"]
@@ -248,10 +280,12 @@ def test_what_is_no_pattern_at_all_is_corrupt(noise: bytes, where: set[int]) -> 
     for plane in [cluster.decode[0].layout.planes[index] for index in where]:
         view = cluster.decode[0].get(*plane, 1)
         view[:] = np.resize(np.frombuffer(noise, dtype=np.uint8), len(view))
-    assert [is_corrupt(tag) for tag in cluster.read(0, 1).values()] == ([True] if any(noise) else [])
+    assert [is_corrupt(tag) for tag in cluster.read(0, 1).values()] == (
+        [True] if any(noise) else []
+    )
 
 
-# --- what it will not do ----------------------------------------------------------------------------
+# --- what it will not do --------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -271,6 +305,10 @@ def test_a_tag_that_fits_no_record_is_refused(tag: PageTag, problem: str) -> Non
 
 def test_heads_that_hold_no_whole_record_are_refused() -> None:
     with pytest.raises(BadInput, match="heads of 6 bytes; it needs a multiple of 32"):
-        fill(KVPool.on_host(replace(SMALL, head_dim=3, dtype="bfloat16")), 0, PageTag(PAIR, "P0", 0, 0))
+        fill(
+            KVPool.on_host(replace(SMALL, head_dim=3, dtype="bfloat16")),
+            0,
+            PageTag(PAIR, "P0", 0, 0),
+        )
     with pytest.raises(BadInput, match="page 8 is outside the pool of 8 pages"):
         fill(KVPool.on_host(SMALL), 8, PageTag(PAIR, "P0", 0, 0))

@@ -14,17 +14,32 @@ import requests
 
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers.failure import NotStarted, first_exception
-from kvpoll.staging.servers.server import Command, Launch, Server, ServerGroup, flag, run_python, running
+from kvpoll.staging.servers.server import (
+    Command,
+    Launch,
+    Server,
+    ServerGroup,
+    flag,
+    run_python,
+    running,
+)
 
 IDLE_S = 300
 """The tests kill their processes long before this."""
 
 
 def serve(arguments):
-    """Answer every GET with the environment. One child has its own process group, and another its own session."""
+    """Answer every GET with the environment. One child has its own process group, and another its
+    own session.
+    """
     idle = [sys.executable, "-S", "-c", f"import time; time.sleep({IDLE_S})"]
-    children = [subprocess.Popen(idle, process_group=0), subprocess.Popen(idle, start_new_session=True)]
-    body = json.dumps({"children": [each.pid for each in children], "variables": dict(os.environ)}).encode()
+    children = [
+        subprocess.Popen(idle, process_group=0),
+        subprocess.Popen(idle, start_new_session=True),
+    ]
+    body = json.dumps(
+        {"children": [each.pid for each in children], "variables": dict(os.environ)}
+    ).encode()
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self):
@@ -36,7 +51,9 @@ def serve(arguments):
 
 
 def fail(arguments):
-    """Fail as an engine does: a worker raises, and much later the main process reports only that it has."""
+    """Fail as an engine does: a worker raises, and much later the main process reports only that it
+    has.
+    """
     subprocess.run([sys.executable, "-S", "-c", f"raise ValueError({arguments[0]!r})"], check=False)
     print("shutting down\n" * 100, flush=True)
     raise RuntimeError("a worker has failed")
@@ -68,7 +85,10 @@ def test_a_group_is_stopped_with_all_children_and_each_server_has_its_variables(
         pids = [first.pid, second.pid, *reports[0]["children"], *reports[1]["children"]]
         assert all(map(is_running, pids))
     assert [pid for pid in pids if is_running(pid)] == []
-    assert [{"ADDED", "PATH"} & each["variables"].keys() for each in reports] == [{"PATH"}, {"ADDED"}]
+    assert [{"ADDED", "PATH"} & each["variables"].keys() for each in reports] == [
+        {"PATH"},
+        {"ADDED"},
+    ]
     assert second.log == tmp_path / "second.log"
 
 
@@ -96,7 +116,9 @@ def test_a_command_that_exits_without_an_exception_shows_the_end_of_its_log(tmp_
 
 def test_a_server_that_never_answers_times_out(tmp_path, monkeypatch):
     monkeypatch.setattr("kvpoll.staging.servers.server.START_S", 0.0)
-    assert failure_of(Command("prefill", tmp_path, idle, [])).startswith("prefill did not start within 0 s.")
+    assert failure_of(Command("prefill", tmp_path, idle, [])).startswith(
+        "prefill did not start within 0 s."
+    )
 
 
 HEADING = "Traceback (most recent call last):"
@@ -105,28 +127,61 @@ FRAME = '  File "worker.py", line 1, in load'
 
 def logged(process, level, *lines):
     """These lines as a process of vLLM logs them."""
-    return [f"\x1b[0;36m({process} pid=7)\x1b[0;0m {level} 01-02 03:04:05 [core.py:9] {line}" for line in lines]
+    return [
+        f"\x1b[0;36m({process} pid=7)\x1b[0;0m {level} 01-02 03:04:05 [core.py:9] {line}"
+        for line in lines
+    ]
 
 
 def test_warnings_and_the_lines_of_another_rank_are_left_out():
     warning = logged("EngineCore", "WARNING", HEADING, FRAME, "ImportError: no GPU")
     ignored = ["Exception ignored in: <function close>", HEADING, FRAME, "OSError: closed"]
-    ranks = [logged(f"Worker_TP{rank}", "ERROR", HEADING, FRAME, f"ValueError: rank {rank}") for rank in (0, 1)]
+    ranks = [
+        logged(f"Worker_TP{rank}", "ERROR", HEADING, FRAME, f"ValueError: rank {rank}")
+        for rank in (0, 1)
+    ]
     alternating = [line for both in zip(*ranks, strict=True) for line in both]
     log = [*warning, *ignored, "one", "two", "three", *alternating]
-    assert first_exception("\n".join(log)).splitlines() == ["one", "two", "three", HEADING, FRAME, "ValueError: rank 0"]
+    assert first_exception("\n".join(log)).splitlines() == [
+        "one",
+        "two",
+        "three",
+        HEADING,
+        FRAME,
+        "ValueError: rank 0",
+    ]
 
 
 def test_a_chain_is_shown_with_whole_messages_and_short_stacks():
     start = f"[2026-01-02 03:04:05] Scheduler hit an exception: {HEADING}"
     link = ["", "During handling of the above exception, another exception occurred:", ""]
-    rest = ["KeyError: 'a'", *link, HEADING, FRAME, "ValidationError: 1 error", "  Value error, too long"]
-    log = [start, *[FRAME] * 40, *rest, "Received sigquit from a child process", HEADING, FRAME, "EOFError"]
+    rest = [
+        "KeyError: 'a'",
+        *link,
+        HEADING,
+        FRAME,
+        "ValidationError: 1 error",
+        "  Value error, too long",
+    ]
+    log = [
+        start,
+        *[FRAME] * 40,
+        *rest,
+        "Received sigquit from a child process",
+        HEADING,
+        FRAME,
+        "EOFError",
+    ]
     assert first_exception("\n".join(log)).splitlines() == [start, "  ...", *[FRAME] * 12, *rest]
 
 
 def test_a_crash_in_native_code_is_a_cause():
-    crash = ["Fatal Python error: Illegal instruction", "", "Current thread 0x7f (most recent call first):", FRAME]
+    crash = [
+        "Fatal Python error: Illegal instruction",
+        "",
+        "Current thread 0x7f (most recent call first):",
+        FRAME,
+    ]
     assert first_exception("\n".join([*crash, HEADING, FRAME, "EOFError"])).splitlines() == crash
 
 
@@ -144,5 +199,7 @@ print(features())
 @pytest.mark.slow
 def test_an_engine_is_not_told_of_amx():
     pytest.importorskip("torch")
-    done = subprocess.run([sys.executable, "-P", "-c", CLAIMS_AMX], capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-P", "-c", CLAIMS_AMX], capture_output=True, text=True, check=False
+    )
     assert done.stdout == "[False, False, False, True]\n", done.stderr

@@ -1,4 +1,6 @@
-"""The pure decisions that drivers ask for: how ranks agree, whom they contact, where a room runs, when to retry."""
+"""The pure decisions that drivers ask for: how ranks agree, whom they contact, where a room runs,
+when to retry.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,7 @@ def rules(**changes: Value) -> Profile:
     return REFERENCE.with_values(changes)
 
 
-# ------------------------------------------------------------------------------------------------ merging polls
+# ------------------------------------------------------------------------------------ merging polls
 
 
 def test_polls_have_the_order_that_the_minimum_needs() -> None:
@@ -56,10 +58,18 @@ def test_one_failure_dominates_and_success_needs_everyone() -> None:
     merged = merge_by_request(
         [
             {"a": Report(SUCCESS), "b": Report(SUCCESS), "c": Report(WAITING)},
-            {"a": Report(SUCCESS), "b": Report(FAILED, "transfer_error"), "c": Report(BOOTSTRAPPING)},
+            {
+                "a": Report(SUCCESS),
+                "b": Report(FAILED, "transfer_error"),
+                "c": Report(BOOTSTRAPPING),
+            },
         ]
     )
-    assert merged == {"a": Report(SUCCESS), "b": Report(FAILED, "transfer_error"), "c": Report(BOOTSTRAPPING)}
+    assert merged == {
+        "a": Report(SUCCESS),
+        "b": Report(FAILED, "transfer_error"),
+        "c": Report(BOOTSTRAPPING),
+    }
 
 
 def test_of_two_failures_the_first_rank_names_the_cause() -> None:
@@ -87,13 +97,15 @@ def test_merging_by_request_is_the_minimum_over_the_ranks(tables: list[dict[str,
 
 
 def test_merging_by_position_merges_whatever_stands_there() -> None:
-    """Two ranks whose queues differ merge one request's poll with another's, and the rest falls off."""
+    """Two ranks whose queues differ merge one request's poll with another's, and the rest falls
+    off.
+    """
     assert merge_by_position([[SUCCESS, WAITING], [SUCCESS, FAILED]]) == [SUCCESS, FAILED]
     assert merge_by_position([[SUCCESS, WAITING, FAILED], [WAITING]]) == [WAITING]
     assert merge_by_position([[], [WAITING]]) == []
 
 
-# --------------------------------------------------------------------------------------------------- decisions
+# ---------------------------------------------------------------------------------------- decisions
 
 
 @pytest.mark.parametrize(
@@ -106,13 +118,20 @@ def test_merging_by_position_merges_whatever_stands_there() -> None:
         (SUCCESS, Decision("a", "admit"), Decision("a", "conclude")),
     ],
 )
-def test_a_merged_poll_decides(poll: int, bootstrap: Decision | None, transfer: Decision | None) -> None:
+def test_a_merged_poll_decides(
+    poll: int, bootstrap: Decision | None, transfer: Decision | None
+) -> None:
     report = Report(poll, "why" if poll == FAILED else None)
     assert decide_bootstrap("a", report) == bootstrap
     assert decide_transfer("a", report) == transfer
 
 
-REPORTED = {"a": Report(FAILED, "late"), "b": Report(WAITING), "c": Report(BOOTSTRAPPING), "d": Report(WAITING)}
+REPORTED = {
+    "a": Report(FAILED, "late"),
+    "b": Report(WAITING),
+    "c": Report(BOOTSTRAPPING),
+    "d": Report(WAITING),
+}
 
 
 def test_stage_0_decides_in_the_order_of_its_queue() -> None:
@@ -148,7 +167,10 @@ def test_by_position_a_later_stage_does_it_to_whoever_stands_there() -> None:
         Decision("a", "drop", "late"),
         Decision("z", "conclude"),
     ]
-    assert stage_decisions(profile, RING, ["c"], {}) == [Decision("c", "admit"), Decision("z", "conclude")]
+    assert stage_decisions(profile, RING, ["c"], {}) == [
+        Decision("c", "admit"),
+        Decision("z", "conclude"),
+    ]
 
 
 def test_by_consensus_a_later_stage_admits_and_keeps_what_has_failed() -> None:
@@ -162,7 +184,9 @@ def test_by_consensus_a_later_stage_admits_and_keeps_what_has_failed() -> None:
 def test_by_consensus_or_failure_it_drops_what_was_agreed_and_has_failed_since() -> None:
     """sglang#27028: stage 0 has admitted d already, and computes it."""
     profile = rules(pp_decision="consensus_or_local_failed")
-    assert stage_decisions(profile, RING, ["c", "d", "e"], {"d": "abort", "e": "late", "x": "not here"}) == [
+    assert stage_decisions(
+        profile, RING, ["c", "d", "e"], {"d": "abort", "e": "late", "x": "not here"}
+    ) == [
         Decision("d", "drop", "abort"),
         Decision("e", "drop", "late"),
         Decision("c", "admit"),
@@ -183,11 +207,13 @@ def test_what_a_pipeline_looks_at_and_computes() -> None:
     for rule in load().decisions["pp_decision"].answers:
         assert watched_states(rules(pp_decision=rule), 1) == ("Waiting", "Inflight")
         is_reference = rule == "rank0_by_request_id"
-        assert watched_states(rules(pp_decision=rule), 4) == (("Waiting",) if is_reference else ()) + ("Inflight",)
+        assert watched_states(rules(pp_decision=rule), 4) == (
+            ("Waiting",) if is_reference else ()
+        ) + ("Inflight",)
         assert stage0_decides_by_id(rules(pp_decision=rule)) is is_reference
 
 
-# ------------------------------------------------------------------------------------------------------ memory
+# ------------------------------------------------------------------------------------------- memory
 
 
 def test_memory_is_granted_by_the_tightest_rank() -> None:
@@ -213,7 +239,7 @@ def test_a_grant_leaves_less() -> None:
     assert Memory(9, 3, 2).less(4) == Memory(5, 2, 1)
 
 
-# ------------------------------------------------------------------------------------------------- who with whom
+# ------------------------------------------------------------------------------------ who with whom
 
 SAME, WIDER, NARROWER = Sizes(tp=4), Sizes(tp=8), Sizes(tp=2)
 
@@ -235,7 +261,9 @@ SAME, WIDER, NARROWER = Sizes(tp=4), Sizes(tp=8), Sizes(tp=2)
         (Sizes(dp=4), Sizes(dp=2), 0, False, Mapping((0,), 1, 1)),
     ],
 )
-def test_whom_a_decode_rank_contacts(prefill: Sizes, decode: Sizes, rank: int, mla: bool, expected: Mapping) -> None:
+def test_whom_a_decode_rank_contacts(
+    prefill: Sizes, decode: Sizes, rank: int, mla: bool, expected: Mapping
+) -> None:
     """SGLang's rank mapping, case by case."""
     assert map_ranks(prefill, decode, rank, mla=mla) == expected
 
@@ -244,7 +272,9 @@ def test_whom_a_decode_rank_contacts(prefill: Sizes, decode: Sizes, rank: int, m
 @pytest.mark.parametrize("pp", [1, 2, 4])
 @pytest.mark.parametrize("mla", [False, True])
 def test_both_sides_count_alike(tp: tuple[int, int], pp: int, mla: bool) -> None:
-    """What a prefill rank is told to wait for is how many decode ranks contact it; so with the answers."""
+    """What a prefill rank is told to wait for is how many decode ranks contact it; so with the
+    answers.
+    """
     prefill, decode = Sizes(pp=pp, tp=tp[0]), Sizes(tp=tp[1])
     contacts: Counter[tuple[int, int]] = Counter()
     for rank in range(decode.tp):
@@ -252,25 +282,33 @@ def test_both_sides_count_alike(tp: tuple[int, int], pp: int, mla: bool) -> None
         real = mapping.tp_ranks[:1] if mapping.has_dummies else mapping.tp_ranks
         assert mapping.responses_required == len(real) * pp
         contacts.update((stage, each) for stage in range(pp) for each in mapping.tp_ranks)
-    assert contacts == {(stage, each): mapping.destinations_required for stage in range(pp) for each in range(tp[0])}
+    assert contacts == {
+        (stage, each): mapping.destinations_required for stage in range(pp) for each in range(tp[0])
+    }
 
 
 @pytest.mark.parametrize(
     "prefill, decode, problem",
     [
         (Sizes(), Sizes(cp=2), "decode CP must be 1"),
-        (Sizes(pp=4), Sizes(pp=2), "prefill PP 4 and decode PP 2: decode's must be 1 or equal to prefill's"),
+        (
+            Sizes(pp=4),
+            Sizes(pp=2),
+            "prefill PP 4 and decode PP 2: decode's must be 1 or equal to prefill's",
+        ),
         (Sizes(tp=3), Sizes(tp=2), "prefill TP 3 and decode TP 2: one must divide the other"),
         (Sizes(tp=2), Sizes(tp=3), "prefill TP 2 and decode TP 3: one must divide the other"),
     ],
 )
-def test_sizes_that_cannot_be_mapped_are_refused(prefill: Sizes, decode: Sizes, problem: str) -> None:
+def test_sizes_that_cannot_be_mapped_are_refused(
+    prefill: Sizes, decode: Sizes, problem: str
+) -> None:
     with pytest.raises(ValueError) as error:
         map_ranks(prefill, decode, 0)
     assert str(error.value) == problem
 
 
-# --------------------------------------------------------------------------------------------- where a room runs
+# -------------------------------------------------------------------------------- where a room runs
 
 UNCHECKED, CHECKED = rules(dp_conflict="unchecked"), REFERENCE
 ASKING = rules(dp_lookup="query")
@@ -285,14 +323,20 @@ def test_a_replica_knows_its_number_and_attention_ranks_are_zero_in_plain_replic
 
 def test_a_conflict_names_both_ranks_and_what_to_do() -> None:
     told = decisions.conflict(CHECKED, 6, 4, True, 1)
-    assert told == "dp_conflict: runs on dp 1, decode will look on dp 2; route by room or set dp_lookup = query"
+    assert (
+        told
+        == "dp_conflict: runs on dp 1, decode will look on dp 2; route by room or set dp_lookup = query"
+    )
     assert decisions.conflict(CHECKED, 6, 4, True, 2) is None
 
 
 @pytest.mark.parametrize(
-    "profile, size, follows", [(UNCHECKED, 4, True), (ASKING, 4, True), (CHECKED, 1, True), (CHECKED, 4, False)]
+    "profile, size, follows",
+    [(UNCHECKED, 4, True), (ASKING, 4, True), (CHECKED, 1, True), (CHECKED, 4, False)],
 )
-def test_where_decode_asks_or_there_is_no_choice_nothing_conflicts(profile: Profile, size: int, follows: bool) -> None:
+def test_where_decode_asks_or_there_is_no_choice_nothing_conflicts(
+    profile: Profile, size: int, follows: bool
+) -> None:
     assert decisions.conflict(profile, 6, size, follows, 1) is None
 
 
@@ -306,12 +350,14 @@ def test_where_decode_asks_or_there_is_no_choice_nothing_conflicts(profile: Prof
         (REFERENCE, 1, False, False),
     ],
 )
-def test_a_room_is_registered_where_decode_will_ask(profile: Profile, size: int, follows: bool, answer: bool) -> None:
+def test_a_room_is_registered_where_decode_will_ask(
+    profile: Profile, size: int, follows: bool, answer: bool
+) -> None:
     """The table of SGLang's sender."""
     assert decisions.must_register(profile, size, follows) is answer
 
 
-# ------------------------------------------------------------------------------------------------------- retries
+# ------------------------------------------------------------------------------------------ retries
 
 
 def test_waits_double_up_to_a_limit_and_jitter_takes_off_a_quarter_at_most() -> None:
@@ -324,10 +370,12 @@ def test_exhausted_the_wait_is_the_slow_one() -> None:
     assert register_delay(rules(register_slow_retry_s=7), 99, True) == (7.0, 1.0, 1.0)
 
 
-# --------------------------------------------------------------------------------------------- routes and health
+# -------------------------------------------------------------------------------- routes and health
 
 
-@pytest.mark.parametrize("endpoint, believed, answer", [(1, 1, True), (2, 1, True), (0, 1, False), (0, None, True)])
+@pytest.mark.parametrize(
+    "endpoint, believed, answer", [(1, 1, True), (2, 1, True), (0, 1, False), (0, None, True)]
+)
 def test_an_endpoint_of_a_process_that_is_known_to_be_over_is_refused(
     endpoint: int, believed: int | None, answer: bool
 ) -> None:
@@ -344,5 +392,7 @@ def test_an_endpoint_of_a_process_that_is_known_to_be_over_is_refused(
 @pytest.mark.parametrize("registered", [True, False])
 @pytest.mark.parametrize("running", [True, False])
 def test_health_says_what_the_rule_says(alive: bool, registered: bool, running: bool) -> None:
-    assert reports_healthy(REFERENCE, alive, registered, running) is (alive and registered and running)
+    assert reports_healthy(REFERENCE, alive, registered, running) is (
+        alive and registered and running
+    )
     assert reports_healthy(rules(health="process_alive"), alive, registered, running) is alive

@@ -127,7 +127,9 @@ def test_a_stopped_rank_takes_no_status():
 
 
 @pytest.mark.parametrize(("cause", "is_misrouted"), [("aborted", False), ("never_opened", True)])
-def test_a_status_that_may_be_the_wrong_instances_drops_the_route_and_is_no_answer(cause, is_misrouted):
+def test_a_status_that_may_be_the_wrong_instances_drops_the_route_and_is_no_answer(
+    cause, is_misrouted
+):
     decode = Decode()
     decode.set_up()
     decode.gets_status(cause)
@@ -154,7 +156,9 @@ def test_a_wait_for_memory_that_times_out_keeps_the_route():
         ({"own": OWN._replace(epoch=1)}, "WaitingForInput"),
     ],
 )
-def test_the_prompt_is_checked_only_on_the_success_of_the_rank_that_fills_the_aux_row(status, state):
+def test_the_prompt_is_checked_only_on_the_success_of_the_rank_that_fills_the_aux_row(
+    status, state
+):
     decode = exposed(**TWO)
     decode.is_own_prompt = False
     decode.gets_status(**status)
@@ -257,7 +261,9 @@ def test_a_closed_generation_frees_only_its_own_rooms_on_a_running_rank(stops):
     decode.give_up(room=8)
     decode.rank.stopped = stops
     decode.changes.pop()(True)
-    assert (decode.freed, "generation_closed" in decode.marks) == (([], False) if stops else ([1, 2], True))
+    assert (decode.freed, "generation_closed" in decode.marks) == (
+        ([], False) if stops else ([1, 2], True)
+    )
 
 
 def test_a_live_request_keeps_its_generation_open():
@@ -270,7 +276,9 @@ def test_a_live_request_keeps_its_generation_open():
 
 
 def test_a_fence_that_cannot_stop_a_writer_is_not_repeated_and_the_rank_is_starved():
-    decode = quarantined(guard="generations", path=Path(may_be_mapped=True, can_offer=False, can_ask=False), rows=1)
+    decode = quarantined(
+        guard="generations", path=Path(may_be_mapped=True, can_offer=False, can_ask=False), rows=1
+    )
     assert decode.rank.can_serve()
     for _ in ("opened", "closed"):
         decode.changes.pop()(True)

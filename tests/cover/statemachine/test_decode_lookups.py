@@ -1,4 +1,6 @@
-"""A decode rank's lookups for live, failed and rejected requests, and for the successor of a prefill."""
+"""A decode rank's lookups for live, failed and rejected requests, and for the successor of a
+prefill.
+"""
 
 from unittest import mock
 
@@ -17,8 +19,13 @@ LOOKUP = {"prefill": Sizes(dp=2), "by_room": False}
 
 
 def asked(decode):
-    """What the open calls ask for: "topology", a rank's name, or the (room, attempt) of each DP rank."""
-    return [[*each.detail[0]] if "POST" in each.route else each.detail or "topology" for each in decode.http]
+    """What the open calls ask for: "topology", a rank's name, or the (room, attempt) of each DP
+    rank.
+    """
+    return [
+        [*each.detail[0]] if "POST" in each.route else each.detail or "topology"
+        for each in decode.http
+    ]
 
 
 def looking_up(subject, profile=None):
@@ -51,7 +58,9 @@ def test_a_named_dp_rank_is_ignored_if_prefill_has_only_one():
     assert decode.state() == "WaitingForInput"
 
 
-@pytest.mark.parametrize(("layers", "state"), [((), "WaitingForInput"), ((0,), "Failed layout_mismatch")])
+@pytest.mark.parametrize(
+    ("layers", "state"), [((), "WaitingForInput"), ((0,), "Failed layout_mismatch")]
+)
 def test_layers_are_compared_if_prefill_lists_them(layers, state):
     decode = Decode(layers=(0, 1))
     decode.admit()
@@ -84,7 +93,9 @@ def test_a_server_that_has_lost_a_rank_is_asked_for_its_topology_again():
     assert asked(decode) == ["topology"]
 
 
-@pytest.mark.parametrize(("cache", "state"), [("by_epoch", "Bootstrapping"), ("by_address", "WaitingForInput")])
+@pytest.mark.parametrize(
+    ("cache", "state"), [("by_epoch", "Bootstrapping"), ("by_address", "WaitingForInput")]
+)
 def test_a_listed_instance_that_has_ended_is_waited_out_whatever_its_problem_was(cache, state):
     decode = looking_up("endpoint", profile_with(route_cache=cache))
     decode.rank.peers.meet("P0", Listing(0, problem=Problem("too old", "incompatible")))
@@ -168,7 +179,9 @@ def test_first_queries_are_repeated_quickly_up_to_a_limit_in_each_second(quick_s
 # -- failed requests
 
 
-@pytest.mark.parametrize(("subject", "state"), [("endpoint", "Retired aborted"), ("topology", "Absent")])
+@pytest.mark.parametrize(
+    ("subject", "state"), [("endpoint", "Retired aborted"), ("topology", "Absent")]
+)
 def test_a_tombstone_is_extended_only_while_its_lookup_runs(subject, state):
     decode = looking_up(subject)
     decode.give_up()
@@ -279,14 +292,20 @@ def test_no_duplicate_is_looked_up_if_late_searches_are_off():
 # -- successors
 
 
-@pytest.mark.parametrize(("epoch", "stops", "is_found"), [(1, False, True), (0, False, False), (1, True, False)])
+@pytest.mark.parametrize(
+    ("epoch", "stops", "is_found"), [(1, False, True), (0, False, False), (1, True, False)]
+)
 def test_a_missed_heartbeat_makes_a_running_rank_ask_for_a_successor(epoch, stops, is_found):
     decode = Decode()
     decode.expose()
     decode.miss("P0", times=1)
     decode.rank.stopped = stops
     decode.answer(200, {"P0": Listing(epoch, "there")})
-    assert ("successor_listed" in decode.marks) == (len(decode.rank.peers.instances()) == 2) == is_found
+    assert (
+        ("successor_listed" in decode.marks)
+        == (len(decode.rank.peers.instances()) == 2)
+        == is_found
+    )
 
 
 def without_prefill():
@@ -328,7 +347,9 @@ def test_a_known_successor_is_notified_without_a_search():
     decode.expose()
     decode.rank.peers.meet("P0", Listing(1, "there"))
     decode.rank.peers.ended("P0", 0)
-    assert [message.cause for _, message in decode.sent if message.addressed.epoch == 1] == ["prefill_lost"]
+    assert [message.cause for _, message in decode.sent if message.addressed.epoch == 1] == [
+        "prefill_lost"
+    ]
     assert decode.http == []
 
 

@@ -1,4 +1,6 @@
-"""Attempt numbers pair exactly, a rejected leg can go to another replica, and a healthy request takes few rows."""
+"""Attempt numbers pair exactly, a rejected leg can go to another replica, and a healthy request
+takes few rows.
+"""
 
 import random
 import re
@@ -28,7 +30,9 @@ def send_what_is_ready(prefill):
     for pair, entry in list(prefill.rank.entries.items()):
         if prefill.rank.poll(entry) == "WaitingForInput":
             prefill.rank.send(pair, PAGES, True)
-    writes = [(own.attempt, target.node, target.incarnation.attempt) for _, own, target in prefill.writes]
+    writes = [
+        (own.attempt, target.node, target.incarnation.attempt) for _, own, target in prefill.writes
+    ]
     while prefill.writes:
         prefill.end_write("completed")
     return writes
@@ -37,7 +41,9 @@ def send_what_is_ready(prefill):
 def take_random_step(prefill, rng, unused_attempts):
     node = rng.choice(["D0", "D1", "D2"])
     attempt = rng.choice([0, 0, 1, 2])
-    kind = rng.choice(["publish", "publish", "abort", "keep_alive", "admit", "admit", "give_up", "exit", "wait"])
+    kind = rng.choice(
+        ["publish", "publish", "abort", "keep_alive", "admit", "admit", "give_up", "exit", "wait"]
+    )
     if kind == "publish":
         prefill.gets_metadata(node, attempt=attempt)
     elif kind == "abort":
@@ -70,8 +76,12 @@ def test_with_attempt_numbers_no_history_writes_to_another_attempt(earlier_reque
     assert served > 50
 
 
-@pytest.mark.parametrize(("earlier_request", "cause"), [("none", DECLINED), ("numbered", "room_in_use")])
-def test_the_next_attempt_is_served_after_a_second_replica_has_taken_a_declined_leg(earlier_request, cause):
+@pytest.mark.parametrize(
+    ("earlier_request", "cause"), [("none", DECLINED), ("numbered", "room_in_use")]
+)
+def test_the_next_attempt_is_served_after_a_second_replica_has_taken_a_declined_leg(
+    earlier_request, cause
+):
     prefill = prefill_after(earlier_request)
     prefill.gets_abort("D0", cause=DECLINED)
     prefill.gets_metadata("D1")
@@ -85,7 +95,9 @@ def test_the_next_attempt_is_served_after_a_second_replica_has_taken_a_declined_
 @pytest.mark.parametrize("attempt", [None, 0])
 @pytest.mark.parametrize("waits_for_memory", [False, True])
 @pytest.mark.parametrize("order", list(permutations(["admit", "reject", "take"])), ids=" ".join)
-def test_another_replica_is_served_after_draining_ones_have_rejected_the_leg(order, waits_for_memory, attempt):
+def test_another_replica_is_served_after_draining_ones_have_rejected_the_leg(
+    order, waits_for_memory, attempt
+):
     prefill = Prefill()
     for step in order:
         if step == "admit":
@@ -108,7 +120,9 @@ def test_another_replica_is_served_after_draining_ones_have_rejected_the_leg(ord
 
 
 @pytest.mark.parametrize("attempt", [None, 0])
-@pytest.mark.parametrize("nodes", [["D0"], ["D0", "D0"], ["D0", "D1"], ["D0/tp0", "D0/tp1"]], ids=" ".join)
+@pytest.mark.parametrize(
+    "nodes", [["D0"], ["D0", "D0"], ["D0", "D1"], ["D0/tp0", "D0/tp1"]], ids=" ".join
+)
 def test_a_rejected_leg_that_nobody_takes_ends_the_request_after_the_wait(nodes, attempt):
     prefill = Prefill()
     prefill.admit(attempt=attempt, is_computing=True)
@@ -168,4 +182,6 @@ def test_the_table_opens_with_the_rows_of_a_healthy_request(monkeypatch):
 
     text = (SPEC / "attempts.toml").read_text()
     assert set(re.findall(r"^#     (\w+) +(\w+) -> (\w+)", text, re.MULTILINE)) == steps
-    assert {number for number, line in enumerate(text.splitlines(), 1) if line.endswith("# healthy")} == line_numbers
+    assert {
+        number for number, line in enumerate(text.splitlines(), 1) if line.endswith("# healthy")
+    } == line_numbers

@@ -1,4 +1,6 @@
-"""statemachine/README.md is true: a request takes the steps that it lists, and the code that it names exists."""
+"""statemachine/README.md is true: a request takes the steps that it lists, and the code that it
+names exists.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,13 @@ def milestone(event: Any) -> str | None:
             return f"{event.node} {event.poll_after}"
         case trace.Reserved() | trace.Released():
             return f"{event.node} {type(event).__name__} {event.pool}"
-        case trace.Admitted() | trace.Computed() | trace.WriteLanded() | trace.Committed() | trace.Resulted():
+        case (
+            trace.Admitted()
+            | trace.Computed()
+            | trace.WriteLanded()
+            | trace.Committed()
+            | trace.Resulted()
+        ):
             return f"{event.node} {type(event).__name__}"
     return None
 
@@ -33,7 +41,10 @@ def milestone(event: Any) -> str | None:
 def test_a_request_takes_the_steps_of_the_page_in_its_order() -> None:
     request = {"at_s": 20.0, "input_tokens": 4000, "output_tokens": 16}
     events: list[Any] = []
-    result = sim.run({"workload": {"kind": "requests", "requests": [request]}, "timing": {"probes": 0}}, events=events)
+    result = sim.run(
+        {"workload": {"kind": "requests", "requests": [request]}, "timing": {"probes": 0}},
+        events=events,
+    )
     assert result.holds and result.outcome.succeeded == 1
     steps = [
         ["R Admitted"],
@@ -50,7 +61,10 @@ def test_a_request_takes_the_steps_of_the_page_in_its_order() -> None:
 
 def test_a_failure_takes_the_steps_of_the_page() -> None:
     request, events = {"at_s": 20.0, "input_tokens": 4000, "output_tokens": 16}, []
-    scenario = {"topology": {"link_bytes_per_s": 1e8}, "workload": {"kind": "requests", "requests": [request]}}
+    scenario = {
+        "topology": {"link_bytes_per_s": 1e8},
+        "workload": {"kind": "requests", "requests": [request]},
+    }
     fault = {"kind": "decode_abort", "share": 1.0, "after_s": 1.0}
     assert sim.run(scenario | {"timing": {"probes": 0}, "fault": [fault]}, events=events).holds
     steps = ["P0 Transferring", "D0 Failed", "P0 Failed", "P0 Released kv", "D0 Released kv"]
@@ -60,9 +74,17 @@ def test_a_failure_takes_the_steps_of_the_page() -> None:
 def test_a_retry_takes_the_steps_of_the_page() -> None:
     stage, states = Stage(Topology(scheduler="direct", counts_attempts=False)), []
     cluster = stage.cluster()
-    for node, attempt, wait_s in (("D0", 0, 0.5), ("P0", 0, 0.5), ("", 0, 1), ("D0", 1, 0.5), ("P0", 1, 0.5)):
+    for node, attempt, wait_s in (
+        ("D0", 0, 0.5),
+        ("P0", 0, 0.5),
+        ("", 0, 1),
+        ("D0", 1, 0.5),
+        ("P0", 1, 0.5),
+    ):
         if node:
-            cluster.worker(node).accept(("open", Request(f"r{attempt}", (7, attempt), 1.0, 64, 1, 0, 0, 0, 0)))
+            cluster.worker(node).accept(
+                ("open", Request(f"r{attempt}", (7, attempt), 1.0, 64, 1, 0, 0, 0, 0))
+            )
         if not states:
             cluster.worker(node).call("decline r0")
         stage.until(stage.world.now + wait_s)
@@ -72,7 +94,9 @@ def test_a_retry_takes_the_steps_of_the_page() -> None:
 
 
 def test_the_functions_that_the_page_names_exist() -> None:
-    listed = README.read_text(encoding="utf-8").partition("\n1. ")[2].partition("\nWhen anything")[0]
+    listed = (
+        README.read_text(encoding="utf-8").partition("\n1. ")[2].partition("\nWhen anything")[0]
+    )
     module, functions = None, []
     for word in re.findall(r"`([\w./]+)`", listed):
         if word.endswith(".py"):

@@ -36,7 +36,9 @@ def spelled(orders: Any) -> str:
 
 
 class Story:
-    """A room that hears facts. ``hears`` names what changes; everything else must stay as it was."""
+    """A room that hears facts. ``hears`` names what changes; everything else must stay as
+    it was.
+    """
 
     def __init__(self, machine: RoomMachine, incarnation: Incarnation = FIRST) -> None:
         self.machine = machine
@@ -44,11 +46,20 @@ class Story:
         self.expected = ABSENT
 
     def hears(
-        self, kind: str, detail: Any = None, orders: str = "", whom: Incarnation | None = None, **changes: Any
+        self,
+        kind: str,
+        detail: Any = None,
+        orders: str = "",
+        whom: Incarnation | None = None,
+        **changes: Any,
     ) -> None:
-        """Take one step. whom: the incarnation that the fact was meant for, if not the room's own."""
+        """Take one step. whom: the incarnation that the fact was meant for, if not the
+        room's own.
+        """
         before = self.room
-        self.room, actions = self.machine.step_room(before, Fact(kind, whom or before.incarnation, detail))
+        self.room, actions = self.machine.step_room(
+            before, Fact(kind, whom or before.incarnation, detail)
+        )
         self.expected = self.expected._replace(**changes)
         assert self.room.local == self.expected
         assert spelled((action.kind, action.detail) for action in actions) == orders
@@ -69,7 +80,9 @@ class Story:
 def opened_sender(machines: Machines = REFERENCE) -> Story:
     """A sender whose scheduler has opened the room and reserved source pages."""
     story = Story(machines.sender)
-    story.hears("RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1)
+    story.hears(
+        "RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1
+    )
     story.hears("PagesReserved", lease="Reserved")
     return story
 
@@ -81,7 +94,9 @@ def sending(machines: Machines = REFERENCE, writes: int = 1) -> Story:
     complete = {"poll": "WaitingForInput", "arrived": 1}
     story.hears("DestinationRegistered", (0, 1), "CancelDeadline(bootstrap)" + timer, **complete)
     for number in range(writes):
-        story.hears("WritePosted", False, poll="Transferring", lease="Exposed", outstanding=number + 1)
+        story.hears(
+            "WritePosted", False, poll="Transferring", lease="Exposed", outstanding=number + 1
+        )
     return story
 
 
@@ -107,7 +122,9 @@ def test_a_sender_that_succeeds() -> None:
 
 def test_a_sender_waits_for_every_destination() -> None:
     story = Story(REFERENCE.sender)
-    story.hears("RequestOpened", 2, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=2)
+    story.hears(
+        "RequestOpened", 2, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=2
+    )
     story.hears("DestinationRegistered", (1, 2), arrived=0b10)
     story.hears("DestinationRegistered", (1, 2))  # the same one again
     orders = "CancelDeadline(bootstrap) ArmDeadline(transfer)"
@@ -116,7 +133,9 @@ def test_a_sender_waits_for_every_destination() -> None:
 
 def test_destinations_may_come_before_the_request() -> None:
     story = Story(REFERENCE.sender)
-    story.hears("DestinationRegistered", (0, 1), "ArmDeadline(announced)", poll="Announced", arrived=1)
+    story.hears(
+        "DestinationRegistered", (0, 1), "ArmDeadline(announced)", poll="Announced", arrived=1
+    )
     orders = "CancelDeadline(announced) ArmDeadline(transfer)"
     story.hears("RequestOpened", 1, orders, poll="WaitingForInput", owned=True, expected=1)
 
@@ -124,7 +143,9 @@ def test_destinations_may_come_before_the_request() -> None:
 def test_a_room_that_nobody_opens_becomes_a_tombstone() -> None:
     """Held destinations must not stay for ever, and decode must not wait for its own timeout."""
     story = Story(REFERENCE.sender)
-    story.hears("DestinationRegistered", (0, 1), "ArmDeadline(announced)", poll="Announced", arrived=1)
+    story.hears(
+        "DestinationRegistered", (0, 1), "ArmDeadline(announced)", poll="Announced", arrived=1
+    )
     orders = "NotifyDecode(Failed) ArmDeadline(tombstone)"
     story.hears("DeadlineReached", "announced", orders, poll="Retired", cause="never_opened")
 
@@ -132,16 +153,28 @@ def test_a_room_that_nobody_opens_becomes_a_tombstone() -> None:
 def test_abort_drains_before_release_and_before_the_acknowledgement() -> None:
     """An acknowledgement means that no write runs and none will start (sglang#24527)."""
     story = sending(writes=2)
-    story.hears("PeerAborted", ABORT, STOP_TIMERS, poll="Failed", lease="Draining", asked=1, cause="client_left")
+    story.hears(
+        "PeerAborted",
+        ABORT,
+        STOP_TIMERS,
+        poll="Failed",
+        lease="Draining",
+        asked=1,
+        cause="client_left",
+    )
     story.hears("WriteCompleted", outstanding=1)
-    story.hears("WriteCompleted", None, "ReleasePages AcknowledgeAbort", outstanding=0, lease="Released")
+    story.hears(
+        "WriteCompleted", None, "ReleasePages AcknowledgeAbort", outstanding=0, lease="Released"
+    )
     story.hears("PeerAborted", ABORT, "AcknowledgeAbort(0)")  # asked again, answered at once
 
 
 def test_a_failed_write_may_still_be_running() -> None:
     story = sending(writes=2)
     orders = "CancelDeadline(transfer) NotifyDecode(Failed)"
-    story.hears("WriteFailed", None, orders, poll="Failed", lease="Draining", cause="transfer_error")
+    story.hears(
+        "WriteFailed", None, orders, poll="Failed", lease="Draining", cause="transfer_error"
+    )
     story.hears("PeerAborted", ABORT, asked=1)
     story.hears("WriteCompleted", outstanding=1)
     story.hears("Cleared", cleared=True)
@@ -152,20 +185,35 @@ def test_a_failed_write_may_still_be_running() -> None:
 def test_an_abort_on_prefill_reaches_decode() -> None:
     story = opened_sender()
     orders = f"{STOP_TIMERS} NotifyDecode(Failed) ReleasePages"
-    story.hears("AbortRequested", "client_left", orders, poll="Failed", lease="Released", cause="client_left")
+    story.hears(
+        "AbortRequested",
+        "client_left",
+        orders,
+        poll="Failed",
+        lease="Released",
+        cause="client_left",
+    )
     story.hears("AbortRequested", "once_more")  # the first cause is the one that is told
-    story.hears("DestinationRegistered", (0, 1), "AnswerDecode(('Failed', 0))", arrived=1)  # a late joiner
+    # a late joiner
+    story.hears("DestinationRegistered", (0, 1), "AnswerDecode(('Failed', 0))", arrived=1)
 
 
 @pytest.mark.parametrize(
-    ("timer", "posted", "cause"), [("bootstrap", False, "bootstrap_timeout"), ("transfer", True, "transfer_timeout")]
+    ("timer", "posted", "cause"),
+    [("bootstrap", False, "bootstrap_timeout"), ("transfer", True, "transfer_timeout")],
 )
 def test_a_sender_has_a_bound_in_every_phase(timer: str, posted: bool, cause: str) -> None:
     story = sending() if posted else opened_sender()
-    story.hears("DeadlineReached", "bootstrap" if posted else "transfer")  # a timer of another phase, too late
+    # a timer of another phase, too late
+    story.hears("DeadlineReached", "bootstrap" if posted else "transfer")
     orders = "NotifyDecode(Failed)" + ("" if posted else " ReleasePages")
     story.hears(
-        "DeadlineReached", timer, orders, poll="Failed", cause=cause, lease="Draining" if posted else "Released"
+        "DeadlineReached",
+        timer,
+        orders,
+        poll="Failed",
+        cause=cause,
+        lease="Draining" if posted else "Released",
     )
 
 
@@ -209,7 +257,9 @@ def test_a_second_live_use_of_a_room_is_refused() -> None:
 
 def test_a_tombstone_gives_way_to_a_newer_attempt() -> None:
     story = Story(REFERENCE.sender)
-    story.hears("DestinationRegistered", (0, 1), "ArmDeadline(announced)", poll="Announced", arrived=1)
+    story.hears(
+        "DestinationRegistered", (0, 1), "ArmDeadline(announced)", poll="Announced", arrived=1
+    )
     orders = "NotifyDecode(Failed) ArmDeadline(tombstone)"
     story.hears("DeadlineReached", "announced", orders, poll="Retired", cause="never_opened")
     room, actions = REFERENCE.sender.step_room(story.room, Fact("RequestOpened", SECOND, 1))
@@ -219,10 +269,16 @@ def test_a_tombstone_gives_way_to_a_newer_attempt() -> None:
 
 def test_facts_for_an_older_attempt_are_answered_and_change_nothing() -> None:
     story = Story(REFERENCE.sender, SECOND)
-    story.hears("RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1)
+    story.hears(
+        "RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1
+    )
     story.hears("PeerAborted", ABORT, "AcknowledgeAbort(0)", whom=FIRST)
     story.hears("DestinationRegistered", (0, 1), "AnswerDecode(('Failed', 0))", whom=FIRST)
-    for kind, detail in (("WriteCompleted", None), ("DeadlineReached", "bootstrap"), ("AbortRequested", "late")):
+    for kind, detail in (
+        ("WriteCompleted", None),
+        ("DeadlineReached", "bootstrap"),
+        ("AbortRequested", "late"),
+    ):
         story.hears(kind, detail, whom=FIRST)
 
 
@@ -231,7 +287,9 @@ def test_facts_for_a_former_life_of_the_process_change_nothing() -> None:
     story = Story(REFERENCE.sender, reborn)
     story.hears("DestinationRegistered", (0, 1), "AnswerDecode(('Failed', 0))", whom=FIRST)
     assert story.room == REFERENCE.sender.absent(reborn)
-    story.hears("RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1)
+    story.hears(
+        "RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1
+    )
     story.hears("PeerAborted", ABORT, "AcknowledgeAbort(0)", whom=FIRST)
     room, actions = story.machine.step_room(story.room, Fact("PeerAborted", FIRST, ABORT))
     assert room is story.room and actions == (Action("AcknowledgeAbort", FIRST, 0),)
@@ -240,9 +298,18 @@ def test_facts_for_a_former_life_of_the_process_change_nothing() -> None:
 def test_a_dp_conflict_is_told_at_once() -> None:
     story = opened_sender()
     before = story.room
-    room, actions = story.machine.step_room(before, Fact("DpConflictFound", FIRST, "dp rank 1, decode asks 0"))
-    assert (room.local.poll, room.local.lease, room.local.cause) == ("Failed", "Released", "dp rank 1, decode asks 0")
-    assert Action("ReleasePages", FIRST) in actions and Action("CancelDeadline", FIRST, "bootstrap") in actions
+    room, actions = story.machine.step_room(
+        before, Fact("DpConflictFound", FIRST, "dp rank 1, decode asks 0")
+    )
+    assert (room.local.poll, room.local.lease, room.local.cause) == (
+        "Failed",
+        "Released",
+        "dp rank 1, decode asks 0",
+    )
+    assert (
+        Action("ReleasePages", FIRST) in actions
+        and Action("CancelDeadline", FIRST, "bootstrap") in actions
+    )
 
 
 def test_the_outcome_is_sent_again_when_the_link_is_back() -> None:
@@ -269,12 +336,15 @@ def test_illegal_facts_move_nothing() -> None:
     story = Story(REFERENCE.sender)
     story.refuses("WritePosted", True)
     story.refuses("PagesReserved")
-    story.hears("RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1)
+    story.hears(
+        "RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1
+    )
     for kind, detail in (("WritePosted", True), ("Cleared", None), ("RequestOpened", 1)):
         story.refuses(kind, detail)
     complete = "CancelDeadline(bootstrap) ArmDeadline(transfer)"
     story.hears("DestinationRegistered", (0, 1), complete, poll="WaitingForInput", arrived=1)
-    story.refuses("WritePosted", True)  # no source pages are in use: the lease says no although the poll says yes
+    # no source pages are in use: the lease says no although the poll says yes
+    story.refuses("WritePosted", True)
     story.hears("PagesReserved", lease="Reserved")
     story.hears("WritePosted", True, poll="Transferring", lease="Exposed", outstanding=1, last=True)
 
@@ -285,7 +355,14 @@ def test_illegal_facts_move_nothing() -> None:
 def cleared_sglang_sender() -> Story:
     story = opened_sender(SGLANG)
     orders = f"{STOP_TIMERS} ReleasePages"  # and decode is told nothing
-    story.hears("AbortRequested", "client_left", orders, poll="Failed", lease="Released", cause="client_left")
+    story.hears(
+        "AbortRequested",
+        "client_left",
+        orders,
+        poll="Failed",
+        lease="Released",
+        cause="client_left",
+    )
     story.hears("Cleared", **ABSENT._asdict())
     return story
 
@@ -307,7 +384,9 @@ def test_sglang_success_turns_into_failed() -> None:
 def test_sglang_source_pages_go_at_once_while_writes_read_them() -> None:
     story = sending(SGLANG)
     orders = f"{STOP_TIMERS} ReleasePages"
-    story.hears("AbortRequested", "client_left", orders, poll="Failed", lease="Reused", cause="client_left")
+    story.hears(
+        "AbortRequested", "client_left", orders, poll="Failed", lease="Reused", cause="client_left"
+    )
     assert story.room.local.outstanding == 1
     story.hears("PeerAborted", ABORT, asked=1)
     story.hears("WriteCompleted", None, "AcknowledgeAbort", lease="Released", outstanding=0)
@@ -316,13 +395,17 @@ def test_sglang_source_pages_go_at_once_while_writes_read_them() -> None:
 def test_sglang_an_early_abort_is_forgotten() -> None:
     story = Story(SGLANG.sender)
     story.hears("PeerAborted", ABORT, "AcknowledgeAbort(0)")
-    story.hears("RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1)
+    story.hears(
+        "RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1
+    )
 
 
 def test_sglang_facts_hit_whatever_holds_the_room_number() -> None:
     """S2: an abort of the first use of a room number kills the second."""
     story = Story(SGLANG.sender, SECOND)
-    story.hears("RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1)
+    story.hears(
+        "RequestOpened", 1, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True, expected=1
+    )
     orders = f"{STOP_TIMERS} AcknowledgeAbort"
     gone = {"poll": "Failed", "lease": "Released", "asked": 1, "cause": "client_left"}
     story.hears("PeerAborted", ABORT, orders, whom=FIRST, **gone)
@@ -348,7 +431,13 @@ def waiting_receiver(machines: Machines = REFERENCE, ranks: int = 0b11) -> Story
     story = Story(machines.receiver)
     armed = machines is not SGLANG
     count = ranks.bit_count()
-    story.hears("RequestOpened", None, "ArmDeadline(bootstrap)" if armed else "", poll="Bootstrapping", owned=True)
+    story.hears(
+        "RequestOpened",
+        None,
+        "ArmDeadline(bootstrap)" if armed else "",
+        poll="Bootstrapping",
+        owned=True,
+    )
     story.hears("RoutesResolved", (ranks, count), contacted=ranks, expected=count)
     orders = "CancelDeadline(bootstrap) ArmDeadline(admission)" if armed else ""
     story.hears("SetupFinished", None, orders, poll="WaitingForInput")
@@ -359,7 +448,9 @@ def exposed(machines: Machines = REFERENCE, ranks: int = 0b11) -> Story:
     """A receiver whose page addresses are known to its prefill ranks."""
     story = waiting_receiver(machines, ranks)
     story.hears("PagesReserved", lease="Reserved")
-    story.hears("MetadataSent", None, "CancelDeadline(admission) ArmDeadline(waiting)", lease="Exposed")
+    story.hears(
+        "MetadataSent", None, "CancelDeadline(admission) ArmDeadline(waiting)", lease="Exposed"
+    )
     return story
 
 
@@ -391,12 +482,21 @@ def test_given_up_after_success_the_pages_come_back_and_the_success_stays() -> N
 def aborted(machines: Machines = REFERENCE, ranks: int = 0b11) -> Story:
     story = exposed(machines, ranks)
     orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ArmDeadline(drain)"
-    story.hears("AbortRequested", "client_left", orders, poll="Failed", lease="Draining", cause="client_left")
+    story.hears(
+        "AbortRequested",
+        "client_left",
+        orders,
+        poll="Failed",
+        lease="Draining",
+        cause="client_left",
+    )
     return story
 
 
 def test_destination_pages_wait_for_every_acknowledgement() -> None:
-    """An aborted request's pages were handed to the next one while the old write was still arriving."""
+    """An aborted request's pages were handed to the next one while the old write was still
+    arriving.
+    """
     story = aborted()
     story.hears("Cleared", cleared=True)
     story.hears("AbortAcknowledged", 0, drained=0b01)
@@ -439,7 +539,14 @@ def test_pages_that_nobody_was_told_of_come_back_at_once() -> None:
     story = waiting_receiver()
     story.hears("PagesReserved", lease="Reserved")
     orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ReleasePages"
-    story.hears("AbortRequested", "client_left", orders, poll="Failed", lease="Released", cause="client_left")
+    story.hears(
+        "AbortRequested",
+        "client_left",
+        orders,
+        poll="Failed",
+        lease="Released",
+        cause="client_left",
+    )
 
 
 @pytest.mark.parametrize("timer", ["bootstrap", "admission", "waiting"])
@@ -447,7 +554,9 @@ def test_a_receiver_has_a_bound_in_every_phase(timer: str) -> None:
     """C8: SGLang's first timer starts with the metadata."""
     if timer == "bootstrap":
         story = Story(REFERENCE.receiver)
-        story.hears("RequestOpened", None, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True)
+        story.hears(
+            "RequestOpened", None, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True
+        )
     else:
         story = waiting_receiver() if timer == "admission" else exposed()
     lease = {"lease": "Draining"} if timer == "waiting" else {}
@@ -456,10 +565,20 @@ def test_a_receiver_has_a_bound_in_every_phase(timer: str) -> None:
 
 
 def test_the_siblings_of_a_dead_prefill_rank_hear_of_it_at_once() -> None:
-    """They used to hear of it when the drain timer asked them for their pages, or by their own timer (L2)."""
+    """They used to hear of it when the drain timer asked them for their pages, or by their own
+    timer (L2).
+    """
     story = exposed(ranks=0b11)
     orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ArmDeadline(drain)"
-    story.hears("PeerDied", 0b01, orders, poll="Failed", lease="Draining", cause="prefill_lost", drained=0b01)
+    story.hears(
+        "PeerDied",
+        0b01,
+        orders,
+        poll="Failed",
+        lease="Draining",
+        cause="prefill_lost",
+        drained=0b01,
+    )
     orders = "CancelDeadline(drain) ReleasePages"
     story.hears("PeerDied", 0b10, orders, lease="Released", drained=0b11)
     early = waiting_receiver(ranks=0b11)
@@ -473,28 +592,54 @@ def test_a_prefill_rank_that_has_done_its_part_may_go() -> None:
     story.hears("StatusReceived", (0, "Success", None), arrived=0b01)
     story.hears("PeerDied", 0b01, drained=0b01)
     orders = f"{STOP_RECEIVING} CancelDeadline(drain) ReleasePages"
-    story.hears("PeerDied", 0b10, orders, poll="Failed", lease="Released", cause="prefill_lost", drained=0b11)
+    story.hears(
+        "PeerDied",
+        0b10,
+        orders,
+        poll="Failed",
+        lease="Released",
+        cause="prefill_lost",
+        drained=0b11,
+    )
 
 
 def test_where_all_are_dead_nobody_is_told() -> None:
     story = exposed(ranks=0b11)
     orders = f"{STOP_RECEIVING} CancelDeadline(drain) ReleasePages"
-    story.hears("PeerDied", 0b11, orders, poll="Failed", lease="Released", cause="prefill_lost", drained=0b11)
+    story.hears(
+        "PeerDied",
+        0b11,
+        orders,
+        poll="Failed",
+        lease="Released",
+        cause="prefill_lost",
+        drained=0b11,
+    )
 
 
 def test_a_failed_set_up_stays_failed() -> None:
-    """sglang#24772 is the story below; here the end of set-up finds the failure and leaves it alone."""
+    """sglang#24772 is the story below; here the end of set-up finds the failure and leaves it
+    alone.
+    """
     story = Story(REFERENCE.receiver)
     story.hears("RequestOpened", None, "ArmDeadline(bootstrap)", poll="Bootstrapping", owned=True)
     story.hears("SetupFinished")  # no routes yet: nothing happens
-    story.hears("RouteUnavailable", "no_endpoint", "CancelDeadline(bootstrap)", poll="Failed", cause="no_endpoint")
+    story.hears(
+        "RouteUnavailable",
+        "no_endpoint",
+        "CancelDeadline(bootstrap)",
+        poll="Failed",
+        cause="no_endpoint",
+    )
     story.hears("SetupFinished")
     story.hears("Cleared", None, "ArmDeadline(tombstone)", poll="Retired")
 
 
 def test_a_prefill_failure_ends_the_receiver() -> None:
     story = exposed()
-    stop = "CancelDeadline(waiting) CancelDeadline(admission) NotifyPrefill(Abort) ArmDeadline(drain)"
+    stop = (
+        "CancelDeadline(waiting) CancelDeadline(admission) NotifyPrefill(Abort) ArmDeadline(drain)"
+    )
     failed = {"poll": "Failed", "lease": "Draining", "cause": "transfer_error"}
     story.hears("StatusReceived", (1, "Failed", "transfer_error"), stop, **failed)
 
@@ -532,7 +677,9 @@ def test_sglang_success_turns_into_failed_on_decode() -> None:
     story = exposed(SGLANG, ranks=0b01)
     done = {"poll": "Success", "lease": "Settled", "arrived": 1}
     story.hears("StatusReceived", (0, "Success", None), "CancelDeadline(waiting)", **done)
-    story.hears("AbortRequested", "late", "ReleasePages", poll="Failed", lease="Released", cause="late")
+    story.hears(
+        "AbortRequested", "late", "ReleasePages", poll="Failed", lease="Released", cause="late"
+    )
 
 
 def test_sglang_success_before_publication_is_believed() -> None:
@@ -549,11 +696,19 @@ def test_sglang_cleared_waits_for_the_pages_and_leaves_nothing() -> None:
 
 
 def test_before_24772_the_end_of_set_up_overwrites_a_failure() -> None:
-    """sglang#24772: no routes, WaitingForInput all the same, then an attribute error in the loop."""
+    """sglang#24772: no routes, WaitingForInput all the same, then an attribute error in
+    the loop.
+    """
     machines = Machines(PROTOCOL, PROTOCOL.profile("sglang-0.5.23+set-up-overwrites-failed"))
     story = Story(machines.receiver)
     story.hears("RequestOpened", poll="Bootstrapping", owned=True)
-    story.hears("RouteUnavailable", "no_endpoint", "CancelDeadline(bootstrap)", poll="Failed", cause="no_endpoint")
+    story.hears(
+        "RouteUnavailable",
+        "no_endpoint",
+        "CancelDeadline(bootstrap)",
+        poll="Failed",
+        cause="no_endpoint",
+    )
     story.hears("SetupFinished", poll="WaitingForInput")
     story.hears("PagesReserved", lease="Reserved")
     story.refuses("MetadataSent")
@@ -565,13 +720,27 @@ def test_before_24772_the_end_of_set_up_overwrites_a_failure() -> None:
 def test_pages_may_come_back_as_soon_as_a_request_fails() -> None:
     story = exposed(with_defect("pages-reused-at-once"))
     orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ReleasePages"
-    story.hears("AbortRequested", "client_left", orders, poll="Failed", lease="Released", cause="client_left")
+    story.hears(
+        "AbortRequested",
+        "client_left",
+        orders,
+        poll="Failed",
+        lease="Released",
+        cause="client_left",
+    )
 
 
 def test_prefill_may_keep_its_aborts_to_itself() -> None:
     story = opened_sender(with_defect("prefill-failures-stay-on-prefill"))
     orders = f"{STOP_TIMERS} ReleasePages"
-    story.hears("AbortRequested", "client_left", orders, poll="Failed", lease="Released", cause="client_left")
+    story.hears(
+        "AbortRequested",
+        "client_left",
+        orders,
+        poll="Failed",
+        lease="Released",
+        cause="client_left",
+    )
 
 
 def test_outcomes_may_be_sent_only_once() -> None:
@@ -580,7 +749,14 @@ def test_outcomes_may_be_sent_only_once() -> None:
     story = exposed(machines)
     story.hears("LinkRestored")
     orders = f"{STOP_RECEIVING} NotifyPrefill(Abort) ArmDeadline(drain)"
-    story.hears("AbortRequested", "client_left", orders, poll="Failed", lease="Draining", cause="client_left")
+    story.hears(
+        "AbortRequested",
+        "client_left",
+        orders,
+        poll="Failed",
+        lease="Draining",
+        cause="client_left",
+    )
     story.hears("LinkRestored")
     early = waiting_receiver(machines)
     orders = f"{STOP_RECEIVING} NotifyPrefill(Abort)"
@@ -593,7 +769,9 @@ def test_outcomes_may_be_sent_only_once() -> None:
 def test_a_sender_may_say_its_outcome_only_once(is_good: bool) -> None:
     story = sending(with_defect("lost-messages-stay-lost"), writes=0)
     if is_good:
-        story.hears("WritePosted", True, poll="Transferring", lease="Exposed", outstanding=1, last=True)
+        story.hears(
+            "WritePosted", True, poll="Transferring", lease="Exposed", outstanding=1, last=True
+        )
         orders = "CancelDeadline(transfer) NotifyDecode(Success) ReleasePages"
         story.hears("WriteCompleted", None, orders, poll="Success", lease="Released", outstanding=0)
     else:
@@ -609,9 +787,15 @@ def test_a_sender_may_say_its_outcome_only_once(is_good: bool) -> None:
 
 def test_a_step_that_changes_nothing_returns_the_very_same_room() -> None:
     story = sending()
-    for kind, detail in (("DestinationRegistered", (0, 1)), ("DeadlineReached", "bootstrap"), ("LinkRestored", None)):
+    for kind, detail in (
+        ("DestinationRegistered", (0, 1)),
+        ("DeadlineReached", "bootstrap"),
+        ("LinkRestored", None),
+    ):
         for _ in range(2):
-            room, actions = story.machine.step_room(story.room, Fact(kind, Incarnation(7, 0, 0), detail))
+            room, actions = story.machine.step_room(
+                story.room, Fact(kind, Incarnation(7, 0, 0), detail)
+            )
             assert room is story.room and actions == ()
 
 
@@ -622,7 +806,9 @@ def test_orders_alone_do_not_make_a_new_room() -> None:
 
 
 def test_an_absent_room_takes_the_identity_of_its_first_fact() -> None:
-    room, actions = REFERENCE.sender.step_room(REFERENCE.sender.absent(FIRST), Fact("RequestOpened", SECOND, 1))
+    room, actions = REFERENCE.sender.step_room(
+        REFERENCE.sender.absent(FIRST), Fact("RequestOpened", SECOND, 1)
+    )
     assert room.incarnation == SECOND and room.local.poll == "Bootstrapping"
     assert actions == (Action("ArmDeadline", SECOND, "bootstrap"),)
 
@@ -634,7 +820,10 @@ def test_rooms_share_what_they_know() -> None:
         machine.step_room(machine.absent(whom), Fact("RequestOpened", whom, 1))[0]
         for whom in (Incarnation(number, 0, 0) for number in range(100))
     ]
-    assert len({id(room.local) for room in rooms}) == 1 and len({room.incarnation for room in rooms}) == 100
+    assert (
+        len({id(room.local) for room in rooms}) == 1
+        and len({room.incarnation for room in rooms}) == 100
+    )
 
 
 def test_memory_of_steps_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -650,7 +839,9 @@ def test_memory_of_steps_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_pairs_that_chase_each_other_are_reported() -> None:
     first = '"Success with Exposed -> Released'
-    text = TEXT.replace(first, f'"Failed with Released if not was_cleared -> Reserved",\n  {first}', 1)
+    text = TEXT.replace(
+        first, f'"Failed with Released if not was_cleared -> Reserved",\n  {first}', 1
+    )
     machine = RoomMachine("sender", parse(Source("protocol.toml", text)).profile("reference"))
     room, _ = machine.step_room(machine.absent(FIRST), Fact("RequestOpened", FIRST, 1))
     with pytest.raises(BadInput) as refused:

@@ -1,4 +1,6 @@
-"""What no sequence of facts may do to a room; and that the search finds who does it all the same."""
+"""What no sequence of facts may do to a room; and that the search finds who does it all
+the same.
+"""
 
 from __future__ import annotations
 
@@ -77,16 +79,24 @@ DETAILS: dict[str, dict[str, list[Any]]] = {
 
 
 def courses(role: str) -> st.SearchStrategy[list[tuple[str, Any]]]:
-    """The undisturbed course up to some point, then any facts, with the rest of the course among them."""
+    """The undisturbed course up to some point, then any facts, with the rest of the course among
+    them.
+    """
     details = DETAILS[role]
-    facts = [(fact, detail) for fact in REFERENCE.profile.roles[role].facts for detail in details.get(fact, [None])]
+    facts = [
+        (fact, detail)
+        for fact in REFERENCE.profile.roles[role].facts
+        for detail in details.get(fact, [None])
+    ]
     begun = st.integers(0, len(COURSE[role])).map(lambda length: [ADVANCE] * length)
     disturbed = st.lists(st.sampled_from([ADVANCE, *facts]), max_size=12)
     return st.tuples(begun, disturbed).map(lambda parts: [*parts[0], *parts[1]])
 
 
 def run(machine: RoomMachine, course: list[tuple[str, Any]]) -> Iterator[Heard]:
-    """Feed one incarnation until it is forgotten. Whatever is not IllegalFact escapes, and fails the test."""
+    """Feed one incarnation until it is forgotten. Whatever is not IllegalFact escapes, and fails
+    the test.
+    """
     room, undisturbed = machine.absent(FIRST), iter(COURSE[machine.role.name])
     for chosen in course:
         fact, detail = next(undisturbed, ADVANCE) if chosen == ADVANCE else chosen
@@ -108,13 +118,17 @@ Property = Callable[[list[Heard]], bool]
 def sticky(heard: list[Heard]) -> bool:
     """S3: a terminal poll moves to no other numbered poll."""
     moves = [(step.before.poll, step.after.poll) for step in heard]
-    return not any(old in TERMINAL_POLLS and new in POLL_NUMBERS and new != old for old, new in moves)
+    return not any(
+        old in TERMINAL_POLLS and new in POLL_NUMBERS and new != old for old, new in moves
+    )
 
 
 def released_once(heard: list[Heard]) -> bool:
     """S8: what was reserved is released at most once, and nothing else is."""
     released = sum(step.orders.count("ReleasePages") for step in heard)
-    reserved = sum(step.fact == "PagesReserved" and step.before.lease != step.after.lease for step in heard)
+    reserved = sum(
+        step.fact == "PagesReserved" and step.before.lease != step.after.lease for step in heard
+    )
     return released <= min(1, reserved)
 
 
@@ -124,7 +138,9 @@ def quiet_source(heard: list[Heard]) -> bool:
 
 
 def quiet_destination(heard: list[Heard]) -> bool:
-    """S1 on decode: no page that a prefill rank knows of is released before that rank has drained."""
+    """S1 on decode: no page that a prefill rank knows of is released before that rank
+    has drained.
+    """
     known = {"Exposed", "Draining", "Quarantined"}
     return not any(
         "ReleasePages" in step.orders
@@ -145,9 +161,13 @@ PROPERTIES: list[tuple[str, Property]] = [
 ]
 
 
-@pytest.mark.parametrize(("role", "holds"), PROPERTIES, ids=[f"{role}-{held.__name__}" for role, held in PROPERTIES])
+@pytest.mark.parametrize(
+    ("role", "holds"), PROPERTIES, ids=[f"{role}-{held.__name__}" for role, held in PROPERTIES]
+)
 @pytest.mark.parametrize("examples", [60, pytest.param(300, marks=pytest.mark.slow)])
-def test_under_the_reference_no_sequence_of_facts_breaks_it(role: str, holds: Property, examples: int) -> None:
+def test_under_the_reference_no_sequence_of_facts_breaks_it(
+    role: str, holds: Property, examples: int
+) -> None:
     machine: RoomMachine = getattr(REFERENCE, role)
 
     @settings(max_examples=examples, suppress_health_check=list(HealthCheck))
@@ -158,8 +178,12 @@ def test_under_the_reference_no_sequence_of_facts_breaks_it(role: str, holds: Pr
     check()
 
 
-def counterexample(machine: RoomMachine, holds: Property, examples: int = 5_000) -> list[tuple[str, str]]:
-    """The shortest sequence that breaks the property, as (fact, poll after it). Raises NoSuchExample."""
+def counterexample(
+    machine: RoomMachine, holds: Property, examples: int = 5_000
+) -> list[tuple[str, str]]:
+    """The shortest sequence that breaks the property, as (fact, poll after it). Raises
+    NoSuchExample.
+    """
     found = find(
         courses(machine.role.name),
         lambda course: not holds(list(run(machine, course))),
@@ -169,8 +193,14 @@ def counterexample(machine: RoomMachine, holds: Property, examples: int = 5_000)
 
 
 def test_success_is_not_final_in_sglang_and_the_search_says_so() -> None:
-    assert counterexample(SGLANG.sender, sticky)[-2:] == [("WriteCompleted", "Success"), ("AbortRequested", "Failed")]
-    assert counterexample(SGLANG.receiver, sticky)[-2:] == [("StatusReceived", "Success"), ("AbortRequested", "Failed")]
+    assert counterexample(SGLANG.sender, sticky)[-2:] == [
+        ("WriteCompleted", "Success"),
+        ("AbortRequested", "Failed"),
+    ]
+    assert counterexample(SGLANG.receiver, sticky)[-2:] == [
+        ("StatusReceived", "Success"),
+        ("AbortRequested", "Failed"),
+    ]
 
 
 def test_failed_is_not_final_before_24772_and_the_search_says_so() -> None:
@@ -204,7 +234,9 @@ def test_a_mutant_that_releases_twice_is_found() -> None:
     mutant = parse(Source("protocol.toml", TEXT.replace(" QuarantinePages,", " ReleasePages,")))
     machine = RoomMachine("receiver", mutant.profile("reference"))
     found = counterexample(machine, released_once)
-    assert [fact for fact, _ in found[:5]] == [fact for fact, _ in COURSE["receiver"][:5]] and len(found) == 8
+    assert [fact for fact, _ in found[:5]] == [fact for fact, _ in COURSE["receiver"][:5]] and len(
+        found
+    ) == 8
 
 
 def test_the_search_finds_nothing_in_the_reference() -> None:

@@ -1,4 +1,6 @@
-"""Stories of the machines that are not rooms: registration, registry, peers, queues, collectives, router."""
+"""Stories of the machines that are not rooms: registration, registry, peers, queues, collectives,
+router.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ def spelled(orders: Any) -> str:
 
 
 def tell(machines: Machines, role: str, *steps: tuple[str, Any, Any, str]) -> None:
-    """A story of a small machine: (fact, detail, the whole state after it, orders); starts at its start."""
+    """A story of a small machine: (fact, detail, the whole state after it, orders); starts at its
+    start.
+    """
     machine, state = getattr(machines, role), STARTS[role]
     for fact, detail, expected, orders in steps:
         state, ordered = machine.step(state, fact, detail)
@@ -37,15 +41,21 @@ def refuse(machines: Machines, role: str, state: Any, fact: str, detail: Any = N
 
 
 def failing_registration(last: str, orders: str) -> list[tuple[str, Any, Any, str]]:
-    steps: list[tuple[str, Any, Any, str]] = [("Started", None, Registration("Registering", 1), "SendRegistration")]
+    steps: list[tuple[str, Any, Any, str]] = [
+        ("Started", None, Registration("Registering", 1), "SendRegistration")
+    ]
     for attempt in range(1, 5):
         steps.append(("RegistrationFailed", None, Registration("Registering", attempt), "ArmRetry"))
-        steps.append(("RetryDue", None, Registration("Registering", attempt + 1), "SendRegistration"))
+        steps.append(
+            ("RetryDue", None, Registration("Registering", attempt + 1), "SendRegistration")
+        )
     return [*steps, ("RegistrationFailed", None, Registration(last, 5), orders)]
 
 
 def test_registration_is_tried_five_times_and_then_slowly_for_ever() -> None:
-    """sglang#25125: one attempt, made before the bootstrap server listens, left a rank unknown for ever."""
+    """sglang#25125: one attempt, made before the bootstrap server listens, left a rank unknown for
+    ever.
+    """
     tell(
         REFERENCE,
         "registration",
@@ -86,7 +96,8 @@ GOODBYE = "SendUnregistration"
 def test_a_rank_that_leaves_says_so_and_is_never_registered_again(machines: Machines) -> None:
     leaving, left = Registration("Leaving", 1), Registration("Left", 1)
     deaf: list[tuple[str, Any, Any, str]] = [
-        (fact, None, left, "") for fact in ("RetryDue", "ServerRestarted", "LeaveRequested", "Started")
+        (fact, None, left, "")
+        for fact in ("RetryDue", "ServerRestarted", "LeaveRequested", "Started")
     ]
     tell(
         machines,
@@ -105,7 +116,9 @@ def test_a_rank_that_leaves_says_so_and_is_never_registered_again(machines: Mach
 
 @pytest.mark.parametrize("answer", ["RegistrationAccepted", "RegistrationFailed"])
 def test_a_put_that_was_under_way_may_list_a_leaving_rank_again(answer: str) -> None:
-    """One that timed out may have been applied all the same (C1), so whatever its answer is, the goodbye follows."""
+    """One that timed out may have been applied all the same (C1), so whatever its answer is, the
+    goodbye follows.
+    """
     leaving, left = Registration("Leaving", 1), Registration("Left", 1)
     again: list[tuple[str, Any, Any, str]] = [
         (answer, None, leaving, "SendUnregistration"),
@@ -142,13 +155,19 @@ def test_the_registry_is_ready_when_every_rank_is_there() -> None:
         "registry",
         ("RouteRequested", None, Registry(), "AnswerNotReady"),
         ("RankRegistered", ("tp0", 0, 2), Registry("Partial", once, 1), "AnswerRoute"),
-        ("RankRegistered", ("tp0", 0, 2), Registry("Partial", once, 2), "AnswerRoute"),  # a repeated PUT
+        # a repeated PUT
+        ("RankRegistered", ("tp0", 0, 2), Registry("Partial", once, 2), "AnswerRoute"),
         ("RouteRequested", None, Registry("Partial", once, 2), "AnswerNotReady"),
         ("RankRegistered", ("tp1", 0, 2), Registry("Ready", both, 3), "AnswerRoute"),
         ("RouteRequested", None, Registry("Ready", both, 3), "AnswerRoute"),
         ("RouteRequested", "tp1", Registry("Ready", both, 3), "AnswerRoute"),
         ("RouteRequested", "tp2", Registry("Ready", both, 3), "AnswerUnknownRank"),
-        ("RankRegistered", ("tp1", 1, 2), Registry("Ready", (("tp0", 0), ("tp1", 1)), 4), "AnswerRoute"),
+        (
+            "RankRegistered",
+            ("tp1", 1, 2),
+            Registry("Ready", (("tp0", 0), ("tp1", 1)), 4),
+            "AnswerRoute",
+        ),
     )
 
 
@@ -162,7 +181,8 @@ def test_a_rank_that_leaves_on_purpose_is_no_longer_listed() -> None:
         ("RankRegistered", ("tp1", 0, 2), Registry("Ready", both, 2), "AnswerRoute"),
         ("RankUnregistered", ("tp2", 0), Registry("Ready", both, 2), "AnswerUnknownRank"),
         ("RankRegistered", ("tp1", 1, 2), Registry("Ready", later, 3), "AnswerRoute"),
-        ("RankUnregistered", ("tp1", 0), Registry("Ready", later, 3), "AnswerStale"),  # its predecessor's goodbye
+        # its predecessor's goodbye
+        ("RankUnregistered", ("tp1", 0), Registry("Ready", later, 3), "AnswerStale"),
         ("RankUnregistered", ("tp1", 1), Registry("Partial", one, 2, draining=True), "AnswerRoute"),
         ("RankUnregistered", ("tp0", 0), Registry(), "AnswerRoute"),
     )
@@ -181,7 +201,10 @@ def test_sglang_counts_puts_so_a_repeated_one_makes_the_registry_ready_too_early
 
 
 def test_an_entry_of_a_dp_rank_expires() -> None:
-    known, unknown = STARTS["dp_entry"]._replace(state="Known", rank=1), STARTS["dp_entry"]._replace(rank=1)
+    known, unknown = (
+        STARTS["dp_entry"]._replace(state="Known", rank=1),
+        STARTS["dp_entry"]._replace(rank=1),
+    )
     tell(
         REFERENCE,
         "dp_entry",
@@ -207,7 +230,9 @@ def test_a_dp_rank_is_asked_for_where_prefill_does_not_follow_the_room() -> None
     ]
     tell(REFERENCE, "resolution", *asked)
     always = Machines(PROTOCOL, PROTOCOL.profile("reference+dp_lookup=query"))
-    tell(always, "resolution", ("TopologyLearned", (4, True, 3), querying, "QueryDpRank"), *asked[1:])
+    tell(
+        always, "resolution", ("TopologyLearned", (4, True, 3), querying, "QueryDpRank"), *asked[1:]
+    )
 
 
 def test_a_peer_is_suspected_after_misses_and_dead_when_its_epoch_changes() -> None:
@@ -224,7 +249,12 @@ def test_a_peer_is_suspected_after_misses_and_dead_when_its_epoch_changes() -> N
 
 
 def test_sglang_does_not_notice_that_a_peer_was_restarted() -> None:
-    tell(SGLANG, "peer", ("ProbeAnswered", 0, Peer("Alive", 0), ""), ("ProbeAnswered", 1, Peer("Alive", 1), ""))
+    tell(
+        SGLANG,
+        "peer",
+        ("ProbeAnswered", 0, Peer("Alive", 0), ""),
+        ("ProbeAnswered", 1, Peer("Alive", 1), ""),
+    )
 
 
 def test_a_request_walks_through_the_queues_of_prefill() -> None:
@@ -267,7 +297,9 @@ def test_a_collective_completes_when_everyone_has_entered() -> None:
         ("RankEntered", (1, 2, shape), Collective("Open", 0b10, shape), ""),
         ("RankEntered", (0, 2, shape), Collective("Complete", 0b11, shape), "DeliverDecision"),
     )
-    refuse(REFERENCE, "collective", Collective("Complete", 0b11, shape), "RankEntered", (0, 2, shape))
+    refuse(
+        REFERENCE, "collective", Collective("Complete", 0b11, shape), "RankEntered", (0, 2, shape)
+    )
 
 
 def test_a_collective_of_different_shapes_blocks_its_ranks() -> None:
@@ -282,7 +314,12 @@ def test_the_router_answers_at_the_first_failure() -> None:
     tell(
         REFERENCE,
         "router",
-        ("LegFailed", ("prefill", "prefill aborted"), failed, "AnswerClient(failed) CancelLeg(decode)"),
+        (
+            "LegFailed",
+            ("prefill", "prefill aborted"),
+            failed,
+            "AnswerClient(failed) CancelLeg(decode)",
+        ),
         ("DecodeAnswered", None, failed, ""),
     )
     tell(REFERENCE, "router", ("DecodeAnswered", None, Routed("Answered"), "AnswerClient(ok)"))
@@ -297,7 +334,12 @@ def test_sglang_routers_wait_for_both_legs() -> None:
         SGLANG,
         "router",
         ("LegFailed", ("prefill", "prefill aborted"), half, ""),
-        ("LegFailed", ("decode", "waiting_timeout"), half._replace(state="Answered"), "AnswerClient(failed)"),
+        (
+            "LegFailed",
+            ("decode", "waiting_timeout"),
+            half._replace(state="Answered"),
+            "AnswerClient(failed)",
+        ),
     )
 
 
@@ -306,7 +348,12 @@ CARRIERS = {
     "attempt": ["statemachine/prefill/attempts.py"],
     "ending": [
         f"statemachine/{name}.py"
-        for name in ("decode/endings", "decode/successors", "prefill/sender", "prefill/registration")
+        for name in (
+            "decode/endings",
+            "decode/successors",
+            "prefill/sender",
+            "prefill/registration",
+        )
     ],
     "sender": ["statemachine/prefill/sender.py", "statemachine/ranks/rank.py"],
     "receiver": ["statemachine/decode/receiver.py", "statemachine/ranks/rank.py"],
@@ -320,10 +367,18 @@ CARRIERS = {
 
 
 def test_every_order_is_carried_out() -> None:
-    """ReportHealthy and ReportUnhealthy were ordered once, and no driver did anything about them."""
+    """ReportHealthy and ReportUnhealthy were ordered once, and no driver did anything
+    about them.
+    """
     for role, files in CARRIERS.items():
-        named = {name for file in files for name in re.findall(r'"([A-Z]\w+)"', (HOUSE / file).read_text())}
+        named = {
+            name
+            for file in files
+            for name in re.findall(r'"([A-Z]\w+)"', (HOUSE / file).read_text())
+        }
         for profile in PROTOCOL.profiles.values():
             rows = [row for cell in profile.roles[role].cells.values() for row in cell]
             ordered = {name: row.place for row in rows for name, _ in row.actions}
-            assert ordered and ordered.keys() <= named, f"{role}: no code carries out {ordered.keys() - named}"
+            assert ordered and ordered.keys() <= named, (
+                f"{role}: no code carries out {ordered.keys() - named}"
+            )

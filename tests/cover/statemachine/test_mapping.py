@@ -1,6 +1,7 @@
 """The rank mapping over the topologies that SGLang 0.5.23 was asked about, and its bookkeeping.
 
-The table is ``tests/integration/sglang_mapping/topologies.toml``; test_sglang_mapping.py asks the real code again.
+The table is ``tests/integration/sglang_mapping/topologies.toml``; test_sglang_mapping.py asks the
+real code again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""Peer identity: a process is (name, epoch), and the silence of one is never held against another."""
+"""Peer identity: a process is (name, epoch), and the silence of one is never held
+against another.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,11 @@ class Decode(Observer):
     def __init__(self):
         self.now = 0.0
         super().__init__(
-            0.0, lambda peer, serial: None, lambda peer: True, heartbeat_interval_s=1, heartbeat_max_failure=2
+            0.0,
+            lambda peer, serial: None,
+            lambda peer: True,
+            heartbeat_interval_s=1,
+            heartbeat_max_failure=2,
         )
 
     def look_up(self, node, epoch, port=None):
@@ -37,7 +43,9 @@ def test_a_successor_has_the_full_time_to_answer_and_no_more(silent_for, old, ne
     decode.advance(1.75)
     assert ("suspected", "P0", new) not in decode.said
     assert ("replaced", "P0", old) in decode.said
-    assert not decode.peers.is_quiet("P0", old), "a successor is no proof: the old process may only be paused"
+    assert not decode.peers.is_quiet("P0", old), (
+        "a successor is no proof: the old process may only be paused"
+    )
     decode.advance(1.5)
     assert ("suspected", "P0", new) in decode.said
 

@@ -80,9 +80,15 @@ def test_writes_are_posted_in_the_order_of_the_ranks_and_not_of_their_metadata()
 
 def test_a_write_that_fails_while_it_is_posted_is_the_last():
     prefill = admitted(*GROUP, profile=profile_with(illegal_fact="stops_scheduler"))
-    prefill.post = mock.Mock(side_effect=lambda writer, own, *chunk: writer.write_ended(own, "failed"))
+    prefill.post = mock.Mock(
+        side_effect=lambda writer, own, *chunk: writer.write_ended(own, "failed")
+    )
     prefill.rank.send(OWN.pair, PAGES, True)
-    assert (prefill.post.call_count, prefill.state(), prefill.rank.stopped) == (1, "Failed transfer_error", False)
+    assert (prefill.post.call_count, prefill.state(), prefill.rank.stopped) == (
+        1,
+        "Failed transfer_error",
+        False,
+    )
 
 
 def test_a_prompt_that_ends_early_is_not_written():
@@ -180,7 +186,9 @@ def test_decodes_reason_for_an_abort_is_kept():
     assert prefill.reasons == {OWN.pair: "out of memory"}
 
 
-@pytest.mark.parametrize(("outcome", "expected"), [("completed", []), ("failed", ["D1 Status Failed transfer_error"])])
+@pytest.mark.parametrize(
+    ("outcome", "expected"), [("completed", []), ("failed", ["D1 Status Failed transfer_error"])]
+)
 def test_a_rank_without_pages_learns_of_a_failure_and_never_of_a_success(outcome, expected):
     prefill = admitted()
     prefill.gets_keep_alive("D1")
@@ -401,12 +409,17 @@ def test_a_request_that_a_drain_rejects_is_listed_for_a_late_search(late_search,
     prefill = Prefill(profile_with(late_search=late_search), **LOOKUP)
     prefill.rank.drain()
     entry = prefill.admit()
-    assert (len(prefill.http), prefill.rank.cause_of(entry.incarnation)) == (calls, "endpoint_draining")
+    assert (len(prefill.http), prefill.rank.cause_of(entry.incarnation)) == (
+        calls,
+        "endpoint_draining",
+    )
 
 
 @pytest.mark.parametrize("arrives", [Prefill.gets_metadata, Prefill.gets_keep_alive])
 @pytest.mark.parametrize("is_admitted", [False, True])
-def test_a_conflict_is_not_relayed_for_a_request_that_has_come_during_the_query(arrives, is_admitted):
+def test_a_conflict_is_not_relayed_for_a_request_that_has_come_during_the_query(
+    arrives, is_admitted
+):
     prefill = Prefill(sizes=Sizes(dp=2), dp=1)
     arrives(prefill)
     prefill.wait(1)

@@ -65,18 +65,29 @@ def test_the_dp_rank_of_the_first_request_owns_a_room(room: int) -> None:
     later_prompt = first._replace(prompt=6)
     assert owners.place(later_prompt, None, 4) == (None, False)
     owners.placed(later_prompt, 3)
-    assert owners.place(first, None, 4) == owners.place(first, 2, 4) == (2, True), "a further sample"
+    assert owners.place(first, None, 4) == owners.place(first, 2, 4) == (2, True), (
+        "a further sample"
+    )
     assert owners.place(first, 1, 4) == (1, False), "the router's choice stands"
     assert owners.place(first, None, 2) == (None, False), "the owner has been scaled away"
-    assert owners.place(Arrival(room, 2.0, 0), None, 4) == (2 if room else None, True), "a duplicate, or another call"
+    assert owners.place(Arrival(room, 2.0, 0), None, 4) == (2 if room else None, True), (
+        "a duplicate, or another call"
+    )
     assert owners.place(Arrival(8, 2.0, 5), None, 4) == (None, True)
 
 
 @pytest.mark.parametrize("topology", ['scheduler = "direct"', "[topology.decode]\ntp = 2"])
 def test_simulated_engines_keep_pinned_blocks_until_the_write_is_over(topology: str) -> None:
-    text = find("pinned-blocks").read_text().partition("[topology]")[2].replace("[topology.decode]", "")
+    text = (
+        find("pinned-blocks")
+        .read_text()
+        .partition("[topology]")[2]
+        .replace("[topology.decode]", "")
+    )
     table = "" if "tp" in topology else "[topology.decode]"
-    played = Played("[topology]" + text.replace("kv_pages = 12", f"{topology}\n{table}\nkv_pages = 12"))
+    played = Played(
+        "[topology]" + text.replace("kv_pages = 12", f"{topology}\n{table}\nkv_pages = 12")
+    )
     assert played.outcome.violations == {} and "blocks_pinned" in played.outcome.marks
     freed = [each for each in played.of(Released, pool="kv") if each.node.startswith("D0")]
     assert freed[0].t >= played.of(WriteSettled)[0].t > 3

@@ -1,4 +1,6 @@
-"""How prefill pairs requests with decode's uses of a room: the guards of the table, and orders that are rare."""
+"""How prefill pairs requests with decode's uses of a room: the guards of the table, and orders that
+are rare.
+"""
 
 from operator import methodcaller as step
 
@@ -11,7 +13,12 @@ from kvpoll.statemachine.prefill.attempts import Seen
 from kvpoll.statemachine.ranks.messages import Abort, KeepAlive
 
 ADMIT, COMPUTE, GIVE_UP = step("admit"), step("admit", is_computing=True), step("give_up")
-METADATA, ABORT, START, SERVE = step("gets_metadata"), step("gets_abort"), step("start"), step("serve")
+METADATA, ABORT, START, SERVE = (
+    step("gets_metadata"),
+    step("gets_abort"),
+    step("start"),
+    step("serve"),
+)
 UNNUMBERED, NUMBERED = step("admit", room=9), step("admit", room=9, attempt=0)
 DELETE = step("wait", 151)
 FAILURE = [ADMIT, METADATA, GIVE_UP]
@@ -43,12 +50,22 @@ GUARDS = {
         "declined": (True, [lambda prefill: prefill.rank.decline((7, 0), BAD_REQUEST, "too long")]),
         "aborted": (False, [ADMIT, GIVE_UP]),
     },
-    "request_is_idle": {"admitted": (True, [ADMIT]), "computing": (False, [COMPUTE]), "writing": (False, [START])},
+    "request_is_idle": {
+        "admitted": (True, [ADMIT]),
+        "computing": (False, [COMPUTE]),
+        "writing": (False, [START]),
+    },
     "announcer_waits": {
         "it has exited": (False, [METADATA, decode_exits]),
-        "it has exited, and wanted no pages": (True, [step("gets_metadata", pages=()), decode_exits]),
+        "it has exited, and wanted no pages": (
+            True,
+            [step("gets_metadata", pages=()), decode_exits],
+        ),
     },
-    "awaits_first_request": {"only messages": (True, [METADATA]), "a request elsewhere": (False, [NUMBERED])},
+    "awaits_first_request": {
+        "only messages": (True, [METADATA]),
+        "a request elsewhere": (False, [NUMBERED]),
+    },
     "names_rejected": {
         "a rival": (True, [step("admit", attempt=0), step("admit", attempt=1)], abort(attempt=1)),
         "an earlier attempt": (False, [step("admit", attempt=1), step("admit", attempt=0)]),
@@ -71,16 +88,27 @@ GUARDS = {
     },
     "follows_announcer": {
         "its retry": (True, [UNNUMBERED, METADATA], abort(attempt=1)),
-        "the retry of an earlier use": (False, [SERVE, step("gets_metadata", "D1")], abort(attempt=1)),
+        "the retry of an earlier use": (
+            False,
+            [SERVE, step("gets_metadata", "D1")],
+            abort(attempt=1),
+        ),
     },
     "is_duplicate": {
         "a second replica": (True, [COMPUTE, METADATA], abort("D1")),
         "the same replica": (False, [COMPUTE, METADATA], abort(attempt=1)),
-        "the replica of an earlier use": (True, [SERVE, COMPUTE, step("gets_metadata", "D1")], abort(attempt=1)),
+        "the replica of an earlier use": (
+            True,
+            [SERVE, COMPUTE, step("gets_metadata", "D1")],
+            abort(attempt=1),
+        ),
         "a retry waits for the room": (False, [START, GIVE_UP, COMPUTE], abort("D1")),
     },
     "cannot_be_retry": {
-        "the engine holds the request": (True, [ADMIT, lambda prefill: prefill.rank.abort(OWN.pair, "aborted")]),
+        "the engine holds the request": (
+            True,
+            [ADMIT, lambda prefill: prefill.rank.abort(OWN.pair, "aborted")],
+        ),
         "it has released it": (False, [ADMIT, GIVE_UP]),
     },
     "is_of_current": {"its use": (True, [START]), "an unknown use": (False, [START], abort("D1"))},
@@ -91,10 +119,14 @@ GUARDS = {
         "a failure": (False, FAILURE),
     },
 }
-"""Guard -> situation -> its value, the steps that lead there, and the message if it is not D0's first abort."""
+"""Guard -> situation -> its value, the steps that lead there, and the message if it is not D0's
+first abort.
+"""
 
 
-@pytest.mark.parametrize(("guard", "situation"), [(guard, each) for guard in GUARDS for each in GUARDS[guard]])
+@pytest.mark.parametrize(
+    ("guard", "situation"), [(guard, each) for guard in GUARDS for each in GUARDS[guard]]
+)
 def test_a_guard_means_what_the_table_takes_it_for(guard, situation):
     expected, steps, message, *_ = *GUARDS[guard][situation], abort()
     assert getattr(Seen(after(*steps).rank.attempts, 7, message), guard) == expected
@@ -105,12 +137,24 @@ def test_a_guard_means_what_the_table_takes_it_for(guard, situation):
     [
         pytest.param([*FAILURE, DELETE], "D1", True, id="another use"),
         pytest.param([*FAILURE, DELETE], "D0", False, id="a repeat"),
-        pytest.param([*FAILURE, DELETE, step("gets_metadata", to_epoch=5)], "D1", True, id="after a stray message"),
+        pytest.param(
+            [*FAILURE, DELETE, step("gets_metadata", to_epoch=5)],
+            "D1",
+            True,
+            id="after a stray message",
+        ),
         pytest.param([COMPUTE, METADATA, GIVE_UP, DELETE], "D1", False, id="prefill first"),
-        pytest.param([*FAILURE, DELETE, ADMIT, step("give_up", attempt=1), DELETE], "D1", False, id="an orphan's use"),
+        pytest.param(
+            [*FAILURE, DELETE, ADMIT, step("give_up", attempt=1), DELETE],
+            "D1",
+            False,
+            id="an orphan's use",
+        ),
     ],
 )
-def test_an_abort_for_a_deleted_room_is_kept_only_if_its_request_may_still_come(steps, node, is_kept):
+def test_an_abort_for_a_deleted_room_is_kept_only_if_its_request_may_still_come(
+    steps, node, is_kept
+):
     prefill = after(*steps)
     prefill.gets_abort(node)
     assert prefill.take_sent() == [f"{node} AbortAck"]
@@ -121,7 +165,10 @@ def test_metadata_for_another_instance_does_not_take_the_request():
     prefill = after(ADMIT)
     prefill.gets_metadata(to_epoch=5)
     prefill.gets_metadata("D1")
-    assert (prefill.state(), prefill.take_sent()) == ("WaitingForInput", ["D0 Status Failed prefill_lost"])
+    assert (prefill.state(), prefill.take_sent()) == (
+        "WaitingForInput",
+        ["D0 Status Failed prefill_lost"],
+    )
 
 
 def test_a_position_in_a_group_is_taken_by_pages_and_not_by_a_keep_alive():
@@ -132,12 +179,16 @@ def test_a_position_in_a_group_is_taken_by_pages_and_not_by_a_keep_alive():
 
 
 def test_repeated_duplicates_do_not_grow_a_room():
-    prefill = after(METADATA, *(step("gets_metadata", f"D{each}") for each in range(1, 40)), METADATA)
+    prefill = after(
+        METADATA, *(step("gets_metadata", f"D{each}") for each in range(1, 40)), METADATA
+    )
     assert len(prefill.rank.attempts.uses[7]) == room_uses.USES_MAX + 1
 
 
 def test_only_the_current_use_is_remembered_beyond_the_time_after_which_decode_reuses_numbers():
-    current, old, young = (room_uses.Use(attempt, OWN, ("D0",), t) for attempt, t in ((2, 0), (0, 0), (1, 9)))
+    current, old, young = (
+        room_uses.Use(attempt, OWN, ("D0",), t) for attempt, t in ((2, 0), (0, 0), (1, 9))
+    )
     assert room_uses.recent([current, old, young], current=2, since_s=5) == (current, young)
 
 
@@ -174,7 +225,14 @@ def test_an_announcement_that_decode_aborts_is_abandoned():
 
 
 def test_each_request_gets_its_whole_wait_for_a_newer_use():
-    prefill = after(ABORT, ADMIT, step("wait", 0.5), step("give_up", attempt=1), step("gets_abort", attempt=1), ADMIT)
+    prefill = after(
+        ABORT,
+        ADMIT,
+        step("wait", 0.5),
+        step("give_up", attempt=1),
+        step("gets_abort", attempt=1),
+        ADMIT,
+    )
     prefill.wait(0.9)
     assert prefill.state() == "Bootstrapping"
     prefill.wait(0.2)
@@ -182,7 +240,15 @@ def test_each_request_gets_its_whole_wait_for_a_newer_use():
 
 
 def test_each_use_gets_its_whole_wait_for_a_newer_request():
-    first = [ADMIT, GIVE_UP, step("wait", 2), METADATA, ADMIT, step("wait", 0.5), step("give_up", attempt=1)]
+    first = [
+        ADMIT,
+        GIVE_UP,
+        step("wait", 2),
+        METADATA,
+        ADMIT,
+        step("wait", 0.5),
+        step("give_up", attempt=1),
+    ]
     prefill = after(*first, ADMIT, step("give_up", attempt=2), step("gets_metadata", attempt=1))
     prefill.wait(0.9)
     assert prefill.take_sent() == []
@@ -191,7 +257,9 @@ def test_each_use_gets_its_whole_wait_for_a_newer_request():
 
 
 def test_the_time_of_a_failure_and_not_of_its_release_tells_a_late_partner_from_a_retry():
-    prefill = after(ADMIT, lambda prefill: prefill.rank.abort(OWN.pair, "aborted"), step("wait", 2), GIVE_UP)
+    prefill = after(
+        ADMIT, lambda prefill: prefill.rank.abort(OWN.pair, "aborted"), step("wait", 2), GIVE_UP
+    )
     prefill.gets_metadata()
     prefill.admit()
     prefill.wait(0)
@@ -235,7 +303,9 @@ def test_each_rank_of_a_group_with_two_epochs_is_notified_once(is_admitted, last
     prefill = after(*[ADMIT] * is_admitted, FIRST)
     prefill.gets_metadata("D0/tp1", epoch=1, siblings=3)
     prefill.gets_metadata("D0/tp2", epoch=last_epoch, siblings=3)
-    expected = [f"D0/tp{tp} {CONFLICT}" for tp in range(3)] + ["D0/tp0 AbortAck"] * (not is_admitted)
+    expected = [f"D0/tp{tp} {CONFLICT}" for tp in range(3)] + ["D0/tp0 AbortAck"] * (
+        not is_admitted
+    )
     assert sorted(prefill.take_sent()) == sorted(expected)
     assert prefill.state() == f"{'Failed' if is_admitted else 'Announced'} epoch_conflict"
 
@@ -248,14 +318,20 @@ def test_a_conflict_that_decode_reports_reaches_the_rest_of_that_group_only():
 
 
 def test_a_rank_that_aborts_after_the_success_is_no_witness_of_a_conflict():
-    prefill = after(step("start", "D0/tp0", siblings=1), step("end_write", "completed"), step("gets_abort", "b/tp1"))
+    prefill = after(
+        step("start", "D0/tp0", siblings=1),
+        step("end_write", "completed"),
+        step("gets_abort", "b/tp1"),
+    )
     prefill.miss("D0/tp0", times=1)
     prefill.gets_metadata("b/tp2", epoch=1)
     assert prefill.take_sent() == []
 
 
 def test_an_epoch_conflict_is_found_between_ranks_that_are_known_already():
-    prefill = after(step("gets_metadata", "D0/tp2", room=8), FIRST, step("gets_metadata", "D0/tp1", epoch=1))
+    prefill = after(
+        step("gets_metadata", "D0/tp2", room=8), FIRST, step("gets_metadata", "D0/tp1", epoch=1)
+    )
     prefill.gets_metadata("D0/tp2")
     assert prefill.take_sent() == [f"D0/tp2 {CONFLICT}"]
 
@@ -267,15 +343,26 @@ def test_an_epoch_conflict_is_found_between_ranks_that_are_known_already():
         pytest.param([step("miss", "D0/tp0", times=1)], {}, id="is silent"),
         pytest.param([decode_exits], {}, id="has exited"),
         pytest.param(
-            [ADMIT, step("gets_abort", "D0/tp0", cause="epoch_conflict"), GIVE_UP, step("miss", "D0/tp0")],
+            [
+                ADMIT,
+                step("gets_abort", "D0/tp0", cause="epoch_conflict"),
+                GIVE_UP,
+                step("miss", "D0/tp0"),
+            ],
             {},
             id="is forgotten",
         ),
-        pytest.param([ADMIT, step("gets_metadata", "D0/tp2", siblings=3), GIVE_UP], {}, id="the request has failed"),
+        pytest.param(
+            [ADMIT, step("gets_metadata", "D0/tp2", siblings=3), GIVE_UP],
+            {},
+            id="the request has failed",
+        ),
         pytest.param([], {"attempt": 1}, id="another attempt"),
         pytest.param([], {"node": "D0/dp1/tp1"}, id="another replica"),
         pytest.param([], {"siblings": 1}, id="a rank that needs no sibling"),
-        pytest.param([step("gets_metadata", "b/tp1")], {"node": "c/tp1"}, id="its position is taken"),
+        pytest.param(
+            [step("gets_metadata", "b/tp1")], {"node": "c/tp1"}, id="its position is taken"
+        ),
     ],
 )
 def test_another_epoch_is_no_conflict_if_it_may_be_another_group(steps, second):

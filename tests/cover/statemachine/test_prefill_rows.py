@@ -1,4 +1,6 @@
-"""Prefill's aux rows, and the end of failed writes: a sender whose host does nothing until the test says so."""
+"""Prefill's aux rows, and the end of failed writes: a sender whose host does nothing until the test
+says so.
+"""
 
 from __future__ import annotations
 
@@ -14,10 +16,14 @@ from kvpoll.statemachine.ranks.host import Destination, Listing
 
 
 class Scene(Stage):
-    """posted: room -> to whom the end of its write is reported. settled: peers whose failed writes were ended."""
+    """posted: room -> to whom the end of its write is reported. settled: peers whose failed writes
+    were ended.
+    """
 
     def __init__(self, rows: int) -> None:
-        super().__init__(Topology(prefill=shape(rows=rows), decode=shape(count=2), proves_exit=False))
+        super().__init__(
+            Topology(prefill=shape(rows=rows), decode=shape(count=2), proves_exit=False)
+        )
         self.posted: dict[int, Any] = {}
         self.settled: list[str] = []
         world: Any = self.world
@@ -29,7 +35,9 @@ class Scene(Stage):
     def send(self, target: str, room: int, row: int | None = 0, epoch: int = 0) -> None:
         own = Incarnation(room, 0, 0)
         self.rank.admit(own.pair)
-        self.rank.receive(messages.Metadata(own, Destination(target, own._replace(epoch=epoch), 0, (room,), row)))
+        self.rank.receive(
+            messages.Metadata(own, Destination(target, own._replace(epoch=epoch), 0, (room,), row))
+        )
         self.rank.send(own.pair, (room,), True)
 
     def end(self, room: int, outcome: str) -> None:

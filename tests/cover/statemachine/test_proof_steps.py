@@ -1,4 +1,6 @@
-"""What a proof of a read path asks of the library and reports to it. Its safety is explored in ``proof_model``."""
+"""What a proof of a read path asks of the library and reports to it. Its safety is explored in
+``proof_model``.
+"""
 
 from unittest import mock
 
@@ -12,7 +14,9 @@ RIVAL = CLAIM._replace(process="second")
 
 
 def proof_of(claims=None, **facts):
-    path = mock.Mock(errors=(OSError,), **{"now_s.return_value": 0.0, "differs.return_value": False})
+    path = mock.Mock(
+        errors=(OSError,), **{"now_s.return_value": 0.0, "differs.return_value": False}
+    )
     return Proof(path, claims or Claims(), Facts(**facts)), path
 
 
@@ -36,7 +40,9 @@ def test_a_silent_library_loses_what_was_proved():
     assert offer(proof) == SEND, "the second timeout in a row ends the wait"
 
 
-@pytest.mark.parametrize(("samples", "reason"), [("samples", "were read back"), (None, "too old to send samples")])
+@pytest.mark.parametrize(
+    ("samples", "reason"), [("samples", "were read back"), (None, "too old to send samples")]
+)
 def test_the_report_of_a_proof_says_whether_it_had_samples(samples, reason):
     proof, path = proof_of(repeats=samples is not None)
     assert offer(proof, samples) is None
@@ -59,7 +65,11 @@ def test_ranges_that_are_too_short_are_sent_with_that_reason():
 def test_a_path_is_avoided_for_a_while_when_one_offer_differs_twice(has_detour):
     proof, path = proof_of(has_detour=has_detour)
     path.differs.return_value = True
-    assert [offer(proof, name="a"), offer(proof, name="b"), proof.takes_detour()] == [UNPROVED, UNPROVED, False]
+    assert [offer(proof, name="a"), offer(proof, name="b"), proof.takes_detour()] == [
+        UNPROVED,
+        UNPROVED,
+        False,
+    ]
     offer(proof, name="a")
     assert (path.on_failed.call_count, proof.takes_detour()) == (1, has_detour)
     path.differs.return_value = False

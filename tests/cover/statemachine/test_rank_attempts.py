@@ -60,15 +60,21 @@ def test_a_room_takes_the_ranks_of_one_group_each_place_once() -> None:
     stage = Stage()
     rank, refused = stage.cluster().rank("P0"), []
     stage.world.send = lambda node, to, message: refused.append((to, message.cause))
-    stage.world.watch_peer = lambda node, peer: None  # these engines are not in the simulated cluster
+    # these engines are not in the simulated cluster
+    stage.world.watch_peer = lambda node, peer: None
     rank.deliver("RequestOpened", A, 2)
     for node in ("a/dp0/tp0", "a/dp1/tp1", "c/dp0/tp0", "b/dp0/tp1", "a/dp0/tp0"):
         rank.receive(messages.Metadata(A, Destination(node, A, int(node[-1]), (1, 2), 0, 2)))
-    assert [each.node for each in rank.decodes.destinations[A.pair].values()] == ["a/dp0/tp0", "b/dp0/tp1"]
+    assert [each.node for each in rank.decodes.destinations[A.pair].values()] == [
+        "a/dp0/tp0",
+        "b/dp0/tp1",
+    ]
     assert refused == [("a/dp1/tp1", "room_in_use"), ("c/dp0/tp0", "room_in_use")]
 
 
-def test_the_abort_of_a_later_attempt_is_acknowledged_at_once_and_its_pages_are_never_used() -> None:
+def test_the_abort_of_a_later_attempt_is_acknowledged_at_once_and_its_pages_are_never_used() -> (
+    None
+):
     """Decode's pages were quarantined for as long as the earlier attempt ran."""
     stage = Stage()
     rank, sent = stage.cluster().rank("P0"), []
@@ -76,7 +82,9 @@ def test_the_abort_of_a_later_attempt_is_acknowledged_at_once_and_its_pages_are_
     rank.deliver("RequestOpened", A, 1)
     publish(rank, NEXT)
     rank.receive(messages.Abort(NEXT, 0, "D0", NEXT, "client_left"))
-    assert sent == [messages.AbortAck(NEXT, 0, 0)] and rank.rooms[A.room].local.poll == "Bootstrapping"
+    assert (
+        sent == [messages.AbortAck(NEXT, 0, 0)] and rank.rooms[A.room].local.poll == "Bootstrapping"
+    )
     rank.deliver("AbortRequested", A, "prefill_abort")
     rank.deliver("Cleared", A)
     stage.until(1.1)

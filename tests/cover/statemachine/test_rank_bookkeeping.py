@@ -27,7 +27,9 @@ def draining(profile=None):
 
 @pytest.mark.parametrize("identity", ["incarnation", "room"])
 def test_a_retry_waits_for_its_room_if_attempts_are_told_apart(identity):
-    assert draining(profile_with(identity=identity)).admit().is_parked == (identity == "incarnation")
+    assert draining(profile_with(identity=identity)).admit().is_parked == (
+        identity == "incarnation"
+    )
 
 
 def test_an_abort_ends_the_wait_for_a_room():
@@ -67,7 +69,10 @@ def test_a_rejected_request_cannot_touch_the_holder_even_if_attempts_are_ignored
     assert (rival.rejected, prefill.rank.poll(rival)) == ("room_in_use", "Bootstrapping")
     prefill.rank.computed((7, 1))
     prefill.give_up(attempt=1)
-    assert (prefill.state(), prefill.rank.timers.due_s(OWN.pair, "bootstrap")) == ("Bootstrapping", 120)
+    assert (prefill.state(), prefill.rank.timers.due_s(OWN.pair, "bootstrap")) == (
+        "Bootstrapping",
+        120,
+    )
 
 
 def test_a_committed_request_cannot_touch_the_next_in_its_room_even_if_attempts_are_ignored():
@@ -121,9 +126,15 @@ def test_refusing_a_peer_leaves_its_successes_alone():
 
 @pytest.mark.parametrize(
     ("is_recording", "is_wanted", "facts"),
-    [(True, True, ["RequestOpened", "AbortRequested"]), (False, True, ["AbortRequested"]), (True, False, [])],
+    [
+        (True, True, ["RequestOpened", "AbortRequested"]),
+        (False, True, ["AbortRequested"]),
+        (True, False, []),
+    ],
 )
-def test_a_step_is_emitted_if_it_does_something_that_is_recorded_or_monitored(is_recording, is_wanted, facts):
+def test_a_step_is_emitted_if_it_does_something_that_is_recorded_or_monitored(
+    is_recording, is_wanted, facts
+):
     prefill = Prefill(heeds=lambda role, fact, before, after: after == "Failed")
     prefill.stream.recording, prefill.wants = is_recording, lambda kind: is_wanted
     prefill.admit()
@@ -164,7 +175,12 @@ def test_rooms_are_found_by_engine_rank_and_epoch():
     decode, visited = Decode(prefill=Sizes(dp=2)), []
     for room, engine in ((6, "P0"), (7, "P0"), (8, "P1")):
         decode.set_up(room, engine=engine)
-    for key, rooms in {("P0", None): [6, 7], ("P0", 0): [6, 7], ("P0", 1): [], ("P0/dp1", 0): [7]}.items():
+    for key, rooms in {
+        ("P0", None): [6, 7],
+        ("P0", 0): [6, 7],
+        ("P0", 1): [],
+        ("P0/dp1", 0): [7],
+    }.items():
         assert [each.incarnation.room for each in decode.rank.rooms_of(*key)] == rooms
     decode.give_up(room=6)
     decode.rank.for_rooms("P0", None, lambda room: visited.append(room.incarnation.room))
@@ -173,7 +189,9 @@ def test_rooms_are_found_by_engine_rank_and_epoch():
 
 def test_a_request_that_another_has_ended_is_not_advanced():
     waiting, advanced = ["a", "b"], []
-    device_waits.check(waiting, lambda each: None, lambda each: (advanced.append(each), waiting.clear()))
+    device_waits.check(
+        waiting, lambda each: None, lambda each: (advanced.append(each), waiting.clear())
+    )
     assert advanced == ["a"]
 
 

@@ -44,7 +44,9 @@ for_s = 5
         (WRITES_FAIL, "reference", "r0", "transfer_error"),
     ],
 )
-def test_both_sides_and_the_client_name_the_first_cause(text: str, profile: str, rid: str, cause: str) -> None:
+def test_both_sides_and_the_client_name_the_first_cause(
+    text: str, profile: str, rid: str, cause: str
+) -> None:
     """Every client of an admission timeout was told ``aborted_by_decode``."""
     run = Played(text, profile)
     (told,) = run.of(Resulted, rid=rid)
@@ -71,13 +73,19 @@ probes = 0
 
 
 def test_a_failure_is_told_with_its_cause_when_the_room_has_been_taken_again() -> None:
-    """Found by exploring shared-room: prefill knew only the room's new use, and decode was told ``room_lost``."""
+    """Found by exploring shared-room: prefill knew only the room's new use, and decode was told
+    ``room_lost``.
+    """
     run = Played(ROOM_COMES_BACK)
-    assert run.of(Resulted, rid="r0")[0].cause == "bootstrap_timeout" and run.outcome.violations == {}
+    assert (
+        run.of(Resulted, rid="r0")[0].cause == "bootstrap_timeout" and run.outcome.violations == {}
+    )
 
 
 def test_whoever_is_aborted_before_the_first_token_is_told() -> None:
-    """Between the commit and the first token decode gave the pages back and told nobody: the client waited for ever."""
+    """Between the commit and the first token decode gave the pages back and told nobody: the client
+    waited for ever.
+    """
     stage = Stage(Topology(decode=EngineShape(iteration_s=1.0)))
     cluster = stage.cluster()
     cluster.router.submit("r0", 512, 4)

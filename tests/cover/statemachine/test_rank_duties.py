@@ -1,4 +1,6 @@
-"""What a rank decides with an answer of its host: memory that does not fit, writes to end or to refuse, leaving."""
+"""What a rank decides with an answer of its host: memory that does not fit, writes to end or to
+refuse, leaving.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +20,22 @@ PAGES = 4
 
 
 class Scene(Stage):
-    """A cluster whose host gives these answers, and one request that its ranks are told of by hand."""
+    """A cluster whose host gives these answers, and one request that its ranks are told of
+    by hand.
+    """
 
-    def __init__(self, profile: str = "reference", problem: str | None = None, refuses: bool = False, **values: Any):
+    def __init__(
+        self,
+        profile: str = "reference",
+        problem: str | None = None,
+        refuses: bool = False,
+        **values: Any,
+    ):
         super().__init__(
-            Topology(prefill=EngineShape(kv_pages=64), decode=EngineShape(kv_pages=64)), 0, profile, **values
+            Topology(prefill=EngineShape(kv_pages=64), decode=EngineShape(kv_pages=64)),
+            0,
+            profile,
+            **values,
         )
         self.explained: list[str] = []
         self.abandoned: list[Any] = []
@@ -48,7 +61,11 @@ class Scene(Stage):
 
     def seen(self) -> tuple[str, str | None]:
         """Poll and cause of the room on prefill; the scheduler clears it soon after its end."""
-        steps = [step for step in self.of(Stepped, node="P0") if step.poll_after not in ("Retired", "Absent")]
+        steps = [
+            step
+            for step in self.of(Stepped, node="P0")
+            if step.poll_after not in ("Retired", "Absent")
+        ]
         return steps[-1].poll_after, steps[-1].cause
 
     def expose(self) -> None:
@@ -62,8 +79,12 @@ class Scene(Stage):
 
 @pytest.mark.parametrize("profile", ["reference", "sglang-0.5.23"])
 @pytest.mark.parametrize("is_early", [False, True])
-def test_memory_that_cannot_be_written_to_fails_the_request_at_once(profile: str, is_early: bool) -> None:
-    """Whether decode's pages come before the request or after it: long before a page of KV is computed."""
+def test_memory_that_cannot_be_written_to_fails_the_request_at_once(
+    profile: str, is_early: bool
+) -> None:
+    """Whether decode's pages come before the request or after it: long before a page of KV is
+    computed.
+    """
     scene = Scene(profile, problem="number of KV heads differs")
     if is_early:
         scene.publish()
@@ -78,7 +99,9 @@ def test_memory_that_cannot_be_written_to_fails_the_request_at_once(profile: str
 
 
 def test_what_decode_gives_up_no_life_of_prefill_waits_for() -> None:
-    """Decode had found the life before this one, and heard of its end; the request has reached the next one."""
+    """Decode had found the life before this one, and heard of its end; the request has reached the
+    next one.
+    """
     scene = Scene()
     scene.cluster_of.prefill[0].crash()
     scene.cluster_of.prefill[0].start()
@@ -104,7 +127,9 @@ def compute(scene: Scene, *chunks: int) -> None:
     first = 0
     for chunk in chunks:
         tokens = chunk * scene.world.topology.page_tokens
-        scene.scheduler._send_chunk(job, Work("r0", first, tokens, first + tokens == scene.request.input_tokens))
+        scene.scheduler._send_chunk(
+            job, Work("r0", first, tokens, first + tokens == scene.request.input_tokens)
+        )
         first += tokens
 
 
@@ -182,7 +207,9 @@ def test_who_cannot_refuse_waits_for_proof_and_tries_again() -> None:
 
 
 def test_what_an_acknowledged_writer_had_sent_is_refused_all_the_same() -> None:
-    """A proxy delivered it later, into pages that were in use again. Its word is the proof, so no fence is one."""
+    """A proxy delivered it later, into pages that were in use again. Its word is the proof, so no
+    fence is one.
+    """
     scene = Scene(refuses=True)
     scene.expose()
     scene.decode.receive(messages.AbortAck(A, 0, 0))
@@ -192,7 +219,9 @@ def test_what_an_acknowledged_writer_had_sent_is_refused_all_the_same() -> None:
 
 
 def test_no_life_of_a_writer_proves_the_end_of_another() -> None:
-    """One that was stopped and replaced wrote into pages that were free: when its successor had spoken, or had died."""
+    """One that was stopped and replaced wrote into pages that were free: when its successor had
+    spoken, or had died.
+    """
     scene = Scene()
     scene.expose()
     peers = scene.decode.peers
@@ -236,7 +265,9 @@ def test_a_draining_rank_unregisters_when_decode_has_found_it_and_its_requests_g
 
 
 def test_a_rank_that_has_left_stays_away_when_the_server_is_restarted() -> None:
-    """Its answer was lost with the server; the new one does not know the rank, and is not told of it."""
+    """Its answer was lost with the server; the new one does not know the rank, and is not told of
+    it.
+    """
     scene = Scene()
     cluster = scene.world.cluster
     server = cluster.server_of("P0")
@@ -249,12 +280,17 @@ def test_a_rank_that_has_left_stays_away_when_the_server_is_restarted() -> None:
     assert scene.prefill.registrar.state == "Left" and server.registry.ranks == ()
 
 
-def test_a_rank_whose_loop_has_ended_can_unregister_and_one_whose_process_has_ended_sends_nothing() -> None:
+def test_a_rank_whose_loop_has_ended_can_unregister_and_one_whose_process_has_ended_sends_nothing() -> (
+    None
+):
     scene = Scene("sglang-0.5.23")
     scene.prefill.stop_loop("illegal fact")
     scene.prefill.drain()
     scene.until(scene.world.now + 1.0)
-    assert scene.prefill.registrar.state == "Left" and len(scene.of(Requested, route="DELETE /route")) == 1
+    assert (
+        scene.prefill.registrar.state == "Left"
+        and len(scene.of(Requested, route="DELETE /route")) == 1
+    )
     ended = Scene("sglang-0.5.23")
     ended.prefill.timers.stopped = True
     ended.prefill.drain()
@@ -265,7 +301,9 @@ def test_a_rank_whose_loop_has_ended_can_unregister_and_one_whose_process_has_en
 
 
 def test_a_dead_prefill_rank_is_told_to_its_living_siblings_in_the_same_moment() -> None:
-    """Both stages write to one decode rank. The living one used to hear of it drain_timeout_s later (L2)."""
+    """Both stages write to one decode rank. The living one used to hear of it drain_timeout_s later
+    (L2).
+    """
     stage = Stage(Topology(prefill=shape(pp=2, kv_pages=64), decode=shape(kv_pages=64)))
     cluster: Any = stage.cluster()
     request = Request("r0", A.pair, 1.0, 2048, 4, 0, 0, 0, 0)

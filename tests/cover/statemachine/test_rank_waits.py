@@ -13,7 +13,9 @@ from kvpoll.statemachine.ranks.messages import Abort
 
 @pytest.mark.parametrize("profile", ["reference", "sglang-0.5.23"])
 def test_a_request_that_comes_after_its_metadata_is_not_forgotten(profile: str) -> None:
-    """Where early metadata makes the room ready, opening it changes no poll: nobody woke the scheduler for 300 s."""
+    """Where early metadata makes the room ready, opening it changes no poll: nobody woke the
+    scheduler for 300 s.
+    """
     stage = Stage(profile=profile)
     cluster = stage.cluster()
     send = stage.world.network.send
@@ -47,7 +49,9 @@ requests = [
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 def test_a_prompt_that_can_never_fit_is_refused_at_once(side: str) -> None:
-    """It held up every request behind it until its deadline: 114 s on prefill's side, 55 s on decode's."""
+    """It held up every request behind it until its deadline: 114 s on prefill's side, 55 s on
+    decode's.
+    """
     run = two_requests(side, 8000)
     told = {event.rid: (event.ok, event.cause) for event in run.of(Resulted)}
     assert told["r0"] == (False, "prompt_too_long")
@@ -56,7 +60,9 @@ def test_a_prompt_that_can_never_fit_is_refused_at_once(side: str) -> None:
 
 
 def test_requests_wait_for_the_pages_of_every_stage() -> None:
-    """Stage 0 has its pages back first. It went on at once, and the next stage failed the request for want of pages."""
+    """Stage 0 has its pages back first. It went on at once, and the next stage failed the request
+    for want of pages.
+    """
     run = Played("""
 [topology.prefill]
 pp = 4
@@ -79,16 +85,20 @@ def test_a_prefill_rank_that_waits_for_pages_is_idle() -> None:
     """Its loop turned a thousand times a second: 116,559 events instead of 311."""
     late = '[[fault]]\nkind = "write_late"\ntarget = "P0"\nat_s = 0.9\nfor_s = 0.19\nshare = 1.0\nlate_s = '
     short, long = (two_requests("prefill", 4000, f"{late}{late_s}") for late_s in (5, 15))
-    waited_s = [run.of(Resulted, rid="r1")[0].t - run.of(Resulted, rid="r0")[0].t for run in (short, long)]
+    waited_s = [
+        run.of(Resulted, rid="r1")[0].t - run.of(Resulted, rid="r0")[0].t for run in (short, long)
+    ]
     assert min(waited_s) > 0
     assert long.outcome.events - short.outcome.events <= 6, "one round of keep-alives"
-    short, long = (two_requests("prefill", 4000, f"{late}{late_s}", deadlines="fixed") for late_s in (5, 15))
+    short, long = (
+        two_requests("prefill", 4000, f"{late}{late_s}", deadlines="fixed") for late_s in (5, 15)
+    )
     assert short.outcome.events == long.outcome.events
 
 
 def test_a_survey_sees_searches_and_what_came_too_early_or_could_not_be_told() -> None:
-    """R1 did not know of the searches for prefill ranks, nor of messages that wait for the next attempt at a room, nor
-    of requests of which the bootstrap server has not heard where they run.
+    """R1 did not know of the searches for prefill ranks, nor of messages that wait for the next
+    attempt at a room, nor of requests of which the bootstrap server has not heard where they run.
     """
     stage = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"))
     cluster = stage.cluster()
@@ -104,7 +114,9 @@ def test_a_survey_sees_searches_and_what_came_too_early_or_could_not_be_told() -
 
 
 def test_nobody_is_declared_dead_who_lives() -> None:
-    """Detectors of prefill began with decode's epoch at -1, and took the first answer for that of a second life."""
+    """Detectors of prefill began with decode's epoch at -1, and took the first answer for that of a
+    second life.
+    """
     stage = Stage()
     cluster = stage.cluster()
     cluster.router.submit("r0", 512, 4)  # ranks watch only the peers that they have met

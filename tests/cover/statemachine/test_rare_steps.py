@@ -1,4 +1,6 @@
-"""The interpreter and the pure functions on inputs that need a defect, a custom table or an unusual order."""
+"""The interpreter and the pure functions on inputs that need a defect, a custom table or an unusual
+order.
+"""
 
 import pickle
 from dataclasses import replace
@@ -34,11 +36,17 @@ RETRY = OWN._replace(attempt=1)
 def test_an_illegal_fact_raises_an_error_that_can_cross_processes(method, fact):
     with pytest.raises(IllegalFact) as raised:
         method(Machine("registration", REFERENCE), Registration(), fact, None)
-    assert str(pickle.loads(pickle.dumps(raised.value))) == f"{fact} is illegal for a registration in Unregistered"
+    assert (
+        str(pickle.loads(pickle.dumps(raised.value)))
+        == f"{fact} is illegal for a registration in Unregistered"
+    )
 
 
 def test_an_illegal_fact_that_was_built_with_keywords_can_cross_processes():
-    assert pickle.loads(pickle.dumps(IllegalFact(role="sender", state="Absent", fact="Cleared"))).fact == "Cleared"
+    assert (
+        pickle.loads(pickle.dumps(IllegalFact(role="sender", state="Absent", fact="Cleared"))).fact
+        == "Cleared"
+    )
 
 
 @pytest.mark.parametrize(
@@ -53,7 +61,9 @@ def test_an_illegal_fact_that_was_built_with_keywords_can_cross_processes():
 def test_a_users_defect_is_blamed_for_an_illegal_fact_only_in_a_small_table_that_it_changes(
     role, changed, is_shipped, error
 ):
-    defect = SimpleNamespace(lines={changed: ()}, places={changed: "mine.toml:3"}, is_shipped=is_shipped)
+    defect = SimpleNamespace(
+        lines={changed: ()}, places={changed: "mine.toml:3"}, is_shipped=is_shipped
+    )
     with pytest.raises(error, match="Undeclared is illegal"):
         Machine(role, replace(REFERENCE, defects=(defect,))).step(
             Routed() if role == "router" else Local(), "Undeclared"
@@ -95,7 +105,8 @@ def test_a_later_attempt_takes_a_room_only_by_opening_it_in_the_same_epoch(poll,
 
 
 @pytest.mark.parametrize(
-    ("profile", "epoch", "expected"), [(REFERENCE, 0, True), (REFERENCE, 1, False), (BY_ROOM, 0, False)]
+    ("profile", "epoch", "expected"),
+    [(REFERENCE, 0, True), (REFERENCE, 1, False), (BY_ROOM, 0, False)],
 )
 def test_only_a_later_attempt_of_the_same_epoch_is_ahead(profile, epoch, expected):
     room = Room(OWN, Local("Bootstrapping"))
@@ -112,12 +123,17 @@ def test_a_profile_without_identities_opens_a_room_for_any_epoch():
 
 
 def test_a_failure_without_a_cause_is_named_after_its_fact():
-    assert Machine("sender", REFERENCE).step(Local("Bootstrapping"), "AbortRequested")[0].cause == "AbortRequested"
+    assert (
+        Machine("sender", REFERENCE).step(Local("Bootstrapping"), "AbortRequested")[0].cause
+        == "AbortRequested"
+    )
 
 
 @pytest.mark.parametrize(("failed", "other"), [("prefill", "decode"), ("decode", "prefill")])
 def test_the_router_cancels_the_other_leg(failed, other):
-    assert ("CancelLeg", other) in Machine("router", REFERENCE).step(Routed(), "LegFailed", (failed, "aborted"))[1]
+    assert ("CancelLeg", other) in Machine("router", REFERENCE).step(
+        Routed(), "LegFailed", (failed, "aborted")
+    )[1]
 
 
 @pytest.mark.parametrize(
@@ -165,7 +181,10 @@ def test_only_the_failure_of_a_request_is_passed_on(poll, cause, expected):
 
 
 def test_only_the_pages_of_a_dropped_request_are_quarantined():
-    assert [agreement.needs_quarantine(True, was_dropped) for was_dropped in (True, False)] == [True, False]
+    assert [agreement.needs_quarantine(True, was_dropped) for was_dropped in (True, False)] == [
+        True,
+        False,
+    ]
 
 
 @pytest.mark.parametrize(
@@ -182,7 +201,11 @@ def test_a_success_concludes_only_a_transfer_that_is_still_wanted(queue, cause, 
 
 @pytest.mark.parametrize(
     ("rule", "dropped"),
-    [("consensus_good_only", ""), ("consensus_and_local_failed", "a"), ("consensus_or_local_failed", "ab")],
+    [
+        ("consensus_good_only", ""),
+        ("consensus_and_local_failed", "a"),
+        ("consensus_or_local_failed", "ab"),
+    ],
 )
 def test_each_ring_drops_its_own_share_of_the_local_failures(rule, dropped):
     found = agreement.stage_decisions(
@@ -201,7 +224,10 @@ def test_only_mla_has_ranks_that_write_nothing(mla, writers):
 
 
 def test_a_compact_page_list_joins_and_splits_itself():
-    compact, cache = mock.Mock(groups.CompactPages), [groups.Group("a", 0, 5), groups.Group("b", 5, 5)]
+    compact, cache = (
+        mock.Mock(groups.CompactPages),
+        [groups.Group("a", 0, 5), groups.Group("b", 5, 5)],
+    )
     assert groups.joined((1,), [2]) == (1, 2)
     assert groups.joined((1,), compact) is compact.join.return_value
     assert groups.split(cache, compact) is compact.split.return_value
@@ -209,7 +235,9 @@ def test_a_compact_page_list_joins_and_splits_itself():
 
 
 def test_a_transport_that_refuses_writes_needs_no_grants():
-    assert [write_guard(refuses, proves_exit=False, can_fence=False) for refuses in (True, False)] == ["", "grants"]
+    assert [
+        write_guard(refuses, proves_exit=False, can_fence=False) for refuses in (True, False)
+    ] == ["", "grants"]
 
 
 def test_the_source_of_a_write_is_free_once_no_byte_can_move():
@@ -254,5 +282,7 @@ def test_a_view_has_arrows_only_where_a_fact_does_something():
     assert router.lease is None
     assert arrows(router, "DecodeAnswered") == {("Waiting", None), ("Waiting", "Answered")}
     assert arrows(router, "PrefillAnswered") == {("Waiting", None)}
-    assert arrows(sender, "WriteFailed") == {("Transferring", to) for to in (None, "Failed", "Retired")}
+    assert arrows(sender, "WriteFailed") == {
+        ("Transferring", to) for to in (None, "Failed", "Retired")
+    }
     assert {to for _, to in arrows(sender, "ProgressMade")} == {None}

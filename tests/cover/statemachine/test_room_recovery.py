@@ -1,4 +1,6 @@
-"""A room serves a retry however its earlier attempts have ended. The engines give no attempt numbers."""
+"""A room serves a retry however its earlier attempts have ended. The engines give no attempt
+numbers.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,8 @@ ROOM, CANCEL_S = 7, 6.0
 
 
 class Try(NamedTuple):
-    """What each engine does with an attempt: "serve", "decline", "abort" (after 0.1 s), or None if it never gets it.
+    """What each engine does with an attempt: "serve", "decline", "abort" (after 0.1 s), or None if
+    it never gets it.
 
     skew_s: how much later prefill gets it than decode.
     """
@@ -31,7 +34,9 @@ class Try(NamedTuple):
 
 
 class Room(Stage):
-    """A router that relays no failure, and cancels what still waits after CANCEL_S. cancelled: those attempts."""
+    """A router that relays no failure, and cancels what still waits after CANCEL_S. cancelled:
+    those attempts.
+    """
 
     def __init__(self):
         super().__init__(Topology(decode=shape(count=2), scheduler="direct", counts_attempts=False))
@@ -40,9 +45,14 @@ class Room(Stage):
 
     def is_served(self, attempt: Try) -> bool:
         world, before = self.world, len(self.of(Committed))
-        request = Request(f"r{self.count}", (ROOM, self.count), world.now, 64, 1, 0, 0, attempt.replica, 0)
+        request = Request(
+            f"r{self.count}", (ROOM, self.count), world.now, 64, 1, 0, 0, attempt.replica, 0
+        )
         self.count += 1
-        legs = ("P0", attempt.prefill, attempt.skew_s), (f"D{attempt.replica}", attempt.decode, -attempt.skew_s)
+        legs = (
+            ("P0", attempt.prefill, attempt.skew_s),
+            (f"D{attempt.replica}", attempt.decode, -attempt.skew_s),
+        )
         for node, deed, late_s in legs:
             if deed:
                 world.after(max(0.0, late_s), self.arrive, self.engines.worker(node), request, deed)
@@ -62,7 +72,9 @@ class Room(Stage):
 
 
 DEEDS = ("serve", "decline", "abort")
-ON_BOTH = [Try(*deeds, skew_s) for deeds in product(DEEDS, DEEDS) for skew_s in (-2.5, -0.3, 0.3, 2.5)]
+ON_BOTH = [
+    Try(*deeds, skew_s) for deeds in product(DEEDS, DEEDS) for skew_s in (-2.5, -0.3, 0.3, 2.5)
+]
 ON_ONE = [*(Try(deed, None) for deed in DEEDS), *(Try(None, deed) for deed in DEEDS)]
 
 
@@ -76,21 +88,37 @@ def histories(attempts, length):
 
 
 @pytest.mark.parametrize("length", [1, pytest.param(3, marks=pytest.mark.slow)])
-@pytest.mark.parametrize("retry", [Try(skew_s=2.5), Try(skew_s=-2.5, replica=1)], ids=["decode first", "prefill first"])
-def test_after_attempts_that_both_sides_have_ended_a_retry_is_served_however_late_one_side_is(length, retry):
+@pytest.mark.parametrize(
+    "retry", [Try(skew_s=2.5), Try(skew_s=-2.5, replica=1)], ids=["decode first", "prefill first"]
+)
+def test_after_attempts_that_both_sides_have_ended_a_retry_is_served_however_late_one_side_is(
+    length, retry
+):
     """One early abort left prefill an attempt ahead, and every later retry failed."""
-    assert [each for each, room in histories(ON_BOTH, length) if not room.is_served(retry) or room.cancelled] == []
+    assert [
+        each
+        for each, room in histories(ON_BOTH, length)
+        if not room.is_served(retry) or room.cancelled
+    ] == []
 
 
-@pytest.mark.parametrize(("skew_s", "replica"), quick([(-0.5, 0), (-0.5, 1), (0.5, 0), (0.5, 1)], (-0.5, 0), (0.5, 1)))
-def test_after_attempts_that_reached_one_side_a_retry_is_served_if_its_legs_are_close(skew_s, replica):
+@pytest.mark.parametrize(
+    ("skew_s", "replica"), quick([(-0.5, 0), (-0.5, 1), (0.5, 0), (0.5, 1)], (-0.5, 0), (0.5, 1))
+)
+def test_after_attempts_that_reached_one_side_a_retry_is_served_if_its_legs_are_close(
+    skew_s, replica
+):
     retry = Try(skew_s=skew_s, replica=replica)
-    assert [each for each, room in histories([Try(), *ON_ONE], 2) if not room.is_served(retry)] == []
+    assert [
+        each for each, room in histories([Try(), *ON_ONE], 2) if not room.is_served(retry)
+    ] == []
 
 
 @pytest.mark.parametrize("late_s", [1.5, 2.5, 4.5])
 @pytest.mark.parametrize("first", ON_ONE, ids=str)
-def test_an_attempt_that_reached_one_side_costs_one_retry_at_most_if_that_side_is_always_late(first, late_s):
+def test_an_attempt_that_reached_one_side_costs_one_retry_at_most_if_that_side_is_always_late(
+    first, late_s
+):
     room, retry = Room(), Try(skew_s=late_s if first.prefill else -late_s)
     room.is_served(first)
     room.is_served(retry)
@@ -98,21 +126,37 @@ def test_an_attempt_that_reached_one_side_costs_one_retry_at_most_if_that_side_i
 
 
 def served_after_one_rejection(idle_s, seed):
-    """Of twelve requests in a room, the first never reaches prefill. The router cancels the other leg of a failed one."""
-    requests = [{"at_s": 1 + 30 * n, "input_tokens": 512, "output_tokens": 2, "room": ROOM} for n in range(12)]
+    """Of twelve requests in a room, the first never reaches prefill. The router cancels the other
+    leg of a failed one.
+    """
+    requests = [
+        {"at_s": 1 + 30 * n, "input_tokens": 512, "output_tokens": 2, "room": ROOM}
+        for n in range(12)
+    ]
     scenario = {
         "format": 3,
         "topology": {"decode": {"idle_s": idle_s}},
         "workload": {"kind": "requests", "requests": requests},
         "timing": {"hostile_s": 360, "probes": 0},
-        "fault": [{"kind": "prefill_rejection", "target": "R", "at_s": 0, "for_s": 5, "share": 1.0, "after_s": 0.1}],
+        "fault": [
+            {
+                "kind": "prefill_rejection",
+                "target": "R",
+                "at_s": 0,
+                "for_s": 5,
+                "share": 1.0,
+                "after_s": 0.1,
+            }
+        ],
     }
     return sim.run(scenario, adapter="sglang", seed=seed)
 
 
 @pytest.mark.parametrize("idle_s", [1, 2])
 def test_a_room_recovers_although_the_router_cancels_the_other_leg_of_a_wrong_guess(idle_s):
-    """Each cancellation looked like a new early abort and reset the wait, so no later request was served."""
+    """Each cancellation looked like a new early abort and reset the wait, so no later request was
+    served.
+    """
     for seed in range(4):
         result = served_after_one_rejection(idle_s, seed)
         assert result.outcome.succeeded == 10 and "L11" not in result.outcome.violations
@@ -126,14 +170,20 @@ def test_the_wait_grows_until_it_covers_legs_that_are_further_apart():
 def test_refusals_in_a_row_do_not_delay_the_end_of_their_late_legs(late_s):
     room = Room()
     for _ in range(6):
-        room.is_served(Try("serve", "decline", late_s) if late_s > 0 else Try("decline", "serve", late_s))
+        room.is_served(
+            Try("serve", "decline", late_s) if late_s > 0 else Try("decline", "serve", late_s)
+        )
     assert not room.cancelled
 
 
 @pytest.mark.parametrize("skew_s", [-0.3, 0.3])
-def test_a_retry_on_another_decode_is_served_after_the_first_has_died_with_the_room_announced(skew_s):
+def test_a_retry_on_another_decode_is_served_after_the_first_has_died_with_the_room_announced(
+    skew_s,
+):
     room = Room()
-    room.arrive(room.engines.worker("D0"), Request("lost", (ROOM, 9), 1.0, 64, 1, 0, 0, 0, 0), "serve")
+    room.arrive(
+        room.engines.worker("D0"), Request("lost", (ROOM, 9), 1.0, 64, 1, 0, 0, 0, 0), "serve"
+    )
     room.until(2)
     assert room.engines.rank("P0").rooms[ROOM].local.poll == "Announced"
     room.engines.engine("D0").crash()
@@ -151,8 +201,19 @@ def test_an_early_refusal_ends_its_request_in_a_room_whose_tombstone_has_expired
 
 
 def test_the_lookup_for_a_rejected_duplicate_does_not_take_the_dp_rank_of_a_later_retry():
-    topology = {"adapter": "sglang", "load_balance": "total_requests", "prefill": {"dp": 2}, "decode": {"idle_s": 0.6}}
-    requests = [{"at_s": at_s, "input_tokens": 512, "output_tokens": 2, "room": ROOM} for at_s in (5, 5.001, 5.002, 12)]
+    topology = {
+        "adapter": "sglang",
+        "load_balance": "total_requests",
+        "prefill": {"dp": 2},
+        "decode": {"idle_s": 0.6},
+    }
+    requests = [
+        {"at_s": at_s, "input_tokens": 512, "output_tokens": 2, "room": ROOM}
+        for at_s in (5, 5.001, 5.002, 12)
+    ]
     for seed in range(4):
-        result = sim.run({"topology": topology, "workload": {"kind": "requests", "requests": requests}}, seed=seed)
+        result = sim.run(
+            {"topology": topology, "workload": {"kind": "requests", "requests": requests}},
+            seed=seed,
+        )
         assert result.holds and "L11" not in result.unchecked

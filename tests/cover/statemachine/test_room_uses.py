@@ -1,4 +1,6 @@
-"""A room number comes back, and no engine counts its uses: real ranks and a network, and a router that tries again."""
+"""A room number comes back, and no engine counts its uses: real ranks and a network, and a router
+that tries again.
+"""
 
 from __future__ import annotations
 
@@ -15,8 +17,8 @@ ROOM = 7
 
 
 class Try(NamedTuple):
-    """One use of the number. sides: who is asked for it, and how much later. lasts_s: so long until its client leaves, if
-    it was not served by then. Then the next one comes.
+    """One use of the number. sides: who is asked for it, and how much later. lasts_s: so long until
+    its client leaves, if it was not served by then. Then the next one comes.
     """
 
     sides: dict[str, float]
@@ -36,7 +38,9 @@ class Router(Stage):
         post = world.post
 
         def noted(rank: Any, own: Any, destination: Any, *what: Any) -> None:
-            self.written.add((self.asked["P"][own.attempt], self.asked["D"][destination.incarnation.attempt]))
+            self.written.add(
+                (self.asked["P"][own.attempt], self.asked["D"][destination.incarnation.attempt])
+            )
             post(rank, own, destination, *what)
 
         world.post, world.leg_answered = noted, lambda *answer: None

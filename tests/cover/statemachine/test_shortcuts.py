@@ -34,7 +34,11 @@ def test_the_explorer_forgets_only_what_an_ended_room_never_reads(field):
 
 
 def test_a_step_that_was_taken_before_reads_no_row():
-    peer, attempt, sender = Machine("peer", REFERENCE), Machine("attempt", REFERENCE), RoomMachine("sender", REFERENCE)
+    peer, attempt, sender = (
+        Machine("peer", REFERENCE),
+        Machine("attempt", REFERENCE),
+        RoomMachine("sender", REFERENCE),
+    )
 
     def steps():
         for number in (1, 2):
@@ -48,7 +52,9 @@ def test_a_step_that_was_taken_before_reads_no_row():
 
 
 def test_prefills_answer_is_sent_only_to_a_router_that_uses_it():
-    assert awaits_prefill(load().profile("reference+router-waits-for-both-legs")) and not awaits_prefill(REFERENCE)
+    assert awaits_prefill(
+        load().profile("reference+router-waits-for-both-legs")
+    ) and not awaits_prefill(REFERENCE)
 
 
 def test_no_event_of_a_request_is_built_without_a_subscriber():

@@ -1,4 +1,6 @@
-"""Rules for inputs that only real hosts produce: addresses, late messages of a former process, and odd transports."""
+"""Rules for inputs that only real hosts produce: addresses, late messages of a former process, and
+odd transports.
+"""
 
 from types import SimpleNamespace
 
@@ -19,7 +21,9 @@ from kvpoll.statemachine.serials import FORMER_S, Serials
 
 
 def peer_table():
-    return Observer(0.0, lambda peer, serial: None, lambda peer: True, heartbeat_max_failure=2).peers
+    return Observer(
+        0.0, lambda peer, serial: None, lambda peer: True, heartbeat_max_failure=2
+    ).peers
 
 
 def test_an_abort_goes_to_a_successor_only_once_its_predecessor_is_lost():
@@ -30,11 +34,16 @@ def test_an_abort_goes_to_a_successor_only_once_its_predecessor_is_lost():
     assert peers.recipients("P0", 1, with_successor=True) == [1]
     for _ in range(2):
         peers.missed(old, is_refused=True)
-    assert [peers.recipients("P0", 1, with_successor=each) for each in (True, False)] == [[1, 2], [1]]
+    assert [peers.recipients("P0", 1, with_successor=each) for each in (True, False)] == [
+        [1, 2],
+        [1],
+    ]
 
 
 @pytest.mark.parametrize(("address", "is_replaced"), [("here", True), ("there", False)])
-def test_silence_counts_as_a_refusal_if_another_process_answers_at_that_address(address, is_replaced):
+def test_silence_counts_as_a_refusal_if_another_process_answers_at_that_address(
+    address, is_replaced
+):
     peers = peer_table()
     old = peers.meet("P0", Listing(2, "here"))
     peers.meet("P0", Listing(1, address))
@@ -50,14 +59,24 @@ def test_the_end_of_an_engine_covers_only_its_ranks_of_that_epoch():
         peers.meet(name, Listing(epoch))
     peers.ended("P0", 1)
     peers.closing("P9", 1)
-    assert [peers.is_quiet(*each) for each in (*instances, ("P9", 1))] == [True, True, False, False, False]
+    assert [peers.is_quiet(*each) for each in (*instances, ("P9", 1))] == [
+        True,
+        True,
+        False,
+        False,
+        False,
+    ]
 
 
 @pytest.mark.parametrize(("refusals", "misses"), [([False, True, False], 1), ([False, False], 0)])
 def test_only_the_first_quick_retry_is_repeated_without_a_refusal(refusals, misses):
     due, missed, answers = [], [], iter(refusals)
-    host = SimpleNamespace(profile=SimpleNamespace(number=lambda name: 0.2), after=lambda *call: due.append(call))
-    retries = QuickRetries(SimpleNamespace(host=host, stopped=False), lambda peer: next(answers), missed.append)
+    host = SimpleNamespace(
+        profile=SimpleNamespace(number=lambda name: 0.2), after=lambda *call: due.append(call)
+    )
+    retries = QuickRetries(
+        SimpleNamespace(host=host, stopped=False), lambda peer: next(answers), missed.append
+    )
     peer = PeerInstance("P0", Listing(1))
     assert [retries.closed(peer), retries.closed(peer)] == [True, False]
     for _, function, *arguments in due:
@@ -67,18 +86,34 @@ def test_only_the_first_quick_retry_is_repeated_without_a_refusal(refusals, miss
 
 def test_a_former_process_is_ignored_for_a_while_and_a_repeat_always():
     serials = Serials(1)
-    messages = [(1, 1, 0), (1, 1, 0), (1, 4, 0), (2, 1, 0), (1, 5, 1), (3, 1, 1), (2, 9, 1 + FORMER_S)]
-    results = [serials.accept("channel", epoch, serial, 1, now_s) for epoch, serial, now_s in messages]
+    messages = [
+        (1, 1, 0),
+        (1, 1, 0),
+        (1, 4, 0),
+        (2, 1, 0),
+        (1, 5, 1),
+        (3, 1, 1),
+        (2, 9, 1 + FORMER_S),
+    ]
+    results = [
+        serials.accept("channel", epoch, serial, 1, now_s) for epoch, serial, now_s in messages
+    ]
     assert results == [0, "duplicate", 2, 0, "stale_sender", 0, 1]
 
 
 def test_grants_need_a_transport_without_other_proof_and_a_peer_that_can_ask():
     cases = [("grants", True), ("grants", False), ("", True)]
-    assert [protection(guard, Path(False, can_ask=can_ask)) for guard, can_ask in cases] == ["grants", "", ""]
+    assert [protection(guard, Path(False, can_ask=can_ask)) for guard, can_ask in cases] == [
+        "grants",
+        "",
+        "",
+    ]
 
 
 def test_an_abort_keeps_only_the_cause_of_an_earlier_failure():
-    reports = [given_up("aborted", each) for each in (None, Report(SUCCESS), Report(FAILED, "first"))]
+    reports = [
+        given_up("aborted", each) for each in (None, Report(SUCCESS), Report(FAILED, "first"))
+    ]
     assert reports == [(FAILED, "aborted"), (FAILED, "aborted"), (FAILED, "first")]
 
 

@@ -35,7 +35,9 @@ class Part:
         ([QUIET, QUIET], QUIET),
     ],
 )
-def test_the_least_poll_counts_and_every_rank_must_be_quiet(reports: list[Verdict | None], merged: Verdict) -> None:
+def test_the_least_poll_counts_and_every_rank_must_be_quiet(
+    reports: list[Verdict | None], merged: Verdict
+) -> None:
     assert Verdicts().merge(REFERENCE, reports) == merged
 
 
@@ -64,4 +66,6 @@ def test_no_stage_frees_pages_while_another_still_writes() -> None:
     assert played.outcome.violations == {}
     late_s = played.of(WriteSettled, node="P0/pp1")[0].t
     assert played.of(WriteSettled, node="P0/pp0")[0].t < late_s - 1
-    assert all(played.of(Released, node=node, pool="kv")[0].t > late_s for node in ("P0/pp0", "P0/pp1"))
+    assert all(
+        played.of(Released, node=node, pool="kv")[0].t > late_s for node in ("P0/pp0", "P0/pp1")
+    )

@@ -1,4 +1,6 @@
-"""The view through the library ``transitions`` and the table are the same machine: a walk says so."""
+"""The view through the library ``transitions`` and the table are the same machine: a walk
+says so.
+"""
 
 from __future__ import annotations
 
@@ -47,15 +49,22 @@ DETAILS: dict[str, dict[str, list[Any]]] = {
         "RankUnregistered": [("tp0", 0), ("tp1", 0)],
     },
     "dp_entry": {"DpRankRegistered": [0, 1]},
-    "resolution": {"TopologyLearned": [(1, False, 0), (2, True, 1), (2, False, 1)], "DpRankAnswered": [None, 1]},
+    "resolution": {
+        "TopologyLearned": [(1, False, 0), (2, True, 1), (2, False, 1)],
+        "DpRankAnswered": [None, 1],
+    },
     "peer": {"ProbeAnswered": [0, 1]},
     "collective": {"RankEntered": [(0, 2, "min"), (1, 2, "min"), (1, 2, "max")]},
     "router": {"LegFailed": [("prefill", "boom"), ("decode", "boom")]},
 }
 
 DRAW = random.Random(0)
-OBSERVATIONS = [type("Seen", (), {name: DRAW.random() < n / 7 for name in sorted(OBSERVED)})() for n in range(8)]
-DETAILS |= {role: dict.fromkeys(REFERENCE.roles[role].facts, OBSERVATIONS) for role in ("attempt", "ending")}
+OBSERVATIONS = [
+    type("Seen", (), {name: DRAW.random() < n / 7 for name in sorted(OBSERVED)})() for n in range(8)
+]
+DETAILS |= {
+    role: dict.fromkeys(REFERENCE.roles[role].facts, OBSERVATIONS) for role in ("attempt", "ending")
+}
 
 LIMITS = {"outstanding": 2, "attempt": 6, "puts": 3, "rivals": 1, "guesses": 1}
 """Counters that grow without end are walked up to here."""
@@ -63,7 +72,11 @@ LIMITS = {"outstanding": 2, "attempt": 6, "puts": 3, "rivals": 1, "guesses": 1}
 
 def examples(role: str) -> list[tuple[str, Any]]:
     details = DETAILS.get(role, {})
-    return [(fact, detail) for fact in REFERENCE.roles[role].facts for detail in details.get(fact, [None])]
+    return [
+        (fact, detail)
+        for fact in REFERENCE.roles[role].facts
+        for detail in details.get(fact, [None])
+    ]
 
 
 def outcome(machine: Machine, state: Any, fact: str, detail: Any) -> tuple[Any, Any]:
@@ -89,7 +102,9 @@ def reachable(machine: Machine) -> list[Any]:
     for state in found:
         for fact, detail in examples(machine.role.name):
             after, _ = outcome(machine, state, fact, detail)
-            if after not in known and all(getattr(after, name, 0) <= most for name, most in LIMITS.items()):
+            if after not in known and all(
+                getattr(after, name, 0) <= most for name, most in LIMITS.items()
+            ):
                 known.add(after)
                 found.append(after)
     return found
@@ -102,7 +117,10 @@ def test_the_memoized_choice_of_a_row_is_the_tables(role: str) -> None:
     assert {state[0] for state in states} == set(machine.role.states)
     for state in states:
         for fact, seen in examples(role):
-            assert machine.decide(state, fact, seen) == machine.step(state, fact, seen), (state, fact)
+            assert machine.decide(state, fact, seen) == machine.step(state, fact, seen), (
+                state,
+                fact,
+            )
 
 
 def walks() -> Iterator[Any]:
@@ -148,7 +166,9 @@ def test_an_illegal_fact_raises_the_same_error_and_moves_nothing() -> None:
     view.offer("RequestOpened", 1)
     before = view.local
     for illegal in (lambda: view.offer("WritePosted", True), lambda: view.model.WritePosted(True)):
-        with pytest.raises(IllegalFact, match=r"^WritePosted is illegal for a sender in Bootstrapping$"):
+        with pytest.raises(
+            IllegalFact, match=r"^WritePosted is illegal for a sender in Bootstrapping$"
+        ):
             illegal()
         assert (view.state, view.local, view.actions) == ("Bootstrapping", before, ())
     view.offer("DestinationRegistered", (0, 1))
@@ -161,11 +181,17 @@ def test_an_illegal_fact_raises_the_same_error_and_moves_nothing() -> None:
 def test_callbacks_see_what_was_decided() -> None:
     seen: list[Any] = []
     view = as_transitions(SENDER, REFERENCE)
-    view.machine.on_enter_Failed(lambda event: seen.append((event.model.state, view.lease, view.actions)))
+    view.machine.on_enter_Failed(
+        lambda event: seen.append((event.model.state, view.lease, view.actions))
+    )
     view.machine.on_exit_Absent(lambda event: seen.append(event.event.name))
     view.offer("RequestOpened", 1)
     view.offer("AbortRequested", "client_left")
-    orders = (("CancelDeadline", "bootstrap"), ("CancelDeadline", "transfer"), ("NotifyDecode", "Failed"))
+    orders = (
+        ("CancelDeadline", "bootstrap"),
+        ("CancelDeadline", "transfer"),
+        ("NotifyDecode", "Failed"),
+    )
     assert seen == ["RequestOpened", ("Failed", "Released", orders)]
 
 
@@ -197,7 +223,9 @@ def test_the_users_object_becomes_the_model() -> None:
 
 def test_a_fact_offered_by_a_callback_waits_its_turn() -> None:
     view = as_transitions(SENDER, REFERENCE)
-    view.machine.on_enter_WaitingForInput(lambda event: event.model.AbortRequested("changed_its_mind"))
+    view.machine.on_enter_WaitingForInput(
+        lambda event: event.model.AbortRequested("changed_its_mind")
+    )
     view.offer("RequestOpened", 1)
     view.offer("DestinationRegistered", (0, 1))
     assert (view.state, view.local.arrived, view.local.cause) == ("Failed", 1, "changed_its_mind")
@@ -222,7 +250,8 @@ def test_an_ignored_fact_orders_nothing() -> None:
     view = as_transitions(SENDER, REFERENCE)
     view.offer("RequestOpened", 1)
     before = view.local
-    assert view.offer("DeadlineReached", "transfer") == ()  # heard in this state, but no guard holds
+    # heard in this state, but no guard holds
+    assert view.offer("DeadlineReached", "transfer") == ()
     assert view.offer("WriteCompleted") == ()  # no row in this state
     assert (view.state, view.local) == ("Bootstrapping", before)
 
@@ -259,7 +288,9 @@ def test_the_librarys_own_diagrams_work() -> None:
 def test_callbacks_are_registered_by_name_and_a_wrong_name_is_refused() -> None:
     profile, seen = load().profile("reference"), []
     names = ("before_state_change", "on_enter_Bootstrapping", "after_state_change")
-    view = as_transitions("sender", profile, **{name: lambda event, name=name: seen.append(name) for name in names})
+    view = as_transitions(
+        "sender", profile, **{name: lambda event, name=name: seen.append(name) for name in names}
+    )
     view.offer("RequestOpened", 1)
     assert tuple(seen) == names
     with pytest.raises(BadInput, match="unknown callback"):

@@ -1,6 +1,8 @@
-"""Python imports this in every process that has this folder on its path. torch then reports a CPU with AMX.
+"""Python imports this in every process that has this folder on its path. torch then reports a CPU
+with AMX.
 
-It does not claim the rest of AVX-512, for which vLLM would load a library that another CPU cannot execute.
+It does not claim the rest of AVX-512, for which vLLM would load a library that another CPU cannot
+execute.
 """
 
 import torch
@@ -9,4 +11,5 @@ CLAIMED = dict.fromkeys(("amx_tile", "amx_bf16", "amx_int8", "amx_fp16", "avx512
 
 capabilities = {**torch.cpu.get_capabilities(), **CLAIMED}
 torch.cpu.get_capabilities = lambda: capabilities
-torch.ops.sgl_kernel.convert_weight_packed = None  # SGLang also checks that its kernels for AMX are installed
+# SGLang also checks that its kernels for AMX are installed
+torch.ops.sgl_kernel.convert_weight_packed = None

@@ -1,4 +1,6 @@
-"""Runs the rows of one engine that have no current, passing result, and writes the tables after each."""
+"""Runs the rows of one engine that have no current, passing result, and writes the tables after
+each.
+"""
 
 import argparse
 import signal
@@ -16,15 +18,24 @@ from .table import rows_of
 def main():
     parser = argparse.ArgumentParser("combinations", description=__doc__)
     parser.add_argument("engine", choices=DEPLOYMENTS)
-    parser.add_argument("--rows", nargs="+", type=int, metavar="N", help="only these, as the report numbers them")
+    parser.add_argument(
+        "--rows", nargs="+", type=int, metavar="N", help="only these, as the report numbers them"
+    )
     parser.add_argument("--again", action="store_true", help="also run the rows that have passed")
-    parser.add_argument("--others", action="store_true", help="likewise, and run every case with all three connectors")
+    parser.add_argument(
+        "--others",
+        action="store_true",
+        help="likewise, and run every case with all three connectors",
+    )
     given = parser.parse_args()
     rows = dict(enumerate(rows_of(given.engine), 1))
     if not set(given.rows or ()) <= rows.keys():
         parser.error(f"{given.engine} has the rows 1 to {len(rows)}")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # which ends the servers
-    runner, has_failed = Runner(given.engine, Path(tempfile.mkdtemp(prefix="kvpoll-combinations-"))), False
+    runner, has_failed = (
+        Runner(given.engine, Path(tempfile.mkdtemp(prefix="kvpoll-combinations-"))),
+        False,
+    )
     for number in given.rows or rows:
         row, records = rows[number], results.load()
         print(f"row {number} of {len(rows)}: {row.name}", flush=True)
@@ -40,11 +51,20 @@ def main():
                 record = runner.run(row, records, given.others)
             except (RuntimeError, Refused) as error:
                 print(error)
-                record = {**runner.versions, results.KVPOLL: {}, "checks": {"The servers start and serve": "no"}}
+                record = {
+                    **runner.versions,
+                    results.KVPOLL: {},
+                    "checks": {"The servers start and serve": "no"},
+                }
             results.store(row.name, record)
         pages.write()
         failures = results.failures(record, records)
-        print(*(f"  FAILED {case}: {why}" for case, why in failures.items()) if failures else ["  passed"], sep="\n")
+        print(
+            *(f"  FAILED {case}: {why}" for case, why in failures.items())
+            if failures
+            else ["  passed"],
+            sep="\n",
+        )
         has_failed |= bool(failures)
     return int(has_failed)
 

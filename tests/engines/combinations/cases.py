@@ -1,4 +1,6 @@
-"""The kinds of request. Each takes a ``Client``, and returns what must be equal to a single server's result."""
+"""The kinds of request. Each takes a ``Client``, and returns what must be equal to a single
+server's result.
+"""
 
 import json
 from collections import defaultdict
@@ -38,7 +40,9 @@ class Client:
             raise Refused(f"no answer: {type(error).__name__}") from None
         if not answer.ok:
             raise Refused(f"HTTP {answer.status_code}: {answer.text[:400]}")
-        events = [json.loads(line[5:]) for line in answer.text.splitlines() if line.startswith("data: {")]
+        events = [
+            json.loads(line[5:]) for line in answer.text.splitlines() if line.startswith("data: {")
+        ]
         if errors := [each["error"] for each in events if each.get("error")]:
             raise Refused(f"an error in the stream: {errors[0]}")
         return events if body.get("stream") else [answer.json()]
@@ -65,18 +69,24 @@ def texts(events):
 
 
 def with_usage(events):
-    return [texts(events), *(events[-1]["usage"][f"{part}_tokens"] for part in ("prompt", "completion"))]
+    return [
+        texts(events),
+        *(events[-1]["usage"][f"{part}_tokens"] for part in ("prompt", "completion")),
+    ]
 
 
 def top_logprobs(client):
     [answer] = client.chat(logprobs=True, top_logprobs=3)
     return [
-        [each["logprob"] for each in token["top_logprobs"]] for token in answer["choices"][0]["logprobs"]["content"]
+        [each["logprob"] for each in token["top_logprobs"]]
+        for token in answer["choices"][0]["logprobs"]["content"]
     ]
 
 
 def stopped(client):
-    """The second request stops at the one token that prefill generates, and finds its prompt in the caches."""
+    """The second request stops at the one token that prefill generates, and finds its prompt in the
+    caches.
+    """
     [text] = texts(client.complete())
     [answer] = client.complete(stop=[text.split()[0]])
     return [texts([answer]), answer["choices"][0]["finish_reason"]]
@@ -92,10 +102,15 @@ def conversation(client):
 
 
 def resumed_conversations(client):
-    """Between two turns, other prompts fill the KV caches of two DP ranks. Only a host cache can keep the first."""
+    """Between two turns, other prompts fill the KV caches of two DP ranks. Only a host cache can
+    keep the first.
+    """
     begun = at_once(lambda seed: next_turn(client, [words(92, seed)]), range(4))
     for batch in range(5):
-        at_once(lambda seed: client.complete(prompt=words(POOL_TOKENS // 3, seed), max_tokens=2), [batch, 9 - batch])
+        at_once(
+            lambda seed: client.complete(prompt=words(POOL_TOKENS // 3, seed), max_tokens=2),
+            [batch, 9 - batch],
+        )
     return at_once(lambda turns: next_turn(client, turns)[1:], begun * 2)
 
 

@@ -1,6 +1,7 @@
 """Runs the engines' host caches on a CPU. Only streams, events and the copy kernel are replaced.
 
-A copy is complete when its call returns, so races with a running copy do not show. Each copy is logged.
+A copy is complete when its call returns, so races with a running copy do not show. Each copy is
+logged.
 """
 
 import contextlib
@@ -14,13 +15,17 @@ class Finished:
     """A stream or an event of a device that has no work left."""
 
     def __init__(self, *_, **__):
-        self.record = self.synchronize = self.wait = self.wait_event = self.wait_stream = lambda *_, **__: None
+        self.record = self.synchronize = self.wait = self.wait_event = self.wait_stream = (
+            lambda *_, **__: None
+        )
         self.query, self.elapsed_time = lambda: True, lambda other: 1.0
 
 
 def log_calls(owner, name, line):
     call = getattr(owner, name)
-    setattr(owner, name, lambda *arguments, **more: print(line, flush=True) or call(*arguments, **more))
+    setattr(
+        owner, name, lambda *arguments, **more: print(line, flush=True) or call(*arguments, **more)
+    )
 
 
 def install_sglang():
@@ -35,7 +40,11 @@ def install_sglang():
             target[dst_indices] = source[src_indices]
 
     ignore_pinning()
-    mha.transfer_kv_direct, common._cuda_host_register, torch.cpu.Event = copy, lambda *_: None, Finished
+    mha.transfer_kv_direct, common._cuda_host_register, torch.cpu.Event = (
+        copy,
+        lambda *_: None,
+        Finished,
+    )
     log_calls(l2_transfer.L2TransferEngine, "submit_device_to_host", STORED)
     log_calls(l2_transfer.L2TransferEngine, "submit_host_to_device", LOADED)
 
@@ -58,6 +67,9 @@ def install_vllm():
     streams = {"Stream": Finished, "current_stream": Finished, "stream": contextlib.nullcontext}
     gpu_worker.current_platform = SimpleNamespace(is_xpu=bool, **streams)
     gpu_worker.torch = SimpleNamespace(**vars(torch) | {"Event": Finished})
-    gpu_worker._select_swap_blocks_fn, spec.CPUOffloadingSpec.get_worker = lambda *_, **__: copy, make_worker
+    gpu_worker._select_swap_blocks_fn, spec.CPUOffloadingSpec.get_worker = (
+        lambda *_, **__: copy,
+        make_worker,
+    )
     log_calls(gpu_worker.CPUOffloadingWorker, "submit_store", STORED)
     log_calls(gpu_worker.CPUOffloadingWorker, "submit_load", LOADED)

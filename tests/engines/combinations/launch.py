@@ -12,9 +12,12 @@ POLL_S = 0.01
 
 
 def prepare():
-    """Do what the servers of both engines need. This also runs with the kvpoll of the last release."""
+    """Do what the servers of both engines need. This also runs with the kvpoll of the
+    last release.
+    """
     launch.log_version()
-    if "PROMETHEUS_MULTIPROC_DIR" in os.environ:  # the fork server has imported the library without it
+    # the fork server has imported the library without it
+    if "PROMETHEUS_MULTIPROC_DIR" in os.environ:
         from prometheus_client import values
 
         values.ValueClass = values.MultiProcessValue()
@@ -35,7 +38,9 @@ def sglang(arguments, mistake):
 
 
 def slow_down_polling():
-    """With PP or a host cache, SGLang's schedulers spin in spite of --sleep-on-idle, and starve the one that has work."""
+    """With PP or a host cache, SGLang's schedulers spin in spite of --sleep-on-idle, and starve the
+    one that has work.
+    """
     from sglang.srt.managers.scheduler_components.request_receiver import SchedulerRequestReceiver
 
     receive = SchedulerRequestReceiver.recv_requests
@@ -61,7 +66,9 @@ def vllm(arguments):
 
 
 def allow_eager_pipeline():
-    """On a CPU, a later stage gets its input buffers only while the model is compiled, which takes a minute."""
+    """On a CPU, a later stage gets its input buffers only while the model is compiled, which takes
+    a minute.
+    """
     from vllm.v1.worker.cpu_worker import CPUWorker
 
     warm_up = CPUWorker.compile_or_warm_up_model

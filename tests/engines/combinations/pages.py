@@ -1,4 +1,6 @@
-"""Writes reports/combinations.md, and the support table in docs/engines.md, from the stored results."""
+"""Writes reports/combinations.md, and the support table in docs/engines.md, from the stored
+results.
+"""
 
 import re
 from collections import Counter
@@ -22,22 +24,37 @@ the names of the features. Each row is one run, and [the stored results](combina
 
 
 def table(*rows):
-    return "".join(f"| {' | '.join(map(str, row))} |\n" for row in (rows[0], ["---"] * len(rows[0]), *rows[1:]))
+    return "".join(
+        f"| {' | '.join(map(str, row))} |\n" for row in (rows[0], ["---"] * len(rows[0]), *rows[1:])
+    )
 
 
 def verdict(row, records):
-    return NOT_RUN if row.name not in records else FAILED if results.failures(records[row.name], records) else PASSED
+    return (
+        NOT_RUN
+        if row.name not in records
+        else FAILED
+        if results.failures(records[row.name], records)
+        else PASSED
+    )
 
 
 def support_table(records):
     def cell(engine, side, feature):
-        found = Counter(verdict(row, records) for row in rows_of(engine) if feature in row.features(side))
-        return LACKS.get((engine, side, feature)) or ", ".join(f"{count} {each}" for each, count in found.items())
+        found = Counter(
+            verdict(row, records) for row in rows_of(engine) if feature in row.features(side)
+        )
+        return LACKS.get((engine, side, feature)) or ", ".join(
+            f"{count} {each}" for each, count in found.items()
+        )
 
     columns = [(engine, side) for engine in ENGINES for side in SIDES]
     return table(
         ["Rows with this feature", *(f"{ENGINES[engine]}, {side}" for engine, side in columns)],
-        *([f"{title} (`{name}`)", *(cell(*each, name) for each in columns)] for name, title in FEATURES.items()),
+        *(
+            [f"{title} (`{name}`)", *(cell(*each, name) for each in columns)]
+            for name, title in FEATURES.items()
+        ),
     )
 
 
@@ -45,23 +62,44 @@ def rows_table(engine, records):
     lines = [["Row", "Prefill", "Decode", "Result", "Ran with"]]
     for number, row in enumerate(rows_of(engine), 1):
         record = records.get(row.name)
-        failed = "".join(f"; {each}" for each in results.failures(record, records)) if record else ""
+        failed = (
+            "".join(f"; {each}" for each in results.failures(record, records)) if record else ""
+        )
         ran = f"{record['engine']}, kvpoll {record['version']}" if record else ""
-        lines.append([number, row.prefill or "none", row.decode or "none", verdict(row, records) + failed, ran])
+        lines.append(
+            [
+                number,
+                row.prefill or "none",
+                row.decode or "none",
+                verdict(row, records) + failed,
+                ran,
+            ]
+        )
     return table(*lines)
 
 
 def cases_table(engine, records):
     """Each cell has the outcomes of a case, with the numbers of the rows."""
-    ran = {number: records[row.name] for number, row in enumerate(rows_of(engine), 1) if row.name in records}
+    ran = {
+        number: records[row.name]
+        for number, row in enumerate(rows_of(engine), 1)
+        if row.name in records
+    }
 
     def cell(case, contender):
         rows = {}
         for number, record in ran.items():
             if (outcome := record.get(contender, {}).get(case)) is not None:
-                rows.setdefault(re.sub(r" [0-9a-f]{8}$", "", kind_of(outcome)), []).append(str(number))
-        named = {kind: "all" if len(each) == len(rows_of(engine)) else ", ".join(each) for kind, each in rows.items()}
-        return "; ".join(f"{kind if kind == RIGHT else f'**{kind}**'} in {each}" for kind, each in named.items())
+                rows.setdefault(re.sub(r" [0-9a-f]{8}$", "", kind_of(outcome)), []).append(
+                    str(number)
+                )
+        named = {
+            kind: "all" if len(each) == len(rows_of(engine)) else ", ".join(each)
+            for kind, each in rows.items()
+        }
+        return "; ".join(
+            f"{kind if kind == RIGHT else f'**{kind}**'} in {each}" for kind, each in named.items()
+        )
 
     cases = dict.fromkeys(case for record in ran.values() for case in record[KVPOLL])
     return table(
@@ -74,10 +112,14 @@ def texts():
     """What each of the two files should contain."""
     records, manual = results.load(), MANUAL.read_text(encoding="utf-8")
     parts = (
-        f"## {title}\n\n{rows_table(each, records)}\n{cases_table(each, records)}" for each, title in ENGINES.items()
+        f"## {title}\n\n{rows_table(each, records)}\n{cases_table(each, records)}"
+        for each, title in ENGINES.items()
     )
     before, after = manual[: manual.index(BEGIN)], manual[manual.index(END) :]
-    return {REPORT: "\n".join([INTRODUCTION, *parts]), MANUAL: f"{before}{BEGIN}\n{support_table(records)}\n{after}"}
+    return {
+        REPORT: "\n".join([INTRODUCTION, *parts]),
+        MANUAL: f"{before}{BEGIN}\n{support_table(records)}\n{after}",
+    }
 
 
 def write():

@@ -1,6 +1,7 @@
 """The stored outcomes, and the rule that says whether a row has passed.
 
-A row's record has, for each contender that has run, the outcome of each case: RIGHT, or "kind: details".
+A row's record has, for each contender that has run, the outcome of each case: RIGHT, or "kind:
+details".
 """
 
 import json
@@ -19,7 +20,10 @@ def load():
 
 def store(name, record):
     new = FILE.with_suffix(".new")
-    new.write_text(json.dumps(dict(sorted((load() | {name: record}).items())), indent=1) + "\n", encoding="utf-8")
+    new.write_text(
+        json.dumps(dict(sorted((load() | {name: record}).items())), indent=1) + "\n",
+        encoding="utf-8",
+    )
     new.replace(FILE)
 
 
@@ -33,22 +37,27 @@ def missed(outcomes):
 
 
 def comparison(record, case, records):
-    """The record with the others' outcomes of a case that kvpoll has missed, or None if they must still run.
+    """The record with the others' outcomes of a case that kvpoll has missed, or None if they must
+    still run.
 
-    Another row's will do for an outcome that does not depend on the deployment: the same refusal as invalid or
-    unimplemented, or the very same wrong answer.
+    Another row's will do for an outcome that does not depend on the deployment: the same refusal as
+    invalid or unimplemented, or the very same wrong answer.
     """
     kind = kind_of(record[KVPOLL][case])
     is_general = kind.startswith(("HTTP 4", "HTTP 501", "wrong"))
     for each in (record, *(records.values() if is_general else ())):
-        is_alike = each["engine"] == record["engine"] and kind_of(each[KVPOLL].get(case, "")) == kind
+        is_alike = (
+            each["engine"] == record["engine"] and kind_of(each[KVPOLL].get(case, "")) == kind
+        )
         if is_alike and all(case in each.get(other, {}) for other in OTHERS):
             return each
     return None
 
 
 def failures(record, records):
-    """The failed checks, and the cases that kvpoll has missed unless both others are known to miss them too."""
+    """The failed checks, and the cases that kvpoll has missed unless both others are known to miss
+    them too.
+    """
     found = {check: record["checks"][check] for check in missed(record["checks"])}
     for case in missed(record[KVPOLL]):
         theirs = comparison(record, case, records)

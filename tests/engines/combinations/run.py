@@ -48,18 +48,25 @@ def outcome(ask, wanted=None):
         got = f"a malformed response ({error!r})"
     if is_same(got, wanted):
         return RIGHT
-    digest = zlib.crc32(re.sub(r"(\.\d)\d+", r"\1", repr(got)).encode())  # without the noise in logprobs
+    # without the noise in logprobs
+    digest = zlib.crc32(re.sub(r"(\.\d)\d+", r"\1", repr(got)).encode())
     return f"wrong answer {digest:08x}: {ends(got)} instead of {ends(wanted)}"
 
 
 class Runner:
-    """The rows of one engine share a model, and one single server's answers. folder: takes all logs."""
+    """The rows of one engine share a model, and one single server's answers. folder: takes all
+    logs.
+    """
 
     def __init__(self, engine, folder):
         package, name = DEPLOYMENTS[engine]
         self.kind = getattr(import_module(f".{engine}_servers", __package__), name)
         self.versions = {"engine": f"{engine} {version(package)}", "version": kvpoll.__version__}
-        self.cases, self.folder, self._numbers = [*self.kind.CASES, *self.kind.PROXY_CASES], folder, count()
+        self.cases, self.folder, self._numbers = (
+            [*self.kind.CASES, *self.kind.PROXY_CASES],
+            folder,
+            count(),
+        )
 
     @cached_property
     def model(self):
@@ -88,30 +95,48 @@ class Runner:
 
             with ThreadPoolExecutor(AT_ONCE) as pool:
                 found = dict(zip(self.cases, pool.map(ask, self.cases), strict=True))
-        assert all(found.values()) and len(set(found["Streamed completion"][0].split())) > 2, "they prove nothing"
+        assert all(found.values()) and len(set(found["Streamed completion"][0].split())) > 2, (
+            "they prove nothing"
+        )
         return found
 
     def is_current(self, record):
         return record.items() >= self.versions.items() and set(record[KVPOLL]) == set(self.cases)
 
     def run(self, row, records, with_others=False):
-        """A row's record. The others run only the cases that need a comparison, or with_others all."""
+        """A row's record. The others run only the cases that need a comparison, or
+        with_others all.
+        """
         wanted = self.wanted
         with self._deploy(row, KVPOLL) as deployment:
             url, (*together, last) = self._open(deployment), self.kind.CASES
             with ThreadPoolExecutor(AT_ONCE) as pool:
-                ours = dict(zip(together, pool.map(partial(self._ask, deployment, url), together), strict=True))
-            ours |= {case: self._ask(deployment, url, case) for case in (last, *self.kind.PROXY_CASES)}
+                ours = dict(
+                    zip(
+                        together,
+                        pool.map(partial(self._ask, deployment, url), together),
+                        strict=True,
+                    )
+                )
+            ours |= {
+                case: self._ask(deployment, url, case) for case in (last, *self.kind.PROXY_CASES)
+            }
             checks = {name: outcome(partial(check, deployment)) for name, check in CHECKS.items()}
         record = {**self.versions, KVPOLL: ours, "checks": checks}
-        unknown = [case for case in results.missed(ours) if results.comparison(record, case, records) is None]
+        unknown = [
+            case
+            for case in results.missed(ours)
+            if results.comparison(record, case, records) is None
+        ]
         if cases := [*wanted] if with_others else unknown:
             print(f"  kvpoll has missed: {'; '.join(unknown) or 'nothing new'}", flush=True)
             record |= {other: self._run_other(row, other, cases) for other in OTHERS}
         return record
 
     def _run_other(self, row, contender, cases):
-        """One case at a time. The servers are replaced if one has broken them, so that it does not excuse the next."""
+        """One case at a time. The servers are replaced if one has broken them, so that it does not
+        excuse the next.
+        """
         found = {}
         while left := [case for case in cases if case not in found]:
             with self._deploy(row, contender) as deployment:
@@ -125,13 +150,23 @@ class Runner:
     def _deploy(self, row, contender):
         folder = self.folder / str(next(self._numbers))
         print(f"  starting {contender}, with logs in {folder}", flush=True)
-        return self.kind(row, contender, self.model, folder, self.last_release if contender == LAST_RELEASE else "")
+        return self.kind(
+            row,
+            contender,
+            self.model,
+            folder,
+            self.last_release if contender == LAST_RELEASE else "",
+        )
 
     def _open(self, deployment):
-        """Raises RuntimeError or Refused if the servers do not start, or cannot serve a plain request."""
+        """Raises RuntimeError or Refused if the servers do not start, or cannot serve a plain
+        request.
+        """
         url = deployment.open()
         expected = LAST_VERSION if deployment.source else kvpoll.__version__
-        assert all(f"kvpoll {expected}\n" in each.log.read_text() for each in deployment.servers.values())
+        assert all(
+            f"kvpoll {expected}\n" in each.log.read_text() for each in deployment.servers.values()
+        )
         Client(url, "warm-up", FIRST_LIMIT_S).complete()
         return url
 

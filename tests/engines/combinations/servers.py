@@ -1,4 +1,6 @@
-"""A row's two servers behind the engine's router, and what is checked on them besides the answers."""
+"""A row's two servers behind the engine's router, and what is checked on them besides
+the answers.
+"""
 
 import json
 import time
@@ -23,8 +25,8 @@ from .table import SIDES
 class Deployment(ServerGroup, ABC):
     """contender: one of ``results.CONTENDERS``. source: the folder of its kvpoll, if not today's.
 
-    CASES: the requests to the router. PROXY_CASES: those that take the
-    router's place. Each is a function of the deployment, a client and the fields of a completion, with those fields.
+    CASES: the requests to the router. PROXY_CASES: those that take the router's place. Each is a
+    function of the deployment, a client and the fields of a completion, with those fields.
     """
 
     CASES: ClassVar = CASES
@@ -33,7 +35,13 @@ class Deployment(ServerGroup, ABC):
     def __init__(self, row, contender, model, folder, source=""):
         super().__init__()
         folder.mkdir(parents=True)
-        self.row, self.contender, self.model, self.folder, self.source = row, contender, model, folder, source
+        self.row, self.contender, self.model, self.folder, self.source = (
+            row,
+            contender,
+            model,
+            folder,
+            source,
+        )
         self.servers, self.bootstrap_port = {}, free_port()
 
     @abstractmethod
@@ -52,7 +60,9 @@ class Deployment(ServerGroup, ABC):
         return self.servers[name]
 
     def open(self):
-        """Start everything, and return the router's URL. Its retries are off, because they would hide failures."""
+        """Start everything, and return the router's URL. Its retries are off, because they would
+        hide failures.
+        """
         prefill, decode = (self.start(side, self.row.features(side)) for side in SIDES)
         self.wait_ready()
         prefills = {prefill.url: self.bootstrap_port if self.row.engine == "sglang" else None}
@@ -75,7 +85,9 @@ class Deployment(ServerGroup, ABC):
 
     def check_counters(self):
         """Each rank counts the transfers that its probe has seen."""
-        lines = (line for file in self.folder.glob("*.pieces") for line in file.read_text().splitlines())
+        lines = (
+            line for file in self.folder.glob("*.pieces") for line in file.read_text().splitlines()
+        )
         seen, counted = Counter(json.loads(line)[1] for line in lines), {}
         for _ in range(20):
             with suppress(requests.RequestException):
@@ -87,7 +99,9 @@ class Deployment(ServerGroup, ABC):
 
     def check_host_caches(self):
         for side, server in self.servers.items():
-            if missing := [each for each in self.host_copies(side) if each not in server.log.read_text()]:
+            if missing := [
+                each for each in self.host_copies(side) if each not in server.log.read_text()
+            ]:
                 raise Refused(f"unused on {side}: {missing}")
 
 

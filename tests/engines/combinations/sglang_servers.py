@@ -27,14 +27,22 @@ FLAGS = {
 """Without and with each feature."""
 
 ON_DECODE = FLAGS | {"prefix": ("", "--disaggregation-decode-enable-radix-cache")}
-WORKERS = {"SGLANG_HTTP_SERVER_APP_PATH": "stubbed_app:app", "SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": "300"}
+WORKERS = {
+    "SGLANG_HTTP_SERVER_APP_PATH": "stubbed_app:app",
+    "SGLANG_UVICORN_WORKER_HEALTHCHECK_TIMEOUT": "300",
+}
 
 
 class SGLangDeployment(Deployment):
     def launch(self, name, features, variables):
         known = ON_DECODE if name == "decode" else FLAGS
-        flags = " ".join([COMMON, *(each[feature in features] for feature, each in known.items())]).split()
-        flags += ["--disaggregation-transfer-backend", "mooncake" if self.contender == BUILT_IN else "kvpoll"]
+        flags = " ".join(
+            [COMMON, *(each[feature in features] for feature, each in known.items())]
+        ).split()
+        flags += [
+            "--disaggregation-transfer-backend",
+            "mooncake" if self.contender == BUILT_IN else "kvpoll",
+        ]
         flags += ["--disaggregation-bootstrap-port", str(self.bootstrap_port)]
         variables |= {"SGLANG_HICACHE_FILE_BACKEND_STORAGE_DIR": str(self.folder / "storage")}
         variables |= WORKERS if "api" in features else {}

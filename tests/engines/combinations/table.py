@@ -1,4 +1,6 @@
-"""The features of a deployment, and rows in which any two of them are on and off in every way that can be served."""
+"""The features of a deployment, and rows in which any two of them are on and off in every way that
+can be served.
+"""
 
 from itertools import combinations, compress, product
 from typing import NamedTuple
@@ -34,22 +36,33 @@ class Row(NamedTuple):
 
     @property
     def name(self):
-        return f"{self.engine}:" + "/".join("+".join(self.features(side)) or "plain" for side in SIDES)
+        return f"{self.engine}:" + "/".join(
+            "+".join(self.features(side)) or "plain" for side in SIDES
+        )
 
     @property
     def is_possible(self):
-        """SGLang has no overlap in a pipeline, no HiCache without the prefix cache, and no PP on decode alone.
+        """SGLang has no overlap in a pipeline, no HiCache without the prefix cache, and no PP on
+        decode alone.
 
-        With PP and HiCache, its decode hangs with any backend, which would hide the other pairs of that row. vLLM has
-        asynchronous pipelines only on a GPU, so ``make combinations`` gives those to the fuzzer.
+        With PP and HiCache, its decode hangs with any backend, which would hide the other pairs of
+        that row. vLLM has asynchronous pipelines only on a GPU, so ``make combinations`` gives
+        those to the fuzzer.
         """
         prefill, decode = sides = [set(self.features(side)) for side in SIDES]
-        has_conflict = any({"pp", "overlap"} <= each or ("hicache" in each and "prefix" not in each) for each in sides)
+        has_conflict = any(
+            {"pp", "overlap"} <= each or ("hicache" in each and "prefix" not in each)
+            for each in sides
+        )
         return not (has_conflict or "pp" in decode - prefill or {"pp", "hicache"} <= decode)
 
     def pairs(self):
         """Each two of its settings. A setting is a side, a feature, and whether that is on."""
-        settings = [(side, each, each in self.features(side)) for side in SIDES for each in offered(self.engine, side)]
+        settings = [
+            (side, each, each in self.features(side))
+            for side in SIDES
+            for each in offered(self.engine, side)
+        ]
         return set(combinations(settings, 2))
 
 
@@ -59,9 +72,15 @@ def offered(engine, side):
 
 def possible_rows(engine):
     def subsets(names):
-        return [" ".join(compress(names, chosen)) for chosen in product((False, True), repeat=len(names))]
+        return [
+            " ".join(compress(names, chosen))
+            for chosen in product((False, True), repeat=len(names))
+        ]
 
-    rows = (Row(engine, *sides) for sides in product(*(subsets(offered(engine, side)) for side in SIDES)))
+    rows = (
+        Row(engine, *sides)
+        for sides in product(*(subsets(offered(engine, side)) for side in SIDES))
+    )
     return [each for each in rows if each.is_possible]
 
 
@@ -83,9 +102,11 @@ ROWS = [
     Row("sglang", "tp pp prefix hicache", "dp pp prefix offload"),
     Row("sglang", "dp pp api", "tp pp api"),
 ]
-"""No table is shorter: vLLM's 13 switches need 7 rows, and SGLang's 3 kinds of prefix cache on each side need 9.
+"""No table is shorter: vLLM's 13 switches need 7 rows, and SGLang's 3 kinds of prefix cache on each
+side need 9.
 
-CI runs the first row of each engine. After you add a feature, ``test_combinations_table.py`` lists the missing pairs.
+CI runs the first row of each engine. After you add a feature, ``test_combinations_table.py`` lists
+the missing pairs.
 """
 
 

@@ -1,4 +1,6 @@
-"""The table covers every pair, its rule fails what it should, and the pages show the stored results."""
+"""The table covers every pair, its rule fails what it should, and the pages show the stored
+results.
+"""
 
 import pytest
 
@@ -18,7 +20,12 @@ def test_every_possible_pair_of_settings_is_in_a_row(engine):
 
 def record(ours, *others):
     outcomes = zip((KVPOLL, BUILT_IN, LAST_RELEASE), (ours, *others), strict=False)
-    return {"engine": "vllm 1", "version": "1", "checks": {}, **{name: {"case": each} for name, each in outcomes}}
+    return {
+        "engine": "vllm 1",
+        "version": "1",
+        "checks": {},
+        **{name: {"case": each} for name, each in outcomes},
+    }
 
 
 @pytest.mark.parametrize(
@@ -31,8 +38,16 @@ def record(ours, *others):
         (record("HTTP 500", "no answer", "HTTP 500"), record(RIGHT), False),
         (record("HTTP 500"), record("HTTP 500", "HTTP 500", "HTTP 500"), True),
         (record("HTTP 400: a"), record("HTTP 400: b", "no answer", "HTTP 400"), False),
-        (record("HTTP 400"), record("HTTP 400", "no answer", "HTTP 400") | {"engine": "vllm 2"}, True),
-        (record("wrong answer 1"), record("wrong answer 2", "wrong answer 2", "wrong answer 2"), True),
+        (
+            record("HTTP 400"),
+            record("HTTP 400", "no answer", "HTTP 400") | {"engine": "vllm 2"},
+            True,
+        ),
+        (
+            record("wrong answer 1"),
+            record("wrong answer 2", "wrong answer 2", "wrong answer 2"),
+            True,
+        ),
     ],
 )
 def test_a_missed_case_fails_unless_both_others_are_known_to_miss_it(own, another, fails):
@@ -45,4 +60,6 @@ def test_a_row_that_has_not_run_says_so():
 
 
 def test_the_pages_show_the_stored_results():
-    assert [path.name for path, text in pages.texts().items() if path.read_text() != text] == [], "make combinations"
+    assert [path.name for path, text in pages.texts().items() if path.read_text() != text] == [], (
+        "make combinations"
+    )

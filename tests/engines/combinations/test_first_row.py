@@ -1,4 +1,6 @@
-"""The first row of the engine that is installed. Needs ``make test-day``, with whose servers it shares the imports."""
+"""The first row of the engine that is installed. Needs ``make test-day``, with whose servers it
+shares the imports.
+"""
 
 from importlib.util import find_spec
 
@@ -11,4 +13,6 @@ def test_no_case_fails(tmp_path):
     row, records = rows_of("vllm" if find_spec("vllm") else "sglang")[0], results.load()
     record = Runner(row.engine, tmp_path).run(row, records)
     assert results.failures(record, records) == {}
-    assert set(results.missed(record[results.KVPOLL])) <= set(results.missed(records[row.name][results.KVPOLL]))
+    assert set(results.missed(record[results.KVPOLL])) <= set(
+        results.missed(records[row.name][results.KVPOLL])
+    )

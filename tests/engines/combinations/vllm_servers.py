@@ -1,4 +1,6 @@
-"""``vllm serve`` behind vllm-router. The failure policy is "fail", so decode cannot hide a failed transfer."""
+"""``vllm serve`` behind vllm-router. The failure policy is "fail", so decode cannot hide a failed
+transfer.
+"""
 
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -31,11 +33,17 @@ FLAGS = {
 """Without and with each feature."""
 
 VARIABLES = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo"}
-OFFLOADING = {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", EXTRA: {"cpu_bytes_to_use": 64 << 20}}
+OFFLOADING = {
+    "kv_connector": "OffloadingConnector",
+    "kv_role": "kv_both",
+    EXTRA: {"cpu_bytes_to_use": 64 << 20},
+}
 
 
 def after_prefill(deployment, client, **fields):
-    """Run prefill's half of a request, and point the client at decode. Returns the fields for it."""
+    """Run prefill's half of a request, and point the client at decode. Returns the fields
+    for it.
+    """
     client.url = deployment.servers["prefill"].url
     [first] = client.complete(**fields, max_tokens=1, kv_transfer_params={"do_remote_decode": True})
     client.url = deployment.servers["decode"].url
@@ -48,19 +56,34 @@ def balanced(deployment, client, **fields):
 
 
 def duplicated(deployment, client):
-    """Three at once, and two after the transfer. Concurrent connections reach both API processes."""
+    """Three at once, and two after the transfer. Concurrent connections reach both
+    API processes.
+    """
     told = after_prefill(deployment, client)
-    answers = [each for count in (3, 2) for each in at_once(lambda _: client.complete(**told), range(count))]
+    answers = [
+        each
+        for count in (3, 2)
+        for each in at_once(lambda _: client.complete(**told), range(count))
+    ]
     return sorted({text for each in answers for text in texts(each)})
 
 
 @contextmanager
 def occupied(decode):
     """All slots of two DP ranks are taken meanwhile, also if vLLM spreads the samples unevenly."""
-    body = {"prompt": "w5", "n": 4 * SLOTS, "max_tokens": 150, "ignore_eos": True, "stream": True, **SAMPLES}
+    body = {
+        "prompt": "w5",
+        "n": 4 * SLOTS,
+        "max_tokens": 150,
+        "ignore_eos": True,
+        "stream": True,
+        **SAMPLES,
+    }
     decode.slow_down(0.1)
     try:
-        with requests.post(f"{decode.url}/v1/completions", json=body, stream=True, timeout=60) as running:
+        with requests.post(
+            f"{decode.url}/v1/completions", json=body, stream=True, timeout=60
+        ) as running:
             lines = running.iter_lines()
             next(lines)
             yield
@@ -85,7 +108,11 @@ def rejected_duplicate(deployment, client):
 
 
 class VLLMDeployment(Deployment):
-    CASES: ClassVar = {"Beam search": lambda client: texts(client.complete(n=2, max_tokens=2, use_beam_search=True))}
+    CASES: ClassVar = {
+        "Beam search": lambda client: texts(
+            client.complete(n=2, max_tokens=2, use_beam_search=True)
+        )
+    }
     CASES |= Deployment.CASES
     PROXY_CASES: ClassVar = {
         "No router: n=3": (balanced, {"n": 3, **SAMPLES}),
@@ -95,18 +122,29 @@ class VLLMDeployment(Deployment):
     }  # fmt: skip
 
     def launch(self, name, features, variables):
-        flags = " ".join([COMMON, *(each[feature in features] for feature, each in FLAGS.items())]).split()
+        flags = " ".join(
+            [COMMON, *(each[feature in features] for feature, each in FLAGS.items())]
+        ).split()
         transfer = {} if name == "single" else self.transfer_config(name, "offload" in features)
         how = Launch(launch.vllm, variables | VARIABLES, self.source)
         return VLLM(name, self.model, self.folder, transfer, flags, how)
 
     def transfer_config(self, side, offloads):
-        own = {**CONNECTORS["nixl" if self.contender == BUILT_IN else "kvpoll"], "kv_role": ROLES[side]}
+        own = {
+            **CONNECTORS["nixl" if self.contender == BUILT_IN else "kvpoll"],
+            "kv_role": ROLES[side],
+        }
         if side == "prefill" and self.contender != BUILT_IN:
             own[EXTRA] = {"bootstrap": "127.0.0.1:0"}
-        both = {"kv_connector": "MultiConnector", "kv_role": ROLES[side], EXTRA: {"connectors": [own, OFFLOADING]}}
+        both = {
+            "kv_connector": "MultiConnector",
+            "kv_role": ROLES[side],
+            EXTRA: {"connectors": [own, OFFLOADING]},
+        }
         return (both if offloads else own) | {"kv_load_failure_policy": "fail"}
 
     def host_copies(self, side):
         """Decode asks the transfer connector first, which has every token."""
-        return ([STORED, LOADED] if side == "prefill" else [STORED]) * ("offload" in self.row.features(side))
+        return ([STORED, LOADED] if side == "prefill" else [STORED]) * (
+            "offload" in self.row.features(side)
+        )

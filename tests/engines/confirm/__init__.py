@@ -1,4 +1,6 @@
-"""Confirms the fuzzer's findings that need no injected fault on real servers: ``make confirm-findings``."""
+"""Confirms the fuzzer's findings that need no injected fault on real servers:
+``make confirm-findings``.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ CONTROL = "Ordinary requests (control)"
 class Deployment(NamedTuple):
     """A model, and for each connector the requests that it gets.
 
-    single, pair: start servers, given the model's folder and one for logs, and for a pair its connector.
+    single, pair: start servers, given the model's folder and one for logs, and for a pair its
+        connector.
     probes: by connector and title. Each yields prompts with their answers from a pair.
     """
 

@@ -1,4 +1,5 @@
-"""``python -m confirm ENGINE RESULTS [DEPLOYMENT or CONNECTOR ...]`` compares each answer with a single server's.
+"""``python -m confirm ENGINE RESULTS [DEPLOYMENT or CONNECTOR ...]`` compares each answer with a
+single server's.
 
 It fails if a control or a request to kvpoll is not served correctly, or if a finding does not show.
 """
@@ -19,7 +20,9 @@ async def counted(probe, pair, single, references):
     counts = Counter(right=0, wrong=0, failed=0)
     answers = {tuple(prompt): got async for prompt, got in probe(pair)}
     new = [prompt for prompt in answers if prompt not in references]
-    references.update(zip(new, await asyncio.gather(*(single.complete(each, COUNT) for each in new)), strict=True))
+    references.update(
+        zip(new, await asyncio.gather(*(single.complete(each, COUNT) for each in new)), strict=True)
+    )
     for prompt, got in answers.items():
         wanted = pair.tokens(references[prompt])
         counts["failed" if isinstance(got, str) else "right" if got == wanted else "wrong"] += 1
@@ -44,11 +47,17 @@ def main(engine, results, *chosen):
     module, path, is_ok = import_module(f"confirm.on_{engine}"), Path(results), True
     shown = Counter()
     for name, deployment in module.DEPLOYMENTS.items():
-        if connectors := [each for each in deployment.probes if not chosen or {name, each} & {*chosen}]:
-            for connector, title, counts in rows(deployment, connectors, Path(tempfile.mkdtemp(prefix="confirm-"))):
+        if connectors := [
+            each for each in deployment.probes if not chosen or {name, each} & {*chosen}
+        ]:
+            for connector, title, counts in rows(
+                deployment, connectors, Path(tempfile.mkdtemp(prefix="confirm-"))
+            ):
                 print(f"  {title}: {dict(counts)}", flush=True)
                 found = json.loads(path.read_text()) if path.exists() else {}
-                found.setdefault(f"{module.TITLE}, {name}", {}).setdefault(title, {})[connector] = counts
+                found.setdefault(f"{module.TITLE}, {name}", {}).setdefault(title, {})[connector] = (
+                    counts
+                )
                 path.write_text(json.dumps(found, indent=1) + "\n")
                 if title != CONTROL and connector != "kvpoll":
                     shown[title] += counts["wrong"] + counts["failed"]

@@ -1,4 +1,6 @@
-"""NixlConnector with its host buffer, which vLLM uses for accelerators that NIXL cannot read, and never on a CPU."""
+"""NixlConnector with its host buffer, which vLLM uses for accelerators that NIXL cannot read, and
+never on a CPU.
+"""
 
 from vllm.distributed.kv_transfer.kv_connector.v1.nixl import NixlConnector
 

@@ -1,4 +1,6 @@
-"""Imported by a server, so that NIXL takes device memory for host memory, and its progress thread sleeps when idle."""
+"""Imported by a server, so that NIXL takes device memory for host memory, and its progress thread
+sleeps when idle.
+"""
 
 import os
 

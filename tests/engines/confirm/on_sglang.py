@@ -3,7 +3,8 @@
 import asyncio
 from importlib.metadata import version
 
-from kvpoll.staging.servers.sglang import SGLang, SGLangPair  # sets the environment of SGLang's import
+# sets the environment of SGLang's import
+from kvpoll.staging.servers.sglang import SGLang, SGLangPair
 
 # isort: split
 from sglang_models import SGLangModels
@@ -17,12 +18,18 @@ VARIABLES |= {"MC_FORCE_TCP": "1", "SGLANG_HOST_IP": "127.0.0.1"}
 
 
 def deployment(name, connectors, probes, common="", **flags):
-    """name: of the model. common: the flags of all servers. flags: those of "prefill" and "decode"."""
+    """name: of the model. common: the flags of all servers. flags: those of "prefill"
+    and "decode".
+    """
 
     def pair(model, logs, connector):
-        arguments = {side: f"{common} {flags.get(side, '')}".split() for side in ("prefill", "decode")}
+        arguments = {
+            side: f"{common} {flags.get(side, '')}".split() for side in ("prefill", "decode")
+        }
         imported = "confirm.nixl_on_cpu" * (connector == "nixl")
-        return SGLangPair(model, logs, connector, None, imported, VARIABLES, arguments, has_single=False)
+        return SGLangPair(
+            model, logs, connector, None, imported, VARIABLES, arguments, has_single=False
+        )
 
     return Deployment(
         lambda model: model.symlink_to(SGLangModels(model.parent, None, None).path(name)),
@@ -42,7 +49,9 @@ async def plain(pair):
 
 
 async def shared_prefix(pair):
-    """The window has 48 tokens. The second prompt needs a part of the first that lies before the first's window."""
+    """The window has 48 tokens. The second prompt needs a part of the first that lies before the
+    first's window.
+    """
     for length, shared in ((79, 56), (95, 72), (111, 88), (127, 104), (143, 120)):
         first = prompt(length, "first")
         await pair.answer(first, 2)
@@ -50,18 +59,27 @@ async def shared_prefix(pair):
 
 
 async def retracted(pair):
-    """Four prompts fit into decode's pool, and their answers do not. Its steps are slowed, so that they overlap."""
+    """Four prompts fit into decode's pool, and their answers do not. Its steps are slowed, so that
+    they overlap.
+    """
     pair.decode.slow_down(0.2)
     for batch in range(3):
-        for each in await asyncio.gather(*(served(pair, prompt(24, f"{batch} {number}")) for number in range(4))):
+        for each in await asyncio.gather(
+            *(served(pair, prompt(24, f"{batch} {number}")) for number in range(4))
+        ):
             yield each
     assert "Retract requests" in pair.decode.log.read_text(), "decode has retracted nothing"
 
 
 async def pipelined(pair):
     """If they fail, it must be for the reason that the fuzzer has found."""
-    for tokens, answer in await asyncio.gather(*(served(pair, prompt(length)) for length in (30, 79, 127))):
-        assert not isinstance(answer, str) or "build_transfer_entry_pairs" in pair.prefill.log.read_text(), answer
+    for tokens, answer in await asyncio.gather(
+        *(served(pair, prompt(length)) for length in (30, 79, 127))
+    ):
+        assert (
+            not isinstance(answer, str)
+            or "build_transfer_entry_pairs" in pair.prefill.log.read_text()
+        ), answer
         yield tokens, answer
 
 

@@ -1,4 +1,6 @@
-"""The findings in vLLM's connectors. Blocks, chunks and the window of every other layer have 32 tokens."""
+"""The findings in vLLM's connectors. Blocks, chunks and the window of every other layer have 32
+tokens.
+"""
 
 import asyncio
 import secrets
@@ -6,7 +8,8 @@ from functools import partial
 from importlib import import_module
 from types import SimpleNamespace
 
-from kvpoll.staging.servers.vllm import ROLES, VLLM, VLLMPair, serve  # sets the environment of vLLM's import
+# sets the environment of vLLM's import
+from kvpoll.staging.servers.vllm import ROLES, VLLM, VLLMPair, serve
 
 # isort: split
 from vllm.version import __version__
@@ -33,11 +36,22 @@ def serve_with_nixl(arguments):
 
 
 class Pair(VLLMPair):
-    """Sends requests as the connector's own proxy does. A failed load is an error, so decode recomputes nothing."""
+    """Sends requests as the connector's own proxy does. A failed load is an error, so decode
+    recomputes nothing.
+    """
 
     def start(self, name):
-        config = {"kv_connector": self.connector, "kv_role": ROLES[name], "kv_buffer_device": "cpu", "engine_id": name}
-        config = self.transfer_config(name) if self.connector == "kvpoll" else config | SETTINGS.get(self.connector, {})
+        config = {
+            "kv_connector": self.connector,
+            "kv_role": ROLES[name],
+            "kv_buffer_device": "cpu",
+            "engine_id": name,
+        }
+        config = (
+            self.transfer_config(name)
+            if self.connector == "kvpoll"
+            else config | SETTINGS.get(self.connector, {})
+        )
         config |= {"kv_load_failure_policy": "fail"}
         launch = Launch(serve_with_nixl, side_channels(SITES[name]))
         return self.adopt(VLLM(name, self.model, self.folder, config, FLAGS, launch))
@@ -51,7 +65,11 @@ class Pair(VLLMPair):
             return await self.decoded(tokens, params)
         call = Call(secrets.token_hex(8), tokens, **SITES)
         first = self.prefill.complete(tokens, 1, proxy.prefill(call), request_id=call.id)
-        return (await asyncio.gather(first, self.decoded(tokens, proxy.decode(call, None), request_id=call.id)))[1]
+        return (
+            await asyncio.gather(
+                first, self.decoded(tokens, proxy.decode(call, None), request_id=call.id)
+            )
+        )[1]
 
     async def decoded(self, tokens, params, **more):
         return tokens, await outcome(self, self.decode.complete(tokens, COUNT, params, **more))
@@ -59,7 +77,9 @@ class Pair(VLLMPair):
 
 async def of_lengths(lengths, pair):
     turn = asyncio.Lock()
-    for each in await asyncio.gather(*(pair.served(prompt(length, seed), turn) for seed, length in enumerate(lengths))):
+    for each in await asyncio.gather(
+        *(pair.served(prompt(length, seed), turn) for seed, length in enumerate(lengths))
+    ):
         yield each
 
 
@@ -68,12 +88,16 @@ async def repeated_leg(pair):
     for length in (20, 24, 28, 50, 90):
         params = await pair.first(tokens := prompt(length, "repeated"))
         await pair.decode.complete(tokens, 1, params)
-        await pair.decode.complete(other := prompt(30, f"after {length}"), 1, await pair.first(other))
+        await pair.decode.complete(
+            other := prompt(30, f"after {length}"), 1, await pair.first(other)
+        )
         yield await pair.decoded(tokens, params)
 
 
 async def chunked_together(pair):
-    """Prefill's steps are slowed, so that the second prompt begins in the step that ends the first."""
+    """Prefill's steps are slowed, so that the second prompt begins in the step that ends
+    the first.
+    """
     pair.prefill.slow_down(0.5)
     for lengths in ((76, 23), (100, 70), (80, 30), (70, 60), (110, 50)):
         leading, tokens = (prompt(length, "chunked") for length in lengths)

@@ -1,9 +1,12 @@
-"""An operator's day, played at the same time on two fleets of one engine: with kvpoll, and with its built-in connector.
+"""An operator's day, played at the same time on two fleets of one engine: with kvpoll, and with its
+built-in connector.
 
 * ``episodes``: what the operator does.
-* ``fleet``, ``vllm_fleet``, ``sglang_fleet``, ``launch``: real servers behind the engine's router, with default timers.
+* ``fleet``, ``vllm_fleet``, ``sglang_fleet``, ``launch``: real servers behind the engine's router,
+  with default timers.
 * ``play``: traffic and probes during each episode, and the record of what came of them.
 * ``models``: the checkpoints, and which tokens are right.
 
-``kvpoll.reports.pages.day`` compares the two records. ``make day`` plays all episodes, and ``test_day.py`` some.
+``kvpoll.reports.pages.day`` compares the two records. ``make day`` plays all episodes, and
+``test_day.py`` some.
 """

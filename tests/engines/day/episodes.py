@@ -1,4 +1,6 @@
-"""What the operator does. Each episode gets a fleet and its clients, and runs on both fleets at once."""
+"""What the operator does. Each episode gets a fleet and its clients, and runs on both fleets at
+once.
+"""
 
 import time
 from concurrent.futures import wait
@@ -16,7 +18,9 @@ PAGES_LIMIT_S = 15
 
 
 def upgrade(fleet, clients):
-    """A rolling upgrade from the last release, prefill first. The built-in connector's servers are replaced likewise."""
+    """A rolling upgrade from the last release, prefill first. The built-in connector's servers are
+    replaced likewise.
+    """
     for old in fleet.servers:
         fleet.add(old.side)
         wait([clients.ask(f"beside the old {old.side} {number}") for number in range(6)])
@@ -84,7 +88,12 @@ def lora(fleet, clients):
         fleet.load_adapter()
     with clients.away():  # on a CPU, vLLM applies an adapter to all requests of a batch
         for adapter in (True, False):
-            wait([clients.ask(f"{number}, adapter {adapter}", seed=number, adapter=adapter) for number in range(4)])
+            wait(
+                [
+                    clients.ask(f"{number}, adapter {adapter}", seed=number, adapter=adapter)
+                    for number in range(4)
+                ]
+            )
     with fleet.timed("unload"):
         fleet.unload_adapter()
 
@@ -93,26 +102,39 @@ def rejections(fleet, clients):
     """Invalid requests, one that only one side rejects, and clients that hang up."""
     for why, (length, tokens) in fleet.REJECTED.items():
         with fleet.timed(f"rejection {why}"):
-            clients.ask(f"too long, rejected {why}", length=length, tokens=tokens, limit_s=fleet.PATIENCE_S).result()
+            clients.ask(
+                f"too long, rejected {why}", length=length, tokens=tokens, limit_s=fleet.PATIENCE_S
+            ).result()
     clients.ask("invalid sampling", top_p=7, limit_s=10).result()
     clients.ask("unknown adapter", adapter=True, limit_s=10).result()
-    wait([clients.ask(f"hangs up {number}", length=600, tokens=40, limit_s=0.05 * 2**number) for number in range(4)])
-    # SGLang itself notices a hang-up only after 4 s. The steady requests may wait as long, so their wait counts too.
+    wait(
+        [
+            clients.ask(f"hangs up {number}", length=600, tokens=40, limit_s=0.05 * 2**number)
+            for number in range(4)
+        ]
+    )
+    # SGLang itself notices a hang-up only after 4 s. The steady requests may wait as long, so their
+    # wait counts too.
     with fleet.timed("pages come back after hang-ups"), clients.away(), suppress(TimeoutError):
-        until(lambda: not fleet.held(), limit_s=PAGES_LIMIT_S)  # reaching the limit shows in the time
+        # reaching the limit shows in the time
+        until(lambda: not fleet.held(), limit_s=PAGES_LIMIT_S)
 
 
 def of(fleet_class):
     """The episodes for an engine, in order.
 
-    The long pause comes last: SGLang's own /health fails during it, and its router then avoids the servers for minutes.
+    The long pause comes last: SGLang's own /health fails during it, and its router then avoids the
+    servers for minutes.
     """
     return {
         "upgrade": upgrade,
         "burst": burst,
         "idle": idle,
         **{f"pause, {kind}": partial(pause, kind=kind) for kind in fleet_class.PAUSES},
-        **{f"pause of {side}": partial(pause, kind="keep", sides=[side], hold_s=12) for side in SIDES},
+        **{
+            f"pause of {side}": partial(pause, kind="keep", sides=[side], hold_s=12)
+            for side in SIDES
+        },
         "RL cycle": reinforcement_learning,
         "replica": replica,
         "LoRA": lora,

@@ -1,4 +1,6 @@
-"""The servers of one connector behind a router, and what an operator can do to them on either engine."""
+"""The servers of one connector behind a router, and what an operator can do to them on either
+engine.
+"""
 
 import os
 import signal
@@ -28,7 +30,8 @@ def at_once(function, items):
 
 
 class Fleet(ServerGroup, ABC):
-    """servers: those behind the router. Each has ``side``, ``bootstrap_port``, and in ``urls`` its API servers.
+    """servers: those behind the router. Each has ``side``, ``bootstrap_port``, and in ``urls`` its
+        API servers.
     checkpoints: every one that the servers have had, in order. took: the seconds of each operation.
     """
 
@@ -72,7 +75,12 @@ class Fleet(ServerGroup, ABC):
 
     def start_router(self):
         """Clients use the new one as soon as it knows all servers."""
-        prefills = {url: each.bootstrap_port for each in self.servers if each.side == "prefill" for url in each.urls}
+        prefills = {
+            url: each.bootstrap_port
+            for each in self.servers
+            if each.side == "prefill"
+            for url in each.urls
+        }
         self.router = start_router(self, self.ENGINE, self.folder, prefills, self.urls(["decode"]))
 
     def urls(self, sides=SIDES):
@@ -132,7 +140,9 @@ class Fleet(ServerGroup, ABC):
     def held(self):
         """The tokens of KV cache that requests hold on all servers."""
         pages = (
-            (server, requests.get(url + server.LOADS, timeout=60)) for server in self.servers for url in server.urls
+            (server, requests.get(url + server.LOADS, timeout=60))
+            for server in self.servers
+            for url in server.urls
         )
         return sum(server.read_held(page.text) for server, page in pages)
 
@@ -144,7 +154,9 @@ class Fleet(ServerGroup, ABC):
 
     @contextmanager
     def aborting(self):
-        """Around an operation that is meant to abort requests. aborts: when each began and ended."""
+        """Around an operation that is meant to abort requests. aborts: when each began
+        and ended.
+        """
         begun_s = time.monotonic()
         yield
         self.aborts.append((begun_s, time.monotonic()))

@@ -1,4 +1,6 @@
-"""The main functions of the servers. They also run with the kvpoll of the last release, and log which one they have."""
+"""The main functions of the servers. They also run with the kvpoll of the last release, and log
+which one they have.
+"""
 
 SUPERVISED = "--data-parallel-multi-port-external-lb"
 
@@ -27,7 +29,8 @@ def vllm(arguments):
     from vllm.model_executor.models.qwen3_moe import Qwen3MoeForCausalLM
 
     Qwen3MoeForCausalLM.forward = delayed(Qwen3MoeForCausalLM.forward)
-    ModelRegistry.register_model("Qwen3MoeForCausalLM", Qwen3MoeForCausalLM)  # else a new process inspects it
+    # else a new process inspects it
+    ModelRegistry.register_model("Qwen3MoeForCausalLM", Qwen3MoeForCausalLM)
     fit_experts_to_cpu()
     if SUPERVISED in arguments:
         entry.main = lambda: vllm_serve(arguments)
@@ -35,12 +38,16 @@ def vllm(arguments):
 
 
 def fit_experts_to_cpu():
-    """With LoRA, vLLM takes kernels that need a GPU, although no adapter here changes an expert. And it packs the
-    experts for the CPU's kernel only at the first load, which gives wrong tokens after an update.
+    """With LoRA, vLLM takes kernels that need a GPU, although no adapter here changes an expert.
+    And it packs the experts for the CPU's kernel only at the first load, which gives wrong tokens
+    after an update.
     """
     from vllm.model_executor.layers.fused_moe import unquantized_fused_moe_method as experts
 
-    select, set_up = experts.select_unquantized_moe_backend, experts.UnquantizedFusedMoEMethod._setup_kernel
+    select, set_up = (
+        experts.select_unquantized_moe_backend,
+        experts.UnquantizedFusedMoEMethod._setup_kernel,
+    )
 
     def select_without_lora(moe_config):
         moe_config.is_lora_enabled = False

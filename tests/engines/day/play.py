@@ -1,4 +1,6 @@
-"""Plays episodes on both fleets under the same traffic, probes every server, and records what came of it."""
+"""Plays episodes on both fleets under the same traffic, probes every server, and records what came
+of it.
+"""
 
 import threading
 import time
@@ -34,7 +36,9 @@ def fleet_class(engine):
 
 
 class Clients:
-    """The requests to one fleet in one episode. A request with the same name is the same for both fleets."""
+    """The requests to one fleet in one episode. A request with the same name is the same for both
+    fleets.
+    """
 
     def __init__(self, fleet, episode):
         self.fleet, self.episode, self.is_away = fleet, episode, False
@@ -47,22 +51,38 @@ class Clients:
         return self._asked[name]
 
     def _post(self, seed, length=70, tokens=6, adapter=False, limit_s=LIMIT_S, **sampling):
-        """Returns a function that tells what came of it. That needs CPU time, so it runs after the episode."""
-        fleet, asked, begun_s = self.fleet, prompt(length, f"{self.episode}/{seed}"), time.monotonic()
+        """Returns a function that tells what came of it. That needs CPU time, so it runs after the
+        episode.
+        """
+        fleet, asked, begun_s = (
+            self.fleet,
+            prompt(length, f"{self.episode}/{seed}"),
+            time.monotonic(),
+        )
         route, body = fleet.request(asked, tokens, adapter, sampling)
         first = len(fleet.checkpoints) - 1
         try:
             response = requests.post(fleet.router.url + route, json=body, timeout=limit_s)
             answer = fleet.answer(response.json()) if response.ok else None
-            error = "ended early" if response.ok else f"HTTP {response.status_code} {response.text[:300]}"
+            error = (
+                "ended early"
+                if response.ok
+                else f"HTTP {response.status_code} {response.text[:300]}"
+            )
         except requests.RequestException as failure:
             answer, error = None, type(failure).__name__
         checkpoints, ended_s = fleet.checkpoints[first:], time.monotonic()
 
         def outcome():
             if answer is None:
-                return ABORTED if any(begun_s < end_s and ended_s > at_s for at_s, end_s in fleet.aborts) else error
-            is_right = any(fleet.models.is_right(each, adapter, (*asked,), (*answer,)) for each in checkpoints)
+                return (
+                    ABORTED
+                    if any(begun_s < end_s and ended_s > at_s for at_s, end_s in fleet.aborts)
+                    else error
+                )
+            is_right = any(
+                fleet.models.is_right(each, adapter, (*asked,), (*answer,)) for each in checkpoints
+            )
             return RIGHT if is_right and len(answer) == tokens else WRONG
 
         return outcome
@@ -84,7 +104,9 @@ class Clients:
 
 
 class Probes:
-    """Probes the servers that are behind the router until ``close``. failed: how often, by route."""
+    """Probes the servers that are behind the router until ``close``. failed: how often,
+    by route.
+    """
 
     def __init__(self, fleet):
         self.fleet, self.failed, self.count = fleet, Counter(), 0
@@ -117,7 +139,8 @@ def play_episode(name, episode, fleets):
     """Returns its record on each fleet."""
     clients, probes = [Clients(each, name) for each in fleets], [Probes(each) for each in fleets]
     with ExitStack() as stack:
-        pool = ThreadPoolExecutor(len(fleets))  # not waited for: after an interrupt, the servers must be stopped first
+        # not waited for: after an interrupt, the servers must be stopped first
+        pool = ThreadPoolExecutor(len(fleets))
         for fleet, probing in zip(fleets, probes, strict=True):
             fleet.took = {}
             stack.enter_context(closing(probing))
@@ -151,7 +174,9 @@ def play_episode(name, episode, fleets):
 
 
 def play(engine, folder, names=()):
-    """Yields the records of each episode, kvpoll's and the built-in connector's. names: by default all episodes."""
+    """Yields the records of each episode, kvpoll's and the built-in connector's. names: by default
+    all episodes.
+    """
     made = fleet_class(engine)
     chosen = {name: episodes.of(made)[name] for name in names} or episodes.of(made)
     models = Models(folder, **made.MODEL)
@@ -159,11 +184,15 @@ def play(engine, folder, names=()):
     if "upgrade" in chosen:
         (folder / LAST_COMMIT).mkdir()
         sources["kvpoll"] = str(unpacked(LAST_COMMIT, folder / LAST_COMMIT) / "src")
-        # A server with a source is not forked, and takes longer to exit, so the other fleet needs one too. It gets
-        # this checkout, whose harness keeps NixlConnector from pinning its servers.
+        # A server with a source is not forked, and takes longer to exit, so the other fleet needs
+        # one too. It gets this checkout, whose harness keeps NixlConnector from pinning its
+        # servers.
         sources[made.BUILT_IN] = str(Path(__file__).parents[3] / "src")
     with ExitStack() as stack:
-        fleets = [stack.enter_context(made(each, models, folder / each)) for each in ("kvpoll", made.BUILT_IN)]
+        fleets = [
+            stack.enter_context(made(each, models, folder / each))
+            for each in ("kvpoll", made.BUILT_IN)
+        ]
         at_once(lambda fleet: fleet.open(sources.get(fleet.connector, "")), fleets)
         require_all_cores([server for fleet in fleets for server in fleet.servers])
         assert not sources or all(

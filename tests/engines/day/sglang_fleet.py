@@ -1,4 +1,6 @@
-"""SGLang behind sglang-router. Prefill has the smaller pool, so that it alone rejects some prompts."""
+"""SGLang behind sglang-router. Prefill has the smaller pool, so that it alone rejects
+some prompts.
+"""
 
 from typing import ClassVar
 
@@ -26,13 +28,19 @@ class SGLangFleet(Fleet):
     PAUSES: ClassVar = {"keep": "in_place", "retract": "retract", "abort": "abort"}
     REJECTED: ClassVar = {"by both": (5000, 4), "by one side": (2500, 4)}
     PATIENCE_S = 10
-    """How long the client of a rejected request waits. With Mooncake, the second gets no answer for minutes."""
+    """How long the client of a rejected request waits. With Mooncake, the second gets no answer for
+    minutes.
+    """
 
     def launch(self, side, name, source):
         port = free_port()
         flags = [*FLAGS, "--disaggregation-transfer-backend", self.connector]
         flags += ["--disaggregation-bootstrap-port", str(port)]
-        flags += ["--max-total-tokens", "2048"] if side == "prefill" else ["--max-running-requests", str(SLOTS)]
+        flags += (
+            ["--max-total-tokens", "2048"]
+            if side == "prefill"
+            else ["--max-running-requests", str(SLOTS)]
+        )
         how = Launch(launch.sglang, source=source, name=name)
         server = SGLang(side, self.checkpoints[-1], self.folder, flags, {}, launch=how)
         server.urls = [server.url]
@@ -48,7 +56,9 @@ class SGLangFleet(Fleet):
                 body["bootstrap_port"] = added.bootstrap_port
             requests.post(url, json=body, timeout=60).raise_for_status()
         else:
-            requests.delete(f"{url}/{self.router.workers()[removed.url]['id']}", timeout=60).raise_for_status()
+            requests.delete(
+                f"{url}/{self.router.workers()[removed.url]['id']}", timeout=60
+            ).raise_for_status()
         self.router.wait_routed(self.urls())
 
     def request(self, prompt, tokens, adapter, sampling):

@@ -16,7 +16,11 @@ fleet_class(ENGINE)
 
 def test_kvpoll_is_no_worse_than_the_built_in_connector(tmp_path):
     played = {ours.name: (ours, theirs) for ours, theirs in play(ENGINE, tmp_path, SHORT)}
-    assert {name: [*regressions(*both, SLOWER_S)] for name, both in played.items()} == {name: [] for name in SHORT}
+    assert {name: [*regressions(*both, SLOWER_S)] for name, both in played.items()} == {
+        name: [] for name in SHORT
+    }
     rejections, _ = played["rejections"]
-    assert rejections.outcomes["too long, rejected by one side"].startswith("HTTP "), "its client gets no answer"
+    assert rejections.outcomes["too long, rejected by one side"].startswith("HTTP "), (
+        "its client gets no answer"
+    )
     assert played["pause, keep"][0].outcomes["queued"] == RIGHT

@@ -1,4 +1,6 @@
-"""Python imports this in every process of a Dynamo worker under test. Dynamo spawns them, so they inherit no patches."""
+"""Python imports this in every process of a Dynamo worker under test. Dynamo spawns them, so they
+inherit no patches.
+"""
 
 import os
 from pathlib import Path

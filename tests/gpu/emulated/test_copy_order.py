@@ -27,17 +27,23 @@ from kvpoll.spec.vocabulary import Incarnation
 
 @pytest.fixture
 def library(monkeypatch):
-    """A stand-in for NIXL that needs a context in each calling thread, and reaches GPU memory as a NIC does."""
+    """A stand-in for NIXL that needs a context in each calling thread, and reaches GPU memory as a
+    NIC does.
+    """
     return Library(monkeypatch, lambda: current_gpu().use(), bus_address)
 
 
-@pytest.mark.parametrize(("transport", "decode_on_device"), [("tcp", True), ("shm", True), ("shm", False)])
+@pytest.mark.parametrize(
+    ("transport", "decode_on_device"), [("tcp", True), ("shm", True), ("shm", False)]
+)
 def test_success_comes_after_the_copies_through_small_buffers(transport, decode_on_device):
     hand_over(transport, LAYOUT, 2 if decode_on_device else None)
     assert {gpu.index for gpu in GPUS if gpu.users} == {1, 1 + decode_on_device}
     for gpu in GPUS[1 : 2 + decode_on_device]:
         assert 0 < sum(gpu.pinned) <= 4 * bounce.BOUNCE_BYTES
-        assert gpu.copiers and all(name.startswith("kvpoll-") for name in gpu.copiers), "not in the protocol's thread"
+        assert gpu.copiers and all(name.startswith("kvpoll-") for name in gpu.copiers), (
+            "not in the protocol's thread"
+        )
 
 
 def test_owners_that_do_not_answer_hold_no_bounce_buffer(monkeypatch):
@@ -55,13 +61,18 @@ def test_owners_that_do_not_answer_hold_no_bounce_buffer(monkeypatch):
         until(lambda: sick.transport._listener._clients, "prefill waiting for the answer")
         writer, reader = stage.ready()
         writer.send((0, 1), last=True)
-        assert reader.wait(timeout_s=LIMIT_S) is KVPoll.Success and source.poll() is KVPoll.Transferring
+        assert (
+            reader.wait(timeout_s=LIMIT_S) is KVPoll.Success
+            and source.poll() is KVPoll.Transferring
+        )
 
 
 def test_pages_of_an_aborted_request_are_free_only_after_the_copy_into_them():
     (ours, source), (theirs, target) = pool_on(LAYOUT, 1), pool_on(LAYOUT, 2)
     source[:] = 1
-    with Stage(transport="tcp", layout=LAYOUT, prefill={"pool": ours}, decode={"pool": theirs}) as stage:
+    with Stage(
+        transport="tcp", layout=LAYOUT, prefill={"pool": ours}, decode={"pool": theirs}
+    ) as stage:
         seen = []
         writer, reader = stage.ready((0, 1), on_pages_free=lambda _: seen.append(target.copy()))
         GPUS[2].running.clear()
@@ -78,9 +89,10 @@ def test_tcp_copies_the_next_window_from_the_gpu_while_it_sends_one(monkeypatch)
     steps, stream, start = [], payload.stream, bounce.Bounce.start_copy
 
     def noted(step, function):
-        return lambda *given, **named: (steps.append((threading.get_ident(), step(*given))), function(*given, **named))[
-            1
-        ]
+        return lambda *given, **named: (
+            steps.append((threading.get_ident(), step(*given))),
+            function(*given, **named),
+        )[1]
 
     def direction(connection, sends, addresses, nbytes, *rest):
         return "send" if sends and nbytes[0] > bounce.BOUNCE_BYTES // 2 else ""
@@ -88,8 +100,13 @@ def test_tcp_copies_the_next_window_from_the_gpu_while_it_sends_one(monkeypatch)
     monkeypatch.setattr(payload, "stream", noted(direction, stream))
     monkeypatch.setattr(bounce.Bounce, "start_copy", noted(lambda *given: "copy", start))
     hand_over("tcp", LAYOUT)
-    sender = mode(thread for thread, step in steps if step == "send")  # the other connection gets one window
-    assert [step for thread, step in steps if thread == sender and step][:3] == ["copy", "copy", "send"]
+    # the other connection gets one window
+    sender = mode(thread for thread, step in steps if step == "send")
+    assert [step for thread, step in steps if thread == sender and step][:3] == [
+        "copy",
+        "copy",
+        "send",
+    ]
 
 
 @pytest.mark.parametrize("sizes", [(1, 2), (2, 1)])
@@ -101,7 +118,9 @@ def test_with_unequal_tp_nixl_reads_only_registered_gpu_memory(library, sizes):
     writer, owner = (make("nixl", node, 0, int, print, **OPTIONS) for node in ("P", "D"))
     writer.register(ours.regions())
     peer, pages = writer.connect(owner.register(theirs.regions()), "D", 0), np.arange(0, 64, 2)
-    handle = writer.post(peer, Copier(*layouts).plan(pages, pages + 1), Tag(Incarnation(1, 0, 0), 1))
+    handle = writer.post(
+        peer, Copier(*layouts).plan(pages, pages + 1), Tag(Incarnation(1, 0, 0), 1)
+    )
     until(lambda: writer.poll(handle).state != "pending", "the end of the write")
     assert writer.poll(handle) == DONE
     writer.close(), owner.close()
@@ -114,8 +133,13 @@ def test_with_unequal_tp_nixl_reads_only_registered_gpu_memory(library, sizes):
 
 def test_agents_are_replaced_on_their_own_gpu(library):
     small = replace(LAYOUT, pages=4)
-    pools = {side: {"pool": pool_on(small, number)[0]} for number, side in enumerate(("prefill", "decode"), 1)}
-    with Stage(transport="nixl", options=OPTIONS | {"fence": True}, layout=small, numbers=SOON, **pools) as stage:
+    pools = {
+        side: {"pool": pool_on(small, number)[0]}
+        for number, side in enumerate(("prefill", "decode"), 1)
+    }
+    with Stage(
+        transport="nixl", options=OPTIONS | {"fence": True}, layout=small, numbers=SOON, **pools
+    ) as stage:
         first, library.outcome = set(library.agents), "ERR"
         stage.ready()[0].send((0, 1), last=True)
         stage.prefill.transport.renewal.replace_now()
@@ -124,11 +148,18 @@ def test_agents_are_replaced_on_their_own_gpu(library):
 
 
 @pytest.mark.parametrize(("option", "on_prefill"), [({}, False), ({"progress_thread": True}, True)])
-def test_prefill_on_a_gpu_starts_no_nixl_thread_that_lacks_a_cuda_context(library, option, on_prefill):
+def test_prefill_on_a_gpu_starts_no_nixl_thread_that_lacks_a_cuda_context(
+    library, option, on_prefill
+):
     small = replace(LAYOUT, pages=4)
-    pools = {side: {"pool": pool_on(small, number)[0]} for number, side in enumerate(("prefill", "decode"), 1)}
+    pools = {
+        side: {"pool": pool_on(small, number)[0]}
+        for number, side in enumerate(("prefill", "decode"), 1)
+    }
     with Stage(transport="nixl", options=OPTIONS | option, layout=small, **pools) as stage:
-        agents = [library.agents[side.transport.agent.name] for side in (stage.prefill, stage.decode)]
+        agents = [
+            library.agents[side.transport.agent.name] for side in (stage.prefill, stage.decode)
+        ]
         assert [each.has_progress_thread for each in agents] == [on_prefill, True]
         del agents
 
@@ -138,7 +169,9 @@ def test_gpu_memory_over_tcp_warns_if_the_machine_has_rdma(monkeypatch, caplog, 
     monkeypatch.setattr(nics, "present", lambda: devices)
     small = replace(LAYOUT, pages=4)
     with Stage(transport="tcp", layout=small, prefill={"pool": pool_on(small, 1)[0]}):
-        assert caplog.text.count('RDMA (mlx5_0); to use it, set the option "transport": "nixl"') == len(devices)
+        assert caplog.text.count(
+            'RDMA (mlx5_0); to use it, set the option "transport": "nixl"'
+        ) == len(devices)
 
 
 @pytest.mark.parametrize(
@@ -149,8 +182,13 @@ def test_gpu_memory_over_tcp_warns_if_the_machine_has_rdma(monkeypatch, caplog, 
     ],
 )  # fmt: skip
 def test_nixl_has_no_fence_where_a_writer_can_map_the_memory(selection, kind, found):
-    assert [name for name in bypasses(selection, [Region(1, 1, kind)]) if name in ("cma", "cuda_ipc")] == found
+    assert [
+        name for name in bypasses(selection, [Region(1, 1, kind)]) if name in ("cma", "cuda_ipc")
+    ] == found
 
 
 def test_each_gpu_gets_its_own_nics():
-    assert [nics_of(given, 1) for given in ("mlx5_0", {"0": "mlx5_0", "1": "mlx5_3"})] == ["mlx5_0", "mlx5_3"]
+    assert [nics_of(given, 1) for given in ("mlx5_0", {"0": "mlx5_0", "1": "mlx5_3"})] == [
+        "mlx5_0",
+        "mlx5_3",
+    ]

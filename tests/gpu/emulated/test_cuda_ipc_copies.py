@@ -1,4 +1,6 @@
-"""``cuda_ipc`` on a GPU that can be paused. Each copy ends with one event. ``test_transport_tcp.py`` has the connections."""
+"""``cuda_ipc`` on a GPU that can be paused. Each copy ends with one event.
+``test_transport_tcp.py`` has the connections.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,15 @@ from support.emulated_cuda.streams import GPUS
 from support.waiting import LIMIT_S, until
 
 from kvpoll.runtime.transports.cuda_ipc import CudaIpcPeer, CudaIpcTransport
-from kvpoll.runtime.transports.interface import DONE, PENDING, Copies, Progress, Region, Tag, TransportError
+from kvpoll.runtime.transports.interface import (
+    DONE,
+    PENDING,
+    Copies,
+    Progress,
+    Region,
+    Tag,
+    TransportError,
+)
 from kvpoll.spec.vocabulary import Incarnation
 
 NBYTES = 1 << 16
@@ -31,7 +41,11 @@ class Side:
         tensors = [torch.empty(NBYTES, dtype=torch.uint8, device=f"cuda:{index}") for _ in range(2)]
         self.views = [backing(each).numpy() for each in tensors]
         for place, view in enumerate(self.views):
-            view[:] = 0 if seed is None else np.random.default_rng(seed + place).integers(1, 256, NBYTES, np.uint8)
+            view[:] = (
+                0
+                if seed is None
+                else np.random.default_rng(seed + place).integers(1, 256, NBYTES, np.uint8)
+            )
         regions = [Region(each.data_ptr(), NBYTES, "cuda", each) for each in tensors]
         self.descriptor = self.transport.register(regions)
 
@@ -56,7 +70,9 @@ class Pair:
             self.owner.transport.accept(room, lambda target, nbytes: True)
 
     def post(self, room: Incarnation = ROOM, copies: Copies | None = None) -> int:
-        return self.writer.transport.post(self.peer, PAGES if copies is None else copies, Tag(room, 1))
+        return self.writer.transport.post(
+            self.peer, PAGES if copies is None else copies, Tag(room, 1)
+        )
 
     def poll(self, handle: int) -> Progress:
         return self.writer.transport.poll(handle)
@@ -108,12 +124,16 @@ def test_a_write_is_pending_until_its_event_and_a_launched_copy_goes_on(pair: Pa
     assert not pair.owner.bytes.any()
     pair.device.running.set()
     pair.becomes(handle, Progress("failed", True, "aborted by its user"))
-    assert (pair.owner.bytes == placed(pair.writer.bytes, PAGES)).all()  # it landed, after the abort
+    # it landed, after the abort
+    assert (pair.owner.bytes == placed(pair.writer.bytes, PAGES)).all()
 
 
 def test_only_what_was_published_is_copied(pair: Pair) -> None:
     bad = pair.post(copies=ranges((0, 0, 10), (0, NBYTES - 5, 10)))
-    assert (pair.poll(bad).drained, "range 1 of the target" in str(pair.poll(bad).reason)) == (True, True)
+    assert (pair.poll(bad).drained, "range 1 of the target" in str(pair.poll(bad).reason)) == (
+        True,
+        True,
+    )
     pair.owner.transport.accept(ROOM, lambda target, nbytes: bool((target >= NBYTES).all()))
     stray = pair.post()
     until(lambda: pair.poll(stray).state == "failed")
@@ -140,10 +160,14 @@ def test_a_revocation_waits_for_the_copy_under_way_and_then_nothing_is_copied(pa
     assert not pair.owner.bytes.any()
 
 
-def test_memory_that_the_owner_cannot_map_fails_the_write_with_the_reason(pair: Pair, monkeypatch) -> None:
+def test_memory_that_the_owner_cannot_map_fails_the_write_with_the_reason(
+    pair: Pair, monkeypatch
+) -> None:
     open_shared = torch.UntypedStorage._new_shared_cuda
     monkeypatch.setattr(
-        torch.UntypedStorage, "_new_shared_cuda", lambda index, handle, *rest: open_shared(index, handle + b"?", *rest)
+        torch.UntypedStorage,
+        "_new_shared_cuda",
+        lambda index, handle, *rest: open_shared(index, handle + b"?", *rest),
     )
     handle = pair.post()
     until(lambda: pair.poll(handle).drained)
@@ -168,7 +192,9 @@ def test_nothing_is_left_open() -> None:
 def test_memory_that_cannot_be_shared_is_refused(monkeypatch) -> None:
     transport = CudaIpcTransport("decode0", 0, lambda: None, lambda *life: None, device=1)
     monkeypatch.setenv("PYTORCH_CUDA_ALLOC_CONF", "expandable_segments:True")
-    on_gpu, on_host = (torch.empty(64, dtype=torch.uint8, device=each) for each in ("cuda:1", "cpu"))
+    on_gpu, on_host = (
+        torch.empty(64, dtype=torch.uint8, device=each) for each in ("cuda:1", "cpu")
+    )
     with pytest.raises(TransportError, match=r"cannot be shared.*expandable_segments:False"):
         transport.register([Region(on_gpu.data_ptr(), 64, "cuda", on_gpu)])
     with pytest.raises(TransportError, match="region 0 is host memory: it takes cuda"):

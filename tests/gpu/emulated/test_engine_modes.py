@@ -1,4 +1,6 @@
-"""Transfers beside an engine that captures CUDA graphs, or that has turned on torch's deterministic algorithms."""
+"""Transfers beside an engine that captures CUDA graphs, or that has turned on torch's deterministic
+algorithms.
+"""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -79,7 +81,9 @@ def test_a_pool_on_the_host_may_wait_for_an_event_during_a_capture():
     GPUS[0].reset()  # such an endpoint has no GPU to select
 
 
-@pytest.mark.parametrize(("mode", "is_forbidden"), [("global", True), ("thread_local", False), ("relaxed", False)])
+@pytest.mark.parametrize(
+    ("mode", "is_forbidden"), [("global", True), ("thread_local", False), ("relaxed", False)]
+)
 def test_the_emulator_restricts_other_threads_only_in_global_mode(mode, is_forbidden):
     stream = torch.cuda.Stream(1)
     outcome = pytest.raises(AssertionError, match="invalidated") if is_forbidden else nullcontext()

@@ -1,4 +1,6 @@
-"""Each mistake that only a GPU shows is put into kvpoll's source, and must fail the request that passes without it."""
+"""Each mistake that only a GPU shows is put into kvpoll's source, and must fail the request that
+passes without it.
+"""
 
 import resource
 import signal
@@ -62,4 +64,6 @@ def test_a_scatter_does_not_rewrite_the_rest_of_its_target():
     target.index_copy_(0, index, values)
     with torch.autograd.profiler.profile() as profile:
         torch.cuda.synchronize(1)
-    assert {"aten::index_copy", "aten::copy_"} & {each.name for each in profile.function_events} == {"aten::index_copy"}
+    assert {"aten::index_copy", "aten::copy_"} & {
+        each.name for each in profile.function_events
+    } == {"aten::index_copy"}

@@ -18,8 +18,8 @@ from kvpoll.runtime.transports.shm import ShmTransport
 @pytest.mark.parametrize("is_inference", [False, True], ids=["plain", "inference_mode"])
 @pytest.mark.parametrize("transport", ["tcp", "shm", "cuda_ipc", ShmTransport])
 def test_a_request_arrives_without_a_wait_for_the_model(transport, is_inference):
-    """cuda_ipc has its aux rows on the GPU, and a user's class gets a mirror on the host. In one process, cuda_ipc
-    between two GPUs would share a default stream with prefill's model.
+    """cuda_ipc has its aux rows on the GPU, and a user's class gets a mirror on the host. In one
+    process, cuda_ipc between two GPUs would share a default stream with prefill's model.
     """
     with torch.inference_mode(is_inference):
         hand_over(transport, decode=1 if transport == "cuda_ipc" else 2)

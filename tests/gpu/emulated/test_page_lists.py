@@ -38,7 +38,9 @@ def write(name, sizes=(2, 1), unpublished=0, describe=lambda descriptor: descrip
     source[:] = draw.integers(1, 256, len(source), np.uint8)
     sent, published = (draw.permutation(LAYOUT.pages)[:500] for _ in range(2))
     if name == "cuda_ipc":
-        writer, owner = (make(name, node, 0, int, print, device=index) for index, node in enumerate("PD", 1))
+        writer, owner = (
+            make(name, node, 0, int, print, device=index) for index, node in enumerate("PD", 1)
+        )
     else:
         writer, owner = ShmOrTcpWriter(name, "P", 0, int), make(name, "D", 0, int, print)
     with closing(writer), closing(owner):
@@ -79,7 +81,9 @@ def test_both_sides_may_stall_in_the_middle_of_a_page(monkeypatch, window_bytes)
     stream, steps = payload.stream, itertools.cycle([77_777, 1, 1 << 30, 1_000_003, 130])
 
     def stalling(connection, sends, addresses, nbytes, done, stop):
-        return stream(connection, sends, addresses, np.minimum(nbytes, done + next(steps)), done, stop)
+        return stream(
+            connection, sends, addresses, np.minimum(nbytes, done + next(steps)), done, stop
+        )
 
     monkeypatch.setattr(payload, "stream", stalling)
     monkeypatch.setattr(payload, "BOUNCE_BYTES", window_bytes)
@@ -91,7 +95,10 @@ def test_both_sides_may_stall_in_the_middle_of_a_page(monkeypatch, window_bytes)
 def test_an_owner_of_an_earlier_release_gets_ranges(monkeypatch, name):
     def as_released(descriptor):
         return encode(
-            name, msgspec.structs.replace(decode(name, descriptor, tcp_owner.Descriptor, "D", 0), on_device=())
+            name,
+            msgspec.structs.replace(
+                decode(name, descriptor, tcp_owner.Descriptor, "D", 0), on_device=()
+            ),
         )
 
     monkeypatch.delattr(tcp_owner, "unpack_grid")
@@ -105,9 +112,13 @@ def test_a_list_with_an_unpublished_page_places_nothing(name):
     assert outcome.state == "failed" and not arrived.any()
 
 
-@pytest.mark.parametrize("change", [{"stride": 8}, {"pages": np.full(500, -1)}, {"slices": np.zeros(0, np.int64)}])
+@pytest.mark.parametrize(
+    "change", [{"stride": 8}, {"pages": np.full(500, -1)}, {"slices": np.zeros(0, np.int64)}]
+)
 def test_a_malformed_list_places_nothing(monkeypatch, caplog, change):
     pack = tcp.pack_grid
-    monkeypatch.setattr(tcp, "pack_grid", lambda grid: pack(grid._replace(target=grid.target._replace(**change))))
+    monkeypatch.setattr(
+        tcp, "pack_grid", lambda grid: pack(grid._replace(target=grid.target._replace(**change)))
+    )
     outcome, arrived, _ = write("tcp")
     assert outcome.state == "failed" and not arrived.any() and "Traceback" not in caplog.text

@@ -1,4 +1,6 @@
-"""The choice of the data path for GPU memory, with the double of NIXL. ``tests/cuda`` runs the real libraries."""
+"""The choice of the data path for GPU memory, with the double of NIXL. ``tests/cuda`` runs the real
+libraries.
+"""
 
 from contextlib import ExitStack
 from dataclasses import replace
@@ -32,7 +34,13 @@ def stage_of(library):
     (ours, source), (theirs, target) = pool_on(SMALL, 1), pool_on(SMALL, 2)
     source[:] = 1
     return (
-        Stage(layout=SMALL, numbers=NUMBERS, prefill={"pool": ours}, decode={"pool": theirs}, **library),
+        Stage(
+            layout=SMALL,
+            numbers=NUMBERS,
+            prefill={"pool": ours},
+            decode={"pool": theirs},
+            **library,
+        ),
         source,
         target,
     )
@@ -60,12 +68,16 @@ def test_nixl_chooses_by_the_path_to_the_peer(
         monkeypatch.setattr(paths.TwoPathTransport, "features", features)
     with stage_of(NIXL)[0] as stage:
         stage.served()
-        assert stage.decode.host.data_path(*next(iter(stage.decode.host.lookups.features))).protection == protection
+        assert (
+            stage.decode.host.data_path(*next(iter(stage.decode.host.lookups.features))).protection
+            == protection
+        )
     assert link.operations == {"READ" if protection == "reads" else "WRITE"}
 
 
 @pytest.mark.parametrize(
-    "variables", [{"UCX_PROTO_ENABLE": "n"}, {"UCX_PROTOS": "all", "UCX_PROTO_EMULATION_ENABLE": "y"}]
+    "variables",
+    [{"UCX_PROTO_ENABLE": "n"}, {"UCX_PROTOS": "all", "UCX_PROTO_EMULATION_ENABLE": "y"}],
 )
 def test_nothing_is_read_if_the_user_keeps_emulation_on(link, monkeypatch, caplog, variables):
     for name, value in variables.items():
@@ -89,7 +101,9 @@ def test_a_prefill_that_looks_like_another_is_read_where_nothing_is_mapped(
 
 
 @pytest.mark.parametrize(("sizes", "operation"), [((1, 2), "WRITE"), ((2, 1), "READ")])
-def test_at_unequal_tp_whole_pages_move_and_not_slices_of_tokens(link, monkeypatch, sizes, operation):
+def test_at_unequal_tp_whole_pages_move_and_not_slices_of_tokens(
+    link, monkeypatch, sizes, operation
+):
     monkeypatch.setenv("UCX_TLS", "rc,cuda_copy")
     monkeypatch.setattr(nixl.NixlTransport, "_find_links", lambda *given: ("rdma",))
     monkeypatch.setattr(parts, "STAGING_BYTES", 48 << 10)
@@ -100,10 +114,16 @@ def test_at_unequal_tp_whole_pages_move_and_not_slices_of_tokens(link, monkeypat
         for side, tp in [(each, rank) for each in (0, 1) for rank in range(sizes[each])]:
             pool, memory = pool_on(replace(SMALL, tp_rank=tp, tp_size=sizes[side]), 1 + side)
             wanted = np.zeros_like(memory)
-            wanted.reshape(6, 16, 16, -1, 128)[:, pages[side]] = np.split(prompt, sizes[side], axis=3)[tp]
+            wanted.reshape(6, 16, 16, -1, 128)[:, pages[side]] = np.split(
+                prompt, sizes[side], axis=3
+            )[tp]
             memory[:] = 0 if side else wanted
             checked.append((memory, wanted))
-            given = NIXL | ({"name": "D"} if side else {"bootstrap": address}) | {"numbers": NUMBERS, "epoch": 1}
+            given = (
+                NIXL
+                | ({"name": "D"} if side else {"bootstrap": address})
+                | {"numbers": NUMBERS, "epoch": 1}
+            )
             settings = Settings(pool.layout, pool=pool, sizes=Sizes(tp=sizes[side]), tp=tp, **given)
             endpoint = stack.enter_context((PrefillEndpoint, DecodeEndpoint)[side](settings))
             transfers.append((side, endpoint.admit(1, address) if side else endpoint.admit(1)))
@@ -111,6 +131,8 @@ def test_at_unequal_tp_whole_pages_move_and_not_slices_of_tokens(link, monkeypat
             for side, transfer in reversed(transfers):
                 transfer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
                 transfer.publish(pages[1]) if side else transfer.send(pages[0], last=True)
-            assert all(transfer.wait(timeout_s=LIMIT_S) is KVPoll.Success for _, transfer in transfers)
+            assert all(
+                transfer.wait(timeout_s=LIMIT_S) is KVPoll.Success for _, transfer in transfers
+            )
             assert all(np.array_equal(*each) for each in checked)
     assert link.operations == {operation} and link.long_ranges <= 2 * 6 * 5

@@ -1,4 +1,6 @@
-"""The conformance suite pointed at the engines; run by the interpreter that has them (see ``test_engine_conformance``)."""
+"""The conformance suite pointed at the engines; run by the interpreter that has them (see
+``test_engine_conformance``).
+"""
 
 from __future__ import annotations
 
@@ -14,7 +16,9 @@ PRELOAD.append("torch")  # NIXL imports it, which would take seconds in every pr
 
 
 class Slow(TransportConformance):
-    """Engines are not slowed down: enough memory instead, so that a write can be caught in its middle."""
+    """Engines are not slowed down: enough memory instead, so that a write can be caught in its
+    middle.
+    """
 
     big_bytes: ClassVar[int] = 64 << 20
     quiet_s: ClassVar[float] = 0.6
@@ -22,7 +26,9 @@ class Slow(TransportConformance):
 
 
 class TestMooncake(Slow):
-    """In a network namespace with only lo, or with KVPOLL_MOONCAKE_OPEN set on a machine of one's own."""
+    """In a network namespace with only lo, or with KVPOLL_MOONCAKE_OPEN set on a machine of one's
+    own.
+    """
 
     def make(self, node: str, epoch: int, wake: Wake, on_death: Death) -> Transport:
         is_open = bool(os.environ.get("KVPOLL_MOONCAKE_OPEN"))

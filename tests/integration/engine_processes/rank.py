@@ -1,7 +1,8 @@
-"""One process with one transport, told what to do by JSON lines: the writer or the owner of a story.
+"""One process with one transport, told what to do by JSON lines: the writer or the owner of a
+story.
 
-Answers each line with one line. Bytes are never compared with what a peer says: both sides draw the same random pools
-from a seed, so an owner knows every byte that it must hold.
+Answers each line with one line. Bytes are never compared with what a peer says: both sides draw the
+same random pools from a seed, so an owner knows every byte that it must hold.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ PAUSE_S = 0.002
 
 
 class Rank:
-    """The state of this process: memory of ``pages`` pages of ``page_bytes``, one transport, its peers."""
+    """The state of this process: memory of ``pages`` pages of ``page_bytes``, one transport, its
+    peers.
+    """
 
     def __init__(self) -> None:
         self.woken = threading.Event()
@@ -54,11 +57,15 @@ class Rank:
         self.memory = mmap.mmap(file, nbytes)
         self.pool = np.frombuffer(self.memory, np.uint8)
         self.pool[:] = 0 if seed is None else drawn(seed, nbytes)
-        self.transport = transports.make(name, node, epoch, self.woken.set, lambda *life: None, **options)
+        self.transport = transports.make(
+            name, node, epoch, self.woken.set, lambda *life: None, **options
+        )
         each = nbytes // regions
         address = self.pool.ctypes.data
         given = [
-            Region(address + place * each, each, keep=self.memory, file=file if regions == 1 else None)
+            Region(
+                address + place * each, each, keep=self.memory, file=file if regions == 1 else None
+            )
             for place in range(regions)
         ]
         descriptor = self.transport.register(given)
@@ -74,16 +81,25 @@ class Rank:
         self.transport.disconnect(node, epoch)
         return {}
 
-    def post(self, peer: str, source: list[int], target: list[int], nbytes: list[int] | int) -> dict[str, Any]:
+    def post(
+        self, peer: str, source: list[int], target: list[int], nbytes: list[int] | int
+    ) -> dict[str, Any]:
         lengths = np.full(len(source), nbytes) if isinstance(nbytes, int) else np.array(nbytes)
-        copies = Copies(np.array(source, np.int64), np.array(target, np.int64), lengths.astype(np.int64))
+        copies = Copies(
+            np.array(source, np.int64), np.array(target, np.int64), lengths.astype(np.int64)
+        )
         self.woken.clear()
-        return {"handle": self.transport.post(self.peers[peer], copies, Tag(Incarnation(7, 0, 0), 1))}
+        return {
+            "handle": self.transport.post(self.peers[peer], copies, Tag(Incarnation(7, 0, 0), 1))
+        }
 
     def await_begun(self, limit_s: float) -> dict[str, Any]:
         """Until the engine holds a part of a write, or the limit."""
         until = time.monotonic() + limit_s
-        while not (begun := any(peer.holds for peer in self.peers.values())) and time.monotonic() < until:
+        while (
+            not (begun := any(peer.holds for peer in self.peers.values()))
+            and time.monotonic() < until
+        ):
             time.sleep(PAUSE_S)
         return {"begun": begun}
 
@@ -128,7 +144,9 @@ class Rank:
         return seen
 
     def check(self, seed: int, source: list[int], target: list[int], nbytes: int) -> dict[str, Any]:
-        """Do the copies of the pool of ``seed`` lie here byte by byte, and is every other byte zero?"""
+        """Do the copies of the pool of ``seed`` lie here byte by byte, and is every other byte
+        zero?
+        """
         wanted = np.zeros_like(self.pool)
         theirs = drawn(seed, len(self.pool))
         for start, end in zip(source, target, strict=True):

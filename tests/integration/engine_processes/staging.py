@@ -46,7 +46,12 @@ class Stage:
 
     def __init__(self, isolated: bool, **environment: str) -> None:
         self._processes = ExitStack()
-        self.environment = {**os.environ, "PYTHONPATH": PATH, "PYTHONDONTWRITEBYTECODE": "1", **environment}
+        self.environment = {
+            **os.environ,
+            "PYTHONPATH": PATH,
+            "PYTHONDONTWRITEBYTECODE": "1",
+            **environment,
+        }
         self.command = [sys.executable, "-P"]
         if isolated:
             self._isolate()
@@ -54,7 +59,9 @@ class Stage:
     def _isolate(self) -> None:
         """A process that holds the namespace open; ranks enter it."""
         script = "ip link set lo up && echo up && exec sleep 600"
-        holder = self._processes.enter_context(processes.Process(["unshare", "-rn", "sh", "-c", script]))
+        holder = self._processes.enter_context(
+            processes.Process(["unshare", "-rn", "sh", "-c", script])
+        )
         assert holder.read_line() == "up"
         enter = ["nsenter", "--preserve-credentials", "-U", "-n", "-t", str(holder.pid)]
         self.command = [*enter, *self.command]
@@ -63,9 +70,14 @@ class Stage:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self._processes.close()
 
     def rank(self) -> Rank:
-        return self._processes.enter_context(Rank([*self.command, HERE / "rank.py"], env=self.environment))
+        return self._processes.enter_context(
+            Rank([*self.command, HERE / "rank.py"], env=self.environment)
+        )

@@ -1,7 +1,9 @@
-"""SGLang's own prefill and decode classes against the two bootstrap servers whose ports are given. Nothing is forced.
+"""SGLang's own prefill and decode classes against the two bootstrap servers whose ports are given.
+Nothing is forced.
 
-On the first server an engine of one rank registers, and one request is transferred from it to a decode rank that has
-found it there. On the second an engine of two tensor-parallel ranks registers one by one, the first of them twice.
+On the first server an engine of one rank registers, and one request is transferred from it to a
+decode rank that has found it there. On the second an engine of two tensor-parallel ranks registers
+one by one, the first of them twice.
 """
 
 from __future__ import annotations
@@ -27,19 +29,32 @@ def one_request(pair: Pair) -> dict[str, Any]:
     pair.prefill_memory.pages[0][3] = 7
     sender, receiver = pair.handshake(ROOM, 3)
     send(sender, 3)
-    until(lambda: receiver.poll() == KVPoll.Success and sender.poll() == KVPoll.Success, "the transfer")
+    until(
+        lambda: receiver.poll() == KVPoll.Success and sender.poll() == KVPoll.Success,
+        "the transfer",
+    )
     arrived = pair.decode_memory.pages[0]
     moved = bool((arrived[3] == 7).all()) and not np.delete(arrived, 3, axis=0).any()
     endpoints = [
-        {**info, "rank_port": info["rank_port"] == pair.prefill.rank_port} for info in receiver.bootstrap_infos
+        {**info, "rank_port": info["rank_port"] == pair.prefill.rank_port}
+        for info in receiver.bootstrap_infos
     ]
-    return {"prefill": name(sender.poll()), "decode": name(receiver.poll()), "moved": moved, "endpoints": endpoints}
+    return {
+        "prefill": name(sender.poll()),
+        "decode": name(receiver.poll()),
+        "moved": moved,
+        "endpoints": endpoints,
+    }
 
 
 def dp_ranks(pair: Pair) -> Any:
     """Filed by SGLang's sender, asked for by SGLang's receiver."""
     sender = CommonKVSender.__new__(CommonKVSender)
-    sender.kv_mgr, sender.bootstrap_server_url, sender.bootstrap_room = pair.prefill, pair.address, ROOM
+    sender.kv_mgr, sender.bootstrap_server_url, sender.bootstrap_room = (
+        pair.prefill,
+        pair.address,
+        ROOM,
+    )
     pair.prefill.attn_dp_rank = 5
     sender._register_prefill_dp_rank()
     pair.prefill.attn_dp_rank = 0
@@ -47,7 +62,9 @@ def dp_ranks(pair: Pair) -> Any:
 
 
 def two_ranks(pair: Pair, port: int) -> dict[str, Any]:
-    """Whether decode takes the engine for ready after each registration, and what a receiver then contacts."""
+    """Whether decode takes the engine for ready after each registration, and what a receiver then
+    contacts.
+    """
     address = f"127.0.0.1:{port}"
     manager = pair.prefill
     manager.bootstrap_port, manager.attn_tp_size = port, 2
@@ -58,7 +75,11 @@ def two_ranks(pair: Pair, port: int) -> dict[str, Any]:
         ready.append(pair.decode.try_ensure_parallel_info(address))
     receiver = MooncakeKVReceiver(pair.decode, address, ROOM + 2)
     receiver.init(0)
-    return {"ready": ready, "poll": name(receiver.poll()), "contacted": len(receiver.bootstrap_infos)}
+    return {
+        "ready": ready,
+        "poll": name(receiver.poll()),
+        "contacted": len(receiver.bootstrap_infos),
+    }
 
 
 def main() -> None:
@@ -66,7 +87,12 @@ def main() -> None:
     engine_on_cpu.start_bootstrap = lambda port: None  # it is there already, and it is not SGLang's
     pair = Pair(first)
     info = dataclasses.asdict(pair.decode.prefill_info_table[pair.address])
-    seen = {"info": info, "request": one_request(pair), "dp_ranks": dp_ranks(pair), "two": two_ranks(pair, second)}
+    seen = {
+        "info": info,
+        "request": one_request(pair),
+        "dp_ranks": dp_ranks(pair),
+        "two": two_ranks(pair, second),
+    }
     print(json.dumps(seen), flush=True)
     os._exit(0)  # SGLang leaves threads that never end
 

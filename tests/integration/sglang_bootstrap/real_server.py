@@ -1,4 +1,6 @@
-"""As many of SGLang's own bootstrap servers as are asked for, until standard input ends. Prints their ports as JSON."""
+"""As many of SGLang's own bootstrap servers as are asked for, until standard input ends. Prints
+their ports as JSON.
+"""
 
 from __future__ import annotations
 

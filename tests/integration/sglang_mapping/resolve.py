@@ -1,8 +1,11 @@
-"""SGLang's own rank mapping, asked without a network: reads questions from standard input, prints its answers.
+"""SGLang's own rank mapping, asked without a network: reads questions from standard input, prints
+its answers.
 
 A question: ``prefill`` and ``decode`` (sizes), ``rank`` (TP index of the decode rank), and ``mla``.
-An answer: what ``CommonKVManager._resolve_rank_mapping`` leaves in the PrefillServerInfo, or the refusal's kind.
-The manager's constructor is run for real when ``construct`` is given to the script, which binds a socket for each question.
+An answer: what ``CommonKVManager._resolve_rank_mapping`` leaves in the PrefillServerInfo, or the
+refusal's kind.
+The manager's constructor is run for real when ``construct`` is given to the script, which binds a
+socket for each question.
 """
 
 from __future__ import annotations
@@ -33,12 +36,16 @@ def constructed(question: dict[str, Any]) -> Any:
     width = sizes["tp"]
     arguments = engine_on_cpu.configure(1)
     places = {
-        f"{kind}tp_{name}": value for kind in ("", "attn_", "moe_") for name, value in (("size", width), ("rank", tp))
+        f"{kind}tp_{name}": value
+        for kind in ("", "attn_", "moe_")
+        for name, value in (("size", width), ("rank", tp))
     }
     others = dict.fromkeys(("dp_rank", "attn_dp_rank", "attn_cp_rank", "attn_dcp_rank"), 0)
     stages = SimpleNamespace(world_size=sizes["pp"], rank_in_group=0)
     get_parallel().clear_stamp()
-    get_parallel().override_permanently(**places, **others, pp_size=sizes["pp"], pp_rank=0, pp_group=stages)
+    get_parallel().override_permanently(
+        **places, **others, pp_size=sizes["pp"], pp_rank=0, pp_group=stages
+    )
     args = engine_on_cpu.Memory().described()
     args.engine_rank, args.pp_rank, args.is_hybrid_mla_backend = tp, 0, False
     Manager.__abstractmethods__ = frozenset()
@@ -80,7 +87,8 @@ def answer(question: dict[str, Any], manager: Any) -> dict[str, Any]:
     return {
         "tp_ranks": info.target_tp_ranks,
         "cp_ranks": info.target_cp_ranks,
-        "pp_ranks": list(reversed(info.target_pp_ranks)),  # the order in which _setup_bootstrap_infos asks
+        # the order in which _setup_bootstrap_infos asks
+        "pp_ranks": list(reversed(info.target_pp_ranks)),
         "destinations": info.required_dst_info_num,
         "responses": info.required_prefill_response_num,
         # as _setup_bootstrap_infos marks them
@@ -91,5 +99,7 @@ def answer(question: dict[str, Any], manager: Any) -> dict[str, Any]:
 
 
 make = constructed if sys.argv[1:] == ["construct"] else described
-print(json.dumps([answer(question, make(question)) for question in json.load(sys.stdin)]), flush=True)
+print(
+    json.dumps([answer(question, make(question)) for question in json.load(sys.stdin)]), flush=True
+)
 os._exit(0)

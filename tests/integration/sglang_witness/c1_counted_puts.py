@@ -1,16 +1,27 @@
 """C1: a rank's PUT is applied but answered too late; its own retry is counted as a second rank.
 
-Server, registration with its retry and decode's lookup are SGLang's. Forced is only the timeout of the first answer.
+Server, registration with its retry and decode's lookup are SGLang's. Forced is only the timeout of
+the first answer.
 """
 
 from __future__ import annotations
 
 import requests
-from support.engine_on_cpu import KVPoll, MooncakeKVReceiver, Pair, free_port, name, start_bootstrap, tell
+from support.engine_on_cpu import (
+    KVPoll,
+    MooncakeKVReceiver,
+    Pair,
+    free_port,
+    name,
+    start_bootstrap,
+    tell,
+)
 
 
 def register_with_a_late_answer(manager, port: int) -> int:
-    """Register this rank as one of two; the first answer is lost. Returns the number of PUTs that were sent."""
+    """Register this rank as one of two; the first answer is lost. Returns the number of PUTs that
+    were sent.
+    """
     manager.bootstrap_port, manager.attn_tp_size = port, 2
     sent, put = [], requests.put
 
@@ -30,8 +41,12 @@ def register_with_a_late_answer(manager, port: int) -> int:
 
 def status_of(address: str, tp_rank: int) -> int:
     """Status of ``GET /route`` for one rank; -1 asks whether the whole engine is ready."""
-    others = {key: min(tp_rank, 0) for key in ("prefill_dp_rank", "prefill_cp_rank", "target_pp_rank")}
-    return requests.get(f"http://{address}/route", {**others, "target_tp_rank": tp_rank}, timeout=5).status_code
+    others = {
+        key: min(tp_rank, 0) for key in ("prefill_dp_rank", "prefill_cp_rank", "target_pp_rank")
+    }
+    return requests.get(
+        f"http://{address}/route", {**others, "target_tp_rank": tp_rank}, timeout=5
+    ).status_code
 
 
 def main() -> None:
@@ -39,7 +54,11 @@ def main() -> None:
     address = f"127.0.0.1:{port}"
     start_bootstrap(port)
     puts = register_with_a_late_answer(pair.prefill, port)
-    seen = {"puts_of_rank_0": puts, "engine": status_of(address, -1), "rank_0": status_of(address, 0)}
+    seen = {
+        "puts_of_rank_0": puts,
+        "engine": status_of(address, -1),
+        "rank_0": status_of(address, 0),
+    }
     seen["rank_1"] = status_of(address, 1)
 
     assert pair.decode.try_ensure_parallel_info(address)

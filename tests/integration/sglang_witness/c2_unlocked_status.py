@@ -1,7 +1,8 @@
-"""C2: a prefill worker's Success and decode's ABORT meet between the read and the write of ``update_status``.
+"""C2: a prefill worker's Success and decode's ABORT meet between the read and the write of
+``update_status``.
 
-The listener and the transfer worker are SGLang's own threads and the ABORT is a real frame. Forced is only the order:
-the worker is held after its read, until the listener has stored Failed.
+The listener and the transfer worker are SGLang's own threads and the ABORT is a real frame. Forced
+is only the order: the worker is held after its read, until the listener has stored Failed.
 """
 
 from __future__ import annotations
@@ -13,7 +14,9 @@ from support.engine_on_cpu import KVPoll, MooncakeKVSender, Pair, name, send, te
 
 
 class HeldAfterRead(dict):
-    """``request_status`` that stops whoever has read in order to store Success, and logs what is stored."""
+    """``request_status`` that stops whoever has read in order to store Success, and logs what is
+    stored.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -36,7 +39,9 @@ class HeldAfterRead(dict):
 
 
 def meet(pair: Pair, room: int, clear: bool):
-    """Let the two meet; with ``clear`` the scheduler polls Failed and clears the room before the worker goes on."""
+    """Let the two meet; with ``clear`` the scheduler polls Failed and clears the room before the
+    worker goes on.
+    """
     status = pair.prefill.request_status = HeldAfterRead()
     sender, receiver = pair.handshake(room, slot=room % 8)
     until(lambda: status.log[-1] == "other WaitingForInput", "the listener's end")
@@ -48,7 +53,8 @@ def meet(pair: Pair, room: int, clear: bool):
         assert sender.poll() == KVPoll.Failed
         sender.clear()
     status.may_write.set()
-    # Until the worker is through with its chunk, a sender says Transferring for a room that is Success.
+    # Until the worker is through with its chunk, a sender says Transferring for a room that is
+    # Success.
     until(lambda: room not in pair.prefill._staging_outstanding, "the worker's end")
     return status, sender, receiver
 

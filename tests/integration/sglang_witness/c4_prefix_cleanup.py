@@ -1,8 +1,10 @@
-"""C4: the node at ``h:899`` is lost; what happens to the cached endpoints and the requests of ``h:8998``?
+"""C4: the node at ``h:899`` is lost; what happens to the cached endpoints and the requests of
+``h:8998``?
 
-Three answers: for a request that is doing nothing just then; for one that is sending just then (the order is forced:
-its thread is held after it has taken the cached socket, until the cleanup has closed it); and for one whose decode rank
-has registered with that prefill rank a moment ago (nothing is forced: the cleanup closes the socket with linger 0).
+Three answers: for a request that is doing nothing just then; for one that is sending just then (the
+order is forced: its thread is held after it has taken the cached socket, until the cleanup has
+closed it); and for one whose decode rank has registered with that prefill rank a moment ago
+(nothing is forced: the cleanup closes the socket with linger 0).
 """
 
 from __future__ import annotations
@@ -74,8 +76,14 @@ def quiet_request(pair: Pair, lost: str) -> dict[str, object]:
     """Request 1 has its endpoints and waits; the cleanup runs; then it goes on to its end."""
     receiver, bystander = pair.receiver(1), MooncakeKVReceiver(pair.decode, lost, 2)
     until(lambda: registered(pair), "the registration")
-    seen: dict[str, object] = {"unrelated_address": lose(pair, "elsewhere:1"), "prefix_address": lose(pair, lost)}
-    seen |= {"request_of_lost_node": name(bystander.poll()), "healthy_after_cleanup": name(receiver.poll())}
+    seen: dict[str, object] = {
+        "unrelated_address": lose(pair, "elsewhere:1"),
+        "prefix_address": lose(pair, lost),
+    }
+    seen |= {
+        "request_of_lost_node": name(bystander.poll()),
+        "healthy_after_cleanup": name(receiver.poll()),
+    }
     start(pair, receiver)
     until(lambda: receiver.poll() == KVPoll.Success, "the healthy transfer, over a new socket")
     return seen | {"healthy_at_the_end": name(receiver.poll())}
@@ -93,29 +101,42 @@ def sending_request(pair: Pair, lost: str) -> dict[str, object]:
     lose(pair, lost)
     gate.may_send.set()
     gate.holder.join(10)
-    reason = pair.decode.failure_records.get(3, "").replace(endpoint.removeprefix("tcp://"), "ENDPOINT")
+    reason = pair.decode.failure_records.get(3, "").replace(
+        endpoint.removeprefix("tcp://"), "ENDPOINT"
+    )
     return {"sending_healthy": name(receiver.poll()), "reason": reason}
 
 
 def first_request(pair: Pair, lost: str, room: int):
-    """The first request of a fresh decode rank, with the cleanup just after its registration was sent."""
-    pair.decode = CopyingManager(pair.decode_memory.described(), DisaggregationMode.DECODE, pair.decode.server_args)
+    """The first request of a fresh decode rank, with the cleanup just after its registration was
+    sent.
+    """
+    pair.decode = CopyingManager(
+        pair.decode_memory.described(), DisaggregationMode.DECODE, pair.decode.server_args
+    )
     assert pair.decode.try_ensure_parallel_info(pair.address)
     receiver = pair.receiver(room)
     lose(pair, lost)
-    with contextlib.suppress(TimeoutError):  # far longer than it takes: if it is absent then, it is lost
+    # far longer than it takes: if it is absent then, it is lost
+    with contextlib.suppress(TimeoutError):
         until(lambda: registered(pair), "the registration", 3.0)
     return receiver
 
 
 def registering_request(pair: Pair, lost: str) -> dict[str, object]:
-    """A registration that the cleanup cut off (about two of three are), and what it does to its request."""
+    """A registration that the cleanup cut off (about two of three are), and what it does to its
+    request.
+    """
     receivers = (first_request(pair, lost, room) for room in range(10, 110))
     receiver = next(each for each in receivers if not registered(pair))
     died = threading.Event()
     threading.excepthook = lambda _: died.set()
     sender = start(pair, receiver)
-    return {"prefill_worker_died": died.wait(5), "prefill": name(sender.poll()), "decode": name(receiver.poll())}
+    return {
+        "prefill_worker_died": died.wait(5),
+        "prefill": name(sender.poll()),
+        "decode": name(receiver.poll()),
+    }
 
 
 def main() -> None:

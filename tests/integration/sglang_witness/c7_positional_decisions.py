@@ -1,8 +1,9 @@
 """C7: a later pipeline stage applies stage 0's decisions by position to a queue that differs.
 
-Both queues run the real ``pop_bootstrapped``. They are made to differ by one metadata buffer: stage 1 has none left for
-request b (``finalize_bootstrap`` decides that by itself), so b leaves the queue of stage 0 only. The senders answer
-what they are told; the link between the stages keeps the order of what is sent.
+Both queues run the real ``pop_bootstrapped``. They are made to differ by one metadata buffer: stage
+1 has none left for request b (``finalize_bootstrap`` decides that by itself), so b leaves the queue
+of stage 0 only. The senders answer what they are told; the link between the stages keeps the order
+of what is sent.
 """
 
 from __future__ import annotations
@@ -52,7 +53,9 @@ class Stage:
         )
 
     def add(self, rid: str, poll: KVPoll) -> None:
-        req = MagicMock(rid=rid, metadata_buffer_index=-1, pending_bootstrap=True, origin_input_ids=[1])
+        req = MagicMock(
+            rid=rid, metadata_buffer_index=-1, pending_bootstrap=True, origin_input_ids=[1]
+        )
         req.disagg_kv_sender.poll_pp_consensus.return_value = poll
         req.disagg_kv_sender.pop_decode_prefix_len.return_value = 0
         self.queue.queue.append(req)

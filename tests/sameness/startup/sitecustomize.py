@@ -1,7 +1,8 @@
-"""Records the arcs of ``statemachine/`` in every Python process that has this folder on its PYTHONPATH.
+"""Records the arcs of ``statemachine/`` in every Python process that has this folder on its
+PYTHONPATH.
 
-Servers are forked, and tests kill them. So each process starts its own coverage.py, and a thread appends what is new to
-a file of that process. SIGKILL loses the last ``FLUSH_S`` at most.
+Servers are forked, and tests kill them. So each process starts its own coverage.py, and a thread
+appends what is new to a file of that process. SIGKILL loses the last ``FLUSH_S`` at most.
 """
 
 import atexit
@@ -31,8 +32,12 @@ class Recorder:
             self.coverage.stop()
         self.lock = threading.Lock()
         self.path = Path(FOLDER, f"{uuid.uuid4().hex}.jsonl")
-        self.coverage = coverage.Coverage(data_file=None, branch=True, include="*/statemachine/*", config_file=False)
-        self.coverage.set_option("run:disable_warnings", ["no-data-collected", "trace-changed", "already-imported"])
+        self.coverage = coverage.Coverage(
+            data_file=None, branch=True, include="*/statemachine/*", config_file=False
+        )
+        self.coverage.set_option(
+            "run:disable_warnings", ["no-data-collected", "trace-changed", "already-imported"]
+        )
         self.coverage.start()
         threading.Thread(target=self.repeat, name="sameness", daemon=True).start()
 

@@ -1,6 +1,8 @@
-"""CUDA's rule for what a process may call while one of its threads captures a graph. No kernel is recorded.
+"""CUDA's rule for what a process may call while one of its threads captures a graph. No kernel is
+recorded.
 
-The modes are those of ``cuThreadExchangeStreamCaptureMode``. A forbidden call raises, and invalidates the capture.
+The modes are those of ``cuThreadExchangeStreamCaptureMode``. A forbidden call raises, and
+invalidates the capture.
 """
 
 from __future__ import annotations
@@ -54,7 +56,9 @@ def capturing(graph: Graph, capture_error_mode: str = "global") -> Iterator[None
 
 
 def check(call: str, *, in_every_mode: bool = False) -> None:
-    """Raise if a capture forbids this potentially unsafe call. A wait for the whole device is so ``in_every_mode``."""
+    """Raise if a capture forbids this potentially unsafe call. A wait for the whole device is so
+    ``in_every_mode``.
+    """
     invalidated = [graph for graph in _captures.copy() if in_every_mode or graph.restricts_caller()]
     for graph in invalidated:
         graph.violations.append(f"{threading.current_thread().name} has called {call}")

@@ -1,4 +1,6 @@
-"""The CUDA backend of torch's dispatcher: an operator queues its CPU version on the current stream."""
+"""The CUDA backend of torch's dispatcher: an operator queues its CPU version on the
+current stream.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,12 @@ from support.emulated_cuda.streams import GPUS, current_gpu, current_stream, ind
 
 aten = torch.ops.aten
 
-VIEWS = (aten.view.default, aten.as_strided.default, aten._reshape_alias.default, aten.unfold.default)
+VIEWS = (
+    aten.view.default,
+    aten.as_strided.default,
+    aten._reshape_alias.default,
+    aten.unfold.default,
+)
 TAKE_HOST_INDICES = (aten.index.Tensor_out, aten._index_put_impl_.default)
 SCATTERS = (aten.index_copy, aten.index_copy_, aten._index_put_impl_, aten.scatter, aten.scatter_)
 RETURN_TO_HOST = (aten._local_scalar_dense.default, aten.equal.default)
@@ -29,8 +36,14 @@ def register() -> list[torch.library.Library]:
     """The kernels stay registered as long as the result is kept."""
     named, others = torch.library.Library("aten", "IMPL"), torch.library.Library("_", "IMPL")
     on_cpu = torch.DispatchKeySet(torch.DispatchKey.CPU)
-    table = {each: partial(each.redispatch, on_cpu) for each in (*VIEWS, aten.set_.source_Storage_storage_offset)}
-    table |= {each: partial(_arange, each) for each in (aten.arange.default, aten.arange.start, aten.arange.start_step)}
+    table = {
+        each: partial(each.redispatch, on_cpu)
+        for each in (*VIEWS, aten.set_.source_Storage_storage_offset)
+    }
+    table |= {
+        each: partial(_arange, each)
+        for each in (aten.arange.default, aten.arange.start, aten.arange.start_step)
+    }
     table |= {aten.empty.memory_format: _empty, aten.empty_strided.default: _empty}
     table |= {aten.copy_.default: _copy, aten.index_select.default: _index_select}
     table |= {aten.floor_divide.default: partial(torch.div, rounding_mode="floor")}
@@ -49,16 +62,24 @@ def pin(tensor: torch.Tensor) -> torch.Tensor:
     return tensor
 
 
-def _empty(size: Any, stride: Any = None, *, dtype: Any = None, device: Any = None, **ignored: Any) -> torch.Tensor:
+def _empty(
+    size: Any, stride: Any = None, *, dtype: Any = None, device: Any = None, **ignored: Any
+) -> torch.Tensor:
     graphs.check_allocation("cudaMalloc")
     dtype = dtype or torch.get_default_dtype()
     stride = stride or [math.prod(size[at + 1 :]) for at in range(len(size))]
-    last = sum((count - 1) * step for count, step in zip(size, stride, strict=True)) if all(size) else 0
+    last = (
+        sum((count - 1) * step for count, step in zip(size, stride, strict=True))
+        if all(size)
+        else 0
+    )
     memory = Allocation(GPUS[index_of(device)].use().index, (last + 1) * dtype.itemsize)
     return memory.tensor(memory.address, memory.nbytes).view(dtype).as_strided(size, stride)
 
 
-def _arange(operator: Any, *bounds: Any, dtype: Any = None, device: Any = None, **ignored: Any) -> torch.Tensor:
+def _arange(
+    operator: Any, *bounds: Any, dtype: Any = None, device: Any = None, **ignored: Any
+) -> torch.Tensor:
     values = operator(*bounds, dtype=dtype)
     result = _empty(values.shape, dtype=values.dtype, device=device)
     current_stream(device).launch(partial(backing(result).copy_, values))
@@ -72,7 +93,9 @@ def _index_select(source: torch.Tensor, axis: int, index: torch.Tensor) -> torch
 
 
 def _copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False) -> torch.Tensor:
-    """Between GPUs, torch orders a copy with the current streams of both. Only pinned host memory does not block."""
+    """Between GPUs, torch orders a copy with the current streams of both. Only pinned host memory
+    does not block.
+    """
     streams = [current_stream(each.device) for each in (source, target) if each.is_cuda]
     copying, other = streams[0], streams[-1]
     if other is not copying:
@@ -80,32 +103,52 @@ def _copy(target: torch.Tensor, source: torch.Tensor, non_blocking: bool = False
     copying.launch(partial(backing(target).copy_, backing(source)), target.nbytes)
     if other is not copying:
         other.wait_stream(copying)
-    if not all(each.is_cuda or (non_blocking and each.untyped_storage() in _pinned) for each in (source, target)):
+    if not all(
+        each.is_cuda or (non_blocking and each.untyped_storage() in _pinned)
+        for each in (source, target)
+    ):
         copying.synchronize()
     return target
 
 
 def _launch(operator: Any, *arguments: Any, **named: Any) -> Any:
-    """Any other operator. torch has allocated its result, and calls the variant that works in place or takes ``out``."""
-    tensors = [each for each in _pytree.tree_leaves((arguments, named)) if isinstance(each, torch.Tensor)]
+    """Any other operator. torch has allocated its result, and calls the variant that works in place
+    or takes ``out``.
+    """
+    tensors = [
+        each for each in _pytree.tree_leaves((arguments, named)) if isinstance(each, torch.Tensor)
+    ]
     devices = {each.device for each in tensors if each.is_cuda or each.ndim}
     stream = current_stream(next(each.device for each in tensors if each.is_cuda))
     if operator in TAKE_HOST_INDICES and torch.device("cpu") in devices:
         devices.remove(torch.device("cpu"))
         stream.synchronize()  # they are copied from pageable memory
     if len(devices) > 1:
-        raise RuntimeError(f"{operator}: expected all tensors on the same device, found {sorted(map(str, devices))}")
-    is_sorting_scatter = operator.overloadpacket in SCATTERS and torch.are_deterministic_algorithms_enabled()
-    if is_sorting_scatter and not arguments[0].is_contiguous():  # see index_put_with_sort_kernel in torch
-        raise RuntimeError(f"{operator} would write back a copy of its whole target, and undo other streams' writes")
-    # An input that is also ``out`` must stay one object, or the CPU's kernel would first copy all of it onto itself.
+        raise RuntimeError(
+            f"{operator}: expected all tensors on the same device, found {sorted(map(str, devices))}"
+        )
+    is_sorting_scatter = (
+        operator.overloadpacket in SCATTERS and torch.are_deterministic_algorithms_enabled()
+    )
+    # see index_put_with_sort_kernel in torch
+    if is_sorting_scatter and not arguments[0].is_contiguous():
+        raise RuntimeError(
+            f"{operator} would write back a copy of its whole target, and undo other streams' writes"
+        )
+    # An input that is also ``out`` must stay one object, or the CPU's kernel would first copy all
+    # of it onto itself.
     operands = {id(each): backing(each) if each.is_cuda else each.clone() for each in tensors}
-    on_host = _pytree.tree_map_only(torch.Tensor, lambda each: operands[id(each)], (arguments, named))
-    kernel = partial(operator.overloadpacket, *on_host[0], **on_host[1])  # scalar tensors arrive as numbers
+    on_host = _pytree.tree_map_only(
+        torch.Tensor, lambda each: operands[id(each)], (arguments, named)
+    )
+    # scalar tensors arrive as numbers
+    kernel = partial(operator.overloadpacket, *on_host[0], **on_host[1])
     if operator in RETURN_TO_HOST:
         stream.synchronize()
         return kernel()
     if not operator._schema.is_mutable:
-        raise NotImplementedError(f"the emulated GPU lacks {operator}; add it to the table in register()")
+        raise NotImplementedError(
+            f"the emulated GPU lacks {operator}; add it to the table in register()"
+        )
     stream.launch(kernel, getattr(arguments[-1], "nbytes", 0))
     return named.get("out", arguments[0])

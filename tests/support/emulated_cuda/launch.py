@@ -1,4 +1,6 @@
-"""Runs pytest in a process with emulated GPUs. By hand: ``python tests/support/emulated_cuda/launch.py tests/gpu``."""
+"""Runs pytest in a process with emulated GPUs. By hand: ``python
+tests/support/emulated_cuda/launch.py tests/gpu``.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +21,13 @@ IS_EMULATED = "KVPOLL_EMULATED_CUDA" in os.environ
 
 
 def environment(at_startup: bool = True) -> dict[str, str]:
-    """at_startup: False leaves it to the tests to call ``install``, after they have imported their engine."""
+    """at_startup: False leaves it to the tests to call ``install``, after they have imported their
+    engine.
+    """
     paths = [HERE / "startup" if at_startup else "", TESTS, os.environ.get("PYTHONPATH")]
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    inherited = {
+        name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")
+    }
     own = {"KVPOLL_EMULATED_CUDA": "1", "CUDA_VISIBLE_DEVICES": ""}
     return inherited | own | {"PYTHONPATH": os.pathsep.join(map(str, filter(None, paths)))}
 
@@ -37,9 +43,16 @@ def run(*arguments: str | Path, at_startup: bool = True) -> str:
     """Run pytest with these arguments, and return its output. Fails unless it passes."""
     require_cpu_torch()
     ended = subprocess.run(
-        [*PYTEST, *arguments], env=environment(at_startup), capture_output=True, text=True, timeout=LIMIT_S, check=False
+        [*PYTEST, *arguments],
+        env=environment(at_startup),
+        capture_output=True,
+        text=True,
+        timeout=LIMIT_S,
+        check=False,
     )
-    assert ended.returncode == 0, f"status {ended.returncode}\n{ended.stdout[-12000:]}\n{ended.stderr[:6000]}"
+    assert ended.returncode == 0, (
+        f"status {ended.returncode}\n{ended.stdout[-12000:]}\n{ended.stderr[:6000]}"
+    )
     return ended.stdout
 
 

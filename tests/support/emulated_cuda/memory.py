@@ -1,4 +1,6 @@
-"""Device memory. An allocation is one mapping: a protected half that tensors point to, then the half with the bytes."""
+"""Device memory. An allocation is one mapping: a protected half that tensors point to, then the
+half with the bytes.
+"""
 
 from __future__ import annotations
 
@@ -26,18 +28,29 @@ def on_allocation(allocation: Allocation) -> None:
 
 
 class _DLTensor(ctypes.Structure):
-    _fields_ = (("data", ctypes.c_void_p), ("device_type", ctypes.c_int32), ("device_id", ctypes.c_int32))
+    _fields_ = (
+        ("data", ctypes.c_void_p),
+        ("device_type", ctypes.c_int32),
+        ("device_id", ctypes.c_int32),
+    )
 
 
 _open_capsule = ctypes.pythonapi["PyCapsule_GetPointer"]
-_open_capsule.argtypes, _open_capsule.restype = (ctypes.py_object, ctypes.c_char_p), ctypes.POINTER(_DLTensor)
+_open_capsule.argtypes, _open_capsule.restype = (
+    (ctypes.py_object, ctypes.c_char_p),
+    ctypes.POINTER(_DLTensor),
+)
 
 
 class Allocation(mmap.mmap):
-    """Memory of GPU ``index``, which lives as long as a tensor uses it. handle: of ``share``, to map that memory."""
+    """Memory of GPU ``index``, which lives as long as a tensor uses it. handle: of ``share``, to
+    map that memory.
+    """
 
     def __new__(cls, index: int, nbytes: int, handle: bytes | None = None) -> Allocation:
-        return super().__new__(cls, -1, 2 * (nbytes // mmap.PAGESIZE + 1) * mmap.PAGESIZE, mmap.MAP_PRIVATE)
+        return super().__new__(
+            cls, -1, 2 * (nbytes // mmap.PAGESIZE + 1) * mmap.PAGESIZE, mmap.MAP_PRIVATE
+        )
 
     def __init__(self, index: int, nbytes: int, handle: bytes | None = None) -> None:
         self.index, self.nbytes, self.handle, self.half = index, nbytes, handle, len(self) // 2
@@ -51,7 +64,9 @@ class Allocation(mmap.mmap):
             self._map(handle)
 
     def tensor(self, address: int, nbytes: int) -> torch.Tensor:
-        """A part of it as uint8 on the GPU. DLPack is the one way to give torch both a pointer and its device."""
+        """A part of it as uint8 on the GPU. DLPack is the one way to give torch both a pointer and
+        its device.
+        """
         capsule = np.frombuffer(self, np.uint8, nbytes, address - self.address).__dlpack__()
         described = _open_capsule(capsule, b"dltensor").contents
         described.device_type, described.device_id = DLPACK_CUDA, self.index
@@ -81,7 +96,9 @@ def allocation_at(address: int) -> Allocation | None:
     """The allocation that a device pointer lies in; None for a host pointer."""
     exact = _allocations.get(address)
     candidates = [exact] if exact else (each() for each in _allocations.valuerefs())
-    return next((each for each in candidates if each and 0 <= address - each.address < each.half), None)
+    return next(
+        (each for each in candidates if each and 0 <= address - each.address < each.half), None
+    )
 
 
 def bus_address(address: int) -> int:
@@ -98,5 +115,7 @@ def backing(tensor: torch.Tensor) -> torch.Tensor:
         return torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
     found = allocation_at(tensor.untyped_storage().data_ptr())
     assert found is not None
-    rest = torch.frombuffer(found, dtype=tensor.dtype, offset=found.half + tensor.data_ptr() - found.address)
+    rest = torch.frombuffer(
+        found, dtype=tensor.dtype, offset=found.half + tensor.data_ptr() - found.address
+    )
     return rest.as_strided(tensor.shape, tensor.stride())

@@ -1,4 +1,6 @@
-"""GPUs, streams and events. There is no device thread: whoever waits for a kernel runs it, so no timing is involved."""
+"""GPUs, streams and events. There is no device thread: whoever waits for a kernel runs it, so no
+timing is involved.
+"""
 
 from __future__ import annotations
 
@@ -59,9 +61,12 @@ class Stream:
         """Run the first ``count`` kernels, and no later one."""
         gpu = self.gpu
         if self is gpu.default and gpu.stalls is not None and not _thread.is_polling:
-            gpu.stalls.append((threading.current_thread().name, "".join(traceback.format_stack(limit=8))))
+            gpu.stalls.append(
+                (threading.current_thread().name, "".join(traceback.format_stack(limit=8)))
+            )
         while self.finished < count:
-            # The holder may go on to a later kernel that waits for this thread's stream, so the count is checked again.
+            # The holder may go on to a later kernel that waits for this thread's stream, so the
+            # count is checked again.
             if self._running.acquire(timeout=0.001):
                 try:
                     if self.finished < count:
@@ -131,10 +136,13 @@ class Event:
 
 
 class Gpu:
-    """One device. Tests may clear ``running`` to pause it, and set ``bytes_per_s`` for all but the default stream.
+    """One device. Tests may clear ``running`` to pause it, and set ``bytes_per_s`` for all but the
+    default stream.
 
-    users, copiers: the names of the threads that needed its context, and that queued kernels beside the default stream.
-    events: how many were recorded. pinned: the sizes of the pinned buffers that were allocated in its context.
+    users, copiers: the names of the threads that needed its context, and that queued kernels beside
+        the default stream.
+    events: how many were recorded. pinned: the sizes of the pinned buffers that were allocated in
+        its context.
     """
 
     def __init__(self, index: int) -> None:
@@ -205,7 +213,9 @@ def stream_selected(stream: Stream) -> Iterator[None]:
 
 @contextmanager
 def model_running(may_wait: tuple[str, ...] = ()) -> Iterator[None]:
-    """Fails if a thread waits for a default stream meanwhile. may_wait: how the names of exempt threads begin."""
+    """Fails if a thread waits for a default stream meanwhile. may_wait: how the names of exempt
+    threads begin.
+    """
     stalls: list[tuple[str, str]] = []
     for gpu in GPUS:
         gpu.stalls = stalls
@@ -215,12 +225,16 @@ def model_running(may_wait: tuple[str, ...] = ()) -> Iterator[None]:
         for gpu in GPUS:
             gpu.stalls = None
     for thread, stack in stalls:
-        assert thread.startswith(may_wait), f"{thread} has synchronized the model's stream:\n{stack}"
+        assert thread.startswith(may_wait), (
+            f"{thread} has synchronized the model's stream:\n{stack}"
+        )
 
 
 @contextmanager
 def gpu_0_unused() -> Iterator[None]:
-    """Start with idle GPUs. Fails if a thread uses GPU 0, as one does that has not selected its own."""
+    """Start with idle GPUs. Fails if a thread uses GPU 0, as one does that has not selected its
+    own.
+    """
     for gpu in GPUS:
         gpu.reset()
     try:

@@ -1,4 +1,6 @@
-"""Puts the emulator behind ``torch.cuda`` and the other Python entry points that a CPU build lacks."""
+"""Puts the emulator behind ``torch.cuda`` and the other Python entry points that a CPU
+build lacks.
+"""
 
 from __future__ import annotations
 
@@ -43,11 +45,16 @@ def install() -> object:
         _sleep=lambda cycles: None,
     )
     torch._C._cuda_hasPrimaryContext = lambda index: bool(GPUS[index].users)
-    torch.UntypedStorage._share_cuda_, torch.UntypedStorage._new_shared_cuda = _share, staticmethod(_open_shared)
+    torch.UntypedStorage._share_cuda_, torch.UntypedStorage._new_shared_cuda = (
+        _share,
+        staticmethod(_open_shared),
+    )
     torch.Tensor.pin_memory = lambda self: kernels.pin(self.clone())
     torch.Tensor.cuda = lambda self, device=None: self.to(torch.device("cuda", index_of(device)))
     torch.as_tensor = _with_array_interface(torch.as_tensor)
-    torch.empty, torch.ones, torch.zeros = map(_with_pinning, (torch.empty, torch.ones, torch.zeros))
+    torch.empty, torch.ones, torch.zeros = map(
+        _with_pinning, (torch.empty, torch.ones, torch.zeros)
+    )
     return kernels.register()
 
 
@@ -61,26 +68,44 @@ class _LibraryOrDriver(ctypes.CDLL):
 
 
 def _allow_device_guards() -> None:
-    """torch's C++ refuses a device type without a guard. The CPU's has no state, so it can serve both."""
+    """torch's C++ refuses a device type without a guard. The CPU's has no state, so it can serve
+    both.
+    """
     c10 = ctypes.CDLL(str(Path(torch.__file__).parent / "lib" / "libc10.so"))
     registry = ctypes.c_void_p.in_dll(c10, "_ZN3c104impl26device_guard_impl_registryE")
     ctypes.pointer(registry)[1] = registry.value
 
 
 def _is_available() -> bool:
-    """Only for kvpoll and its tests. An engine, or torch itself, would go on to load CUDA libraries."""
+    """Only for kvpoll and its tests. An engine, or torch itself, would go on to load CUDA
+    libraries.
+    """
     caller = sys._getframe(1)
-    return caller.f_globals["__name__"].startswith("kvpoll.") or TESTS in Path(caller.f_code.co_filename).parents
+    return (
+        caller.f_globals["__name__"].startswith("kvpoll.")
+        or TESTS in Path(caller.f_code.co_filename).parents
+    )
 
 
 def _share(storage: torch.UntypedStorage) -> tuple[Any, ...]:
     found = allocation_at(storage.data_ptr())
     if found is None or "expandable_segments:True" in os.environ.get("PYTORCH_CUDA_ALLOC_CONF", ""):
         raise RuntimeError("CUDA error: invalid argument")
-    return found.index, found.share(), storage.nbytes(), storage.data_ptr() - found.address, b"", 0, b"", False
+    return (
+        found.index,
+        found.share(),
+        storage.nbytes(),
+        storage.data_ptr() - found.address,
+        b"",
+        0,
+        b"",
+        False,
+    )
 
 
-def _open_shared(index: int, handle: bytes, nbytes: int, offset: int, *counter_and_event: Any) -> torch.UntypedStorage:
+def _open_shared(
+    index: int, handle: bytes, nbytes: int, offset: int, *counter_and_event: Any
+) -> torch.UntypedStorage:
     mapped = Allocation(GPUS[index].use().index, offset + nbytes, handle)
     return mapped.tensor(mapped.address + offset, nbytes).untyped_storage()
 
@@ -89,7 +114,8 @@ def _with_pinning(create: Any) -> Any:
     @functools.wraps(create)
     def wrapper(*arguments: Any, pin_memory: bool = False, **named: Any) -> torch.Tensor:
         tensor = create(*arguments, **named)
-        if pin_memory and create.__name__ == "empty":  # malloc could return the bytes of an earlier test
+        # malloc could return the bytes of an earlier test
+        if pin_memory and create.__name__ == "empty":
             ctypes.memset(tensor.data_ptr(), UNINITIALIZED, tensor.nbytes)
         if pin_memory:
             streams.current_gpu().pinned.append(kernels.pin(tensor).nbytes)
@@ -103,7 +129,9 @@ def _with_array_interface(convert: Any) -> Any:
 
     @functools.wraps(convert)
     def wrapper(data: Any, *arguments: Any, **named: Any) -> torch.Tensor:
-        if not torch.is_tensor(data) and (interface := getattr(data, "__cuda_array_interface__", None)):
+        if not torch.is_tensor(data) and (
+            interface := getattr(data, "__cuda_array_interface__", None)
+        ):
             found = allocation_at(address := interface["data"][0])
             assert found is not None and interface["typestr"] == "|u1", "not bytes on a GPU"
             data = found.tensor(address, *interface["shape"])

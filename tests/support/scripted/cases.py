@@ -30,8 +30,14 @@ SHAPES = {
     "mla": {"prefill": {"tp": 2}, "mla": True},
     "pp": {"prefill": {"pp": 2}},
     "dp by room": {"prefill": {"dp": 2}},
-    "dp by lookup": {"prefill": {"dp": 2, "tp": 2}, "decode": {"tp": 2}, "load_balance": "total_requests"},
-    "groups": {"groups": {"window": {"tokens": 1024}, "draft": {"optional": True, "on": "prefill"}}},
+    "dp by lookup": {
+        "prefill": {"dp": 2, "tp": 2},
+        "decode": {"tp": 2},
+        "load_balance": "total_requests",
+    },
+    "groups": {
+        "groups": {"window": {"tokens": 1024}, "draft": {"optional": True, "on": "prefill"}}
+    },
 }
 COUNTING = {"counted": {"counts_attempts": True}, "uncounted": {"counts_attempts": False}}
 
@@ -48,11 +54,14 @@ class Case:
     calls: Sequence[tuple[float, Callable]] = ()  # at a time, with the cluster
     facts: Sequence[tuple[float, Callable]] = ()  # likewise, and must return a true value
     host: Mapping = field(default_factory=dict)  # replaces methods of the simulated host
-    most: Mapping[str, int] = field(default_factory=dict)  # start of a message's name or route -> its limit per link
-    sends: Sequence[tuple] = ()  # a rank, such a start, two times, and exactly how many it sends between them
+    # start of a message's name or route -> its limit per link
+    most: Mapping[str, int] = field(default_factory=dict)
+    # a rank, such a start, two times, and exactly how many it sends between them
+    sends: Sequence[tuple] = ()
     silent_from: float = NEVER  # no message or HTTP request is sent later
     limits: Mapping[str, int] = field(default_factory=dict)  # smaller constants of statemachine/
-    stops: tuple = ()  # an engine, the function before whose call it stops, and whether its process exits too
+    # an engine, the function before whose call it stops, and whether its process exits too
+    stops: tuple = ()
     breaks: Sequence[str] = ()  # the invariants that may be violated
 
 
@@ -71,15 +80,30 @@ def problems(case: Case, events: list | None = None) -> list[str]:
 def _simulate(case: Case, events: list) -> list[str]:
     topology = {**case.topology}
     for side in ("prefill", "decode"):
-        topology[side] = {"kv_pages": 16 * len(case.legs), "rows": len(case.legs) + 1} | topology.get(side, {})
-    document = {"format": 3, "title": case.name, "topology": topology, "timing": {"hostile_s": 3 * QUIET_S}}
-    scenario = read(document | {"workload": {"kind": "requests", "requests": []}, "fault": [*case.faults]}, load())
+        topology[side] = {
+            "kv_pages": 16 * len(case.legs),
+            "rows": len(case.legs) + 1,
+        } | topology.get(side, {})
+    document = {
+        "format": 3,
+        "title": case.name,
+        "topology": topology,
+        "timing": {"hostile_s": 3 * QUIET_S},
+    }
+    scenario = read(
+        document | {"workload": {"kind": "requests", "requests": []}, "fault": [*case.faults]},
+        load(),
+    )
     profile = scenario.tuned(load().changed(load().profile("reference"), (), case.values))
     world, sent = World(load(), profile, scenario.topology, 0, trace.Stream()), []
     vars(world).update({"configured": lambda config: config, **case.host})
     world.stream.subscribe_all(events.append)
-    world.stream.subscribe(trace.Sent, lambda each: sent.append((each.t, each.message, each.node, each.to)))
-    world.stream.subscribe(trace.Requested, lambda each: sent.append((each.t, each.route, each.node, each.server)))
+    world.stream.subscribe(
+        trace.Sent, lambda each: sent.append((each.t, each.message, each.node, each.to))
+    )
+    world.stream.subscribe(
+        trace.Requested, lambda each: sent.append((each.t, each.route, each.node, each.server))
+    )
     cluster = ScriptedCluster(world, case.stops)
     found = cluster.found
     injector = Injector(cluster, list(scenario.faults))
@@ -89,23 +113,35 @@ def _simulate(case: Case, events: list) -> list[str]:
         world.after(START_S + at, call, cluster)
     for at, fact in case.facts:
         world.after(
-            START_S + at, lambda at, fact: fact(cluster) or found.append(f"the fact at {at} s is false"), at, fact
+            START_S + at,
+            lambda at, fact: fact(cluster) or found.append(f"the fact at {at} s is false"),
+            at,
+            fact,
         )
     for leg in case.legs:
         world.after(START_S + leg.at, cluster.begin, leg)
     world.env.run(until=max(max(leg.at, leg.by) for leg in case.legs) + QUIET_S)
     cluster.survey()
     world.watch.finish(world.now)
-    found += [f"{name}: {each.text}" for name, each in world.watch.first.items() if name not in case.breaks]
+    found += [
+        f"{name}: {each.text}"
+        for name, each in world.watch.first.items()
+        if name not in case.breaks
+    ]
     found += [*_of_legs(case, cluster), *_of_traffic(case, sent)]
     if "R1" not in case.breaks:
         found += [*_of_rest(cluster), *_of_trace(cluster, events)]
-    return found + [f"fault {name} never fired" for name in (*injector.unfired, *cluster.stops[1:2])]
+    return found + [
+        f"fault {name} never fired" for name in (*injector.unfired, *cluster.stops[1:2])
+    ]
 
 
 def _of_legs(case: Case, cluster: ScriptedCluster) -> Iterator[str]:
     for leg in case.legs:
-        name, (result, t) = f"{leg.engine} room {leg.room}/{leg.attempt}", cluster.ended.get(leg, ("", leg.by))
+        name, (result, t) = (
+            f"{leg.engine} room {leg.room}/{leg.attempt}",
+            cluster.ended.get(leg, ("", leg.by)),
+        )
         free_t, free_by = cluster.freed.get(leg, NEVER), leg.free_by or t + leg.hold_s + 0.2
         if not re.fullmatch(leg.ends, result) or not leg.after <= t <= leg.by:
             yield f"{name}: {result!r} at {t:.2f} s, expected {leg.ends!r} from {leg.after:g} to {leg.by:g} s"
@@ -115,10 +151,20 @@ def _of_legs(case: Case, cluster: ScriptedCluster) -> Iterator[str]:
 
 def _of_traffic(case: Case, sent: list[tuple]) -> Iterator[str]:
     for start, limit in case.most.items():
-        counts = Counter(each[1:] for each in sent if each[1].startswith(start) and each[0] >= START_S)
-        yield from (f"{count} of {link}, expected at most {limit}" for link, count in counts.items() if count > limit)
+        counts = Counter(
+            each[1:] for each in sent if each[1].startswith(start) and each[0] >= START_S
+        )
+        yield from (
+            f"{count} of {link}, expected at most {limit}"
+            for link, count in counts.items()
+            if count > limit
+        )
     for node, start, first, last, count in case.sends:
-        times = [round(t - START_S, 3) for t, name, sender, _ in sent if sender == node and name.startswith(start)]
+        times = [
+            round(t - START_S, 3)
+            for t, name, sender, _ in sent
+            if sender == node and name.startswith(start)
+        ]
         if sum(first <= t < last for t in times) != count:
             yield f"{node} sends {start} at {times[-12:]}, expected {count} from {first} to {last} s"
     if sent[-1][0] > START_S + case.silent_from:
@@ -126,10 +172,20 @@ def _of_traffic(case: Case, sent: list[tuple]) -> Iterator[str]:
 
 
 def _of_trace(cluster: ScriptedCluster, events: list) -> Iterator[str]:
-    """Each engine ends healthy, and the trace has each page, route and fence that a request has used."""
-    yield from (f"{name} does not report healthy again" for name, is_well in cluster.health.items() if not is_well)
+    """Each engine ends healthy, and the trace has each page, route and fence that a request has
+    used.
+    """
+    yield from (
+        f"{name} does not report healthy again"
+        for name, is_well in cluster.health.items()
+        if not is_well
+    )
     seen = Counter(getattr(each, "fact", type(each).__name__) for each in events)
-    for event, step in (("Addressed", "MetadataSent"), ("Fenced", "WritesRefused"), ("Reserved", "PagesReserved")):
+    for event, step in (
+        ("Addressed", "MetadataSent"),
+        ("Fenced", "WritesRefused"),
+        ("Reserved", "PagesReserved"),
+    ):
         if seen[event] < seen[step]:
             yield f"the trace has {seen[event]} of {event} for {seen[step]} of {step}"
     renewals = sum(getattr(each, "actions", ()).count("RenewDeadline") for each in events)
@@ -147,4 +203,6 @@ def _of_rest(cluster: ScriptedCluster) -> Iterator[str]:
             yield f"{worker.node} has not recovered"
         if any(each.state.misses for each in worker.rank.peers.instances() if not each.is_replaced):
             yield f"{worker.node} still doubts a peer"
-        yield from (f"{path} is not empty" for path in recounts.leftovers(worker.rank, worker.node, set()))
+        yield from (
+            f"{path} is not empty" for path in recounts.leftovers(worker.rank, worker.node, set())
+        )

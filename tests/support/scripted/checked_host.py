@@ -1,4 +1,6 @@
-"""The host of one scripted rank. It checks that each call of the rank has a reason, and passes it to the simulator."""
+"""The host of one scripted rank. It checks that each call of the rank has a reason, and passes it
+to the simulator.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ WAKE_UPS = {
     "_unpark": lambda rank, entry: entry.is_parked,
     "_confirm_retry": lambda rank, own: own.attempt and not rank.client.engine.counts_attempts,
     "_expire_numbers": lambda rank: rank.numbers._ended,
-    "_check_device": lambda rank: (rank.in_use if rank.role == "receiver" else not rank.is_quiet) and not rank.stopped,
+    "_check_device": lambda rank: (
+        (rank.in_use if rank.role == "receiver" else not rank.is_quiet) and not rank.stopped
+    ),
     "_renew": lambda rank: rank.entries and rank.renewal_s and (rank.parked or not rank.stopped),
     "_refresh": lambda rank: rank.registrar.accepted,
     "_next_slice": lambda rank: not rank.timers._left_in_slice,
@@ -29,7 +33,9 @@ WAKE_UPS = {
 
 
 class CheckedHost:
-    """watched: the peers that get heartbeats. reasons: of failures, by request. counts: of log lines and drops."""
+    """watched: the peers that get heartbeats. reasons: of failures, by request. counts: of log
+    lines and drops.
+    """
 
     def __init__(self, world, worker):
         self.world, self.worker, self.node = world, worker, worker.node
@@ -73,7 +79,9 @@ class CheckedHost:
             self.worker.require(WAKE_UPS[name](self.rank, *given), f"needless timer for {name}")
         if key is not None:
             self._pending.add(key)
-        self.cluster.scheduled(self.worker.engine, arguments[1] if given is not arguments else function)
+        self.cluster.scheduled(
+            self.worker.engine, arguments[1] if given is not arguments else function
+        )
         self.world.after(delay_s, self._wake, key, function, arguments)
 
     later = after
@@ -90,7 +98,9 @@ class CheckedHost:
             self.worker.stepped(event)
         elif isinstance(event, trace.Fenced):
             local = self._local(event.incarnation)
-            self._needs(self.fences and local and local.lease in ("Draining", "Quarantined"), "fence")
+            self._needs(
+                self.fences and local and local.lease in ("Draining", "Quarantined"), "fence"
+            )
         self.world.emit(event)
 
     def mark(self, node, mark):
@@ -104,13 +114,18 @@ class CheckedHost:
         if not reason:
             self.reasons.pop(own.pair, None)
         else:
-            self.worker.require("paused or hung" not in reason or self.rank.is_stalled, "a running engine is blamed")
+            self.worker.require(
+                "paused or hung" not in reason or self.rank.is_stalled, "a running engine is blamed"
+            )
             self.reasons.setdefault(own.pair, reason)
 
     # -- peers
 
     def watch_peer(self, node, peer):
-        self._needs(all((each.name, each.epoch) != (peer.name, peer.epoch) for each in self.watched), "watch")
+        self._needs(
+            all((each.name, each.epoch) != (peer.name, peer.epoch) for each in self.watched),
+            "watch",
+        )
         self.watched.add(peer)
         self.met.add(peer)
         self.world.watch_peer(node, peer)
@@ -125,7 +140,9 @@ class CheckedHost:
 
     def send(self, node, to, message):
         self._needs(self._is_due(to, message), f"or wrong {message}")
-        self.worker.require(any(each.name == to for each in self.met), f"{to} gets a message, and never a heartbeat")
+        self.worker.require(
+            any(each.name == to for each in self.met), f"{to} gets a message, and never a heartbeat"
+        )
         self.counts[type(message).__name__] += 1
         self.cluster.sent(to, message)
         self.world.send(node, to, message)
@@ -141,10 +158,23 @@ class CheckedHost:
                 return message.cause and not self._is_live(message.sender)
             case messages.KeepAlive():
                 is_truthful = message.has_published == (message.sender.pair in rank.held)
-                return is_truthful and self._is_live(message.sender) and rank.renewal_s and not rank.stopped
+                return (
+                    is_truthful
+                    and self._is_live(message.sender)
+                    and rank.renewal_s
+                    and not rank.stopped
+                )
             case messages.WriteRequest():
-                asking = [each.node for each in rank.decodes.of(message.sender) if each.asks_first and each.pages]
-                return to in asking and self._is_live(message.sender) and message.sender.pair not in rank.held
+                asking = [
+                    each.node
+                    for each in rank.decodes.of(message.sender)
+                    if each.asks_first and each.pages
+                ]
+                return (
+                    to in asking
+                    and self._is_live(message.sender)
+                    and message.sender.pair not in rank.held
+                )
             case messages.WriteGrant():
                 return self._is_live(message.sender) and message.sender.pair in rank.held
             case messages.Leaving() | messages.Goodbye():
@@ -153,13 +183,20 @@ class CheckedHost:
 
     def _is_published(self, to, addressed, destination):
         own, routes = destination.incarnation, self.rank.routes[destination.incarnation.pair]
-        is_dummy = self.topology.mla and to.partition("/tp")[2] != routes[0].node.partition("/tp")[2]
+        is_dummy = (
+            self.topology.mla and to.partition("/tp")[2] != routes[0].node.partition("/tp")[2]
+        )
         if not self._is_live(own):
-            return is_dummy and not destination.pages and not self.rank.peers.is_quiet(to, addressed.epoch)
+            return (
+                is_dummy
+                and not destination.pages
+                and not self.rank.peers.is_quiet(to, addressed.epoch)
+            )
         part = self.worker.by_pair[own.pair]
         return (
             list(destination.pages) == ([] if is_dummy else part.taken)
-            and (destination.row in self.worker.cleared_rows) == (to == routes[0].node and self.rank.config.rows > 0)
+            and (destination.row in self.worker.cleared_rows)
+            == (to == routes[0].node and self.rank.config.rows > 0)
             and (not destination.asks_first or self.path_to(to, addressed.epoch).can_ask)
             and (self.fences or not (destination.asks_first or destination.is_read))
         )
@@ -177,9 +214,16 @@ class CheckedHost:
     # -- the data path
 
     def post(self, writer, own, destination, chunk, first, pages, last, aux=None):
-        part, needs_row = self.worker.by_pair[own.pair], last and destination.row is not None and self.rank.rows.size
-        self._needs(self._is_live(own) and set(pages) <= set(part.taken) and (pages or last), "write")
-        self.worker.require(hasattr(writer, "row") == bool(needs_row), "only a write of the aux row may hold one")
+        part, needs_row = (
+            self.worker.by_pair[own.pair],
+            last and destination.row is not None and self.rank.rows.size,
+        )
+        self._needs(
+            self._is_live(own) and set(pages) <= set(part.taken) and (pages or last), "write"
+        )
+        self.worker.require(
+            hasattr(writer, "row") == bool(needs_row), "only a write of the aux row may hold one"
+        )
         self.world.post(writer, own, destination, chunk, first, pages, last, aux)
 
     def abandon(self, node, own):
@@ -197,7 +241,9 @@ class CheckedHost:
         return self.world.refuse(node, own)
 
     def stop_reads(self, node, own, then):
-        self._needs(any(each.protection == "reads" for each in self.rank.routes[own.pair]), "stop of reads")
+        self._needs(
+            any(each.protection == "reads" for each in self.rank.routes[own.pair]), "stop of reads"
+        )
         self.world.stop_reads(node, own, then)
 
     def open_generation(self, node, generation, then):

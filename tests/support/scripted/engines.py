@@ -30,10 +30,13 @@ CHUNK_PAGES = 2
 
 @dataclass(frozen=True, eq=False)
 class Leg:
-    """One side of a request: what its engine does, and what it must observe. Times are seconds of the script."""
+    """One side of a request: what its engine does, and what it must observe. Times are seconds of
+    the script.
+    """
 
     engine: str
-    ends: str = "ok"  # a pattern for "ok" or the failure cause; "" if the engine declines the request or dies
+    # a pattern for "ok" or the failure cause; "" if the engine declines the request or dies
+    ends: str = "ok"
     by: float = 0.2  # the latest time of that end
     after: float = 0.0  # the earliest
     free_by: float | None = None  # when the pages must be free; by default, soon after the end
@@ -46,10 +49,12 @@ class Leg:
     pages: int = 4
     wait_s: float = 0.0  # from "ready" until it has pages
     gap_s: float = 0.0  # between two chunks
-    device_s: float = 0.0  # until the device is done with pages that the rank was given; negative if it is
+    # until the device is done with pages that the rank was given; negative if it is
+    device_s: float = 0.0
     event: Callable[[], bool] | None = None  # reports that instead, for several requests
     device_fails: bool = False
-    computes_s: float | None = None  # prefill computes the prompt at once, before decode gets the request
+    # prefill computes the prompt at once, before decode gets the request
+    computes_s: float | None = None
     hold_s: float = 0.0  # decode generates for so long
     on_success: str = "commit"  # decode's first call then; or "release", or "abort"
     abort_at: float | None = None  # on the engine's last rank
@@ -78,7 +83,9 @@ class Part(Job):
 
     def poll(self):
         if not self.is_released and not self.entry.is_committed:
-            assert self.rank.report(self.entry) == self.seen, "the rank's events and its report differ"
+            assert self.rank.report(self.entry) == self.seen, (
+                "the rank's events and its report differ"
+            )
         return self.seen[0]
 
     def aux(self):
@@ -138,7 +145,9 @@ class Part(Job):
             self.worker.later(self.leg.gap_s, self._send, end)
 
     def _device(self, work):
-        """Have the device do some work. Returns the function that reports its end, or None if it has ended."""
+        """Have the device do some work. Returns the function that reports its end, or None if it
+        has ended.
+        """
         if self.leg.device_s <= 0:
             work()
             return (lambda: True) if self.leg.device_s else None
@@ -162,14 +171,18 @@ class Part(Job):
             self.commit()
             self.abort("too_late")
             self.commit()
-            assert self.lent and self.chunks == 1, "a committed request must keep its pages, and commit once"
+            assert self.lent and self.chunks == 1, (
+                "a committed request must keep its pages, and commit once"
+            )
             self.worker.later(self.leg.hold_s, self.release)
             return
         if self.leg.on_success == "abort":
             self.abort("aborted")
             self.commit()
         self.release()
-        assert self.chunks == (self.leg.on_success == "release"), "a success counts as committed unless it is aborted"
+        assert self.chunks == (self.leg.on_success == "release"), (
+            "a success counts as committed unless it is aborted"
+        )
 
     def free(self):
         """Reuse the pages, and repeat the calls that must have no effect on a released request."""
@@ -190,14 +203,22 @@ class Part(Job):
 
 
 class ScriptedWorker(Worker):
-    """One rank of a scripted engine. reported_health: what ``can_serve`` was when the rank last announced a change."""
+    """One rank of a scripted engine. reported_health: what ``can_serve`` was when the rank last
+    announced a change.
+    """
 
     def __init__(self, engine, group, node):
         super().__init__(engine, node)
-        place = dict.fromkeys(("pp", "tp", "cp"), 0) | {each[:2]: int(each[2:]) for each in node.split("/")[1:]}
+        place = dict.fromkeys(("pp", "tp", "cp"), 0) | {
+            each[:2]: int(each[2:]) for each in node.split("/")[1:]
+        }
         config = self.host.configured(rank_config(engine, node, **place | {"dp": group.dp}))
-        self.rank = (Receiver if node[0] == "D" else Sender)(CheckedHost(self.host, self), self, config)
-        self.rank.numbers.on_change = lambda room: self.upcoming.update({room: self.rank.upcoming(room)})
+        self.rank = (Receiver if node[0] == "D" else Sender)(
+            CheckedHost(self.host, self), self, config
+        )
+        self.rank.numbers.on_change = lambda room: self.upcoming.update(
+            {room: self.rank.upcoming(room)}
+        )
         self.cleared_rows, self.upcoming, self.untold_polls = set(), {}, []
         self._is_audit_due, self._condition = False, self.condition
         self.group = RankGroup(self.host, self._all_gather)
@@ -210,12 +231,18 @@ class ScriptedWorker(Worker):
     def condition(self):
         """All that the rank's health depends on."""
         rank = self.rank
-        listing = (rank.registrar.state, rank.is_server_down) if rank.role == "sender" else ("Registered", False)
+        listing = (
+            (rank.registrar.state, rank.is_server_down)
+            if rank.role == "sender"
+            else ("Registered", False)
+        )
         return rank.stopped, rank.is_starved, rank.is_draining, *listing
 
     def require(self, holds, problem):
         if not holds:
-            self.host.cluster.found.append(f"{self.node} at {self.host.now - START_S:.3f} s: {problem}")
+            self.host.cluster.found.append(
+                f"{self.node} at {self.host.now - START_S:.3f} s: {problem}"
+            )
 
     def stepped(self, event):
         """The rank has traced a step. The client must get the same news."""
@@ -224,13 +251,17 @@ class ScriptedWorker(Worker):
             if (event.role, event.poll_after) == ("sender", "Failed"):
                 self.rank.host.counts["failed"] += 1
         if event.fact == "DeadlineReached":
-            self.require(self.rank.host.counts[f"deadline_{event.detail}"], "a timeout is not counted")
+            self.require(
+                self.rank.host.counts[f"deadline_{event.detail}"], "a timeout is not counted"
+            )
         self._audit_soon()
 
     def receive(self, message):
         before = dict(self.rank.rooms)
         super().receive(message)
-        self.require(not self.rank.stopped or before == self.rank.rooms, "a stopped rank handles a message")
+        self.require(
+            not self.rank.stopped or before == self.rank.rooms, "a stopped rank handles a message"
+        )
         self._audit_soon()
 
     def _audit_soon(self):
@@ -244,19 +275,34 @@ class ScriptedWorker(Worker):
         if rank.timers.stopped:
             return
         is_well = self.condition == (False, False, False, "Registered", False)
-        self.require(self.health == self.reported_health == is_well, "the health is wrong, or was not announced")
+        self.require(
+            self.health == self.reported_health == is_well,
+            "the health is wrong, or was not announced",
+        )
         self.require(not self.untold_polls, "the client has missed a change of a poll")
-        self.require(rank.host.counts["failed"] == rank.host.counts["abandoned"], "failed writes are not cancelled")
+        self.require(
+            rank.host.counts["failed"] == rank.host.counts["abandoned"],
+            "failed writes are not cancelled",
+        )
         is_busy = any(each.lent or not each.is_released for each in self.jobs.values())
-        self.require(not rank.is_drained or (rank.is_draining and not is_busy), "the rank is drained too early")
+        self.require(
+            not rank.is_drained or (rank.is_draining and not is_busy),
+            "the rank is drained too early",
+        )
         for room in () if self.engine.counts_attempts else {*self.upcoming, *rank.rooms}:
-            if not any(each.is_replaced or each.state.misses for each in rank.host.met):  # a loss is not announced
-                self.require(self.upcoming.get(room, 0) == rank.upcoming(room), "the next attempt was not announced")
+            # a loss is not announced
+            if not any(each.is_replaced or each.state.misses for each in rank.host.met):
+                self.require(
+                    self.upcoming.get(room, 0) == rank.upcoming(room),
+                    "the next attempt was not announced",
+                )
         for problem in recounts.problems(rank):
             self.require(False, problem)
 
     def _all_gather(self, message):
-        """A simulated collective cannot block, so a first step only hands in the message, and raises."""
+        """A simulated collective cannot block, so a first step only hands in the message, and
+        raises.
+        """
         self.message, everyone, self.everyone = message, self.everyone, None
         if everyone is None:
             raise BlockingIOError
@@ -314,9 +360,14 @@ class ScriptedWorker(Worker):
     def pages_freed(self, own, pages, were_taken):
         host = self.rank.host
         if were_taken and self.rank.role == "receiver" and host.fences:
-            self.require(host.counts["refused", own.pair], "pages are free before their writes are refused")
+            self.require(
+                host.counts["refused", own.pair], "pages are free before their writes are refused"
+            )
         for page in pages:
-            self.require((page in self.by_pair[own.pair].taken) == were_taken, "pages_freed contradicts pages_taken")
+            self.require(
+                (page in self.by_pair[own.pair].taken) == were_taken,
+                "pages_freed contradicts pages_taken",
+            )
             self.by_pair[own.pair].lent.remove(page)
         self.host.cluster.wake(self)
 
@@ -325,11 +376,16 @@ class ScriptedWorker(Worker):
         self.read_pages(self.rank, entry)
 
     def health_changed(self):
-        self.require(self._condition != self.condition or self.rank.is_draining, "needless health event")
+        self.require(
+            self._condition != self.condition or self.rank.is_draining, "needless health event"
+        )
         self.reported_health, self._condition = self.health, self.condition
         super().health_changed()
         is_well = all(each.health for each in self.engine.workers.values())
-        self.require(self.host.cluster.health[self.engine.name] == is_well, "the engine misreports its health")
+        self.require(
+            self.host.cluster.health[self.engine.name] == is_well,
+            "the engine misreports its health",
+        )
 
 
 class _Scripted:
@@ -346,12 +402,16 @@ class _Decode(_Scripted, DecodeEngine):
 
 
 class ScriptedCluster(Cluster):
-    """ended: leg -> its result and time. freed: leg -> when its pages were free. found: the problems so far."""
+    """ended: leg -> its result and time. freed: leg -> when its pages were free. found: the
+    problems so far.
+    """
 
     def __init__(self, world, stops):
         super().__init__(world)
         self.stops, self.messages, self.health = stops, [], {}
-        world.stream.subscribe(HealthReported, lambda event: self.health.update({event.node: event.healthy}))
+        world.stream.subscribe(
+            HealthReported, lambda event: self.health.update({event.node: event.healthy})
+        )
         self.ended, self.freed, self._awake, self.found = {}, {}, set(), []
 
     def make_prefill(self, number):
@@ -370,7 +430,10 @@ class ScriptedCluster(Cluster):
             return
         *_, last = [worker.begin(leg) for worker in workers]
         if leg.abort_at is not None:
-            last.worker.later(leg.abort_at - leg.at, last.release if leg.releases else lambda: last.abort("aborted"))
+            last.worker.later(
+                leg.abort_at - leg.at,
+                last.release if leg.releases else lambda: last.abort("aborted"),
+            )
 
     def sent(self, to, message):
         self.messages.append((self.world.now - START_S, to, message))
@@ -417,8 +480,13 @@ class ScriptedCluster(Cluster):
             self.freed[leg] = now
             part.free()
         else:
-            self.ended[leg] = "ok" if event.kind == "succeeded" else event.cause.partition(":")[0], now
+            self.ended[leg] = (
+                "ok" if event.kind == "succeeded" else event.cause.partition(":")[0],
+                now,
+            )
             reason = worker.rank.host.reasons.get(part.pair, event.cause or "")
-            worker.require(re.search(leg.reason, reason), f"the reason is {reason!r}, expected {leg.reason!r}")
+            worker.require(
+                re.search(leg.reason, reason), f"the reason is {reason!r}, expected {leg.reason!r}"
+            )
             if event.kind == "succeeded" and part.is_decode:
                 part.use()

@@ -1,4 +1,6 @@
-"""Cases with a fault. L8 exempts a request that meets one; these say which faults it survives, and else how it ends."""
+"""Cases with a fault. L8 exempts a request that meets one; these say which faults it survives, and
+else how it ends.
+"""
 
 from itertools import product
 
@@ -22,7 +24,12 @@ def cut(at, for_s, kind="partition"):
 
 def lost_messages():
     for name, topology in SETTINGS.items():
-        for node, message in (("D0", "Metadata"), ("P0", "Status"), ("P0", "WriteRequest"), ("D0", "WriteGrant")):
+        for node, message in (
+            ("D0", "Metadata"),
+            ("P0", "Status"),
+            ("P0", "WriteRequest"),
+            ("D0", "WriteGrant"),
+        ):
             loss = [fault("message_loss", node, 0, 1, message=message)]
             yield Case(
                 f"{message} is lost, {name}",
@@ -32,25 +39,50 @@ def lost_messages():
                 most={"Abort": 0},
                 silent_from=3,
             )
-        for (first, second, message), wait_s in product(((P, D, "Status"), (D, P, "Abort")), (0, 50)):
+        for (first, second, message), wait_s in product(
+            ((P, D, "Status"), (D, P, "Abort")), (0, 50)
+        ):
             stage = {"gap_s": 50, "wait_s": wait_s, "free_by": 5}
             legs = [first("aborted", 2.1, abort_at=2, **stage), second("aborted", 5, **stage)]
             loss = [fault("message_loss", legs[0].engine, 1, 2, message=message)]
-            yield Case(f"the {message} of an abort is lost, wait {wait_s}, {name}", legs, topology, loss, silent_from=6)
+            yield Case(
+                f"the {message} of an abort is lost, wait {wait_s}, {name}",
+                legs,
+                topology,
+                loss,
+                silent_from=6,
+            )
         legs = [P("aborted", 1.1, abort_at=1), D("aborted", 1.1)]
         loss = [fault("message_loss", "D0", 0, 1, message="WriteGrant", count=9)]
-        yield Case(f"prefill aborts while it lacks a grant, {name}", legs, topology | {"transport": "unfenced"}, loss)
+        yield Case(
+            f"prefill aborts while it lacks a grant, {name}",
+            legs,
+            topology | {"transport": "unfenced"},
+            loss,
+        )
         twice = [fault("message_duplicate", "*", 0, 9, share=1.0)]
-        yield Case(f"all messages come twice, {name}", served(0), topology | {"transport": "unfenced"}, twice)
+        yield Case(
+            f"all messages come twice, {name}",
+            served(0),
+            topology | {"transport": "unfenced"},
+            twice,
+        )
 
 
 def partitions():
     for name, topology in SETTINGS.items():
         yield Case(
-            f"a short partition, {name}", [*served(0, 0), *served(2, 2, 21.5)], topology, [cut(1, 20)], silent_from=24
+            f"a short partition, {name}",
+            [*served(0, 0), *served(2, 2, 21.5)],
+            topology,
+            [cut(1, 20)],
+            silent_from=24,
         )
         for for_s, wait_s in product((10, 100), (0, 200)):
-            legs = [D("aborted", 2.1, abort_at=2, wait_s=wait_s), P("aborted|decode_.*", for_s + 4, wait_s=200)]
+            legs = [
+                D("aborted", 2.1, abort_at=2, wait_s=wait_s),
+                P("aborted|decode_.*", for_s + 4, wait_s=200),
+            ]
             legs += served(for_s + 5)
             yield Case(
                 f"decode aborts in a partition of {for_s} s, wait {wait_s}, {name}",
@@ -60,11 +92,22 @@ def partitions():
                 silent_from=for_s + 6,
             )
     for transport, name in product(TRANSPORTS, GROUPS):
-        topology, free_by = SHAPES[name] | {"transport": transport}, {"shm": 64, "nixl": 39}.get(transport)
+        topology, free_by = (
+            SHAPES[name] | {"transport": transport},
+            {"shm": 64, "nixl": 39}.get(transport),
+        )
         legs = [P("decode_.*", 33, 28, gap_s=200), D("prefill_.*", 33, 28, free_by), *served(65)]
-        yield Case(f"a long partition over {transport}, {name}", legs, topology, [cut(1, 60)], silent_from=66)
+        yield Case(
+            f"a long partition over {transport}, {name}",
+            legs,
+            topology,
+            [cut(1, 60)],
+            silent_from=66,
+        )
     legs = [P("decode_.*", 33, wait_s=200), D("prefill_.*", 33)]
-    yield Case("pages without a grant are free at once", legs, {"transport": "unfenced"}, [cut(1, 60)])
+    yield Case(
+        "pages without a grant are free at once", legs, {"transport": "unfenced"}, [cut(1, 60)]
+    )
     yield Case(
         "connections are refused for a moment",
         served(0, 0, 9.2, gap_s=9),
@@ -80,15 +123,21 @@ def dummy_ranks():
         topology = {"prefill": {"tp": 2}, "mla": True} | counting
         faults = [fault("partition", "P0/tp1", 0, for_s, peer="D0")]
         legs = [P(by=for_s + slow_s + 3, gap_s=slow_s), D(by=for_s + slow_s + 3)]
-        yield Case(f"a dummy rank is cut off for {for_s} s, {slow_s}, {name}", legs, topology, faults)
+        yield Case(
+            f"a dummy rank is cut off for {for_s} s, {slow_s}, {name}", legs, topology, faults
+        )
     leaves = [(1, lambda cluster: cluster.rank("D0").peers.ended("P0/tp1", 0))]
     yield Case("a dummy rank leaves early", served(0, 0, 5.2, gap_s=5), SHAPES["mla"], calls=leaves)
     legs = [P("aborted", 2.1, gap_s=5), D("aborted", 2.1, abort_at=2)]
-    yield Case("an abort does not wait for a dummy rank that has left", legs, SHAPES["mla"], calls=leaves)
+    yield Case(
+        "an abort does not wait for a dummy rank that has left", legs, SHAPES["mla"], calls=leaves
+    )
 
 
 def bystanders():
-    """A fault elsewhere causes no repeat. After a pause, decode repeats its pages once for each rank that is back."""
+    """A fault elsewhere causes no repeat. After a pause, decode repeats its pages once for each
+    rank that is back.
+    """
     for name, topology in SETTINGS.items():
         outage = [fault("partition", "P0", 1, 9, peer="R")]
         yield Case(
@@ -111,7 +160,11 @@ def bystanders():
 def crashes():
     for transport, name, retry_s in product(TRANSPORTS, GROUPS, (0, 0.2)):
         topology = SHAPES[name] | {"transport": transport, "counts_attempts": not retry_s}
-        values, by, where = {"heartbeat_retry_s": retry_s}, 1.5 if retry_s else 5.1, f"{transport}, {name}, {retry_s}"
+        values, by, where = (
+            {"heartbeat_retry_s": retry_s},
+            1.5 if retry_s else 5.1,
+            f"{transport}, {name}, {retry_s}",
+        )
         for down_s in (0.1, 20):
             by_then, later = by if down_s > 1 else 3.1, served(down_s + 5)
             free_by = {"shm": down_s + 3.2, "nixl": by_then + 6}.get(transport)
@@ -135,7 +188,10 @@ def crashes():
             )
     for (name, topology), moves in product(SETTINGS.items(), (False, True)):
         legs = [*served(0, 0), *served(1.2, 2, 6, ends="ok|prefill_.*", free_by=8), *served(8, 4)]
-        host, restart = {"keeps_address": lambda engine, moves=moves: not moves}, [fault("rank_crash", "P0", 1, 0.1)]
+        host, restart = (
+            {"keeps_address": lambda engine, moves=moves: not moves},
+            [fault("rank_crash", "P0", 1, 0.1)],
+        )
         yield Case(
             f"decode uses a stale route, new address {moves}, {name}",
             legs,
@@ -145,11 +201,28 @@ def crashes():
             breaks=["R1"] * moves,
         )
     crowd = [
-        leg for room in range(150) for leg in (P("", room=room, wait_s=50), D("prefill_.*", 5.1, room=room, free_by=11))
+        leg
+        for room in range(150)
+        for leg in (P("", room=room, wait_s=50), D("prefill_.*", 5.1, room=room, free_by=11))
     ]
-    yield Case("prefill dies with a crowd", crowd, {"transport": "nixl"}, [fault("rank_crash", "P0", 1, 20)])
-    legs = [P("decode_.*", 5.1, gap_s=9), D(""), P(room=2, by=9.2, gap_s=9), Leg("D1", room=2, by=9.2)]
-    yield Case("one of two decodes dies", legs, {"decode": {"count": 2}}, [fault("rank_crash", "D0", 1, 20)])
+    yield Case(
+        "prefill dies with a crowd",
+        crowd,
+        {"transport": "nixl"},
+        [fault("rank_crash", "P0", 1, 20)],
+    )
+    legs = [
+        P("decode_.*", 5.1, gap_s=9),
+        D(""),
+        P(room=2, by=9.2, gap_s=9),
+        Leg("D1", room=2, by=9.2),
+    ]
+    yield Case(
+        "one of two decodes dies",
+        legs,
+        {"decode": {"count": 2}},
+        [fault("rank_crash", "D0", 1, 20)],
+    )
 
 
 def failed_writes():
@@ -159,11 +232,23 @@ def failed_writes():
         yield Case(f"a write is late, {where}", served(0, 0, 20.2), topology, late)
         free_by = {"tcp": 1.2, "nixl": 11, "nvlink": 11}.get(transport, 22)
         source_free_by = 1.2 if transport == "nvlink" else 45  # an offer can be withdrawn
-        legs = [P("aborted", 1.1, free_by=source_free_by), D("aborted", 1.1, abort_at=1, free_by=free_by)]
-        legs += [*served(2, 2, 8.2, gap_s=8), *served(8, 4, 20.2, gap_s=20), *served(12, 6, hold_s=20)]
+        legs = [
+            P("aborted", 1.1, free_by=source_free_by),
+            D("aborted", 1.1, abort_at=1, free_by=free_by),
+        ]
+        legs += [
+            *served(2, 2, 8.2, gap_s=8),
+            *served(8, 4, 20.2, gap_s=20),
+            *served(12, 6, hold_s=20),
+        ]
         yield Case(f"decode aborts during a late write, {where}", legs, topology, late)
         legs = [*served(0, 0, ends="transfer_.*", free_by=1), *served(2)]
-        yield Case(f"a write fails, {where}", legs, topology, [fault("write_partial", "P0", 0, 1, share=1.0)])
+        yield Case(
+            f"a write fails, {where}",
+            legs,
+            topology,
+            [fault("write_partial", "P0", 0, 1, share=1.0)],
+        )
         leaks = transport == "unfenced"
         legs = [
             P("transfer_.*", free_by=21),
@@ -202,16 +287,29 @@ def failed_writes():
 def mixed_writers():
     host = {"path_to": lambda node, epoch: Path("pp1" in node, can_offer=False)}
     legs = [P("decode_.*", 33, gap_s=99), D("prefill_.*", 33, free_by=64)]
-    topology, held = SHAPES["pp"] | {"transport": "nixl"}, [(60, lambda cluster: cluster.rank("D0").held)]
+    topology, held = (
+        SHAPES["pp"] | {"transport": "nixl"},
+        [(60, lambda cluster: cluster.rank("D0").held)],
+    )
     yield Case(
-        "a fence does not stop a stage that has mapped the pages", legs, topology, [cut(1, 60)], facts=held, host=host
+        "a fence does not stop a stage that has mapped the pages",
+        legs,
+        topology,
+        [cut(1, 60)],
+        facts=held,
+        host=host,
     )
 
 
 def serves(node, *expected):
     """Facts from pairs of a time, and whether the rank can serve then."""
     return [
-        (t, lambda cluster, can=can: cluster.rank(node).can_serve() == can == cluster.worker(node).reported_health)
+        (
+            t,
+            lambda cluster, can=can: (
+                cluster.rank(node).can_serve() == can == cluster.worker(node).reported_health
+            ),
+        )
         for t, can in expected
     ]
 
@@ -234,16 +332,27 @@ def starvation():
         *served(2, 2, 62, ends="admission_timeout", wait_s=200),
     ]
     yield Case(
-        "a starved decode renews no wait for memory", legs, {"decode": {"rows": 1}}, [late[0] | {"late_s": 100.0}]
+        "a starved decode renews no wait for memory",
+        legs,
+        {"decode": {"rows": 1}},
+        [late[0] | {"late_s": 100.0}],
     )
     fenced = {"decode": {"rows": 1}, "transport": "nixl"}
     yield Case(
-        "a fence returns the aux rows", [*stuck, *served(2, 2, 5)], fenced, late, facts=serves("D0", (6.1, True))
+        "a fence returns the aux rows",
+        [*stuck, *served(2, 2, 5)],
+        fenced,
+        late,
+        facts=serves("D0", (6.1, True)),
     )
     for step in ("open_generation", "close_generation"):
 
         def break_it(cluster, step=step):
-            setattr(cluster.world, step, lambda *arguments: cluster.world.after(0.1, arguments[-1], False))
+            setattr(
+                cluster.world,
+                step,
+                lambda *arguments: cluster.world.after(0.1, arguments[-1], False),
+            )
 
         calls = [(0, break_it), (13, lambda cluster, step=step: delattr(cluster.world, step))]
         yield Case(
@@ -280,7 +389,9 @@ def starvation():
 
 
 def bootstrap_outages():
-    for (name, topology), kind in product(SETTINGS.items(), ("bootstrap_crash", "bootstrap_amnesia")):
+    for (name, topology), kind in product(
+        SETTINGS.items(), ("bootstrap_crash", "bootstrap_amnesia")
+    ):
         health = serves("P0", (9, False), (14, True)) if name.startswith("pair") else ()
         legs = [
             P(by=14.5),
@@ -316,7 +427,9 @@ def bootstrap_outages():
         D(at=90, by=103, room=3),
         P(at=90, by=103, room=3, dp=1),
     ]
-    yield Case("the endpoint of another DP rank cannot be fetched", legs, SHAPES["dp by room"], outage)
+    yield Case(
+        "the endpoint of another DP rank cannot be fetched", legs, SHAPES["dp by room"], outage
+    )
     yield Case(
         "decode aborts in a long outage",
         [P("aborted", 104), D("aborted", 3.1, at=2, abort_at=3)],
@@ -326,7 +439,10 @@ def bootstrap_outages():
     )
     legs = [D(by=0.1), P(at=0.015, by=0.1)]
     yield Case(
-        "the first repeat of a DP query is quick", legs, SHAPES["dp by lookup"], values={"dp_query_quick_s": 0.02}
+        "the first repeat of a DP query is quick",
+        legs,
+        SHAPES["dp by lookup"],
+        values={"dp_query_quick_s": 0.02},
     )
     yield Case(
         "later repeats are not",
@@ -357,8 +473,15 @@ def drains():
         )
     for name, topology in COUNTING.items():
         drain = [fault("drain", "P0", 1, 0.2)]
-        yield Case(f"a drain fails what only decode has, {name}", [D("never_opened", 1.1)], topology, drain)
-        yield Case(f"a drain waits for decode's lookup, {name}", [P(by=5.2), D(at=5, by=5.2)], topology, drain)
+        yield Case(
+            f"a drain fails what only decode has, {name}", [D("never_opened", 1.1)], topology, drain
+        )
+        yield Case(
+            f"a drain waits for decode's lookup, {name}",
+            [P(by=5.2), D(at=5, by=5.2)],
+            topology,
+            drain,
+        )
         yield Case(
             f"a successor serves right after a drain, {name}",
             [*served(0, 0), *served(1.25)],
@@ -367,7 +490,11 @@ def drains():
         )
         legs = [*served(0, 0, 5.2, gap_s=5), D(at=2, by=7, room=2), P(at=5.5, by=7, room=2)]
         yield Case(
-            f"a request waits for the successor of a draining prefill, {name}", legs, topology, drain, breaks=["O2"]
+            f"a request waits for the successor of a draining prefill, {name}",
+            legs,
+            topology,
+            drain,
+            breaks=["O2"],
         )
 
 
@@ -376,14 +503,17 @@ def unusable_peers():
 
         def refuse(cluster, node=node, other=other):
             rank = cluster.rank(node)
-            rank.refuse_peer(rank.peers.find(other, 0), Problem(cause="version_mismatch", reason="a reason"))
+            rank.refuse_peer(
+                rank.peers.find(other, 0), Problem(cause="version_mismatch", reason="a reason")
+            )
 
         legs = [*served(0, 0, hold_s=5), *served(0, 2, 1.1, ends="version_mismatch", gap_s=9)]
         legs += [D("version_mismatch", 2.1, at=2, room=4)] * (node == "D0")
         yield Case(f"{node} cannot talk to {other}", legs, calls=[(1, refuse)])
     for at, wait_s in product((0, 1), (0, 2)):
         host = {"configured": lambda config: config._replace(epoch=int(config.node == "D0/tp1"))}
-        host["watch_peer"] = lambda *peer: None  # simulated heartbeats know one epoch for each engine
+        # simulated heartbeats know one epoch for each engine
+        host["watch_peer"] = lambda *peer: None
         legs = [P("epoch_conflict", 3, at=at), D("epoch_conflict", 3, wait_s=wait_s)]
         for name, topology in COUNTING.items():
             yield Case(

@@ -1,4 +1,6 @@
-"""Cases about process instances and size limits: successors, stopped loops, odd listings, and full tables."""
+"""Cases about process instances and size limits: successors, stopped loops, odd listings, and full
+tables.
+"""
 
 from itertools import product
 
@@ -15,13 +17,17 @@ MOVES = {"keeps_address": lambda engine: False}
 
 
 def answering(change):
-    """A call after which the answers to "GET /route" pass through ``change(rank or None, status, body)``."""
+    """A call after which the answers to "GET /route" pass through
+    ``change(rank or None, status, body)``.
+    """
 
     def install(cluster):
         request = cluster.request
 
         def changed(node, engine, route, detail, repeat, reply):
-            answer = (lambda *given: reply(*change(detail, *given))) if route == "GET /route" else reply
+            answer = (
+                (lambda *given: reply(*change(detail, *given))) if route == "GET /route" else reply
+            )
             request(node, engine, route, detail, repeat, answer)
 
         cluster.request = changed
@@ -32,7 +38,10 @@ def answering(change):
 def listing(make):
     """A call after which the server lists ``make(rank, epoch)``."""
     return answering(
-        lambda node, status, body: (status, {node: make(node, body[node])} if node and status == 200 else body)
+        lambda node, status, body: (
+            status,
+            {node: make(node, body[node])} if node and status == 200 else body,
+        )
     )
 
 
@@ -40,7 +49,10 @@ def successors():
     for (name, counting), shape, down_s in product(COUNTING.items(), ("pair", "pp"), (0.5, 10, 50)):
         topology, where = SHAPES[shape] | counting | TCP, f"{down_s} s, {shape}, {name}"
         legs = [*served(0, 0), D("prefill_.*", 5.5, at=1.1, room=2)]
-        legs += [P("prefill_.*", down_s + 5.5, at=down_s + 1.1, room=2, computes_s=0), *served(down_s + 6, 4)]
+        legs += [
+            P("prefill_.*", down_s + 5.5, at=down_s + 1.1, room=2, computes_s=0),
+            *served(down_s + 6, 4),
+        ]
         restart = [fault("rank_crash", "P0", 1, down_s)]
         yield Case(
             f"a successor learns of a failure after {where}",
@@ -94,7 +106,10 @@ def successors():
             facts=knows,
         )
     for transport, free_by in (("shm", 24), ("tcp", 3.3), ("nixl", 9), ("nvlink", 9)):
-        faults = [fault("write_late", "P0", 0, 0.5, share=1.0, late_s=10.0), fault("stale_resume", "P0", 1, 20)]
+        faults = [
+            fault("write_late", "P0", 0, 0.5, share=1.0, late_s=10.0),
+            fault("stale_resume", "P0", 1, 20),
+        ]
         yield Case(
             f"a replaced prefill writes on, {transport}",
             [P(""), D("prefill_.*", 3.1, free_by=free_by), *served(10, hold_s=20)],
@@ -104,9 +119,16 @@ def successors():
 
 
 def sudden_stops():
-    """An engine dies, or only its loop does, in the middle of each kind of work. It must then do nothing more."""
+    """An engine dies, or only its loop does, in the middle of each kind of work. It must then do
+    nothing more.
+    """
     anyhow = {"ends": ".*", "by": 300, "free_by": NEVER}
-    legs = [P(**anyhow, at=0.3), D(**anyhow, device_s=0.02), P(**anyhow, room=2), D(**anyhow, room=4)]
+    legs = [
+        P(**anyhow, at=0.3),
+        D(**anyhow, device_s=0.02),
+        P(**anyhow, room=2),
+        D(**anyhow, room=4),
+    ]
     legs += [
         D(**anyhow, room=6, wait_s=9),
         P(**anyhow, room=6, abort_at=0.5),
@@ -133,14 +155,23 @@ def sudden_stops():
             most={"KeepAliveAck": 0},
             breaks=["S10", "R1", "L2"],
         )
-    illegal = [(1, lambda cluster: cluster.rank("P0").deliver("WritePosted", Incarnation(FIRST_ROOM, 0, 0)))]
+    illegal = [
+        (
+            1,
+            lambda cluster: cluster.rank("P0").deliver(
+                "WritePosted", Incarnation(FIRST_ROOM, 0, 0)
+            ),
+        )
+    ]
     legs = [*served(0, 0, 1.1, ends="illegal_fact", wait_s=9), *served(2)]
     yield Case("an illegal fact fails only its request", legs, calls=illegal, breaks=["S10"])
 
 
 def listings():
     mismatch = [(0, answering(lambda *answer: (MISMATCH, None)))]
-    yield Case("the topologies do not fit", [D("topology_mismatch")], calls=mismatch, most={"GET": 1})
+    yield Case(
+        "the topologies do not fit", [D("topology_mismatch")], calls=mismatch, most={"GET": 1}
+    )
     reused = [(1, listing(lambda node, epoch: Listing(0, "another address")))]
     yield Case(
         "a successor reuses an epoch",
@@ -156,7 +187,14 @@ def listings():
         ((2,), (2, 3), "layout_mismatch"),
     ):
         stages = [
-            (0, listing(lambda node, epoch, second=second: Listing(epoch, layers=(0, 1) if "pp0" in node else second)))
+            (
+                0,
+                listing(
+                    lambda node, epoch, second=second: Listing(
+                        epoch, layers=(0, 1) if "pp0" in node else second
+                    )
+                ),
+            )
         ]
         group = Group("", 0, 32, layers=(0, 1, 2, 3), optional_layers=optional)
         host = {
@@ -198,7 +236,9 @@ def listings():
 def full_tables():
     for name, counting in COUNTING.items():
         two = {"prefill.backlog.UNOPENED_MAX": 2}
-        waiting = [leg for room in (0, 1) for leg in (D(room=room, by=5.2), P(room=room, at=5, by=5.2))]
+        waiting = [
+            leg for room in (0, 1) for leg in (D(room=room, by=5.2), P(room=room, at=5, by=5.2))
+        ]
         legs = [
             *waiting,
             D("too_many_rooms", 1.1, at=1, room=2),
@@ -217,7 +257,9 @@ def full_tables():
         legs += [D(at=1, by=2.2, room=2), P(at=2, by=2.2, room=2), P("aborted", 4.1, at=3, room=1)]
         yield Case(f"an aborted announcement gives way, {name}", legs, counting, limits=two)
         legs = [
-            leg for room in range(7) for leg in served(0, room, 33, ends="(prefill|decode)_.*", gap_s=99, free_by=39)
+            leg
+            for room in range(7)
+            for leg in served(0, room, 33, ends="(prefill|decode)_.*", gap_s=99, free_by=39)
         ]
         yield Case(
             f"a mass failure is handled in slices, {name}",
@@ -226,7 +268,9 @@ def full_tables():
             [cut(1, 60)],
             limits={"ranks.timers.SLICE": 2},
         )
-    small = {f"ranks.attempt_numbers.{name}_MAX": 1 for name in ("ENDED", "FORGOTTEN")} | {"machine.MEMO_LIMIT": 4}
+    small = {f"ranks.attempt_numbers.{name}_MAX": 1 for name in ("ENDED", "FORGOTTEN")} | {
+        "machine.MEMO_LIMIT": 4
+    }
     legs = [leg for room in range(3) for leg in served(room, room, ends="aborted", abort_at=room)]
     bounded = [(30, lambda cluster: cluster.rank("D0").kept()["room_numbers"] == 1)]
     yield Case(
@@ -239,8 +283,15 @@ def full_tables():
 
 
 def clock_jumps():
-    for clock, offset_s, ends_s in (("monotonic", 100.0, 120), ("wall", 100.0, 20), ("wall", -100.0, 220)):
-        legs = [P("bootstrap_timeout", ends_s + 1, ends_s), P("bootstrap_timeout", 126, 125, at=5, room=2)]
+    for clock, offset_s, ends_s in (
+        ("monotonic", 100.0, 120),
+        ("wall", 100.0, 20),
+        ("wall", -100.0, 220),
+    ):
+        legs = [
+            P("bootstrap_timeout", ends_s + 1, ends_s),
+            P("bootstrap_timeout", 126, 125, at=5, room=2),
+        ]
         yield Case(
             f"the {clock} clock jumps by {offset_s} s",
             legs,

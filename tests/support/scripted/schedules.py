@@ -1,4 +1,6 @@
-"""Cases that state how often a rank sends something, and how long it keeps a room, a route or a peer."""
+"""Cases that state how often a rank sends something, and how long it keeps a room, a route or a
+peer.
+"""
 
 from itertools import product
 
@@ -25,8 +27,13 @@ def kept_until(t):
 
 
 def tombstones():
-    """Decode keeps a room for 20 s; for 120 s while prefill may hold the request; for 280 s while it may yet come."""
-    aborted, outage = D("aborted", 2.1, at=1.5, abort_at=2), [fault("bootstrap_crash", "B0", 1, 500)]
+    """Decode keeps a room for 20 s; for 120 s while prefill may hold the request; for 280 s while
+    it may yet come.
+    """
+    aborted, outage = (
+        D("aborted", 2.1, at=1.5, abort_at=2),
+        [fault("bootstrap_crash", "B0", 1, 500)],
+    )
     both, anyhow = [P(".*", 130, gap_s=99), D("aborted", 2.1, abort_at=2)], {"breaks": ["L2"]}
     one_stage = [fault("partition", "P0/pp0", 1, 500, peer="D0")]
     for name, until, legs, topology, faults in (
@@ -42,7 +49,13 @@ def tombstones():
         ("a success with a dummy rank", 20, served(0, 0), SHAPES["mla"], []),
         ("a success with a silent dummy rank", 120, served(0, 0), SHAPES["mla"], [cut(1, 500)]),
         ("a lookup of the topology", 122, [aborted], {}, outage),
-        ("a lookup of an endpoint", 122, [P(room=1, dp=1), D(room=1), aborted], SHAPES["dp by room"], outage),
+        (
+            "a lookup of an endpoint",
+            122,
+            [P(room=1, dp=1), D(room=1), aborted],
+            SHAPES["dp by room"],
+            outage,
+        ),
         ("a lookup of a DP rank", 282, [aborted], LOOKUP, []),
         ("a lookup that cannot succeed", 20, [D("dp_conflict", named_dp=5)], LOOKUP, []),
     ):
@@ -71,7 +84,14 @@ def tombstones():
             sends=asked,
         )
         legs = [P(".*", 40, gap_s=99), D(cause, 2.1)]
-        yield Case(f"a silent prefill after {cause}", legs, TCP, [cut(1, 500)], calls=calls, facts=kept_until(until))
+        yield Case(
+            f"a silent prefill after {cause}",
+            legs,
+            TCP,
+            [cut(1, 500)],
+            calls=calls,
+            facts=kept_until(until),
+        )
     yield Case(
         "no late lookup if that is turned off",
         [aborted],
@@ -81,28 +101,50 @@ def tombstones():
         facts=kept_until(22),
         sends=[("D0", GET, 3, 99, 0)],
     )
-    yield Case("an answered abort is not repeated", both, {}, [cut(3, 5)], sends=[("D0", "Abort", 0, 99, 1)])
+    yield Case(
+        "an answered abort is not repeated",
+        both,
+        {},
+        [cut(3, 5)],
+        sends=[("D0", "Abort", 0, 99, 1)],
+    )
 
 
 def deleted_rooms():
-    """A rank remembers a deleted room only if something about it may still come, or its number was counted up."""
+    """A rank remembers a deleted room only if something about it may still come, or its number was
+    counted up.
+    """
     failure, retry = served(0, 0, ends="aborted", abort_at=0.1, gap_s=9), served(1, 0, attempt=1)
     for name, legs, topology, faults, upcoming in (
         ("a success", served(0, 0), UNCOUNTED, [], 0),
         ("a failure", failure, UNCOUNTED, [], 1),
         ("two uses", [*served(0, 0), *retry], UNCOUNTED, [], 2),
         ("a numbered retry", retry, {}, [], 0),
-        ("a numbered retry of a deleted failure", [*failure, *served(200, 0, attempt=1)], {}, [], 2),
+        (
+            "a numbered retry of a deleted failure",
+            [*failure, *served(200, 0, attempt=1)],
+            {},
+            [],
+            2,
+        ),
         ("a success with a silent peer", served(0, 0), UNCOUNTED, [cut(15, 10), cut(145, 10)], 1),
     ):
-        facts = [on(node, 800, lambda rank, n=upcoming: rank.upcoming(FIRST_ROOM) == n) for node in ("P0", "D0")]
+        facts = [
+            on(node, 800, lambda rank, n=upcoming: rank.upcoming(FIRST_ROOM) == n)
+            for node in ("P0", "D0")
+        ]
         yield Case(f"the next attempt long after {name}", legs, topology, faults, facts=facts)
     legs = [*served(0, 0), *served(290, 0, 30.2, attempt=1, gap_s=30)]
-    facts = [on("D0", 280, lambda rank: rank.upcoming(FIRST_ROOM) == 1), on("D0", 319, lambda rank: rank.numbers.size)]
+    facts = [
+        on("D0", 280, lambda rank: rank.upcoming(FIRST_ROOM) == 1),
+        on("D0", 319, lambda rank: rank.numbers.size),
+    ]
     yield Case("decode counts on while prefill may remember", legs, UNCOUNTED, facts=facts)
 
     def abort_again(cluster):
-        cluster.hand("P0", next(message for _, _, message in cluster.messages if isinstance(message, Abort)))
+        cluster.hand(
+            "P0", next(message for _, _, message in cluster.messages if isinstance(message, Abort))
+        )
 
     gone = [on("P0", 201, lambda rank: not rank.rooms)]
     for name, counting in COUNTING.items():
@@ -119,8 +161,14 @@ def deleted_rooms():
 
 
 def keep_alives():
-    """Until prefill answers, each waits as long as the request has. After that there is one every 10 s."""
-    yield Case("keep-alives back off", [D("aborted", 9.1, wait_s=50, abort_at=9)], sends=[("D0", "KeepAlive", 0, 9, 5)])
+    """Until prefill answers, each waits as long as the request has. After that there is one every
+    10 s.
+    """
+    yield Case(
+        "keep-alives back off",
+        [D("aborted", 9.1, wait_s=50, abort_at=9)],
+        sends=[("D0", "KeepAlive", 0, 9, 5)],
+    )
     legs = [P(by=25.2), D(by=25.2, wait_s=25), *served(8, 2, 4.2, gap_s=4)]
     yield Case(
         "an answer ends the early keep-alives, and a young request has none",
@@ -128,16 +176,35 @@ def keep_alives():
         sends=[("D0", "KeepAlive", 0, 30, 3)],
     )
     legs = [D(by=5.2, wait_s=5), P(at=4.5, by=5.2), *served(0.1)]
-    yield Case("one request's end cancels no other's keep-alive", legs, sends=[("D0", "KeepAlive", 0, 1.2, 2)])
+    yield Case(
+        "one request's end cancels no other's keep-alive",
+        legs,
+        sends=[("D0", "KeepAlive", 0, 1.2, 2)],
+    )
     for shape, node, count in (("pair", "P0", 1), ("mla", "P0/tp1", 0)):
         legs = [P("aborted", 3.1, abort_at=3, gap_s=9), D("aborted", 3.1, wait_s=2)]
         yield Case(
-            f"a former waiter gets no extra status, {shape}", legs, SHAPES[shape], sends=[(node, "Status", 0, 9, count)]
+            f"a former waiter gets no extra status, {shape}",
+            legs,
+            SHAPES[shape],
+            sends=[(node, "Status", 0, 9, count)],
         )
     legs = [P("aborted", abort_at=0.1), D("aborted", 1.2, at=1)]
-    yield Case("a failed dummy rank answers no metadata", legs, SHAPES["mla"], sends=[("P0/tp1", "Status", 0, 9, 0)])
+    yield Case(
+        "a failed dummy rank answers no metadata",
+        legs,
+        SHAPES["mla"],
+        sends=[("P0/tp1", "Status", 0, 9, 0)],
+    )
     for shape in ("pair", "groups"):
-        deaf = [(0, lambda cluster: setattr(cluster.rank("P0").inbox, "receive_keep_alive", lambda message: None))]
+        deaf = [
+            (
+                0,
+                lambda cluster: setattr(
+                    cluster.rank("P0").inbox, "receive_keep_alive", lambda message: None
+                ),
+            )
+        ]
         legs = served(0, 0, 30.3, gap_s=15, pages=6)
         yield Case(
             f"each completed chunk renews once, {shape}",
@@ -147,7 +214,10 @@ def keep_alives():
             facts=[counted("P0", "deadline_renewed", 2)],
         )
     loss = [fault("message_loss", "D0/tp1", 0, 1, message="WriteGrant")]
-    topology, unwritten = SHAPES["tp 1 to 2"] | {"transport": "unfenced"}, [on("P0", 1, lambda rank: not rank.held)]
+    topology, unwritten = (
+        SHAPES["tp 1 to 2"] | {"transport": "unfenced"},
+        [on("P0", 1, lambda rank: not rank.held)],
+    )
     yield Case(
         "only a missing grant is asked for again",
         served(0, 0, 2.5),
@@ -162,11 +232,21 @@ def registrations():
     """A DP rank is registered again every 4 s until decode has found the request."""
     for name, legs, topology, count in (
         ("that nobody asks for", [P(by=14.3), D(at=14, by=14.3)], LOOKUP, 4),
-        ("that is young", [P(by=5.3), D(at=5, by=5.3), P(at=3, by=5.3, room=2), D(at=5, by=5.3, room=2)], LOOKUP, 3),
+        (
+            "that is young",
+            [P(by=5.3), D(at=5, by=5.3), P(at=3, by=5.3, room=2), D(at=5, by=5.3, room=2)],
+            LOOKUP,
+            3,
+        ),
         ("whose decode waits for memory", [P(by=14.3), D(by=14.3, wait_s=14)], LOOKUP, 1),
         ("that has failed", [P("aborted", abort_at=0.1), D("aborted", 16, at=14)], LOOKUP, 1),
     ):
-        yield Case(f"the DP rank of a request {name}", legs, topology, sends=[("P0/dp0", REGISTER, 0, 99, count)])
+        yield Case(
+            f"the DP rank of a request {name}",
+            legs,
+            topology,
+            sends=[("P0/dp0", REGISTER, 0, 99, count)],
+        )
     errors = [fault("bootstrap_error", "B0", -1, 9, share=1.0)]
     yield Case(
         "a served request is not registered any more",
@@ -183,9 +263,17 @@ def registrations():
         errors,
         sends=[("P0/dp0", REGISTER, 0.5, 7.5, 7), ("P0/dp0", REGISTER, 7.5, 8.5, 3)],
     )
-    legs = [P(by=2.3), P(at=0.5, by=3.3, attempt=1, dp=1), D(at=2, by=2.3), D(at=3, by=3.3, attempt=1)]
+    legs = [
+        P(by=2.3),
+        P(at=0.5, by=3.3, attempt=1, dp=1),
+        D(at=2, by=2.3),
+        D(at=3, by=3.3, attempt=1),
+    ]
     yield Case("numbered attempts have an entry each", legs, LOOKUP | COUNTING["counted"])
-    faults = [fault("bootstrap_amnesia", "B0", 0, 0.1), fault("bootstrap_error", "B0", 0, 99, share=1.0)]
+    faults = [
+        fault("bootstrap_amnesia", "B0", 0, 0.1),
+        fault("bootstrap_error", "B0", 0, 99, share=1.0),
+    ]
     yield Case(
         "five quick registrations, then one every 30 s",
         served(140),
@@ -194,7 +282,13 @@ def registrations():
         sends=[("P0", "PUT /route", 0, 40, 5), ("P0", "PUT /route", 40, 90, 2)],
         facts=serves("P0", (50, False)),
     )
-    yield Case("only refusals shorten a lookup", served(0, 0, 9), {}, errors, {"topology_refused_attempts": 2})
+    yield Case(
+        "only refusals shorten a lookup",
+        served(0, 0, 9),
+        {},
+        errors,
+        {"topology_refused_attempts": 2},
+    )
     by_room = SHAPES["dp by room"]
     legs = [D(by=2.4), P(at=2.2, by=2.4), D(at=2.3, by=2.9, room=2), P(at=2.7, by=2.9, room=2)]
     errors = [fault("bootstrap_error", "B0", 1.2, 0.5, share=1.0)]
@@ -207,7 +301,10 @@ def registrations():
     )
     legs = [P(at=1.2, by=9.3), D(by=9.3, wait_s=9)]
     yield Case(
-        "an admitted request is not checked for a conflict", legs, by_room, sends=[("P0/dp0", QUERY, 1.2, 99, 0)]
+        "an admitted request is not checked for a conflict",
+        legs,
+        by_room,
+        sends=[("P0/dp0", QUERY, 1.2, 99, 0)],
     )
     legs = [
         *served(0, 0),
@@ -238,11 +335,19 @@ def routes():
         (
             "another instance",
             served(0, 0),
-            {"calls": [on("D0", 1, lambda rank: rank.peers.meet("P0", Listing(1, "there")))], "host": UNWATCHED},
+            {
+                "calls": [on("D0", 1, lambda rank: rank.peers.meet("P0", Listing(1, "there")))],
+                "host": UNWATCHED,
+            },
             2,
         ),
     ):
-        yield Case(f"the route after {name}", [*legs, *served(200)], sends=[("D0", GET, 199, 201, lookups)], **more)
+        yield Case(
+            f"the route after {name}",
+            [*legs, *served(200)],
+            sends=[("D0", GET, 199, 201, lookups)],
+            **more,
+        )
     forgotten = [
         on(node, t, lambda rank, t=t: bool(rank.peers.instances()) == (t < 30))
         for node, t in product(("P0", "D0"), (25, 40))
@@ -259,16 +364,27 @@ def routes():
 
 def exits():
     legs = [*served(0, 0, 6.2, gap_s=6), P(room=2, by=3.2, gap_s=3), Leg("D1", room=2, by=3.2)]
-    notices = [("P0", "Leaving", 1, 1.1, 2), ("P0", "Goodbye", 1, 3, 0), ("P0", "Goodbye", 3, 3.2, 1)]
+    notices = [
+        ("P0", "Leaving", 1, 1.1, 2),
+        ("P0", "Goodbye", 1, 3, 0),
+        ("P0", "Goodbye", 3, 3.2, 1),
+    ]
     yield Case(
-        "each decode gets its goodbye with its last request", legs, TWO, [fault("drain", "P0", 1, 1)], sends=notices
+        "each decode gets its goodbye with its last request",
+        legs,
+        TWO,
+        [fault("drain", "P0", 1, 1)],
+        sends=notices,
     )
     for name, kind, options, exit_s in (
         ("waits for a first", "bootstrap_slow", {"slow_s": 1.0}, 2),
         ("skips a repeated", "bootstrap_error", {"share": 1.0}, 0.3),
     ):
         drain = [on("D0", 0.3, lambda rank: rank.drain())]
-        facts = [on("D0", exit_s + lag, lambda rank, lag=lag: rank.is_drained == (lag > 0)) for lag in (-0.1, 0.1)]
+        facts = [
+            on("D0", exit_s + lag, lambda rank, lag=lag: rank.is_drained == (lag > 0))
+            for lag in (-0.1, 0.1)
+        ]
         yield Case(
             f"a drain {name} lookup",
             [D("aborted", abort_at=0.1)],
@@ -319,7 +435,10 @@ def moved_prefills():
             host=MOVES,
             sends=[("D0", GET, down_s + 6, 99, 0)],
         )
-    ended, crash = [on("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))], [fault("rank_crash", "P0", 1, 50)]
+    ended, crash = (
+        [on("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))],
+        [fault("rank_crash", "P0", 1, 50)],
+    )
     yield Case(
         "nobody looks for the successor of a success",
         served(0, 0),
@@ -337,7 +456,10 @@ def moved_prefills():
         calls=ended,
         sends=[("D0", GET, 2, 12, 10)],
     )
-    faults = [fault("write_late", "P0", 0, 0.5, share=1.0, late_s=10.0), fault("stale_resume", "P0", 1, 20)]
+    faults = [
+        fault("write_late", "P0", 0, 0.5, share=1.0, late_s=10.0),
+        fault("stale_resume", "P0", 1, 20),
+    ]
     yield Case(
         "a successor gets no repeated aborts",
         [P(""), D("prefill_.*", 3.1, free_by=24)],
@@ -359,15 +481,33 @@ def rivals():
     legs = [*holder, *served(1, 0, ends="room_in_use", attempt=1), *served(5.5, 0, 0.2, attempt=2)]
     yield Case("a retry right after a duplicate is served at once", legs, UNCOUNTED)
     for name, counting in COUNTING.items():
-        legs = [D("decode_lost", 1.1), Leg("D1", at=1, by=2.2, attempt=1), P(at=2, by=2.2, attempt=1)]
+        legs = [
+            D("decode_lost", 1.1),
+            Leg("D1", at=1, by=2.2, attempt=1),
+            P(at=2, by=2.2, attempt=1),
+        ]
         closing = [on("P0", 0.5, lambda rank: rank.peers.closing("D0", 0))]
         if name == "uncounted":
-            yield Case("a replaced announcer is dismissed by a use", legs, counting | TWO, calls=closing, breaks=["R1"])
+            yield Case(
+                "a replaced announcer is dismissed by a use",
+                legs,
+                counting | TWO,
+                calls=closing,
+                breaks=["R1"],
+            )
             legs = [legs[0], P(at=1, by=2.2, attempt=1), Leg("D1", at=1.5, by=2.2, attempt=1)]
             yield Case(
-                "a replaced announcer is dismissed by a request", legs, counting | TWO, calls=closing, breaks=["R1"]
+                "a replaced announcer is dismissed by a request",
+                legs,
+                counting | TWO,
+                calls=closing,
+                breaks=["R1"],
             )
-        legs = [D("aborted", abort_at=0.1), D(at=0.5, by=1.2, attempt=1), P(at=1, by=1.2, attempt=1)]
+        legs = [
+            D("aborted", abort_at=0.1),
+            D(at=0.5, by=1.2, attempt=1),
+            P(at=1, by=1.2, attempt=1),
+        ]
         loss = [fault("message_loss", "D0", 0, 1, message="Abort")]
         yield Case(
             f"a retry overtakes a lost abort, {name}",
@@ -403,7 +543,13 @@ def rivals():
             counting | SHAPES["tp 1 to 2"],
             [fault("rank_crash", "D0", 0.5, 0.1)],
         )
-        legs = [P(room=2), Leg("D1", room=2), D(at=1, by=3.3), Leg("D1", "room_in_use", 2.2, at=2), P(at=3, by=3.3)]
+        legs = [
+            P(room=2),
+            Leg("D1", room=2),
+            D(at=1, by=3.3),
+            Leg("D1", "room_in_use", 2.2, at=2),
+            P(at=3, by=3.3),
+        ]
         yield Case(
             f"two groups with two epochs are no epoch conflict, {name}",
             legs,
@@ -422,7 +568,11 @@ def wrong_partners():
         ]
         slow = [fault("message_delay", "D0", 0.9, 2, delay_s=0.2)]
         yield Case(
-            f"a use learns that its KV has gone elsewhere, {lag_s}", legs, UNCOUNTED | TWO | TCP, slow, breaks=["L2"]
+            f"a use learns that its KV has gone elsewhere, {lag_s}",
+            legs,
+            UNCOUNTED | TWO | TCP,
+            slow,
+            breaks=["L2"],
         )
     legs = [
         *served(0, 0, ends="aborted", abort_at=0.1, gap_s=9),
@@ -445,7 +595,10 @@ def odd_moments():
         [P("aborted", abort_at=0.1), D("aborted", 126, at=125, wait_s=50)],
     )
     yield Case("a hung prefill still reports a failure", legs, calls=hangs)
-    ended, crash = [on("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))], [fault("rank_crash", "P0", 1, 3)]
+    ended, crash = (
+        [on("D0", 1.2, lambda rank: rank.peers.ended("P0", 0))],
+        [fault("rank_crash", "P0", 1, 3)],
+    )
     yield Case(
         "a successor is told once and again for the gap in its serials",
         [P("", gap_s=9), D("prefill_.*", 1.3)],
@@ -455,7 +608,10 @@ def odd_moments():
         host=MOVES,
         sends=[("D0", "Abort", 2, 99, 2)],
     )
-    drain, empty = [on("P0", 0, lambda rank: rank.drain())], [on("P0", 2, lambda rank: not any(rank.kept().values()))]
+    drain, empty = (
+        [on("P0", 0, lambda rank: rank.drain())],
+        [on("P0", 2, lambda rank: not any(rank.kept().values()))],
+    )
     yield Case(
         "a drain keeps nothing of a rejected request",
         [P("endpoint_draining", 1.1, at=1)],
@@ -467,9 +623,21 @@ def odd_moments():
     own = Incarnation(*ROOM, 0)
     asks = [on("D0", 1, lambda rank: rank.receive(WriteRequest(own, "P0", own)))]
     yield Case(
-        "no grant before the pages are published", [P(by=2.2), D(by=2.2, wait_s=2)], calls=asks, most={"WriteGrant": 0}
+        "no grant before the pages are published",
+        [P(by=2.2), D(by=2.2, wait_s=2)],
+        calls=asks,
+        most={"WriteGrant": 0},
     )
-    evicts = [on("P0", 1, lambda rank: (rank.drain(), rank.deliver("RoomEvicted", own._replace(room=FIRST_ROOM + 2))))]
+    evicts = [
+        on(
+            "P0",
+            1,
+            lambda rank: (
+                rank.drain(),
+                rank.deliver("RoomEvicted", own._replace(room=FIRST_ROOM + 2)),
+            ),
+        )
+    ]
     legs = [D("never_opened", 1.1), D("aborted", room=2, at=0.05, abort_at=0.1)]
     yield Case(
         "a room is evicted between two slices of a drain",
@@ -478,10 +646,17 @@ def odd_moments():
         limits={"ranks.timers.SLICE": 1},
         breaks=["R1"],
     )
-    legs = [P("aborted", 1.1, gap_s=9), D("aborted", 1.1, abort_at=1), D("room_in_use", 1.02, at=1.001, attempt=1)]
+    legs = [
+        P("aborted", 1.1, gap_s=9),
+        D("aborted", 1.1, abort_at=1),
+        D("room_in_use", 1.02, at=1.001, attempt=1),
+    ]
     yield Case("no retry waits for a request that the engine still holds", legs)
     legs = [*served(0), D(at=1, by=4.3), Leg("D1", "room_in_use", 2.2, at=2), P(at=4, by=4.3)]
-    faults = [fault("rank_crash", "D1", -2, 0.1), fault("message_delay", "D0/tp1", 0.9, 1, delay_s=2.0)]
+    faults = [
+        fault("rank_crash", "D1", -2, 0.1),
+        fault("message_delay", "D0/tp1", 0.9, 1, delay_s=2.0),
+    ]
     yield Case(
         "another group's rank comes before a slow sibling",
         legs,

@@ -1,4 +1,6 @@
-"""``kvpoll convert``: copies a model, scenario or spec file of the first release into today's formats."""
+"""``kvpoll convert``: copies a model, scenario or spec file of the first release into today's
+formats.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +20,12 @@ from kvpoll.spec.source import BadInput, Source
 
 def add(parser: argparse.ArgumentParser) -> None:
     """Declare the options of ``kvpoll convert``."""
-    parser.add_argument("file", metavar="FILE", type=Path, help="a model, scenario, counterexample or spec file")
-    parser.add_argument("--out", metavar="DIR", default="converted", help="output folder (default: converted)")
+    parser.add_argument(
+        "file", metavar="FILE", type=Path, help="a model, scenario, counterexample or spec file"
+    )
+    parser.add_argument(
+        "--out", metavar="DIR", default="converted", help="output folder (default: converted)"
+    )
 
 
 def act(arguments: argparse.Namespace, screen: Screen) -> int:
@@ -35,8 +41,15 @@ def act(arguments: argparse.Namespace, screen: Screen) -> int:
 
 def _scenario(path: Path, folder: Path) -> dict[str, str]:
     scenario = load_scenario(path, load())
-    written = _write(folder / path.name, write(scenario.source.data, [f"Converted from {path.name}."]))
-    return {str(path): f"kvpoll {'explore' if 'faults' in scenario.source.data else 'run'} {shlex.quote(written)}"}
+    written = _write(
+        folder / path.name, write(scenario.source.data, [f"Converted from {path.name}."])
+    )
+    return {
+        str(path): (
+            f"kvpoll {'explore' if 'faults' in scenario.source.data else 'run'} "
+            f"{shlex.quote(written)}"
+        )
+    }
 
 
 def _spec(path: Path, folder: Path) -> dict[str, str]:
@@ -45,8 +58,12 @@ def _spec(path: Path, folder: Path) -> dict[str, str]:
     for name, (label, defect) in spec.profiles.items():
         if defect and defect not in files:
             files[defect] = _write(folder / f"rows-of-{name}.toml", defect)
-        found[f"--profile {name}"] = shlex.join(["--profile", label, *(["--defect", files[defect]] if defect else [])])
-    return found | ({"[bounds]": "in Python only: kvpoll.load(FILE)"} if spec.changes_bounds else {})
+        found[f"--profile {name}"] = shlex.join(
+            ["--profile", label, *(["--defect", files[defect]] if defect else [])]
+        )
+    return found | (
+        {"[bounds]": "in Python only: kvpoll.load(FILE)"} if spec.changes_bounds else {}
+    )
 
 
 def _write(path: Path, text: str) -> str:

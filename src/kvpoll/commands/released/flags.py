@@ -1,4 +1,6 @@
-"""Rewrites the first release's flags and arguments that are now spelled differently. They stay out of --help."""
+"""Rewrites the first release's flags and arguments that are now spelled differently. They stay out
+of --help.
+"""
 
 from __future__ import annotations
 
@@ -21,12 +23,24 @@ ARGUMENTS: Final = {
     },
 }  # fmt: skip
 
-TAKE_DEFECTS: Final = ("run", "campaign", "shrink", "explore", "validate", "list", "up", "diagram", "check")
+TAKE_DEFECTS: Final = (
+    "run",
+    "campaign",
+    "shrink",
+    "explore",
+    "validate",
+    "list",
+    "up",
+    "diagram",
+    "check",
+)
 TAKE_SPEC: Final = (*TAKE_DEFECTS, "reproduce", "serve")
 
 
 def rewritten(verb: str, words: Sequence[str]) -> list[str]:
-    """Translate a subcommand's arguments from the first release for the current parser. Raises BadInput."""
+    """Translate a subcommand's arguments from the first release for the current parser. Raises
+    BadInput.
+    """
     rest = [_renamed(verb, word) for word in words]
     if verb in TAKE_SPEC:
         rest = _spec(verb, rest)
@@ -56,16 +70,31 @@ def _spec(verb: str, words: list[str]) -> list[str]:
         return words
     spec = import_module("kvpoll.compat.spec_files").SpecFile(paths[-1])
     if spec.changes_bounds:
-        fix = "use `kvpoll.load(FILE)` in Python, or state your bound as an invariant of your own (--check)"
-        raise spec.source.error(("bounds",), f"the command line cannot change the bounds of invariants; {fix}")
+        fix = (
+            "use `kvpoll.load(FILE)` in Python, "
+            "or state your bound as an invariant of your own (--check)"
+        )
+        raise spec.source.error(
+            ("bounds",), f"the command line cannot change the bounds of invariants; {fix}"
+        )
     if all(converted == (name, "") for name, converted in spec.profiles.items()):
         return rest
     names, rest = _take(verb, rest, "--profile")
     name, _, changes = (names[-1] if names else "reference").partition("+")
     label, defect = spec.profile(name)
-    if verb == "reproduce" or len(names) > 1 or (verb == "validate" and not names) or (defect and verb == "serve"):
-        fix = "`kvpoll convert` prints the options that replace it, and `kvpoll run` takes --spec with one --profile"
-        raise BadInput(f"--spec {paths[-1]}: an edited spec does not work with this command line; {fix}")
+    if (
+        verb == "reproduce"
+        or len(names) > 1
+        or (verb == "validate" and not names)
+        or (defect and verb == "serve")
+    ):
+        fix = (
+            "`kvpoll convert` prints the options that replace it, "
+            "and `kvpoll run` takes --spec with one --profile"
+        )
+        raise BadInput(
+            f"--spec {paths[-1]}: an edited spec does not work with this command line; {fix}"
+        )
     label += f"{',' if '+' in label else '+'}{changes}" if changes else ""
     return [*rest, "--profile", label, *(["--defect", saved("spec", defect)] if defect else [])]
 
@@ -77,7 +106,9 @@ def _run(words: list[str]) -> list[str]:
         return words
     flags = {word.partition("=")[0] for word in rest}
     if not flags & {"--seeds", "--real"}:
-        raise BadInput("--out requires --seeds N or --real; for the trace of one run, use --record FILE")
+        raise BadInput(
+            "--out requires --seeds N or --real; for the trace of one run, use --record FILE"
+        )
     folder = folder_to_write(Path(folders[-1]))
     if "--seeds" in flags:
         (folder / "results.jsonl").touch()
@@ -86,10 +117,18 @@ def _run(words: list[str]) -> list[str]:
 
 
 def _explore(words: list[str]) -> list[str]:
-    """The search has one thread and no symmetry reduction, so --workers and --no-symmetry change nothing."""
+    """The search has one thread and no symmetry reduction, so --workers and --no-symmetry change
+    nothing.
+    """
     if _take("explore", words, "--checkpoint")[0]:
-        told = "a checkpoint holds states of the hand-written models, which are gone, so a search cannot be resumed"
-        raise BadInput(f"--checkpoint: {told}; run it again with a higher --states or --memory. Your file is untouched")
+        told = (
+            "a checkpoint holds states of the hand-written models, which are gone, "
+            "so a search cannot be resumed"
+        )
+        raise BadInput(
+            f"--checkpoint: {told}; run it again with a higher --states or --memory. "
+            "Your file is untouched"
+        )
     return [word for word in _take("explore", words, "--workers")[1] if word != "--no-symmetry"]
 
 
@@ -99,6 +138,9 @@ def _bench(words: list[str]) -> list[str]:
         place = rest.index("--docs")
         has_file = place + 1 < len(rest) and rest[place + 1].endswith(".md")
         if has_file and Path(rest[place + 1]).parts[-2:] != ("docs", "benchmarks.md"):
-            raise BadInput("--docs rewrites docs/benchmarks.md only; use --out FILE to keep the figures elsewhere")
+            raise BadInput(
+                "--docs rewrites docs/benchmarks.md only; "
+                "use --out FILE to keep the figures elsewhere"
+            )
         rest[place : place + 1 + has_file] = ["--save"]
     return [*parts, *rest]

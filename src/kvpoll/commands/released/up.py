@@ -1,4 +1,6 @@
-"""Translates the cluster and load flags of ``kvpoll up`` in the first release to a generated scenario file."""
+"""Translates the cluster and load flags of ``kvpoll up`` in the first release to a generated
+scenario file.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +43,9 @@ def rewritten(words: list[str]) -> list[str]:
 
 def _without_restart(words: list[str]) -> list[str]:
     """Translate --no-restart: each --kill without its own --for lasts until the load has ended."""
-    starts = [place for place, word in enumerate(words) if word in ("--kill", "--stop", "--restart")]
+    starts = [
+        place for place, word in enumerate(words) if word in ("--kill", "--stop", "--restart")
+    ]
     for start, end in reversed(list(zip(starts, [*starts[1:], len(words)], strict=False))):
         if words[start] == "--kill" and "--for" not in words[start:end]:
             words[start + 2 : start + 2] = ["--for", f"{FOR_EVER_S:g}"]
@@ -49,7 +53,9 @@ def _without_restart(words: list[str]) -> list[str]:
 
 
 def _scenario(given: argparse.Namespace) -> dict[str, Any]:
-    document: dict[str, Any] = Source(find("two-pairs")).data | {"title": "the cluster and load of the command line"}
+    document: dict[str, Any] = Source(find("two-pairs")).data | {
+        "title": "the cluster and load of the command line"
+    }
     del document["story"], document["expect"]
     for flag, (side, key) in SIZES.items():
         document["topology"][side] |= {key: vars(given)[flag]} if vars(given)[flag] else {}
@@ -59,8 +65,17 @@ def _scenario(given: argparse.Namespace) -> dict[str, Any]:
     lengths = read_model(WORKLOADS / "conversation.toml").lengths
     arrivals = poisson(random.Random(f"{given.seed}/up"), rate, lasts_s, lengths)[: given.requests]
     if not arrivals:
-        raise BadInput(f"--rate {rate:g}: no request arrives in {lasts_s:g} s; raise it, or --minutes")
+        raise BadInput(
+            f"--rate {rate:g}: no request arrives in {lasts_s:g} s; raise it, or --minutes"
+        )
     document["timing"]["hostile_s"] = arrivals[-1].t + 0.5 if is_counted else lasts_s
-    listed = [{"at_s": t, "input_tokens": prompt, "output_tokens": output} for t, prompt, output, *_ in arrivals]
-    leaving = [{"kind": "client_abort", "share": given.abort_share, "after_s": 0.2}] if given.abort_share else []
+    listed = [
+        {"at_s": t, "input_tokens": prompt, "output_tokens": output}
+        for t, prompt, output, *_ in arrivals
+    ]
+    leaving = (
+        [{"kind": "client_abort", "share": given.abort_share, "after_s": 0.2}]
+        if given.abort_share
+        else []
+    )
     return document | {"workload": {"kind": "requests", "requests": listed}, "fault": leaving}

@@ -1,4 +1,6 @@
-"""SGLang's buffers as a kvpoll pool: the caches of all groups, and the metadata rows. SGLang gives only addresses."""
+"""SGLang's buffers as a kvpoll pool: the caches of all groups, and the metadata rows. SGLang gives
+only addresses.
+"""
 
 from __future__ import annotations
 
@@ -41,13 +43,16 @@ DTYPES: Final = {"bf16": "bfloat16", "fp8_e4m3": "float8_e4m3fn", "fp8_e5m2": "f
 """``--kv-cache-dtype`` -> its name in ``Layout``, where that is another one."""
 
 PADDING_DEVICES: Final = ("cpu",)
-"""Where SGLang adds empty KV heads until the TP size divides their number. Elsewhere surplus ranks hold copies."""
+"""Where SGLang adds empty KV heads until the TP size divides their number. Elsewhere surplus ranks
+hold copies.
+"""
 
 PLACEHOLDER_BYTES: Final = 64
 """The size of the hidden state in the metadata row of a server without a draft model."""
 
 SPECULATION: Final = (
-    "speculative decoding (it sizes DeepSeek-V4's compressor state, so enable MTP on prefill too, or on neither server)"
+    "speculative decoding (it sizes DeepSeek-V4's compressor state, so enable MTP on prefill too, "
+    "or on neither server)"
 )
 """A trait. Without it, the servers would differ only in a page size."""
 
@@ -72,7 +77,9 @@ def weights_of(args: Any, server_args: Any, model: Any, given: dict[str, Any]) -
     return found
 
 
-def adopt(args: Any, server_args: Any, model: Any, given: dict[str, Any], is_mla: bool) -> tuple[KVPool, Pages]:
+def adopt(
+    args: Any, server_args: Any, model: Any, given: dict[str, Any], is_mla: bool
+) -> tuple[KVPool, Pages]:
     """The pool of one rank, and where SGLang names the pages of each group. Raises BadInput."""
     parallel = get_parallel()
     weights, traits = _identity(given, model, server_args)
@@ -80,9 +87,12 @@ def adopt(args: Any, server_args: Any, model: Any, given: dict[str, Any], is_mla
     if args.mla_compression_ratios:  # DeepSeek-V4 has buffers of several sizes, and none per layer
         groups, planes = [*_paged(KV, _own(args), None, args, Source(None))], Planes()
         traits += (("KV byte layout", str(getattr(args, "kv_layout", None))),)
-        traits += ((SPECULATION, "none" if get_spec().speculative_algorithm is None else "a draft"),)
+        traits += (
+            (SPECULATION, "none" if get_spec().speculative_algorithm is None else "a draft"),
+        )
     else:
-        # SGLang's attention backends share a few cache layouts, so the servers may use different backends.
+        # SGLang's attention backends share a few cache layouts, so the servers may use different
+        # backends.
         order = _order(args.kvpoll_pool)
         attention, planes = _attention(args, model, is_mla, "HND" if order == "hnd" else "NHD")
         groups = [Group(attention, {}, Source(None))]
@@ -90,12 +100,18 @@ def adopt(args: Any, server_args: Any, model: Any, given: dict[str, Any], is_mla
     groups += [*_states(args, model, is_mla), *_draft(args, server_args, given)]
     check_complete(args, groups)
     for layout, addresses, _ in groups:
-        planes |= {(layer, layout.parts[0]): memory(at, layout.plane_bytes) for layer, at in addresses.items()}
+        planes |= {
+            (layer, layout.parts[0]): memory(at, layout.plane_bytes)
+            for layer, at in addresses.items()
+        }
     layout = replace(
         groups[0].layout,
         more=tuple(each.layout for each in groups[1:]),
         rows=args.aux_data_lens[0] // args.aux_item_lens[0],
-        row_bytes=ROW_BYTES + identity.DIGEST_BYTES + sum(args.aux_item_lens) + identity.STAMP_BYTES,
+        row_bytes=ROW_BYTES
+        + identity.DIGEST_BYTES
+        + sum(args.aux_item_lens)
+        + identity.STAMP_BYTES,
         weights=weights,
         model=f"{model.num_hidden_layers} layers, SGLang {version.__version__}",
         traits=traits,
@@ -116,7 +132,12 @@ def _order(pool: Any) -> str:
 def _own(args: Any) -> list[Buffer]:
     """The buffers in ``kv_data_ptrs`` that are not the draft's, numbered by position."""
     count = len(args.kv_data_ptrs) - args.num_draft_entries
-    return buffers(range(count), args.kv_data_ptrs[:count], args.kv_data_lens[:count], args.kv_item_lens[:count])
+    return buffers(
+        range(count),
+        args.kv_data_ptrs[:count],
+        args.kv_data_lens[:count],
+        args.kv_item_lens[:count],
+    )
 
 
 def _layers(args: Any, count: int) -> list[int]:
@@ -125,23 +146,36 @@ def _layers(args: Any, count: int) -> list[int]:
 
 
 def _in_stage(model: Any, layers: Sequence[int]) -> list[int]:
-    """Those of the model's layers that this stage has. A window pool's own ``start_layer`` is 0 before SGLang 1.0."""
+    """Those of the model's layers that this stage has. A window pool's own ``start_layer`` is 0
+    before SGLang 1.0.
+    """
     if get_parallel().pp_size == 1:
         return list(layers)
     from sglang.srt.distributed import get_pp_indices
 
-    first, end = get_pp_indices(model.num_hidden_layers, get_parallel().pp_rank, get_parallel().pp_size)
+    first, end = get_pp_indices(
+        model.num_hidden_layers, get_parallel().pp_rank, get_parallel().pp_size
+    )
     return [each for each in layers if first <= each < end]
 
 
-def _paged(state: State, found: list[Buffer], heads: Heads | None, args: Any, source: Source) -> Iterator[Group]:
+def _paged(
+    state: State, found: list[Buffer], heads: Heads | None, args: Any, source: Source
+) -> Iterator[Group]:
     tp = get_parallel().attn_tp_rank, get_parallel().attn_tp_size
-    return paged(state.name, found, heads if state.split == "heads" else None, args.page_size, tp, source)
+    return paged(
+        state.name, found, heads if state.split == "heads" else None, args.page_size, tp, source
+    )
 
 
 def _heads(pool: Any, configured: int) -> Heads | None:
-    """How a pool is split over the TP ranks; None for MLA. configured: the KV heads of its model."""
-    local, size = getattr(getattr(pool, "full_kv_pool", pool), "head_num", None), get_parallel().attn_tp_size
+    """How a pool is split over the TP ranks; None for MLA. configured: the KV heads of
+    its model.
+    """
+    local, size = (
+        getattr(getattr(pool, "full_kv_pool", pool), "head_num", None),
+        get_parallel().attn_tp_size,
+    )
     if local is None or hasattr(getattr(pool, "full_kv_pool", pool), "kv_lora_rank"):
         return None
     has_copies = local == 1 and get_device().device not in PADDING_DEVICES
@@ -149,21 +183,31 @@ def _heads(pool: Any, configured: int) -> Heads | None:
 
 
 def _states(args: Any, model: Any, is_mla: bool) -> Iterator[Group]:
-    """The groups of the state components, without the buffers that a draft model has added to them."""
+    """The groups of the state components, without the buffers that a draft model has added
+    to them.
+    """
     parallel, drafts = get_parallel(), _draft_state_addresses(args)
     for component, kind in enumerate(args.state_types):
         state = STATES[kind.value]
         if state.split == "segments":
-            yield from segmented(state.name, args, component, (parallel.attn_tp_rank, parallel.attn_tp_size))
+            yield from segmented(
+                state.name, args, component, (parallel.attn_tp_rank, parallel.attn_tp_size)
+            )
             continue
         count, heads = len(args.state_data_ptrs[component]), None
         layers = _layers(args, count)
         if state.split == "heads" and not args.mla_compression_ratios:
-            total = getattr(model.hf_text_config, "swa_num_key_value_heads", None) or model.get_total_num_kv_heads()
+            total = (
+                getattr(model.hf_text_config, "swa_num_key_value_heads", None)
+                or model.get_total_num_kv_heads()
+            )
             heads = None if is_mla else _heads(args.kvpoll_pool.swa_kv_pool, total)
             own = _in_stage(model, model.swa_attention_layer_ids)
-            layers = own if is_mla else [2 * layer + part for part in (0, 1) for layer in own]  # keys, then values
-        found = [each for each in _state_buffers(args, component, layers) if each.address not in drafts]
+            # keys, then values
+            layers = own if is_mla else [2 * layer + part for part in (0, 1) for layer in own]
+        found = [
+            each for each in _state_buffers(args, component, layers) if each.address not in drafts
+        ]
         yield from _paged(state, found, heads, args, Source(component, state.is_tail))
 
 
@@ -176,7 +220,8 @@ def _draft_state_addresses(args: Any) -> set[int]:
     """The state buffers that only the draft model has. It can share the others with the target."""
     pools: list[Any] = [getattr(args, "kvpoll_draft_pool", None), args.kvpoll_pool]
     draft, target = (
-        {*each.get_state_buf_infos()[0]} if hasattr(each, "get_state_buf_infos") else set() for each in pools
+        {*each.get_state_buf_infos()[0]} if hasattr(each, "get_state_buf_infos") else set()
+        for each in pools
     )
     return draft - target
 
@@ -184,44 +229,82 @@ def _draft_state_addresses(args: Any) -> set[int]:
 def _draft_model(server_args: Any) -> Any:
     spec = get_spec()
     return ModelConfig.from_server_args(
-        server_args, spec.speculative_draft_model_path, spec.speculative_draft_model_revision, is_draft_model=True
+        server_args,
+        spec.speculative_draft_model_path,
+        spec.speculative_draft_model_revision,
+        is_draft_model=True,
     )
 
 
 def _draft(args: Any, server_args: Any, given: dict[str, Any]) -> Iterator[Group]:
-    """The groups of the draft model. They are optional: a draft without its cache only proposes worse tokens."""
-    pool, first = getattr(args, "kvpoll_draft_pool", None), len(args.kv_data_ptrs) - args.num_draft_entries
+    """The groups of the draft model. They are optional: a draft without its cache only proposes
+    worse tokens.
+    """
+    pool, first = (
+        getattr(args, "kvpoll_draft_pool", None),
+        len(args.kv_data_ptrs) - args.num_draft_entries,
+    )
     if pool is None:
         return
     spec, model = get_spec(), _draft_model(server_args)
     weights, _ = _identity(given, model, server_args)
-    traits = ("speculative algorithm", str(spec.speculative_algorithm)), ("draft KV dtype", str(pool.dtype))
+    traits = (
+        ("speculative algorithm", str(spec.speculative_algorithm)),
+        ("draft KV dtype", str(pool.dtype)),
+    )
     columns = args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens
     heads = None if args.mla_compression_ratios else _heads(pool, model.get_total_num_kv_heads())
     found = buffers(range(args.num_draft_entries), *(each[first:] for each in columns))
-    groups, own = [*_paged(KV._replace(name="draft"), found, heads, args, Source(None))], _draft_state_addresses(args)
+    groups, own = (
+        [*_paged(KV._replace(name="draft"), found, heads, args, Source(None))],
+        _draft_state_addresses(args),
+    )
     for component, kind in enumerate(args.state_types):
-        state, listed = STATES[kind.value], _state_buffers(args, component, range(len(args.state_data_ptrs[component])))
-        found = [each._replace(layer=at) for at, each in enumerate(each for each in listed if each.address in own)]
-        groups += _paged(state._replace(name=f"draft {state.name}"), found, heads, args, Source(component))
+        state, listed = (
+            STATES[kind.value],
+            _state_buffers(args, component, range(len(args.state_data_ptrs[component]))),
+        )
+        found = [
+            each._replace(layer=at)
+            for at, each in enumerate(each for each in listed if each.address in own)
+        ]
+        groups += _paged(
+            state._replace(name=f"draft {state.name}"), found, heads, args, Source(component)
+        )
     for each in groups:
-        layout = replace(each.layout, optional=True, weights=weights, traits=each.layout.traits + traits)
+        layout = replace(
+            each.layout, optional=True, weights=weights, traits=each.layout.traits + traits
+        )
         yield each._replace(layout=layout)
 
 
 def _attention(args: Any, model: Any, is_mla: bool, order: Any) -> tuple[Layout, Planes]:
-    """SGLang lists the keys of all layers and then their values, or for MLA one latent buffer per layer."""
+    """SGLang lists the keys of all layers and then their values, or for MLA one latent buffer per
+    layer.
+    """
     parallel, own = get_parallel(), _own(args)
     count = len(own) // (1 if is_mla else 2)
-    dtype = str(model.dtype).removeprefix("torch.") if args.kv_cache_dtype_str == "auto" else args.kv_cache_dtype_str
+    dtype = (
+        str(model.dtype).removeprefix("torch.")
+        if args.kv_cache_dtype_str == "auto"
+        else args.kv_cache_dtype_str
+    )
     dtype, page_bytes = DTYPES.get(dtype, dtype), args.kv_item_lens[0]
     if dtype not in ELEMENT_BYTES:
-        raise BadInput(f"--disaggregation-transfer-backend kvpoll does not support: --kv-cache-dtype {dtype}")
+        raise BadInput(
+            f"--disaggregation-transfer-backend kvpoll does not support: --kv-cache-dtype {dtype}"
+        )
     latent = 1, page_bytes // (args.page_size * ELEMENT_BYTES[dtype])
     heads, head_dim = latent if is_mla else (model.get_total_num_kv_heads(), model.head_dim)
     if not is_mla and heads % parallel.attn_tp_size and get_device().device in PADDING_DEVICES:
-        heads = page_bytes // (args.page_size * head_dim * ELEMENT_BYTES[dtype]) * parallel.attn_tp_size
-    layers = _in_stage(model, model.full_attention_layer_ids) if "swa" in args.state_types else _layers(args, count)
+        heads = (
+            page_bytes // (args.page_size * head_dim * ELEMENT_BYTES[dtype]) * parallel.attn_tp_size
+        )
+    layers = (
+        _in_stage(model, model.full_attention_layer_ids)
+        if "swa" in args.state_types
+        else _layers(args, count)
+    )
     layout = Layout(
         tuple(args.kv_layer_ids[:count] or layers),
         args.kv_data_lens[0] // page_bytes,
@@ -238,7 +321,8 @@ def _attention(args: Any, model: Any, is_mla: bool, order: Any) -> tuple[Layout,
     if sizes != {layout.page_bytes} or len(own) != len(layout.planes):
         raise BadInput(
             f"the KV cache has pages of {sorted(sizes)} bytes, and {layout.heads} heads of "
-            f"{layout.head_dim} {layout.dtype} make {layout.page_bytes}: this kind of cache is not supported"
+            f"{layout.head_dim} {layout.dtype} make {layout.page_bytes}: "
+            "this kind of cache is not supported"
         )
     names = [(layer, part) for part in layout.parts for layer in layout.layers]
     return layout, {
@@ -248,23 +332,30 @@ def _attention(args: Any, model: Any, is_mla: bool, order: Any) -> tuple[Layout,
 
 
 def memory(address: int, nbytes: int, device: str | None = None) -> torch.Tensor:
-    """SGLang's memory as uint8 [nbytes], by default on the device of the model. It lives as long as the process."""
+    """SGLang's memory as uint8 [nbytes], by default on the device of the model. It lives as long as
+    the process.
+    """
     if (device or get_device().device) == "cpu":
         return torch.frombuffer((ctypes.c_uint8 * nbytes).from_address(address), dtype=torch.uint8)
     interface = {"shape": (nbytes,), "typestr": "|u1", "data": (address, False), "version": 3}
-    return torch.as_tensor(SimpleNamespace(__cuda_array_interface__=interface), device=f"cuda:{get_device().gpu_id}")
+    return torch.as_tensor(
+        SimpleNamespace(__cuda_array_interface__=interface), device=f"cuda:{get_device().gpu_id}"
+    )
 
 
 class Rows:
     """SGLang's metadata buffers, in host or GPU memory. A request's row is a piece of each of them.
 
-    hidden_at: the address of the hidden states. Only with a draft model are they longer than ``PLACEHOLDER_BYTES``, so
-    the rest of them travels behind all other pieces, where a side without a draft leaves it out.
+    hidden_at: the address of the hidden states. Only with a draft model are they longer than
+    ``PLACEHOLDER_BYTES``, so the rest of them travels behind all other pieces, where a side without
+    a draft leaves it out.
     """
 
     def __init__(self, args: Any, device: str, hidden_at: int | None = None) -> None:
         self._pieces, self._draft_pieces = list[torch.Tensor](), list[torch.Tensor]()
-        for address, nbytes, piece in zip(args.aux_data_ptrs, args.aux_data_lens, args.aux_item_lens, strict=True):
+        for address, nbytes, piece in zip(
+            args.aux_data_ptrs, args.aux_data_lens, args.aux_item_lens, strict=True
+        ):
             if nbytes:
                 rows, cut = memory(address, nbytes, device).view(-1, piece), piece
                 if address == hidden_at and piece > PLACEHOLDER_BYTES:
@@ -274,11 +365,15 @@ class Rows:
         self._sizes = [each.shape[1] for each in (*self._pieces, *self._draft_pieces)]
         self._plain_bytes = sum(self._sizes[: len(self._pieces)])
         self._is_on_host = not any(each.is_cuda for each in self._pieces)
-        self._arrays = [each.numpy() for each in (*self._pieces, *self._draft_pieces) if self._is_on_host]
-        self._views = cache(lambda row: [each[row].data for each in self._arrays])  # a call of torch releases the GIL
+        self._arrays = [
+            each.numpy() for each in (*self._pieces, *self._draft_pieces) if self._is_on_host
+        ]
+        # a call of torch releases the GIL
+        self._views = cache(lambda row: [each[row].data for each in self._arrays])
 
     def start_reading(self, row: int) -> Callable[[], tuple[bytes, bytes]]:
-        """Take a copy of a row. The result returns the bytes that every decode needs, and those for a draft model.
+        """Take a copy of a row. The result returns the bytes that every decode needs, and those for
+        a draft model.
 
         On a GPU the copy is queued behind the scheduler's writes, and only the result waits for it.
         """
@@ -302,7 +397,10 @@ class Rows:
         """Why prefill's row does not fit this one, or None."""
         if len(data) in (self._plain_bytes, sum(self._sizes)):
             return None
-        text = f"metadata row size differs: prefill has {len(data)} bytes, decode has {sum(self._sizes)}"
+        text = (
+            f"metadata row size differs: prefill has {len(data)} bytes, "
+            f"decode has {sum(self._sizes)}"
+        )
         return f"{text}; run the same version with the same options on both sides"
 
     def write(self, row: int, data: bytes) -> None:
@@ -318,5 +416,7 @@ class Rows:
             return
         with torch.cuda.device(self._pieces[0].device):
             whole = torch.frombuffer(bytearray(data), dtype=torch.uint8).pin_memory()
-        for buffer, piece in zip((*self._pieces, *self._draft_pieces), torch.split(whole, self._sizes), strict=True):
+        for buffer, piece in zip(
+            (*self._pieces, *self._draft_pieces), torch.split(whole, self._sizes), strict=True
+        ):
             buffer[row].copy_(piece, non_blocking=True)

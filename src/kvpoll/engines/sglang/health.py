@@ -1,7 +1,9 @@
-"""Adds kvpoll's readiness to SGLang's ``/ready``, and its liveness to ``/health`` and ``/health_generate``.
+"""Adds kvpoll's readiness to SGLang's ``/ready``, and its liveness to ``/health`` and
+``/health_generate``.
 
-The main process of the first node opens the readiness board before it starts the schedulers, which inherit its address.
-SGLang's own status is left alone: it exits without draining if that is unhealthy.
+The main process of the first node opens the readiness board before it starts the schedulers, which
+inherit its address. SGLang's own status is left alone: it exits without draining if that is
+unhealthy.
 """
 
 from __future__ import annotations
@@ -20,7 +22,9 @@ from kvpoll.runtime.operations.readiness import LIVE, READY, Board
 from kvpoll.runtime.system.addresses import Address
 
 BOARD: Final = "KVPOLL_BOARD"
-"""The environment variable in which the main process passes the board's address to its other processes."""
+"""The environment variable in which the main process passes the board's address to its other
+processes.
+"""
 
 HTTP_SERVER: Final = "sglang.srt.entrypoints.http_server"
 HEALTH_ROUTES: Final = ("/health", "/health_generate")
@@ -39,7 +43,9 @@ def probes(given: Mapping[str, Any], server_args: Any) -> dict[str, str]:
     """The routes of SGLang's API that include kvpoll's state, each with ``READY`` or ``LIVE``."""
     if getattr(server_args, "elastic_ep_backend", None):  # the server outlives its ranks
         return {}
-    return dict.fromkeys(HEALTH_ROUTES, READY if readiness.is_on_health(given) else LIVE) | {READY: READY}
+    return dict.fromkeys(HEALTH_ROUTES, READY if readiness.is_on_health(given) else LIVE) | {
+        READY: READY
+    }
 
 
 def join_routes(routes: Mapping[str, str], board: Board | readiness.RemoteBoard) -> None:
@@ -50,21 +56,40 @@ def join_routes(routes: Mapping[str, str], board: Board | readiness.RemoteBoard)
 
 
 class Gate:
-    """ASGI middleware that answers a probe itself if the board has problems for its route, and passes on the rest."""
+    """ASGI middleware that answers a probe itself if the board has problems for its route, and
+    passes on the rest.
+    """
 
     def __init__(
-        self, app: Callable[..., Any], routes: Mapping[str, str], board: Board | readiness.RemoteBoard
+        self,
+        app: Callable[..., Any],
+        routes: Mapping[str, str],
+        board: Board | readiness.RemoteBoard,
     ) -> None:
         self._app, self._routes, self._board = app, routes, board
 
-    async def __call__(self, scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]) -> None:
-        route = scope["path"].removeprefix(scope.get("root_path", "")) if scope["type"] == "http" else ""
+    async def __call__(
+        self, scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]
+    ) -> None:
+        route = (
+            scope["path"].removeprefix(scope.get("root_path", ""))
+            if scope["type"] == "http"
+            else ""
+        )
         if route not in self._routes or not (problems := await self._problems(self._routes[route])):
             await self._app(scope, receive, send)
             return
-        status, headers = HTTPStatus.SERVICE_UNAVAILABLE.value, [(b"content-type", b"application/json")]
+        status, headers = (
+            HTTPStatus.SERVICE_UNAVAILABLE.value,
+            [(b"content-type", b"application/json")],
+        )
         await send({"type": "http.response.start", "status": status, "headers": headers})
-        await send({"type": "http.response.body", "body": json.dumps({"ok": False, "problems": problems}).encode()})
+        await send(
+            {
+                "type": "http.response.body",
+                "body": json.dumps({"ok": False, "problems": problems}).encode(),
+            }
+        )
 
     async def _problems(self, probe: str) -> dict[str, str]:
         check = self._board.faults if probe == LIVE else self._board.problems

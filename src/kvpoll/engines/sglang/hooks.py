@@ -1,7 +1,8 @@
 """Everything that the adapter patches in SGLang (``PATCHES``), and how it is installed.
 
-SGLang's hook registry only logs a hook that it cannot apply. A server without these hooks would start and then reuse
-pages too early, so every target is checked before it is hooked (``releases``), and again afterwards.
+SGLang's hook registry only logs a hook that it cannot apply. A server without these hooks would
+start and then reuse pages too early, so every target is checked before it is hooked (``releases``),
+and again afterwards.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ RELEASE_KV: Final = "mem_cache.common.release_kv_cache"
 INGEST_REQUESTS: Final = "managers.scheduler.Scheduler.ingest_requests"
 IS_FULLY_IDLE: Final = "managers.scheduler.Scheduler.is_fully_idle"
 SETUP_STATE: Final = "disaggregation.utils.setup_state_kv_args"
-RETIRE_TRANSFERS: Final = "managers.scheduler_pp_mixin.SchedulerPPMixin.process_decode_transfer_queue"
-SPLIT_INPUT: Final = (
-    "managers.scheduler_components.request_receiver.SchedulerRequestReceiver._split_work_and_control_reqs"
+RETIRE_TRANSFERS: Final = (
+    "managers.scheduler_pp_mixin.SchedulerPPMixin.process_decode_transfer_queue"
 )
+SPLIT_INPUT: Final = "managers.scheduler_components.request_receiver.SchedulerRequestReceiver._split_work_and_control_reqs"
 PREPARE_ABORT: Final = "disaggregation.utils.prepare_abort"
 PROCESS_QUEUES: Final = "managers.scheduler.Scheduler.process_decode_queue"
 PLAN_DECODE: Final = "managers.scheduler.Scheduler.get_next_disagg_decode_batch_to_run"
@@ -50,7 +51,9 @@ MATCH_PREFIX_0_5_21: Final = "managers.schedule_policy.match_prefix_for_req"
 RETRACT: Final = "managers.schedule_batch.retract_decode"
 RETRACT_0_5: Final = "managers.schedule_batch.ScheduleBatch.retract_decode"
 RESTORE_KV: Final = "mem_cache.common.restore_kv_cache"
-RESET_STATE: Final = "mem_cache.deepseek_v4_memory_pool.DeepSeekV4TokenToKVPool.clear_request_scoped_state"
+RESET_STATE: Final = (
+    "mem_cache.deepseek_v4_memory_pool.DeepSeekV4TokenToKVPool.clear_request_scoped_state"
+)
 SEND_PREFIX: Final = "managers.scheduler.Scheduler.maybe_send_cached_prefix_chunk"
 CREATE_MODEL: Final = "model_loader.loader._initialize_model"
 TAKE_ADAPTER_TENSOR: Final = "lora.lora.LoRAAdapter._process_weight"
@@ -93,7 +96,9 @@ PATCHES: Final = Patches(
     Patch(
         (PREPARE_ABORT,),
         when="kvpoll",
-        why="A client's mistake or abort would get HTTP 500, which routers hold against the server.",
+        why=(
+            "A client's mistake or abort would get HTTP 500, which routers hold against the server."
+        ),
         upstream="A status code in KVTransferError",
     ),
     Patch(
@@ -109,7 +114,10 @@ PATCHES: Final = Patches(
         upstream="Validation of the request",
     ),
     Patch(
-        (NORMALIZE,), when="kvpoll", why="With n > 1, all samples get the same room.", upstream="A room for each sample"
+        (NORMALIZE,),
+        when="kvpoll",
+        why="With n > 1, all samples get the same room.",
+        upstream="A room for each sample",
     ),
     Patch(
         (LAUNCH_SCHEDULERS, MIDDLEWARE),
@@ -188,21 +196,28 @@ PATCHES: Final = Patches(
 )
 
 WAIT_EVENTS: Final = ("_early_send_wait_event", "_next_send_wait_event")
-"""The attributes of a sender in which SGLang leaves the GPU event that the next pages have to wait for."""
+"""The attributes of a sender in which SGLang leaves the GPU event that the next pages have to wait
+for.
+"""
 
 
 def install(hooks: Mapping[str, Callable[..., Any]]) -> None:
-    """Wrap functions in ``PACKAGE``. Each hook gets the original function, then its arguments. Raises BadInput."""
+    """Wrap functions in ``PACKAGE``. Each hook gets the original function, then its arguments.
+    Raises BadInput.
+    """
     _install(hooks, f"{PACKAGE}.")
 
 
 def install_on_top(hooks: Mapping[str, Callable[..., Any]]) -> None:
-    """As ``install``, also where another plugin has a hook. The registry takes each spelling of a name only once."""
+    """As ``install``, also where another plugin has a hook. The registry takes each spelling of a
+    name only once.
+    """
     _install(hooks, f"{PACKAGE}:")
 
 
 def _install(hooks: Mapping[str, Callable[..., Any]], prefix: str) -> None:
-    from sglang.srt.plugins.hook_registry import HookRegistry, HookType  # the start-up check imports this module
+    # the start-up check imports this module
+    from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
     before = {name: resolve_name(f"{PACKAGE}.{name}") for name in hooks}
     for name, hook in hooks.items():

@@ -1,8 +1,9 @@
 """Loads kvpoll in the processes that serve SGLang's API with ``--tokenizer-worker-num``.
 
-They are spawned, and before SGLang 1.0 they load no plugin, so they would not even know the backend's name. SGLang
-takes their ASGI application from a variable. The main process points that at this module's ``app``, which is the
-application that the variable named before, with kvpoll's hooks and middleware.
+They are spawned, and before SGLang 1.0 they load no plugin, so they would not even know the
+backend's name. SGLang takes their ASGI application from a variable. The main process points that at
+this module's ``app``, which is the application that the variable named before, with kvpoll's hooks
+and middleware.
 """
 
 from __future__ import annotations
@@ -18,11 +19,15 @@ from kvpoll.engines.sglang import releases
 
 APP: Final = f"{__name__}:app"
 SETTINGS: Final = "KVPOLL_HTTP_WORKERS"
-"""The environment variable in which the main process passes the former application and the probes to its workers."""
+"""The environment variable in which the main process passes the former application and the probes
+to its workers.
+"""
 
 
 def redirect(probes: dict[str, str]) -> None:
-    """In the main process, before the workers start. probes: as in ``health.join_routes``. Raises BadInput."""
+    """In the main process, before the workers start. probes: as in ``health.join_routes``. Raises
+    BadInput.
+    """
     variable = releases.http_workers_app()
     former = variable.get()
     if former == APP:  # inherited from another server

@@ -1,8 +1,10 @@
-"""Makes ``--disaggregation-transfer-backend kvpoll`` known to SGLang, through SGLang's own way for plugins.
+"""Makes ``--disaggregation-transfer-backend kvpoll`` known to SGLang, through SGLang's own way for
+plugins.
 
-SGLang calls ``register`` early in each of its processes, whatever backend is asked for, so nothing of kvpoll's runtime
-is imported here, and a server with another backend gets only the registration. ``releases`` checks SGLang's
-internals in two parts: those of the plugin in ``register``, and those of the backend before it is imported.
+SGLang calls ``register`` early in each of its processes, whatever backend is asked for, so nothing
+of kvpoll's runtime is imported here, and a server with another backend gets only the registration.
+``releases`` checks SGLang's internals in two parts: those of the plugin in ``register``, and those
+of the backend before it is imported.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ FAKE_HOST: Final = "2.2.2.2"
 
 
 def register() -> None:
-    """The entry point of the group ``sglang.srt.plugins``. It changes nothing in a release that it cannot run in."""
+    """The entry point of the group ``sglang.srt.plugins``. It changes nothing in a release that it
+    cannot run in.
+    """
     try:
         releases.check_plugin()
     except BadInput as error:
@@ -49,7 +53,9 @@ def register() -> None:
 
 
 def configure(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-    """SGLang gives this process its settings. Only now is it known whether the server uses kvpoll."""
+    """SGLang gives this process its settings. Only now is it known whether the server
+    uses kvpoll.
+    """
     result = original(*arguments, **more)
     if _is_selected():
         _activate()
@@ -58,23 +64,32 @@ def configure(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any
 
 @cache
 def _activate() -> None:
-    """Install the hooks that are needed before the backend exists. A later engine of this process may not use it."""
+    """Install the hooks that are needed before the backend exists. A later engine of this process
+    may not use it.
+    """
     optional: dict[str, tuple[Feature, Callable[..., Any]]] = {
         hooks.CREATE_MODEL: (releases.WATCHING, watch_model),
         hooks.NORMALIZE: (releases.SAMPLES, refuse_samples),
         hooks.LAUNCH_SCHEDULERS: (releases.HEALTH, open_board),
     }
-    present = {name: hook for name, (feature, hook) in optional.items() if releases.plugin_has(feature)}
+    present = {
+        name: hook for name, (feature, hook) in optional.items() if releases.plugin_has(feature)
+    }
     hooks.install_on_top({hooks.SETUP_STATE: note_pool, **present})
-    with logged("preparing the transfer library"), suppress(BadInput):  # the backend reports bad options
+    # the backend reports bad options
+    with logged("preparing the transfer library"), suppress(BadInput):
         from kvpoll.engines import library_settings, recipes
 
         given = recipes.json_object(os.environ.get(recipes.VARIABLE, "{}"), recipes.VARIABLE)
         library_settings.before_model_loads(recipes.of_sglang(given, None).options)
 
 
-def kv_class(original: Callable[..., Any], transfer_backend: Any, class_type: Any, *rest: Any, **more: Any) -> Any:
-    """The class of a backend that does this part of a transfer. Raises BadInput if kvpoll cannot run in this SGLang."""
+def kv_class(
+    original: Callable[..., Any], transfer_backend: Any, class_type: Any, *rest: Any, **more: Any
+) -> Any:
+    """The class of a backend that does this part of a transfer. Raises BadInput if kvpoll cannot
+    run in this SGLang.
+    """
     if transfer_backend.value != BACKEND or class_type.value == "kvargs":
         return original(transfer_backend, class_type, *rest, **more)
     return _classes()[class_type.value]
@@ -89,10 +104,14 @@ def _classes() -> dict[str, Any]:
 
 
 def note_pool(original: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-    """Let the backend see the KV pools, since the addresses that it gets do not show how a page is laid out."""
+    """Let the backend see the KV pools, since the addresses that it gets do not show how a page is
+    laid out.
+    """
     if _is_selected():
         kv_args, pool, *_ = *arguments, *more.values()
-        kv_args.kvpoll_draft_pool = arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
+        kv_args.kvpoll_draft_pool = (
+            arguments[2] if len(arguments) > 2 else more.get("draft_token_to_kv_pool")
+        )
         kv_args.kvpoll_state_pool = releases.state_pool(pool, more.get("req_to_token_pool"))
         kv_args.kvpoll_pool = releases.kv_pool(pool)
     return original(*arguments, **more)
@@ -110,12 +129,16 @@ def watch_model(original: Callable[..., Any], model_config: Any, *rest: Any, **m
 
 
 def refuse_samples(original: Callable[..., Any], request: Any, *rest: Any, **more: Any) -> Any:
-    """Answer ``n`` > 1 with HTTP 400 if it needs a transfer: SGLang gives all samples the same room."""
+    """Answer ``n`` > 1 with HTTP 400 if it needs a transfer: SGLang gives all samples the same
+    room.
+    """
     result = original(request, *rest, **more)
     if getattr(request, "parallel_sample_num", 1) > 1 and _is_selected():
         places = zip(_listed(request.bootstrap_host), _listed(request.bootstrap_room), strict=False)
         if any(host not in (None, FAKE_HOST) and room is not None for host, room in places):
-            raise ValueError("n > 1 is not supported with prefill/decode disaggregation; send n requests instead")
+            raise ValueError(
+                "n > 1 is not supported with prefill/decode disaggregation; send n requests instead"
+            )
     return result
 
 
@@ -123,8 +146,12 @@ def _listed(value: Any) -> list[Any]:
     return value if isinstance(value, list) else [value]
 
 
-def open_board(original: Callable[..., Any], engine: Any, server_args: Any, *rest: Any, **more: Any) -> Any:
-    """Before a server starts its schedulers, open the board to which they report their health. Raises BadInput."""
+def open_board(
+    original: Callable[..., Any], engine: Any, server_args: Any, *rest: Any, **more: Any
+) -> Any:
+    """Before a server starts its schedulers, open the board to which they report their health.
+    Raises BadInput.
+    """
     if _is_selected():
         _classes()
         if not server_args.node_rank:
@@ -133,7 +160,9 @@ def open_board(original: Callable[..., Any], engine: Any, server_args: Any, *res
 
 
 def _join_first_node(server_args: Any) -> None:
-    """Open the board, and connect it and the reports of rejections to the processes that serve the API."""
+    """Open the board, and connect it and the reports of rejections to the processes that serve the
+    API.
+    """
     from kvpoll.engines.sglang import backend, health, http_workers, refusals
 
     given = backend.read_options()
@@ -150,5 +179,8 @@ def _is_selected() -> bool:
 
     with logged("reading --disaggregation-transfer-backend"):
         disagg = get_disagg()
-        return bool(disagg.disaggregation_transfer_backend == BACKEND and disagg.disaggregation_mode != "null")
+        return bool(
+            disagg.disaggregation_transfer_backend == BACKEND
+            and disagg.disaggregation_mode != "null"
+        )
     return False

@@ -1,15 +1,18 @@
-"""Keeps the KV pages of a failed request out of SGLang's allocator until they are free on every TP rank.
+"""Keeps the KV pages of a failed request out of SGLang's allocator until they are free on every TP
+rank.
 
-SGLang takes the minimum poll over its ranks. On Failed it answers the client and releases the request's pages on all
-ranks, although one of them may still have a write in flight. The adapter lets the answer go out and postpones the
-release. SGLang's own deferred release is not used: it exists only on decode, and it ends on a timer.
+SGLang takes the minimum poll over its ranks. On Failed it answers the client and releases the
+request's pages on all ranks, although one of them may still have a write in flight. The adapter
+lets the answer go out and postpones the release. SGLang's own deferred release is not used: it
+exists only on decode, and it ends on a timer.
 
-The ranks of a group run identical allocators, so they must hold and release the same requests in the same scheduler
-step. Two rules ensure that:
+The ranks of a group run identical allocators, so they must hold and release the same requests in
+the same scheduler step. Two rules ensure that:
 
-* whether a request is held depends only on the calls that the scheduler made, which are the same on all ranks, and
-  never on the state of this rank's transfer;
-* when it is released is decided by a collective, which every rank enters once per step while anything is held.
+* whether a request is held depends only on the calls that the scheduler made, which are the same on
+  all ranks, and never on the state of this rank's transfer;
+* when it is released is decided by a collective, which every rank enters once per step while
+  anything is held.
 """
 
 from __future__ import annotations
@@ -41,7 +44,9 @@ class PageUser(Protocol):
 
 
 class _Held(NamedTuple):
-    """A postponed release. owner: the SGLang request that has the pages. release: returns an owner's pages."""
+    """A postponed release. owner: the SGLang request that has the pages. release: returns an
+    owner's pages.
+    """
 
     user: PageUser
     owner: Any
@@ -77,25 +82,33 @@ class Quarantine:
             return self._users.get(req)
         return None
 
-    def _release_or_hold(self, release: Callable[..., None], req: Any, tree_cache: Any, *rest: Any, **how: Any) -> None:
-        """Every path on which SGLang frees a request's pages ends here: failure, abort and success."""
+    def _release_or_hold(
+        self, release: Callable[..., None], req: Any, tree_cache: Any, *rest: Any, **how: Any
+    ) -> None:
+        """Every path on which SGLang frees a request's pages ends here: failure, abort
+        and success.
+        """
         user = self.user_of(req)
         if user is None or not user.needs_quarantine or not req.kv.holds_kv:
             release(req, tree_cache, *rest, **how)
             return
         if any(each.owner is req for each in self._held):
             return
-        owner = req  # if it cannot be copied, the request itself keeps the pages, and this rank still holds them
+        # if it cannot be copied, the request itself keeps the pages, and this rank still holds them
+        owner = req
         with logged("quarantining pages"):
-            if tree_cache.claim_kv_row(req):  # a streaming session keeps the pages, so the allocator does not get them
+            # a streaming session keeps the pages, so the allocator does not get them
+            if tree_cache.claim_kv_row(req):
                 return
-            # A copy takes over the pages and the cache lock. SGLang must see the request itself as released, or it
-            # would retire it a second time when an overlapped batch finishes.
+            # A copy takes over the pages and the cache lock. SGLang must see the request itself as
+            # released, or it would retire it a second time when an overlapped batch finishes.
             duplicate = copy.copy(req)
             duplicate.kv, duplicate.session = req.detach_kv(), None
             owner = duplicate
             releases.drop_cache_lock(req)
-        self._held.append(_Held(user, owner, lambda owner: release(owner, tree_cache, *rest, **how)))
+        self._held.append(
+            _Held(user, owner, lambda owner: release(owner, tree_cache, *rest, **how))
+        )
 
     def release_free(self) -> None:
         """Release what has become free. To be called once per scheduler step."""
@@ -107,15 +120,21 @@ class Quarantine:
                     self._has_lost_pages = True
 
     def _release(self, held: _Held) -> bool:
-        """Returns False if the release raised. It is not repeated, because that could free a page twice."""
-        with logged("releasing quarantined pages, which stay allocated until the server is restarted"):
+        """Returns False if the release raised. It is not repeated, because that could free a page
+        twice.
+        """
+        with logged(
+            "releasing quarantined pages, which stay allocated until the server is restarted"
+        ):
             held.release(held.owner)
             return True
         return False
 
     def _free_on_all_ranks(self) -> list[bool]:
         """For each held request, whether the group may reuse its pages. A collective."""
-        own = torch.tensor([each.user.pages_free for each in self._held], dtype=torch.uint8, device="cpu")
+        own = torch.tensor(
+            [each.user.pages_free for each in self._held], dtype=torch.uint8, device="cpu"
+        )
         ranks = [own]
         if (size := dist.get_world_size(self._group)) > 1:
             ranks = [torch.empty_like(own) for _ in range(size)]
@@ -129,10 +148,18 @@ class Quarantine:
         return [bool(each) for each in decided.tolist()]
 
     def _is_fully_idle(
-        self, is_idle: Callable[..., bool], scheduler: Any, for_health_check: bool = False, *rest: Any, **more: Any
+        self,
+        is_idle: Callable[..., bool],
+        scheduler: Any,
+        for_health_check: bool = False,
+        *rest: Any,
+        **more: Any,
     ) -> bool:
-        """A scheduler that holds pages is not idle. An idle one takes them for a leak and exits, and it lets
-        ``/flush_cache`` reset the allocator. Health checks ask only whether a batch is running.
+        """A scheduler that holds pages is not idle. An idle one takes them for a leak and exits,
+        and it lets ``/flush_cache`` reset the allocator. Health checks ask only whether a batch is
+        running.
         """
         holds_pages = bool(self._held) or self._has_lost_pages
-        return is_idle(scheduler, for_health_check, *rest, **more) and (for_health_check or not holds_pages)
+        return is_idle(scheduler, for_health_check, *rest, **more) and (
+            for_health_check or not holds_pages
+        )

@@ -1,6 +1,8 @@
-"""Asks prefill to compute a request again that decode has retracted, as SGLang does during a weight update.
+"""Asks prefill to compute a request again that decode has retracted, as SGLang does during a weight
+update.
 
-No router takes part. Decode posts the request to prefill's own API, whose port the bootstrap server lists.
+No router takes part. Decode posts the request to prefill's own API, whose port the bootstrap server
+lists.
 """
 
 from __future__ import annotations
@@ -19,7 +21,9 @@ AT_ONCE: Final = 16
 
 
 def recompute(receiver: Receiver, payload: dict[str, Any], profile: Profile) -> None:
-    """Post a request to its prefill and wait for the answer. If that fails, so does the transfer."""
+    """Post a request to its prefill and wait for the answer. If that fails, so does
+    the transfer.
+    """
     try:
         if receiver.cause is None and (problem := _post(receiver.bootstrap_addr, payload, profile)):
             receiver.recompute_failed(problem)
@@ -33,10 +37,15 @@ def _post(bootstrap: str, payload: dict[str, Any], profile: Profile) -> str | No
     if reply.status != 200:
         return f"the bootstrap server {bootstrap} answered {reply.status}"
     if reply.body.prefill_http_port is None:
-        return "prefill has not registered its port: it is a Dynamo worker, or its kvpoll needs an upgrade"
+        return (
+            "prefill has not registered its port: it is a Dynamo worker, "
+            "or its kvpoll needs an upgrade"
+        )
     url = f"http://{parse_address(bootstrap)._replace(port=reply.body.prefill_http_port)}/generate"
     try:
-        answer = requests.post(url, json=payload, timeout=(profile.number("http_timeout_s"), profile.limit_s))
+        answer = requests.post(
+            url, json=payload, timeout=(profile.number("http_timeout_s"), profile.limit_s)
+        )
     except requests.RequestException as error:
         return f"{url}: {type(error).__name__}"
     return None if answer.ok else f"{url} answered {answer.status_code}: {answer.text[:200]}"

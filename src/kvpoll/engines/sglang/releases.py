@@ -1,7 +1,9 @@
-"""The SGLang releases that the adapter runs in: the start-up check, and everything that differs between them.
+"""The SGLang releases that the adapter runs in: the start-up check, and everything that differs
+between them.
 
-This module imports SGLang only inside functions, because its checks run before an import of the adapter can fail.
-Differences are found by looking for the feature, not by the version number, so they also hold for untested releases.
+This module imports SGLang only inside functions, because its checks run before an import of the
+adapter can fail. Differences are found by looking for the feature, not by the version number, so
+they also hold for untested releases.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ SHARDING: Final = (
 )
 """The settings with which the CP ranks of prefill hold different parts of the cache."""
 
-SENDING_MODULES: Final = ("sglang.srt.disaggregation.prefill", "sglang.srt.managers.scheduler_pp_mixin")
+SENDING_MODULES: Final = (
+    "sglang.srt.disaggregation.prefill",
+    "sglang.srt.managers.scheduler_pp_mixin",
+)
 
 PLUGIN_MEMBERS: Final = {
     "arg_groups.choices.add_disagg_transfer_backend_choices": (),
@@ -52,14 +57,21 @@ PLUGIN_MEMBERS: Final = {
     "runtime_context.get_disagg": (),
     hooks.PUBLISH: (),
 }
-"""What the plugin uses in every SGLang process, whatever its backend, with the parameters that each must start with."""
+"""What the plugin uses in every SGLang process, whatever its backend, with the parameters that each
+must start with.
+"""
 
 ATTRIBUTES: Final = {
-    "disaggregation.base.conn.BaseKVReceiver": "init send_metadata poll failure_exception clear abort",
-    "disaggregation.base.conn.BaseKVSender": "init send poll failure_exception get_transfer_metric clear abort",
-    "disaggregation.base.conn.KVArgs": "aux_data_ptrs aux_data_lens aux_item_lens kv_data_ptrs kv_data_lens "
-    "kv_item_lens kv_layer_ids kv_cache_dtype_str state_types state_data_ptrs state_data_lens state_item_lens "
-    "page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend mla_compression_ratios",
+    "disaggregation.base.conn.BaseKVReceiver": (
+        "init send_metadata poll failure_exception clear abort"
+    ),
+    "disaggregation.base.conn.BaseKVSender": (
+        "init send poll failure_exception get_transfer_metric clear abort"
+    ),
+    "disaggregation.base.conn.KVArgs": "aux_data_ptrs aux_data_lens aux_item_lens kv_data_ptrs kv_data_lens kv_item_lens "
+    "kv_layer_ids kv_cache_dtype_str state_types state_data_ptrs state_data_lens state_item_lens "
+    "page_size pp_rank system_dp_rank num_draft_entries is_hybrid_mla_backend "
+    "mla_compression_ratios",
     "disaggregation.base.conn.KVTransferMetric": "transfer_total_bytes",
     "disaggregation.decode.DecodePreallocQueue": "scheduler metadata_buffers",
     "disaggregation.decode.DecodeRequest": "req kv_receiver",
@@ -94,7 +106,9 @@ MEMBERS: Final = {
 
 
 def _qualified(members: dict[str, Any]) -> dict[str, Any]:
-    """Rewrite names below ``sglang.srt`` as ``Internals`` takes them. A name with a colon is complete."""
+    """Rewrite names below ``sglang.srt`` as ``Internals`` takes them. A name with a colon is
+    complete.
+    """
     return {
         "|".join(each if ":" in each else f"sglang.srt:{each}" for each in name.split("|")): value
         for name, value in members.items()
@@ -103,7 +117,11 @@ def _qualified(members: dict[str, Any]) -> dict[str, Any]:
 
 def _feature(name: str, remedy: str, members: dict[str, Any], **attributes: str) -> Feature:
     """attributes: of the classes in ``OWNERS``, separated by spaces."""
-    plain = {f"{OWNERS[owner]}.{each}": () for owner, names in attributes.items() for each in names.split()}
+    plain = {
+        f"{OWNERS[owner]}.{each}": ()
+        for owner, names in attributes.items()
+        for each in names.split()
+    }
     return Feature(name, remedy, _qualified(members | plain))
 
 
@@ -121,7 +139,9 @@ SAMPLES: Final = _feature(
     generate="parallel_sample_num bootstrap_host bootstrap_room",
 )
 WATCHING: Final = _feature("comparing the weights", "", {hooks.CREATE_MODEL: ("model_config",)})
-HEALTH: Final = _feature("reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)})
+HEALTH: Final = _feature(
+    "reporting through /health and ready_port", "", {hooks.LAUNCH_SCHEDULERS: ("server_args",)}
+)
 
 
 def _features() -> dict[str, Feature]:
@@ -136,10 +156,16 @@ def _features() -> dict[str, Feature]:
         "sglang.srt.managers.io_struct:AbortReq": (),
     }
     if _has_stage_store():
-        pipeline["disaggregation.pp_consensus_store.PPConsensusStore"] = ("pp_size", "pp_rank", "pp_group")
+        pipeline["disaggregation.pp_consensus_store.PPConsensusStore"] = (
+            "pp_size",
+            "pp_rank",
+            "pp_group",
+        )
         pipeline["disaggregation.pp_consensus_store.PPConsensusStore.collect"] = ()
     updates = {
-        **dict.fromkeys((hooks.BEGIN_UPDATE, hooks.END_UPDATE, hooks.CHECK_WEIGHTS), ("self", "recv_req")),
+        **dict.fromkeys(
+            (hooks.BEGIN_UPDATE, hooks.END_UPDATE, hooks.CHECK_WEIGHTS), ("self", "recv_req")
+        ),
         f"{hooks.UPDATER}.update_weights_from_disk": ("self", "recv_req"),
         f"{hooks.UPDATER}._select_runners": ("self", "selector"),
         hooks.RECORD_VERSION: ("self", "new_version"),
@@ -150,7 +176,10 @@ def _features() -> dict[str, Feature]:
         "lora.lora_manager.LoRAManager.lora_refs": (),
     }
     retraction = {"managers.schedule_batch.Req.build_rebootstrap_payload": ("self",)}
-    settling: dict[str, Any] = {hooks.PLAN_DECODE: ("self", "running_batch"), hooks.UPDATE_BATCH: ("self", "batch")}
+    settling: dict[str, Any] = {
+        hooks.PLAN_DECODE: ("self", "running_batch"),
+        hooks.UPDATE_BATCH: ("self", "batch"),
+    }
     settling[f"{RETRACT_0_5}|{RETRACT}"] = ()
     mamba = "state_layer_ids state_dim_per_tensor state_slice_outer_counts state_conv_shard_groups"
     limits = ("BOOTSTRAP_TIMEOUT", "WAITING_TIMEOUT", "HEARTBEAT_INTERVAL", "HEARTBEAT_MAX_FAILURE")
@@ -166,19 +195,37 @@ def _features() -> dict[str, Feature]:
         f"{hooks.TOKENIZER}._dispatch_to_scheduler": ("self", "obj"),
         "managers.tokenizer_manager.ReqState.dispatched": (),
     }
-    row = {hooks.FILL_ROW: ("self", "req"), "disaggregation.utils.MetadataBuffers.output_top_logprobs_val": ()}
+    row = {
+        hooks.FILL_ROW: ("self", "req"),
+        "disaggregation.utils.MetadataBuffers.output_top_logprobs_val": (),
+    }
     row["managers.schedule_batch.Req.logprob"] = ()
     return {
-        "endings": _feature("relaying the scheduler's rejections", "", endings, abort="rid abort_message"),
+        "endings": _feature(
+            "relaying the scheduler's rejections", "", endings, abort="rid abort_message"
+        ),
         "refusals": _feature("relaying the API's rejections", "", refusals),
         "row": _feature("surviving a request that overflows its metadata row", "", row),
-        "pipeline": _feature("pipeline stages", "use --pp-size 1", pipeline, abort="rid abort_message"),
-        "dp": _feature("DP ranks", "use --dp-size 1", {}, envs="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
-        "prefix cache": _feature("decode's prefix cache", "drop --disaggregation-decode-enable-radix-cache", prefix),
+        "pipeline": _feature(
+            "pipeline stages", "use --pp-size 1", pipeline, abort="rid abort_message"
+        ),
+        "dp": _feature(
+            "DP ranks",
+            "use --dp-size 1",
+            {},
+            envs="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK",
+        ),
+        "prefix cache": _feature(
+            "decode's prefix cache", "drop --disaggregation-decode-enable-radix-cache", prefix
+        ),
         "mamba": _feature("Mamba state", "serve a model without it", {}, args=mamba),
-        "mamba overlap": _feature("Mamba state with overlap scheduling", "use --disable-overlap-schedule", settling),
+        "mamba overlap": _feature(
+            "Mamba state with overlap scheduling", "use --disable-overlap-schedule", settling
+        ),
         "lora": _feature("LoRA adapters", "drop --enable-lora and --lora-paths", lora),
-        "images": _feature("multimodal models", "serve a text model", {}, envs="SGLANG_MM_SKIP_COMPUTE_HASH"),
+        "images": _feature(
+            "multimodal models", "serve a text model", {}, envs="SGLANG_MM_SKIP_COMPUTE_HASH"
+        ),
         "updates": _feature("weight updates that have no weight version", "", updates),
         "retraction": _feature("computing a retracted request again", "", retraction),
         "timeouts": _feature("SGLang's timeout variables", "", {}, envs=variables),
@@ -189,7 +236,9 @@ def _features() -> dict[str, Feature]:
 def _internals() -> tuple[Internals, dict[str, Feature]]:
     features = _features()
     every = [*features.values(), SAMPLES, WATCHING, HEALTH]
-    return Internals("SGLang", "sglang", TESTED, _qualified(MEMBERS), features=every, uses=USES), features
+    return Internals(
+        "SGLang", "sglang", TESTED, _qualified(MEMBERS), features=every, uses=USES
+    ), features
 
 
 def has(feature: str) -> bool:
@@ -199,13 +248,17 @@ def has(feature: str) -> bool:
 
 
 def require(used: Iterable[str]) -> None:
-    """Raises BadInput, with cause and remedy, if the installed release lacks something for one of these features."""
+    """Raises BadInput, with cause and remedy, if the installed release lacks something for one of
+    these features.
+    """
     internals, features = _internals()
     internals.require(_version(), [features[each] for each in used])
 
 
 def plugin_has(feature: Feature) -> bool:
-    """``has`` for ``SAMPLES``, ``WATCHING`` and ``HEALTH``. It imports nothing that only the backend needs."""
+    """``has`` for ``SAMPLES``, ``WATCHING`` and ``HEALTH``. It imports nothing that only the
+    backend needs.
+    """
     return Internals("SGLang", "sglang", TESTED).has(feature)
 
 
@@ -220,19 +273,26 @@ class _PluginInternals(Internals):
 
 
 def check_plugin() -> None:
-    """Raises BadInput, naming what the plugin lacks to add its backend without affecting the others."""
-    quiet = logging.Logger(__name__, logging.ERROR)  # servers with another backend need no warning about the release
+    """Raises BadInput, naming what the plugin lacks to add its backend without affecting the
+    others.
+    """
+    # servers with another backend need no warning about the release
+    quiet = logging.Logger(__name__, logging.ERROR)
     internals = _PluginInternals("SGLang", "sglang", TESTED, _qualified(PLUGIN_MEMBERS))
     internals.check(_version(), quiet)
     backends = resolve_name("sglang.srt.disaggregation.utils:TransferBackend")
-    methods = [name for name in vars(backends) if name[0] != "_" and name not in getattr(backends, "__members__", ())]
+    methods = [
+        name
+        for name in vars(backends)
+        if name[0] != "_" and name not in getattr(backends, "__members__", ())
+    ]
     if backends.__bases__ != (Enum,) or methods:  # the plugin's replacement would lose them
         raise internals.refusal(_version(), ["TransferBackend is not a plain Enum"])
 
 
 def check() -> None:
-    """Raises BadInput, naming every internal that all servers need and this release lacks. Logs a warning for each
-    feature that is off, and if the release is untested.
+    """Raises BadInput, naming every internal that all servers need and this release lacks. Logs a
+    warning for each feature that is off, and if the release is untested.
     """
     _internals.cache_clear()
     _internals()[0].check(_version(), logger, _event_problems())
@@ -243,15 +303,18 @@ def _version() -> str:
 
 
 def _event_problems() -> list[str]:
-    """SGLang hands over a GPU event by assigning it to the sender. Under another name it would be ignored, and pages
-    would be read before they are computed; so every such assignment in its source must be a known one.
+    """SGLang hands over a GPU event by assigning it to the sender. Under another name it would be
+    ignored, and pages would be read before they are computed; so every such assignment in its
+    source must be a known one.
     """
     try:
         source = "".join(inspect.getsource(import_module(name)) for name in SENDING_MODULES)
     except (ImportError, OSError):
         return [f"the source of {' or '.join(SENDING_MODULES)} is missing"]
     assigned, known = set(re.findall(r"sender\.(\w+) = ", source)), hooks.WAIT_EVENTS
-    unknown = [f"the scheduler sets an unknown sender.{name}" for name in sorted(assigned - {*known})]
+    unknown = [
+        f"the scheduler sets an unknown sender.{name}" for name in sorted(assigned - {*known})
+    ]
     return unknown if assigned else [f"the scheduler does not set sender.{known[-1]}"]
 
 
@@ -259,7 +322,9 @@ def _event_problems() -> list[str]:
 
 
 def unsupported(parallel: Any, disagg: Any) -> dict[str, bool]:
-    """Features that kvpoll refuses and only some releases have or lack, and whether the server uses each one."""
+    """Features that kvpoll refuses and only some releases have or lack, and whether the server uses
+    each one.
+    """
     policy = getattr(disagg, "disaggregation_decode_allocation_policy", None)
     return {
         **{f"--{name.replace('_', '-')}": getattr(parallel, name, False) for name in SHARDING},
@@ -271,7 +336,9 @@ def unsupported(parallel: Any, disagg: Any) -> dict[str, bool]:
 
 
 def http_workers_app() -> Any:
-    """SGLang's variable for the application of its HTTP workers. Raises BadInput if there is none, as in 0.5.21."""
+    """SGLang's variable for the application of its HTTP workers. Raises BadInput if there is none,
+    as in 0.5.21.
+    """
     name = "SGLANG_HTTP_SERVER_APP_PATH"
     if (variable := getattr(import_module("sglang.srt.environ").envs, name, None)) is None:
         raise BadInput(
@@ -282,19 +349,25 @@ def http_workers_app() -> Any:
 
 
 def dp_size(parallel: Any) -> int:
-    """The number of DP ranks. With DP attention, 0.5.21 counts the same ranks in both of SGLang's sizes."""
+    """The number of DP ranks. With DP attention, 0.5.21 counts the same ranks in both of SGLang's
+    sizes.
+    """
     if parallel.attn_dp_size > 1 and getattr(parallel, "enable_dp_attention", False):
         return int(parallel.attn_dp_size)
     return int(parallel.dp_size * parallel.attn_dp_size)
 
 
 def kv_pool(given: Any) -> Any:
-    """The KV pool in the second argument of ``setup_state_kv_args``. SGLang 1.0 wraps it in a storage."""
+    """The KV pool in the second argument of ``setup_state_kv_args``. SGLang 1.0 wraps it in a
+    storage.
+    """
     return given.view(given.owner) if hasattr(given, "owner") else given
 
 
 def state_pool(given: Any, requests: Any) -> Any:
-    """The pool of recurrent states, or None. It belongs to the pool of requests, and in SGLang 1.0 to the storage."""
+    """The pool of recurrent states, or None. It belongs to the pool of requests, and in SGLang 1.0
+    to the storage.
+    """
     state = getattr(getattr(given, "_allocator", None), "state", None)
     return getattr(state, "pool", getattr(requests, "mamba_pool", None))
 
@@ -303,28 +376,42 @@ def state_pool(given: Any, requests: Any) -> Any:
 
 
 def is_paused(scheduler: Any) -> bool:
-    """True between ``/pause_generation`` and ``/continue_generation``. SGLang 1.0 keeps this in an object."""
-    return bool(scheduler.pause_state.paused if hasattr(scheduler, "pause_state") else scheduler._engine_paused)
+    """True between ``/pause_generation`` and ``/continue_generation``. SGLang 1.0 keeps this in an
+    object.
+    """
+    return bool(
+        scheduler.pause_state.paused
+        if hasattr(scheduler, "pause_state")
+        else scheduler._engine_paused
+    )
 
 
 def stops_receiving() -> bool:
-    """Whether decode leaves its transfers alone while a retracted request waits. SGLang 1.0 moves them in each step."""
+    """Whether decode leaves its transfers alone while a retracted request waits. SGLang 1.0 moves
+    them in each step.
+    """
     queue = getattr(import_module("sglang.srt.disaggregation.decode"), "DecodeTransferQueue", None)
     return hasattr(queue, "pop_transferred") and not hasattr(queue, "move_transferred")
 
 
 def waits_to_publish() -> bool:
-    """Whether decode holds new pages back until the pass in flight has ended, as SGLang 1.0 does."""
+    """Whether decode holds new pages back until the pass in flight has ended, as SGLang
+    1.0 does.
+    """
     return hasattr(resolve_name(f"sglang.srt.{PREALLOCATION}"), "_send_waits_for_forward")
 
 
 def waits_to_send() -> bool:
     """Whether a pipeline stage gives the sender an event for each chunk, as SGLang 1.0 does."""
-    return hasattr(resolve_name("sglang.srt.managers.scheduler.Scheduler"), "disagg_prefill_result_wait_event")
+    return hasattr(
+        resolve_name("sglang.srt.managers.scheduler.Scheduler"), "disagg_prefill_result_wait_event"
+    )
 
 
 def restores_too_early() -> bool:
-    """Whether decode copies a retracted request back without waiting for the pass in flight, as 0.5.21 does."""
+    """Whether decode copies a retracted request back without waiting for the pass in flight, as
+    0.5.21 does.
+    """
     names = _names_in(f"{PREALLOCATION}.resume_retracted_reqs")
     return "restore_kv_cache" in names and "wait_stream" not in names
 
@@ -346,7 +433,9 @@ def _names_in(function: str) -> tuple[str, ...]:
 
 @cache
 def needs_room_to_route() -> bool:
-    """Whether the DP controller asserts that a request has a room. SGLang 1.0 routes it by round robin."""
+    """Whether the DP controller asserts that a request has a room. SGLang 1.0 routes it by round
+    robin.
+    """
     controller = import_module("sglang.srt.managers.data_parallel_controller")
     return "assert req.bootstrap_room" in inspect.getsource(controller)
 
@@ -370,11 +459,15 @@ def _newer_or(newer: str, older: str) -> str:
 
 
 def match_prefix_hook(limit_of: Callable[[Any], int | None]) -> dict[str, Callable[..., Any]]:
-    """The hook that limits a request's cache hit to ``limit_of(req)`` tokens, unless that is None."""
+    """The hook that limits a request's cache hit to ``limit_of(req)`` tokens, unless that
+    is None.
+    """
 
     def with_limit(match: Callable[..., Any], req: Any, *rest: Any, **more: Any) -> Any:
         if (limit := limit_of(req)) is not None:
-            more["max_prefix_len"] = min(each for each in (more.get("max_prefix_len"), limit) if each is not None)
+            more["max_prefix_len"] = min(
+                each for each in (more.get("max_prefix_len"), limit) if each is not None
+            )
         return match(req, *rest, **more)
 
     def with_fewer_tokens(
@@ -389,7 +482,9 @@ def match_prefix_hook(limit_of: Callable[[Any], int | None]) -> dict[str, Callab
 
 
 def drop_cache_lock(req: Any) -> None:
-    """Remove the prefix cache lock from a request whose copy will release it. In 0.5.21 a request has no such lock."""
+    """Remove the prefix cache lock from a request whose copy will release it. In 0.5.21 a request
+    has no such lock.
+    """
     if hasattr(req, "lock"):
         req.lock = None
 
@@ -402,13 +497,18 @@ def _has_stage_store() -> bool:
 
 
 def stage_store(parallel: Any) -> Any:
-    """The store through which pipeline stages report to stage 0. SGLang has it from 0.5.23 on. A collective."""
-    return import_module(STAGE_STORE).PPConsensusStore(parallel.pp_size, parallel.pp_rank, parallel.pp_group)
+    """The store through which pipeline stages report to stage 0. SGLang has it from 0.5.23 on. A
+    collective.
+    """
+    return import_module(STAGE_STORE).PPConsensusStore(
+        parallel.pp_size, parallel.pp_rank, parallel.pp_group
+    )
 
 
 def relay_failures(retire: Callable[..., Any], scheduler: Any, release_rids: Any) -> Any:
-    """Hook: a decode stage tells the next one which transfers it has ended. SGLang 0.5.23 names only the successes, so
-    later stages would keep every failed request and its pages. Later releases pass outcomes, in a dict.
+    """Hook: a decode stage tells the next one which transfers it has ended. SGLang 0.5.23 names
+    only the successes, so later stages would keep every failed request and its pages. Later
+    releases pass outcomes, in a dict.
     """
     ended = retire(scheduler, release_rids)
     if isinstance(ended, list):

@@ -1,4 +1,6 @@
-"""Works around two faults of SGLang's decode scheduler when its pool is full and it retracts running requests."""
+"""Works around two faults of SGLang's decode scheduler when its pool is full and it retracts
+running requests.
+"""
 
 from __future__ import annotations
 
@@ -10,8 +12,8 @@ from kvpoll.engines.sglang import hooks, releases
 
 
 def keep_receiving(process: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
-    """Hook: before 1.0, SGLang ends no transfer while a retracted request waits. If that request needs the pages of a
-    transfer, decode never serves anything again.
+    """Hook: before 1.0, SGLang ends no transfer while a retracted request waits. If that request
+    needs the pages of a transfer, decode never serves anything again.
     """
     result = process(scheduler, *rest, **more)
     if scheduler.disagg_decode_prealloc_queue.retracted_queue:  # the same on all ranks
@@ -26,8 +28,8 @@ class _TooEarlyError(Exception):
 class SettledRetraction:
     """Postpones a retraction by one step, in which the result of the last forward pass arrives.
 
-    With overlap scheduling, SGLang would save a Mamba state that includes that pass, discard the pass's token, and
-    later apply the same input to the state again.
+    With overlap scheduling, SGLang would save a Mamba state that includes that pass, discard the
+    pass's token, and later apply the same input to the state again.
     """
 
     def __init__(self) -> None:
@@ -40,13 +42,20 @@ class SettledRetraction:
         }
 
     def _plan(self, plan: Callable[..., Any], scheduler: Any, *rest: Any, **more: Any) -> Any:
-        last = scheduler.last_batch  # with DP attention, a rank that skips a step runs an idle batch
+        # with DP attention, a rank that skips a step runs an idle batch
+        last = scheduler.last_batch
         self._is_in_flight = last is not None and not last.forward_mode.is_idle()
         planned = plan(scheduler, *rest, **more)
         batch, self._postponed = self._postponed, None
-        return planned if batch is None else type(planned)(batch_to_run=planned.batch_to_run, running_batch=batch)
+        return (
+            planned
+            if batch is None
+            else type(planned)(batch_to_run=planned.batch_to_run, running_batch=batch)
+        )
 
-    def _update(self, update: Callable[..., Any], scheduler: Any, batch: Any, *rest: Any, **more: Any) -> Any:
+    def _update(
+        self, update: Callable[..., Any], scheduler: Any, batch: Any, *rest: Any, **more: Any
+    ) -> Any:
         try:
             return update(scheduler, batch, *rest, **more)
         except _TooEarlyError:

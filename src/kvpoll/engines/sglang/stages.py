@@ -1,8 +1,10 @@
-"""Carries the verdicts of ``statemachine.verdicts`` between the pipeline stages of an SGLang server.
+"""Carries the verdicts of ``statemachine.verdicts`` between the pipeline stages of an SGLang
+server.
 
-Each stage has its own endpoint, and SGLang would let it act on its own poll. Reports reach stage 0 through SGLang's
-consensus store. Changed verdicts go down the pipeline with that step's requests, so every rank gets the same ones in
-the same step. A step reads and exchanges only the reports that have changed.
+Each stage has its own endpoint, and SGLang would let it act on its own poll. Reports reach stage 0
+through SGLang's consensus store. Changed verdicts go down the pipeline with that step's requests,
+so every rank gets the same ones in the same step. A step reads and exchanges only the reports that
+have changed.
 """
 
 from __future__ import annotations
@@ -28,15 +30,21 @@ from kvpoll.spec.protocol import REFERENCE, load
 from kvpoll.statemachine.verdicts import Staged, Verdict, Verdicts
 
 CARRIER: Final = "kvpoll-verdicts"
-"""Verdicts travel as the abort of a request with this id, which SGLang relays and otherwise ignores."""
+"""Verdicts travel as the abort of a request with this id, which SGLang relays and otherwise
+ignores.
+"""
 
 JOURNAL_LENGTH: Final = "changes"
-"""The store cannot tell what has changed, so a later stage keeps a journal in it: its length under this key, and the
-number of the n-th changed transfer under the key -n. A transfer has only its latest entry."""
+"""The store cannot tell what has changed, so a later stage keeps a journal in it: its length under
+this key, and the number of the n-th changed transfer under the key -n. A transfer has only its
+latest entry.
+"""
 
 REPEAT_S: Final = 1.0
 REPEATS_MAX: Final = 64
-"""The store loses what is in flight when it reconnects. So later stages repeat their reports in turn, at this rate."""
+"""The store loses what is in flight when it reconnects. So later stages repeat their reports in
+turn, at this rate.
+"""
 
 Column = Sequence[int | None]
 """The reports of one TP rank of each stage."""
@@ -60,7 +68,9 @@ class Stage(Staged, Protocol):
 
 
 class Stages:
-    """The undecided transfers of one rank, by a number that is the same on all ranks. Creating it is a collective."""
+    """The undecided transfers of one rank, by a number that is the same on all ranks. Creating it
+    is a collective.
+    """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         parallel = get_parallel()
@@ -86,8 +96,13 @@ class Stages:
         self._changed.append(number)
 
     def step(self, received: list[Any]) -> list[Any]:
-        """Report, and apply the new verdicts. Takes this step's requests, and returns those for the next stage."""
-        changed, written = {self._changed.popleft() for _ in range(len(self._changed))}, self._written
+        """Report, and apply the new verdicts. Takes this step's requests, and returns those for the
+        next stage.
+        """
+        changed, written = (
+            {self._changed.popleft() for _ in range(len(self._changed))},
+            self._written,
+        )
         for number in sorted(changed):
             if (transfer := self._verdicts.open.get(number)) is not None:
                 with transfer.failing_on_error():
@@ -98,7 +113,11 @@ class Stages:
                 self._write(number, self._store[number])
         if self._written != written:
             self._store[JOURNAL_LENGTH] = self._written
-        if self._is_first and self._verdicts.open and (changes := self._decide(changed | self._journaled())):
+        if (
+            self._is_first
+            and self._verdicts.open
+            and (changes := self._decide(changed | self._journaled()))
+        ):
             received = [*received, AbortReq(rid=CARRIER, abort_message=json.dumps(changes))]
         for carrier in filter(_is_carrier, received):
             for number, *fields in json.loads(carrier.abort_message or "[]"):
@@ -107,13 +126,18 @@ class Stages:
         return received
 
     @staticmethod
-    def split_input(split: Callable[..., Any], receiver: Any, recv_reqs: list[Any]) -> tuple[list[Any], list[Any]]:
-        """Count verdicts as work. With DP attention, SGLang gives all DP ranks the control requests of the first."""
+    def split_input(
+        split: Callable[..., Any], receiver: Any, recv_reqs: list[Any]
+    ) -> tuple[list[Any], list[Any]]:
+        """Count verdicts as work. With DP attention, SGLang gives all DP ranks the control requests
+        of the first.
+        """
         work, control = split(receiver, [each for each in recv_reqs if not _is_carrier(each)])
         return [*work, *filter(_is_carrier, recv_reqs)], control
 
     def _report(self, number: int, own: Verdict) -> None:
-        if self._store.get(number) != (code := own.poll * 2 + own.is_quiet):  # the store carries integers
+        # the store carries integers
+        if self._store.get(number) != (code := own.poll * 2 + own.is_quiet):
             self._write(number, code)
 
     def _write(self, number: int, code: int) -> None:
@@ -131,29 +155,45 @@ class Stages:
             del self._store[number]
 
     def _journaled(self) -> set[int]:
-        """The transfers on which a later stage has reported since the last call; all, if that cannot be read."""
+        """The transfers on which a later stage has reported since the last call; all, if that
+        cannot be read.
+        """
         with logged("reading the reports of the pipeline stages"):
             found = set()
             for stage, length in enumerate(self._store.collect(JOURNAL_LENGTH)):
                 first, self._read[stage] = self._read.get(stage, 0), length or 0
-                found |= {self._store.collect(-1 - place)[stage] for place in range(first, length or 0)}
+                found |= {
+                    self._store.collect(-1 - place)[stage] for place in range(first, length or 0)
+                }
             return found
         return set(self._verdicts.open)
 
     def _decide(self, changed: set[int]) -> list[tuple[int, int, bool]]:
-        """The verdicts that have changed. A collective of stage 0; each of its TP ranks has the reports of a column."""
+        """The verdicts that have changed. A collective of stage 0; each of its TP ranks has the
+        reports of a column.
+        """
         transfers = self._verdicts.open
-        ranks = self._gather({number: self._collect(number) for number in changed if number in transfers})
+        ranks = self._gather(
+            {number: self._collect(number) for number in changed if number in transfers}
+        )
         merged = dict.fromkeys(sorted(set().union(*ranks)), Verdict(int(KVPoll.Failed)))
         for number in merged:
             known = self._columns.get(number) or [(None,)] * len(ranks)
-            columns = self._columns[number] = [new.get(number, old) for new, old in zip(ranks, known, strict=True)]
+            columns = self._columns[number] = [
+                new.get(number, old) for new, old in zip(ranks, known, strict=True)
+            ]
             with transfers[number].failing_on_error():
                 codes = {code for column in columns for code in column}
-                reports = [None if code is None else Verdict(code // 2, bool(code % 2)) for code in codes]
+                reports = [
+                    None if code is None else Verdict(code // 2, bool(code % 2)) for code in codes
+                ]
                 merged[number] = self._verdicts.merge(self._profile, reports)
-        changes = [(number, verdict.poll, verdict.is_quiet) for number, verdict in self._verdicts.changes(merged)]
-        if merged and len(ranks) > 1:  # all ranks take the first one's result, in case a merge has raised on some
+        changes = [
+            (number, verdict.poll, verdict.is_quiet)
+            for number, verdict in self._verdicts.changes(merged)
+        ]
+        # all ranks take the first one's result, in case a merge has raised on some
+        if merged and len(ranks) > 1:
             results = [changes] * len(ranks)
             dist.all_gather_object(results, changes, group=self._group)
             return results[0]
@@ -170,7 +210,9 @@ class Stages:
         return ranks
 
     def _collect(self, number: int) -> Column:
-        """The reports of this rank's column. If they cannot be read, the transfer has failed and is not quiet."""
+        """The reports of this rank's column. If they cannot be read, the transfer has failed and is
+        not quiet.
+        """
         with self._verdicts.open[number].failing_on_error():
             return list(self._store.collect(number))
         return [int(KVPoll.Failed) * 2]

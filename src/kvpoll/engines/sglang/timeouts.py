@@ -1,7 +1,9 @@
-"""The SGLang adapter's timeouts: those of ``spec/adapters.toml``, adjusted to SGLang's variables and the options.
+"""The SGLang adapter's timeouts: those of ``spec/adapters.toml``, adjusted to SGLang's variables
+and the options.
 
-Two variables with similar names are not read. ``..._DEFERRED_DECODE_KV_RELEASE_TIMEOUT`` frees pages on a timer, which
-kvpoll never does. ``..._BOOTSTRAP_ENTRY_CLEANUP_INTERVAL`` belongs to SGLang's own bootstrap server.
+Two variables with similar names are not read. ``..._DEFERRED_DECODE_KV_RELEASE_TIMEOUT`` frees
+pages on a timer, which kvpoll never does. ``..._BOOTSTRAP_ENTRY_CLEANUP_INTERVAL`` belongs to
+SGLang's own bootstrap server.
 """
 
 from __future__ import annotations
@@ -18,7 +20,9 @@ from kvpoll.spec.source import BadInput
 DEFAULTS: Final = ADAPTERS["sglang"].numbers
 
 ADMISSION_SHARE: Final = DEFAULTS["admission_timeout_s"] / DEFAULTS["bootstrap_timeout_s"]
-"""Decode's wait for memory, as a share of prefill's bootstrap timeout, which is what limits that wait in SGLang."""
+"""Decode's wait for memory, as a share of prefill's bootstrap timeout, which is what limits that
+wait in SGLang.
+"""
 
 ANNOUNCED_MARGIN_S: Final = DEFAULTS["announced_timeout_s"] - DEFAULTS["waiting_timeout_s"]
 
@@ -27,7 +31,8 @@ HEARTBEAT_INTERVAL_MIN_S: Final = 2.0
 
 
 def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
-    """The option ``numbers``, completed from SGLang's settings. What was given wins, and the defaults follow it.
+    """The option ``numbers``, completed from SGLang's settings. What was given wins, and the
+    defaults follow it.
 
     Raises BadInput for an unknown name, or for a value or variable that is no valid number.
     """
@@ -51,7 +56,9 @@ def numbers(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _variable(name: str) -> Any:
-    """The value of ``SGLANG_DISAGGREGATION_<name>``; None if it is not set, or this release has no such variable."""
+    """The value of ``SGLANG_DISAGGREGATION_<name>``; None if it is not set, or this release has no
+    such variable.
+    """
     variable = getattr(envs, f"SGLANG_DISAGGREGATION_{name}", None)
     return variable.get() if variable is not None and variable.is_set() else None
 
@@ -60,12 +67,17 @@ def _timeout(variable: str, name: str) -> float:
     """The seconds in one of SGLang's variables, or the default of the number ``name``."""
     seconds = float(DEFAULTS[name] if (value := _variable(variable)) is None else value)
     if seconds <= 0:
-        raise BadInput(f"SGLANG_DISAGGREGATION_{variable} is {seconds:g}; set it to a positive number of seconds")
+        raise BadInput(
+            f"SGLANG_DISAGGREGATION_{variable} is {seconds:g}; "
+            "set it to a positive number of seconds"
+        )
     return seconds
 
 
 def _heartbeats() -> dict[str, float]:
-    """SGLang's heartbeat variables, only where they are set: its defaults would report a killed peer later."""
+    """SGLang's heartbeat variables, only where they are set: its defaults would report a killed
+    peer later.
+    """
     interval, failures = _variable("HEARTBEAT_INTERVAL"), _variable("HEARTBEAT_MAX_FAILURE")
     found: dict[str, float] = {}
     if interval is not None:

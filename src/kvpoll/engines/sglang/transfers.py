@@ -1,4 +1,6 @@
-"""The sender and the receiver that SGLang's scheduler gets for each request. Each wraps one kvpoll transfer."""
+"""The sender and the receiver that SGLang's scheduler gets for each request. Each wraps one kvpoll
+transfer.
+"""
 
 from __future__ import annotations
 
@@ -27,19 +29,37 @@ ABORTED: Final = "aborted"
 ELSEWHERE: Final = "failed on another pipeline stage, whose log has the cause"
 SAME_ROOM: Final = ": another request has it; give each request a bootstrap_room of its own"
 
-CLIENT_ERRORS: Final = ("room_in_use", "bad_room", "bad_address", "dp_conflict", OTHER_PROMPT, BAD_REQUEST)
-"""Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds against the server."""
+CLIENT_ERRORS: Final = (
+    "room_in_use",
+    "bad_room",
+    "bad_address",
+    "dp_conflict",
+    OTHER_PROMPT,
+    BAD_REQUEST,
+)
+"""Causes that lie in the request. They get HTTP 400, which a router neither retries nor holds
+against the server.
+"""
 
-ADAPTER_CAUSES: Final = ("internal_error", "not_computed", "recompute_failed", "layout_mismatch", OTHER_PROMPT)
-"""Causes that arise in the adapter. They are counted even if the endpoint has no live transfer to count them for."""
+ADAPTER_CAUSES: Final = (
+    "internal_error",
+    "not_computed",
+    "recompute_failed",
+    "layout_mismatch",
+    OTHER_PROMPT,
+)
+"""Causes that arise in the adapter. They are counted even if the endpoint has no live transfer to
+count them for.
+"""
 
 
 class Transfer:
     """What sender and receiver have in common. A defect of kvpoll costs this one request:
     no method that SGLang calls raises, except ``failure_exception``.
 
-    prompt: its digest. adapter: the weights of its LoRA adapter. verdict: of all pipeline stages, if there are several;
-    the scheduler then sees only that. on_change: is called, in any thread, when ``own_verdict`` may have changed.
+    prompt: its digest. adapter: the weights of its LoRA adapter. verdict: of all pipeline stages,
+    if there are several; the scheduler then sees only that. on_change: is called, in any thread,
+    when ``own_verdict`` may have changed.
     """
 
     def __init__(self, manager: Any, room: int, *where: str) -> None:
@@ -58,11 +78,15 @@ class Transfer:
         manager.causes.opened(room)
         with self.failing_on_error():
             polled = manager.causes.polled
-            self.transfer = manager.endpoint.admit(room, *where, on_poll=polled, prefill_dp=manager.prefill_dp)
+            self.transfer = manager.endpoint.admit(
+                room, *where, on_poll=polled, prefill_dp=manager.prefill_dp
+            )
             manager.openings.is_due = True
 
     def report_changes(self, on_change: Callable[..., None]) -> None:
-        """Set ``on_change``. A pipeline needs no shared causes: a verdict of Failed gives every rank one."""
+        """Set ``on_change``. A pipeline needs no shared causes: a verdict of Failed gives every
+        rank one.
+        """
         self.on_change = on_change
         if self.transfer is not None:
             self.transfer.on_poll = self.transfer.on_pages_free = on_change
@@ -74,7 +98,9 @@ class Transfer:
 
     @property
     def pages_free(self) -> bool:
-        """True if nothing can read or write the request's pages on this rank, or on any stage, any more."""
+        """True if nothing can read or write the request's pages on this rank, or on any stage, any
+        more.
+        """
         return self._is_quiet() if self.verdict is None else self.verdict.is_final
 
     @property
@@ -94,7 +120,9 @@ class Transfer:
         return False
 
     def contained(self, order: Callable[[], Any]) -> None:
-        """Carry out an order of the scheduler, unless the request was given up. What it raises fails the request."""
+        """Carry out an order of the scheduler, unless the request was given up. What it raises
+        fails the request.
+        """
         with self._ending:
             try:
                 if self.cause is None:
@@ -113,17 +141,23 @@ class Transfer:
     def _fail_if_any(self, unknown: dict[str, Any]) -> None:
         """An unknown keyword argument may change what the pages mean, so it cannot be ignored."""
         if unknown:
-            self.give_up(self.report(TypeError(f"SGLang passed the unknown argument {', '.join(unknown)}")))
+            self.give_up(
+                self.report(TypeError(f"SGLang passed the unknown argument {', '.join(unknown)}"))
+            )
 
     def report(self, error: Exception) -> str:
-        """Log an unexpected exception with the room, once per request. Returns it as a cause of failure."""
+        """Log an unexpected exception with the room, once per request. Returns it as a cause of
+        failure.
+        """
         if not self._has_logged:
             self._has_logged = True
             logger.error("kvpoll: internal_error in room %s", self.room, exc_info=error)
         return cause_of(error)
 
     def give_up(self, cause: str) -> None:
-        """Fail the request with this cause, whatever the other side reports. An earlier cause is kept."""
+        """Fail the request with this cause, whatever the other side reports. An earlier cause is
+        kept.
+        """
         with self._ending:
             is_first, self.cause = self.cause is None, self.cause or cause
             try:
@@ -140,12 +174,16 @@ class Transfer:
         if transfer is not None:
             self.cause = transfer.failure or cause
             transfer.abort(self.cause)
-        if cause.startswith(ADAPTER_CAUSES) and (transfer is None or transfer.poll() == KVPoll.Success):
-            self.kv_mgr.endpoint.note_failure(cause, (self.room, 0) if transfer is None else transfer.pair)
+        if cause.startswith(ADAPTER_CAUSES) and (
+            transfer is None or transfer.poll() == KVPoll.Success
+        ):
+            self.kv_mgr.endpoint.note_failure(
+                cause, (self.room, 0) if transfer is None else transfer.pair
+            )
 
     def release(self) -> None:
-        """Release the endpoint's transfer. If that raises, the manager repeats it in the next step, because the
-        endpoint would refuse these pages to every later request.
+        """Release the endpoint's transfer. If that raises, the manager repeats it in the next step,
+        because the endpoint would refuse these pages to every later request.
         """
         try:
             if self.transfer is not None:
@@ -183,9 +221,11 @@ class Transfer:
         self.give_up(cause or ELSEWHERE)
 
     def failure_exception(self) -> None:
-        """Raises the cause of the failure. The client reads that of rank 0, which may not be the rank that failed.
+        """Raises the cause of the failure. The client reads that of rank 0, which may not be the
+        rank that failed.
 
-        SGLang calls this only after a merged poll of Failed, so all ranks enter the collective together.
+        SGLang calls this only after a merged poll of Failed, so all ranks enter the collective
+        together.
         """
         has_cause_everywhere = self.verdict is not None and self.verdict.poll == KVPoll.Failed
         self.was_dropped = True
@@ -196,7 +236,9 @@ class Transfer:
             if not has_cause_everywhere:
                 own = self.kv_mgr.causes.shared(self.room, own or self.cause, self.kv_mgr.group)
             self.give_up(own or "given up by SGLang")
-        raise KVTransferError(self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else ""))
+        raise KVTransferError(
+            self.room, str(self.cause) + (SAME_ROOM if self.cause == "room_in_use" else "")
+        )
 
     def abort(self) -> None:
         """Abort the transfer: the client has disconnected, or SGLang will not serve the request."""
@@ -214,7 +256,9 @@ class Transfer:
 
 
 class Sender(Transfer, BaseKVSender):
-    """A request on prefill. mark: ``Weights.mark`` before the first update that found a part of it computed."""
+    """A request on prefill. mark: ``Weights.mark`` before the first update that found a part of it
+    computed.
+    """
 
     def __init__(
         self,
@@ -242,20 +286,27 @@ class Sender(Transfer, BaseKVSender):
         indices_event: Any = None,
         **unknown: Any,
     ) -> None:
-        """Send the next pages, int32 [pages]. With ``indices_event``, their numbers are still being copied from the
-        GPU.
+        """Send the next pages, int32 [pages]. With ``indices_event``, their numbers are still being
+        copied from the GPU.
         """
         self.was_given_pages = True
         self._fail_if_any(unknown)
         self.contained(partial(self._order, kv_indices, state_indices, indices_event))
 
     def _order(self, pages: Any, state_indices: Any, copied: Any) -> None:
-        """Take what the scheduler may change after this call: the metadata row, the weights, and the GPU's event."""
+        """Take what the scheduler may change after this call: the metadata row, the weights, and
+        the GPU's event.
+        """
         first, self.sent = self.sent, self.sent + len(pages)
         row = None
         if self.sent == self.pages:
-            row = self.kv_mgr.rows.start_reading(self.row), self.kv_mgr.weights.stamp(self.mark, self.adapter)
-        after = next(filter(None, [self.__dict__.pop(name, None) for name in hooks.WAIT_EVENTS]), None)
+            row = (
+                self.kv_mgr.rows.start_reading(self.row),
+                self.kv_mgr.weights.stamp(self.mark, self.adapter),
+            )
+        after = next(
+            filter(None, [self.__dict__.pop(name, None) for name in hooks.WAIT_EVENTS]), None
+        )
         after = after or self.kv_mgr.streams.before_send
         send = partial(self._send, first, pages, state_indices, row, after)
         if self.kv_mgr.copies is None:
@@ -271,23 +322,36 @@ class Sender(Transfer, BaseKVSender):
             self.give_up(f"not_computed: {type(error).__name__}: {error}")
         self.contained(send)
 
-    def _send(self, first: int, pages: Any, state_indices: Any, row: tuple[Any, Any] | None, after: Any) -> None:
-        """Send the last pages, which decode lacks. row: with the last chunk, its reader and stamp."""
+    def _send(
+        self, first: int, pages: Any, state_indices: Any, row: tuple[Any, Any] | None, after: Any
+    ) -> None:
+        """Send the last pages, which decode lacks. row: with the last chunk, its reader
+        and stamp.
+        """
         wanted = self.transfer.wanted_by_group
         if wanted is None:  # it failed before decode published
             return
-        new = self.kv_mgr.pages.sent(wanted, pages, self.pages - first, state_indices if row else None)
+        new = self.kv_mgr.pages.sent(
+            wanted, pages, self.pages - first, state_indices if row else None
+        )
         if row:
             read, stamp = row
             payload, draft = read()
             self.transfer.send(
-                new, True, payload=self.prompt + payload, optional_payload=draft, stamp=stamp, after=after
+                new,
+                True,
+                payload=self.prompt + payload,
+                optional_payload=draft,
+                stamp=stamp,
+                after=after,
             )
         elif new:
             self.transfer.send(new, after=after)
 
     def abort(self) -> None:
-        """As ``Transfer.abort``. SGLang also calls it for failures of its own, which keep their status."""
+        """As ``Transfer.abort``. SGLang also calls it for failures of its own, which keep their
+        status.
+        """
         self._is_own_abort |= not self.failed_by_requested_abort()
         super().abort()
 
@@ -297,13 +361,17 @@ class Sender(Transfer, BaseKVSender):
         return self.cause == ABORTED and not self._is_own_abort
 
     def failed_by_requested_abort(self) -> bool:
-        """True if either server has aborted the request. SGLang 1.0 then counts no failed transfer."""
+        """True if either server has aborted the request. SGLang 1.0 then counts no
+        failed transfer.
+        """
         with self.failing_on_error():
             return bool((self.cause or self.transfer.failure) == ABORTED)
         return False
 
     def get_transfer_metric(self) -> Any:
-        """The size of a transfer that has succeeded. SGLang leaves an unknown size out of its metrics."""
+        """The size of a transfer that has succeeded. SGLang leaves an unknown size out of its
+        metrics.
+        """
         with logged("measuring a transfer"):
             return KVTransferMetric(transfer_total_bytes=self._total_bytes())
         return KVTransferMetric()
@@ -333,13 +401,16 @@ class Receiver(Transfer, BaseKVReceiver):
         destination: Any = None,
         **unknown: Any,
     ) -> None:
-        """Publish the pages, int32 [pages], that decode has allocated for the uncached part of the prompt."""
+        """Publish the pages, int32 [pages], that decode has allocated for the uncached part of the
+        prompt.
+        """
         self.row, self.was_given_pages = aux_index, True
         self._fail_if_any(unknown)
         self.contained(partial(self._publish, kv_indices, state_indices))
 
     def _publish(self, kv_indices: Any, state_indices: Any) -> None:
-        expect = b"" if self.adapter else self.prompt  # equal adapters can have other files, so ``_tell`` compares
+        # equal adapters can have other files, so ``_tell`` compares
+        expect = b"" if self.adapter else self.prompt
         pages = self.kv_mgr.pages.published(kv_indices, state_indices)
         self.transfer.publish(pages, expect=expect, after=self.kv_mgr.streams.before_publish())
 
@@ -351,7 +422,9 @@ class Receiver(Transfer, BaseKVReceiver):
                 self.give_up(defect if defect else f"recompute_failed: {problem}")
 
     def compare_weights_again(self) -> None:
-        """Fail the request if its KV has arrived, the scheduler has not taken it yet, and the weights have changed."""
+        """Fail the request if its KV has arrived, the scheduler has not taken it yet, and the
+        weights have changed.
+        """
         with self.failing_on_error():
             is_waiting = self.has_reported_success and not self.transfer.is_released
             if is_waiting and (problem := self.kv_mgr.weights.problem(self._stamp, self.adapter)):

@@ -1,8 +1,9 @@
 """Follows every way in which SGLang loads or changes weights, for ``stamps.Weights``.
 
-``plugin`` has each model watched from its creation on. Updates go through the methods of one class in the scheduler:
-from disk, from tensors, from a process group, over IPC and from a platform's plugin. They are found by their names, so
-one that a later release adds is followed too. LoRA adapters are described by the tensors that SGLang takes in.
+``plugin`` has each model watched from its creation on. Updates go through the methods of one class
+in the scheduler: from disk, from tensors, from a process group, over IPC and from a platform's
+plugin. They are found by their names, so one that a later release adds is followed too. LoRA
+adapters are described by the tensors that SGLang takes in.
 """
 
 from __future__ import annotations
@@ -35,11 +36,15 @@ _created: Final[list[tuple[bool, Any, tensors.Loaded]]] = []
 
 
 def watch(model: Any, model_config: Any) -> None:
-    """A model has been created, and is about to be loaded. Adapters of the command line follow before the backend."""
+    """A model has been created, and is about to be loaded. Adapters of the command line follow
+    before the backend.
+    """
     loaded = tensors.Loaded.of(model, model_config.dtype, model_config.num_hidden_layers)
     _created.append((bool(model_config.is_draft_model), weakref.ref(model), loaded))
     if len(_created) == 1:
-        hooks.install({hooks.TAKE_ADAPTER_TENSOR: partial(_take_adapter_tensor, model_config.dtype)})
+        hooks.install(
+            {hooks.TAKE_ADAPTER_TENSOR: partial(_take_adapter_tensor, model_config.dtype)}
+        )
 
 
 def served(is_draft: bool) -> tuple[Any, tensors.Loaded]:
@@ -49,7 +54,11 @@ def served(is_draft: bool) -> tuple[Any, tensors.Loaded]:
     """
     for is_a_draft, reference, loaded in _created:
         model = reference()
-        if is_a_draft == is_draft and model is not None and not all(each.is_meta for each in model.parameters()):
+        if (
+            is_a_draft == is_draft
+            and model is not None
+            and not all(each.is_meta for each in model.parameters())
+        ):
             return model, loaded
     return None, tensors.Loaded()
 
@@ -59,15 +68,21 @@ def was_watched() -> bool:
     return bool(_created)
 
 
-def _take_adapter_tensor(dtype: Any, take: Any, adapter: Any, name: str, tensor: Any, *rest: Any, **more: Any) -> Any:
+def _take_adapter_tensor(
+    dtype: Any, take: Any, adapter: Any, name: str, tensor: Any, *rest: Any, **more: Any
+) -> Any:
     vars(adapter).setdefault("kvpoll_samples", {})[name] = tensors.sample(tensor, dtype)
     return take(adapter, name, tensor, *rest, **more)
 
 
 class Updates:
-    """The hooks of one scheduler. before, after: called around everything that may change ``weights``."""
+    """The hooks of one scheduler. before, after: called around everything that may change
+    ``weights``.
+    """
 
-    def __init__(self, weights: stamps.Weights, before: Callable[[], None], after: Callable[[], None]) -> None:
+    def __init__(
+        self, weights: stamps.Weights, before: Callable[[], None], after: Callable[[], None]
+    ) -> None:
         self._weights, self._before, self._after = weights, before, after
         self._is_hooked = releases.has("updates")
         self._session: list[stamps.Weights] = []
@@ -95,7 +110,9 @@ class Updates:
         self._weights.named("" if version == NO_VERSION else version)
 
     def step(self, received: Iterable[Any]) -> None:
-        """Where the updater cannot be hooked, each update in a step's input makes the weights unknown."""
+        """Where the updater cannot be hooked, each update in a step's input makes the weights
+        unknown.
+        """
         for request in () if self._is_hooked else received:
             if REQUESTS.search(type(request).__name__):
                 self._overwrite(filter(None, [self._weights, self._weights.draft]))
@@ -105,19 +122,34 @@ class Updates:
 
     # -- the model
 
-    def _load(self, method: str, load: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any) -> Any:
+    def _load(
+        self,
+        method: str,
+        load: Callable[..., Any],
+        updater: Any,
+        request: Any,
+        *rest: Any,
+        **more: Any,
+    ) -> Any:
         updates = None
         with ExitStack() as stack:
             with logged("preparing for a weight update"):
                 self._before()
-                updates = [stack.enter_context(weights.update()) for weights in self._selected(updater, request)]
+                updates = [
+                    stack.enter_context(weights.update())
+                    for weights in self._selected(updater, request)
+                ]
             if updates is None:
                 self._weights.overwritten()
             self._has_loaded = False
             result = load(updater, request, *rest, **more)
-            # An update also reports a failure if it has loaded everything, and then could not flush the cache.
+            # An update also reports a failure if it has loaded everything, and then could not flush
+            # the cache.
             has_loaded = self._has_loaded or bool(getattr(result, "success", False))
-            is_hidden = method.endswith("_tensor") and getattr(request, "load_format", None) not in SEEN_FORMATS
+            is_hidden = (
+                method.endswith("_tensor")
+                and getattr(request, "load_format", None) not in SEEN_FORMATS
+            )
             for update in updates or ():
                 update.is_refused, update.is_hidden = not has_loaded, has_loaded and is_hidden
         self._changed()
@@ -125,10 +157,19 @@ class Updates:
 
     def _selected(self, updater: Any, request: Any) -> list[stamps.Weights]:
         """The weights that a request applies to."""
-        roles = {role == "target" for role, _ in updater._select_runners(getattr(request, "selector", "all"))}
-        return list(filter(None, [self._weights if is_target else self._weights.draft for is_target in roles]))
+        roles = {
+            role == "target"
+            for role, _ in updater._select_runners(getattr(request, "selector", "all"))
+        }
+        return list(
+            filter(
+                None, [self._weights if is_target else self._weights.draft for is_target in roles]
+            )
+        )
 
-    def _begin(self, begin: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any) -> Any:
+    def _begin(
+        self, begin: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any
+    ) -> Any:
         result = begin(updater, request, *rest, **more)
         if getattr(result, "success", True):
             self._session = [self._weights]
@@ -147,15 +188,21 @@ class Updates:
         self._overwrite(() if getattr(result, "success", True) else session)
         return result
 
-    def _check(self, check: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any) -> Any:
+    def _check(
+        self, check: Callable[..., Any], updater: Any, request: Any, *rest: Any, **more: Any
+    ) -> Any:
         """SGLang's weight checker can fill the tensors with random numbers."""
         with logged("following the weight checker"):
             if request.action == "reset_tensors":
                 self._overwrite(self._selected(updater, request))
         return check(updater, request, *rest, **more)
 
-    def _record_version(self, record: Callable[..., Any], scheduler: Any, new_version: Any, **more: Any) -> Any:
-        """SGLang calls this after each update that has succeeded, and for ``/update_weight_version``."""
+    def _record_version(
+        self, record: Callable[..., Any], scheduler: Any, new_version: Any, **more: Any
+    ) -> Any:
+        """SGLang calls this after each update that has succeeded, and for
+        ``/update_weight_version``.
+        """
         self._has_loaded = True
         self.name(new_version)
         return record(scheduler, new_version, **more)
@@ -178,10 +225,14 @@ class Updates:
         return self._adapters.get(lora.lora_id, stamps.Adapter())
 
     def describe_adapters(self, manager: Any) -> None:
-        """Describe the adapters of SGLang's ``LoRAManager`` that are new, and forget those that it has unloaded."""
+        """Describe the adapters of SGLang's ``LoRAManager`` that are new, and forget those that it
+        has unloaded.
+        """
         with logged("describing the LoRA adapters"):
             known, refs = self._adapters, manager.lora_refs
-            self._adapters = {name: known.get(name) or _adapter(refs[name], manager.loras[name]) for name in refs}
+            self._adapters = {
+                name: known.get(name) or _adapter(refs[name], manager.loras[name]) for name in refs
+            }
 
     def _load_adapter(self, load: Callable[..., Any], manager: Any, *rest: Any, **more: Any) -> Any:
         result = load(manager, *rest, **more)
@@ -190,5 +241,8 @@ class Updates:
 
 
 def _adapter(lora: Any, loaded: Any) -> stamps.Adapter:
-    identity.adapter(lora.lora_name, lora.lora_path, lora.lora_id)  # the prompt's digest needs it later
-    return stamps.Adapter.of(getattr(loaded, "kvpoll_samples", {}), loaded.config.hf_config, loaded.config.path or "")
+    # the prompt's digest needs it later
+    identity.adapter(lora.lora_name, lora.lora_path, lora.lora_id)
+    return stamps.Adapter.of(
+        getattr(loaded, "kvpoll_samples", {}), loaded.config.hf_config, loaded.config.path or ""
+    )

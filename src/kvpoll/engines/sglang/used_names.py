@@ -1,7 +1,8 @@
-"""The internals of SGLang whose absence gives a warning at startup, by what the adapter needs them for.
+"""The internals of SGLang whose absence gives a warning at startup, by what the adapter needs them
+for.
 
-Those whose absence refuses a server or turns a feature off are in ``releases``. A test fails if the adapter touches a
-name that is in neither place.
+Those whose absence refuses a server or turns a feature off are in ``releases``. A test fails if the
+adapter touches a name that is in neither place.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.disaggregation.base.conn:BaseKVManager", "register_to_bootstrap"),
         Mention(
             "srt.disaggregation.decode",
-            "kv_args prefill_info_table submit_prefill_recompute kv_mgr is_rebootstrap bootstrap_addr",
+            "kv_args prefill_info_table submit_prefill_recompute kv_mgr is_rebootstrap "
+            "bootstrap_addr",
         ),
         Mention("srt.disaggregation.decode", "should_verify_kv_checksum", since="0.5.23"),
         Mention("srt.disaggregation.prefill", "is_dummy_cp_rank"),
@@ -28,7 +30,9 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("srt.disaggregation.utils", "is_hybrid_mla_backend kvargs draft_token_to_kv_pool"),
         Mention("srt.disaggregation.utils", "req_to_token_pool", until="0.5.23"),
         Mention("srt.disaggregation.utils", "poll_pp_consensus", since="0.5.23"),
-        Mention("srt.disaggregation.utils", "poll_pp_release failed_by_requested_abort", since="1.0.1"),
+        Mention(
+            "srt.disaggregation.utils", "poll_pp_release failed_by_requested_abort", since="1.0.1"
+        ),
     ],
     "reading the server's settings": [
         Use("srt.arg_groups.fields.device:Device", "device"),
@@ -41,7 +45,10 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.arg_groups.fields.lora:Lora", "enable_lora lora_paths"),
         Use("srt.arg_groups.fields.model:Model", "download_dir load_format"),
         Use("srt.arg_groups.fields.observability:Observability", "enable_metrics"),
-        Use("srt.arg_groups.fields.parallel:Parallel", "nnodes node_rank dist_init_addr load_balance_method"),
+        Use(
+            "srt.arg_groups.fields.parallel:Parallel",
+            "nnodes node_rank dist_init_addr load_balance_method",
+        ),
         Use("srt.arg_groups.fields.serving:Serving", "port weight_version tokenizer_worker_num"),
         Use(
             "srt.arg_groups.fields.spec:Spec",
@@ -54,16 +61,23 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.arg_groups.fields.device:Device", "gpu_id"),
         Use(
             "srt.arg_groups.fields.parallel:Parallel",
-            "attn_cp_rank attn_cp_size attn_dp_rank attn_dp_size attn_tp_group attn_tp_rank attn_tp_size dp_size "
-            "pp_group pp_rank pp_size world_group",
+            "attn_cp_rank attn_cp_size attn_dp_rank attn_dp_size attn_tp_group attn_tp_rank "
+            "attn_tp_size dp_size pp_group pp_rank pp_size world_group",
         ),
         Use("srt.arg_groups.fields.parallel:Parallel", "enable_dp_attention", until="0.5.23"),
-        Use("srt.distributed.parallel_state:GroupCoordinator", "broadcast_object cpu_group world_size rank_in_group"),
+        Use(
+            "srt.distributed.parallel_state:GroupCoordinator",
+            "broadcast_object cpu_group world_size rank_in_group",
+        ),
     ],
     "refusing settings that it does not support": [
         Mention("srt.arg_groups.fields.disagg", "prefill_complete", since="0.5.23"),
         Use("srt.arg_groups.fields.disagg:Disagg", "enable_pd_role_switch"),
-        Use("srt.arg_groups.fields.disagg:Disagg", "disaggregation_decode_allocation_policy", since="0.5.23"),
+        Use(
+            "srt.arg_groups.fields.disagg:Disagg",
+            "disaggregation_decode_allocation_policy",
+            since="0.5.23",
+        ),
         Mention("srt.arg_groups.fields.exec_", "features"),
         Use("srt.arg_groups.fields.exec_:ExecFeatures", "enable_memory_saver"),
         Use("srt.arg_groups.fields.memory:Memory", "enable_hisparse"),
@@ -79,8 +93,8 @@ USES: Final[dict[str, list[Use]]] = {
         Mention("srt.configs.model_config", "swa_num_key_value_heads"),
         Use(
             "srt.configs.model_config:ModelConfig",
-            "context_len dtype full_attention_layer_ids head_dim hf_text_config is_multimodal model_path "
-            "num_hidden_layers revision swa_attention_layer_ids",
+            "context_len dtype full_attention_layer_ids head_dim hf_text_config is_multimodal "
+            "model_path num_hidden_layers revision swa_attention_layer_ids",
         ),
         Use("srt.disaggregation.base.conn:KVArgs", "kv_layout", since="0.5.23"),
         Use("srt.mem_cache.allocator.base:BaseTokenToKVPoolAllocator", "state", since="1.0.1"),
@@ -93,13 +107,24 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.mem_cache.memory_pool:MHATokenToKVPool", "head_num kv_cache_layout"),
         Use("srt.mem_cache.memory_pool:MLATokenToKVPool", "kv_lora_rank"),
         Use("srt.mem_cache.memory_pool:MambaPool", "get_state_layer_ids"),
-        Use("srt.mem_cache.swa_memory_pool:SWAKVPool", "full_kv_pool swa_kv_pool get_state_buf_infos"),
+        Use(
+            "srt.mem_cache.swa_memory_pool:SWAKVPool",
+            "full_kv_pool swa_kv_pool get_state_buf_infos",
+        ),
     ],
     "keeping transfers and queued kernels apart": [
         Use("srt.arg_groups.fields.memory:Memory", "enable_hierarchical_cache"),
-        Use("srt.disaggregation.decode:DecodePreallocQueue", "resume_retracted_reqs", until="0.5.23"),
-        Use("srt.disaggregation.decode:DecodePreallocQueue", "_send_waits_for_forward", since="1.0.1"),
-        Mention("srt.disaggregation.prefill", "_early_send_wait_event send_kv_chunk", until="0.5.23"),
+        Use(
+            "srt.disaggregation.decode:DecodePreallocQueue", "resume_retracted_reqs", until="0.5.23"
+        ),
+        Use(
+            "srt.disaggregation.decode:DecodePreallocQueue",
+            "_send_waits_for_forward",
+            since="1.0.1",
+        ),
+        Mention(
+            "srt.disaggregation.prefill", "_early_send_wait_event send_kv_chunk", until="0.5.23"
+        ),
         Mention("srt.disaggregation.prefill", "allow_send", since="0.5.23", until="0.5.23"),
         Mention("srt.disaggregation.prefill", "_next_send_wait_event", since="1.0.1"),
         Use(
@@ -113,7 +138,11 @@ USES: Final[dict[str, list[Use]]] = {
             since="1.0.1",
         ),
         Mention("srt.managers.scheduler", "forward_stream", until="0.5.23"),
-        Use("srt.managers.scheduler:Scheduler", "enable_overlap device_module schedule_stream", until="0.5.23"),
+        Use(
+            "srt.managers.scheduler:Scheduler",
+            "enable_overlap device_module schedule_stream",
+            until="0.5.23",
+        ),
         Use("srt.managers.scheduler_pp_mixin:SchedulerPPMixin", "launch_event", until="0.5.23"),
         Use("srt.mem_cache.common", "restore_kv_cache", until="0.5.23"),
         Use(
@@ -123,7 +152,11 @@ USES: Final[dict[str, list[Use]]] = {
         ),
     ],
     "reading a request": [
-        Use("srt.managers.req:Req", "rid bootstrap_host bootstrap_port bootstrap_room return_logprob", since="1.0.1"),
+        Use(
+            "srt.managers.req:Req",
+            "rid bootstrap_host bootstrap_port bootstrap_room return_logprob",
+            since="1.0.1",
+        ),
         Use("srt.managers.req:ReqLogprob", "top_logprobs_num", since="1.0.1"),
         Use("srt.managers.req_types:MultimodalDataItem", "hash", since="1.0.1"),
         Use("srt.managers.req_types:MultimodalInputs", "mm_items", since="1.0.1"),
@@ -150,11 +183,19 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.disaggregation.decode:DecodeTransferQueue", "queue"),
         Use("srt.disaggregation.decode:DecodeTransferQueue", "pop_transferred", until="0.5.23"),
         Use("srt.disaggregation.decode:DecodeTransferQueue", "move_transferred", since="1.0.1"),
-        Use("srt.disaggregation.decode:SchedulerDisaggregationDecodeMixin", "process_decode_queue", until="0.5.23"),
+        Use(
+            "srt.disaggregation.decode:SchedulerDisaggregationDecodeMixin",
+            "process_decode_queue",
+            until="0.5.23",
+        ),
         Use("srt.managers.schedule_batch:NextBatchPlan", "batch_to_run running_batch"),
         Use("srt.managers.schedule_batch:ScheduleBatch", "forward_mode is_empty"),
         Use("srt.managers.scheduler:Scheduler", "disagg_decode_transfer_queue last_batch"),
-        Use("srt.managers.scheduler:Scheduler", "disagg_decode_prealloc_queue waiting_queue", until="0.5.23"),
+        Use(
+            "srt.managers.scheduler:Scheduler",
+            "disagg_decode_prealloc_queue waiting_queue",
+            until="0.5.23",
+        ),
         Use("srt.managers.scheduler:Scheduler", "pause_state", since="1.0.1"),
         Use("srt.model_executor.forward_batch_info:ForwardMode", "is_idle", until="0.5.23"),
         Use("srt.model_executor.forward_mode:ForwardMode", "is_idle", since="1.0.1"),
@@ -164,14 +205,21 @@ USES: Final[dict[str, list[Use]]] = {
         Use("srt.entrypoints.http_server:_GlobalState", "tokenizer_manager"),
         Use("srt.managers.io_struct:AbortReq", "finished_reason"),
         Use("srt.managers.io_struct:BatchTokenizedGenerateReqInput", "batch"),
-        Use("srt.managers.io_struct:GenerateReqInput", "rid bootstrap_port disagg_prefill_dp_rank routed_dp_rank"),
+        Use(
+            "srt.managers.io_struct:GenerateReqInput",
+            "rid bootstrap_port disagg_prefill_dp_rank routed_dp_rank",
+        ),
         Use(
             "srt.managers.io_struct:TokenizedGenerateReqInput",
             "bootstrap_room bootstrap_host bootstrap_port disagg_prefill_dp_rank",
         ),
         Use("srt.managers.req:Req", "finished_reason", since="1.0.1"),
         Use("srt.managers.req_types:FINISH_ABORT", "to_json status_code message", since="1.0.1"),
-        Use("srt.managers.schedule_batch:FINISH_ABORT", "to_json status_code message", until="0.5.23"),
+        Use(
+            "srt.managers.schedule_batch:FINISH_ABORT",
+            "to_json status_code message",
+            until="0.5.23",
+        ),
         Use("srt.managers.schedule_batch:Req", "finished_reason", until="0.5.23"),
         Use("srt.managers.tokenizer_manager:ReqState", "obj"),
         Use("srt.managers.tokenizer_manager:TokenizerManager", "rid_to_state"),
@@ -191,7 +239,10 @@ USES: Final[dict[str, list[Use]]] = {
     "following updates of the weights": [
         Use("srt.managers.io_struct:CheckWeightsReqInput", "action"),
         Use("srt.managers.io_struct:UpdateWeightVersionReqInput", "new_version"),
-        Use("srt.managers.io_struct:UpdateWeightsFromTensorReqInput", "load_format selector weight_version"),
+        Use(
+            "srt.managers.io_struct:UpdateWeightsFromTensorReqInput",
+            "load_format selector weight_version",
+        ),
         Use("srt.managers.io_struct:UpdateWeightsFromTensorReqOutput", "success"),
         Use(
             "srt.managers.scheduler_components.weight_updater:SchedulerWeightUpdaterManager",

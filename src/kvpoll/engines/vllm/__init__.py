@@ -1,6 +1,8 @@
-"""The vLLM adapter. ``kv_connector_module_path`` names this package, which exports ``KvpollConnector``.
+"""The vLLM adapter. ``kv_connector_module_path`` names this package, which exports
+``KvpollConnector``.
 
-The names of ``connector`` are imported on first use, because they need vLLM and some other modules here do not.
+The names of ``connector`` are imported on first use, because they need vLLM and some other modules
+here do not.
 """
 
 from importlib.util import find_spec
@@ -10,6 +12,7 @@ from kvpoll.lazy import import_lazily
 
 
 def __getattr__(name: str) -> Any:
-    if name.startswith("__") or find_spec(f"{__name__}.{name}") is not None:  # the import system loads submodules
+    # the import system loads submodules
+    if name.startswith("__") or find_spec(f"{__name__}.{name}") is not None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_lazily(f"{__name__}.connector"), name)

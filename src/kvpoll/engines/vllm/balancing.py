@@ -1,7 +1,8 @@
-"""Keeps the requests that share a transfer on one DP rank, where vLLM's API process balances the load.
+"""Keeps the requests that share a transfer on one DP rank, where vLLM's API process balances the
+load.
 
-vLLM balances each sample, each prompt of a list and each notice of a rejection separately, although they all carry the
-same ``kv_transfer_params``. The rule is ``statemachine.room_choice.RoomOwners``.
+vLLM balances each sample, each prompt of a list and each notice of a rejection separately, although
+they all carry the same ``kv_transfer_params``. The rule is ``statemachine.room_choice.RoomOwners``.
 """
 
 from __future__ import annotations
@@ -52,16 +53,24 @@ def with_owners(choose: Any) -> Any:
 def _arrival(request: Any) -> Arrival | None:
     """Describe a request that asks for a transfer. The scheduler reports invalid parameters."""
     try:
-        asked = params.read((getattr(request.sampling_params, "extra_args", None) or {}).get(KEY), "kv_both")
+        asked = params.read(
+            (getattr(request.sampling_params, "extra_args", None) or {}).get(KEY), "kv_both"
+        )
     except BadInput:
         return None
     if not (asked.sends or asked.loads):
         return None
-    return Arrival(asked.room if asked.loads else 0, request.arrival_time, hash(tuple(request.prompt_token_ids or ())))
+    return Arrival(
+        asked.room if asked.loads else 0,
+        request.arrival_time,
+        hash(tuple(request.prompt_token_ids or ())),
+    )
 
 
 def _drop_transfer(request: Any) -> None:
-    """Have a request computed without a transfer. Other requests of its call may share its parameters' objects."""
+    """Have a request computed without a transfer. Other requests of its call may share its
+    parameters' objects.
+    """
     sampling = request.sampling_params = copy.copy(request.sampling_params)
     own = {**sampling.extra_args[KEY], "do_remote_prefill": False, "do_remote_decode": False}
     sampling.extra_args = {**sampling.extra_args, KEY: own}

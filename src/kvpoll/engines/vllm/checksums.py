@@ -1,8 +1,9 @@
 """Keeps vLLM's KV checksums (``enable_kv_checksum``) with the room whose KV they describe.
 
-vLLM adds a sample's checksums to the ``kv_transfer_params`` that the connector has returned for it, and a response has
-the parameters of the sample that ends last. Those name the rooms of all samples, whose KV can differ in its rounding.
-So prefill gives the first room's checksums in vLLM's key, and those of ``more_room_ids`` in a key of its own.
+vLLM adds a sample's checksums to the ``kv_transfer_params`` that the connector has returned for it,
+and a response has the parameters of the sample that ends last. Those name the rooms of all samples,
+whose KV can differ in its rounding. So prefill gives the first room's checksums in vLLM's key, and
+those of ``more_room_ids`` in a key of its own.
 """
 
 from __future__ import annotations
@@ -17,8 +18,12 @@ MORE_KEY: Final = "more_kv_checksums"
 """The key with the checksums of the further rooms, in their order. A room without any has ""."""
 
 
-def describe_rooms(params: dict[str, Any], rooms: Sequence[int], by_room: Mapping[int, str]) -> None:
-    """Prefill: replace the checksums in a response's parameters by those of the rooms that it names."""
+def describe_rooms(
+    params: dict[str, Any], rooms: Sequence[int], by_room: Mapping[int, str]
+) -> None:
+    """Prefill: replace the checksums in a response's parameters by those of the rooms that it
+    names.
+    """
     first, *further = (by_room.get(room, "") for room in rooms)
     _set(params, first)
     if any(further):

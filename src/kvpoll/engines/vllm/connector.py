@@ -1,20 +1,23 @@
 """kvpoll as a KV connector of vLLM, which needs no change for it (``docs/vllm.md``).
 
-vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes down orders
-(``offers`` on prefill, ``loads`` on decode); the one in the worker owns the endpoints (``workers``). An order travels
-with the metadata of the next step, and what became of it comes back through ``get_transfer_results``,
-``get_block_ids_with_load_errors`` and ``Quarantine``.
+vLLM makes two objects of ``KvpollConnector``, in two processes. The one beside the scheduler writes
+down orders (``offers`` on prefill, ``loads`` on decode); the one in the worker owns the endpoints
+(``workers``). An order travels with the metadata of the next step, and what became of it comes back
+through ``get_transfer_results``, ``get_block_ids_with_load_errors`` and ``Quarantine``.
 
-No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for decode starts when the
-prompt is complete. Decode admits it on arrival, so keep-alives flow while it waits for a slot or for blocks.
+No timeout runs out while a request is healthy. Prefill admits it as computing, so its wait for
+decode starts when the prompt is complete. Decode admits it on arrival, so keep-alives flow while it
+waits for a slot or for blocks.
 
 Rules that no signature of vLLM shows:
 
-* whatever a hook raises ends the engine, so after start-up every hook is ``contained`` and costs one request at most;
-* a request is reported as sent or received once, and only if that was promised; vLLM reuses its blocks when every TP
-  rank has reported it, so they must be free by then, or pinned (``Quarantine``);
-* ``get_finished`` gets every request that has ended, aborted ones too; for a client that hangs up vLLM makes a
-  second request with the same ``kv_transfer_params``, which it aborts at once.
+* whatever a hook raises ends the engine, so after start-up every hook is ``contained`` and costs
+  one request at most;
+* a request is reported as sent or received once, and only if that was promised; vLLM reuses its
+  blocks when every TP rank has reported it, so they must be free by then, or pinned
+  (``Quarantine``);
+* ``get_finished`` gets every request that has ended, aborted ones too; for a client that hangs up
+  vLLM makes a second request with the same ``kv_transfer_params``, which it aborts at once.
 """
 
 # ruff: noqa: E402  (the release is checked before anything is imported from it)
@@ -83,30 +86,40 @@ from kvpoll.statemachine.room_choice import RoomChoice
 
 dynamo.register("KvpollConnector")
 health.join_route()
-plugin.register()  # for workers that are forked from this process, also if VLLM_PLUGINS leaves kvpoll out
+# for workers that are forked from this process, also if VLLM_PLUGINS leaves kvpoll out
+plugin.register()
 refusals.join_api()
 balancing.join_balancer()
 
 IDLE_S: Final = 0.002
-"""vLLM steps without work while blocks await a transfer. Such a step waits this long for news instead of spinning."""
+"""vLLM steps without work while blocks await a transfer. Such a step waits this long for news
+instead of spinning.
+"""
 
 
 @dataclass
 class Bootstrap(KVConnectorHandshakeMetadata):
-    """From the workers to the scheduler, at start: the address at which decode finds this prefill."""
+    """From the workers to the scheduler, at start: the address at which decode finds
+    this prefill.
+    """
 
     address: str
 
 
 @internals.fitted
 class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
-    """The connector. Every public method is a hook of vLLM; ``KVConnectorBase_V1`` documents when each is called."""
+    """The connector. Every public method is a hook of vLLM; ``KVConnectorBase_V1`` documents when
+    each is called.
+    """
 
-    _cache_hit_source = releases.cache_hit_source() or getattr(KVConnectorBase_V1, "_cache_hit_source", None)
+    _cache_hit_source = releases.cache_hit_source() or getattr(
+        KVConnectorBase_V1, "_cache_hit_source", None
+    )
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        for handler in logging.getLogger("vllm").handlers:  # vLLM prints only the loggers below its own
+        # vLLM prints only the loggers below its own
+        for handler in logging.getLogger("vllm").handlers:
             logging.getLogger("kvpoll").addHandler(handler)
         logging.getLogger(logs.NAME).setLevel(logging.WARNING)
         self.extra = self._read_options(role)
@@ -115,7 +128,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         internals.check_settings(vllm_config, kv_cache_config, self.extra["transport"])
         self.extra["numbers"] = timeouts.numbers(self.extra.get("numbers", {}))
         self.groups = releases.groups(kv_cache_config, vllm_config)
-        self.bootstrap = "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
+        self.bootstrap = (
+            "" if self.kv_role == "kv_consumer" else self._reachable(self._listens_at().port)
+        )
         self._worker, scheduler, core = Owners.find()
         self.orders, self.scheduler = Orders(), Scheduler(scheduler)
         shared = (vllm_config, kv_cache_config), self.orders, self.scheduler, RoomChoice()
@@ -124,7 +139,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.kernels = QueuedKernels(vllm_config, self.groups, self.scheduler)
         if core is not None:
             weights.follow_engine_core(core)
-            prompts.digest_in_input_thread(core, self.kv_role, kinds.held_back(vllm_config, self.groups))
+            prompts.digest_in_input_thread(
+                core, self.kv_role, kinds.held_back(vllm_config, self.groups)
+            )
             health.answer_in_engine_core(core, self.extra)
         self.pause = Pause(self.scheduler.own, core, self.extra["numbers"], self.offers.resumed)
         self.readiness: health.Readiness | None = None
@@ -145,8 +162,15 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def _read_options(self, role: KVConnectorRole) -> dict[str, Any]:
         """The options, completed from the settings of vLLM's own connectors. Raises BadInput."""
         config = self._kv_transfer_config
-        given = {name: getattr(config, name, None) for name in ("kv_buffer_device", "enable_permute_local_kv")}
-        changed = {name: value for name, value in given.items() if value != getattr(type(config)(), name, None)}
+        given = {
+            name: getattr(config, name, None)
+            for name in ("kv_buffer_device", "enable_permute_local_kv")
+        }
+        changed = {
+            name: value
+            for name, value in given.items()
+            if value != getattr(type(config)(), name, None)
+        }
         recipe = recipes.of_vllm(config.kv_connector_extra_config, **changed)
         for warning in recipe.warnings if role is KVConnectorRole.SCHEDULER else ():
             logger.warning("%s", warning)
@@ -156,7 +180,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
 
     @classmethod
     def get_required_kvcache_layout(cls, vllm_config: Any) -> str | None:
-        """Heads before tokens, as on a CPU; most GPU backends default to the opposite. MLA has only one head."""
+        """Heads before tokens, as on a CPU; most GPU backends default to the opposite. MLA has only
+        one head.
+        """
         return None if getattr(vllm_config.model_config, "use_mla", False) else "LBHNC"
 
     @classmethod
@@ -176,7 +202,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return Address(host, port and port + self._vllm_config.parallel_config.data_parallel_index)
 
     def _reachable(self, port: int) -> str:
-        """The address of the bootstrap server as decode is to use it; "" while its port is not known."""
+        """The address of the bootstrap server as decode is to use it; "" while its port is not
+        known.
+        """
         _, host = options.bootstrap_hosts(self.extra)
         return str(Address(host, port)) if port else ""
 
@@ -186,8 +214,12 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if isinstance(first := metadata.get((0, 0)), Bootstrap):
             self.bootstrap = first.address
 
-    def _abandon(self, cause: str, request: Any, blocks: Any = None, num_external_tokens: int = 0) -> None:
-        """Go on with a request without a transfer. The workers end its transfer, or else log and count the cause."""
+    def _abandon(
+        self, cause: str, request: Any, blocks: Any = None, num_external_tokens: int = 0
+    ) -> None:
+        """Go on with a request without a transfer. The workers end its transfer, or else log and
+        count the cause.
+        """
         rid = request.request_id
         self.orders.send.pop(rid, None)
         rooms = self.offers.abandon(rid), self.loads.abandon(rid, num_external_tokens > 0)
@@ -197,7 +229,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self._abandon(cause, request)
         return 0, False
 
-    def _abandon_blocks(self, cause: str, request: Any, *rest: Any, **more: Any) -> tuple[bool, dict[str, Any] | None]:
+    def _abandon_blocks(
+        self, cause: str, request: Any, *rest: Any, **more: Any
+    ) -> tuple[bool, dict[str, Any] | None]:
         self._abandon(cause, request)
         return request.request_id in self.loads.discarded, contained()(without_room)(request)
 
@@ -205,8 +239,12 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def on_new_request(self, request: Any) -> None:
         """A request whose ``kv_transfer_params`` are invalid is served as if it had none."""
         given = request.kv_transfer_params
-        is_from_prefill = isinstance(given, dict) and (given.get("do_remote_prefill") or given.get("kv_media"))
-        if (self.kv_role == "kv_consumer" or is_from_prefill) and not getattr(request, "abort_immediately", False):
+        is_from_prefill = isinstance(given, dict) and (
+            given.get("do_remote_prefill") or given.get("kv_media")
+        )
+        if (self.kv_role == "kv_consumer" or is_from_prefill) and not getattr(
+            request, "abort_immediately", False
+        ):
             self._check_inputs(request)
         try:
             params = vllm_params.read(given, self.kv_role)
@@ -228,14 +266,18 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self.loads.refuse(request.request_id, f"bad_params: {error}")
 
     @contained(_abandon_load)
-    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int | None, bool]:
+    def get_num_new_matched_tokens(
+        self, request: Any, num_computed_tokens: int
+    ) -> tuple[int | None, bool]:
         count = self.loads.matched(request, num_computed_tokens)
         if count is None:
             self.scheduler.pass_over(request)
         return count, bool(count)
 
     def get_loaded_kv_cache_group_ids(self, request: Any) -> tuple[int, ...]:
-        """A load fills every group, also those without a prefix cache. vLLM would zero or recompute any other."""
+        """A load fills every group, also those without a prefix cache. vLLM would zero or recompute
+        any other.
+        """
         return tuple(range(len(self.groups)))
 
     @contained(_abandon)
@@ -255,19 +297,27 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             if self.pause.is_long:
                 self.loads.decline_queued()
         if self.kv_role != "kv_producer":
-            self.orders.after_kernels = self.kernels.plan_step(scheduler_output, self.orders.receive)
+            self.orders.after_kernels = self.kernels.plan_step(
+                scheduler_output, self.orders.receive
+            )
         with logged("planning a snapshot of the metrics"):
             if self.orders.give_up:
                 self.snapshots.note_change()
             self.orders.takes_snapshot = self.snapshots.plan_step()
         return self.orders.take()
 
-    def request_finished(self, request: Any, block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
-        """Called instead of the next one inside a MultiConnector that has a member with only one group."""
+    def request_finished(
+        self, request: Any, block_ids: list[int]
+    ) -> tuple[bool, dict[str, Any] | None]:
+        """Called instead of the next one inside a MultiConnector that has a member with only one
+        group.
+        """
         return self.request_finished_all_groups(request, (block_ids,))
 
     @contained(_abandon_blocks)
-    def request_finished_all_groups(self, request: Any, block_ids: Any) -> tuple[bool, dict[str, Any] | None]:
+    def request_finished_all_groups(
+        self, request: Any, block_ids: Any
+    ) -> tuple[bool, dict[str, Any] | None]:
         self.snapshots.note_change()
         if self.loads.finish(request.request_id):
             return True, None
@@ -284,7 +334,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self.snapshots.note_change()
 
     def has_pending_push_work(self) -> bool:
-        """Have an idle engine step for what needs the workers: pinned blocks, loads to decline, and metrics."""
+        """Have an idle engine step for what needs the workers: pinned blocks, loads to decline, and
+        metrics.
+        """
         has_loads_to_decline = self.pause.is_long and bool(self.loads.queued())
         return self.loads.pins.has_work or has_loads_to_decline or self.snapshots.needs_step
 
@@ -297,14 +349,29 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         updates = weights.Updates(self.extra, config, self._worker)
         by_heads = self.extra.get(vllm_caches.GROUP_BY_HEADS, False)
         caches = vllm_caches.Caches(
-            kv_caches, config, self._kv_cache_config, self._identify(), ranks, by_heads, self._worker
+            kv_caches,
+            config,
+            self._kv_cache_config,
+            self._identify(),
+            ranks,
+            by_heads,
+            self._worker,
         )
-        self.readiness = readiness = health.Readiness(self.extra, config.parallel_config, self._worker)
-        first = (*self._lead(), readiness.open_board()) if tp.rank_in_group == pp.rank_in_group == 0 else None
+        self.readiness = readiness = health.Readiness(
+            self.extra, config.parallel_config, self._worker
+        )
+        first = (
+            (*self._lead(), readiness.open_board())
+            if tp.rank_in_group == pp.rank_in_group == 0
+            else None
+        )
         epoch, machine, pid, self.bootstrap, board = pp.broadcast_object(tp.broadcast_object(first))
         options.check_node(self.extra, machine)
         sizes, parallel = Sizes(pp=pp.world_size, tp=tp.world_size), config.parallel_config
-        replicas = {"replica": parallel.data_parallel_index, "replicas": parallel.data_parallel_size}
+        replicas = {
+            "replica": parallel.data_parallel_index,
+            "replicas": parallel.data_parallel_size,
+        }
 
         def reopen(place: options.Place) -> None:
             self._open_workers(caches, updates, f"decode@{machine}:{pid}", place)
@@ -319,24 +386,33 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         """Open this rank's endpoints. name: of decode."""
         self.place = place
         if self.kv_role != "kv_consumer":
-            settings = options.settings(self._options(place, 0), caches.pool(), self.bootstrap, place=place)
+            settings = options.settings(
+                self._options(place, 0), caches.pool(), self.bootstrap, place=place
+            )
             self.sender = PrefillWorker(settings, caches, updates, self.news, self._event)
         if self.kv_role != "kv_producer":
-            settings = options.settings(self._options(place, 1), caches.pool(), name=name, place=place)
+            settings = options.settings(
+                self._options(place, 1), caches.pool(), name=name, place=place
+            )
             self.receiver = DecodeWorker(settings, caches, updates, self.news, self._event)
             updates.weights.on_uncompared = self.receiver.endpoint.metrics.uncompared.update
             if settings.transport == "shm":
-                logger.warning("vLLM's KV memory cannot be shared, so it is written over tcp in place of shm")
+                logger.warning(
+                    "vLLM's KV memory cannot be shared, so it is written over tcp in place of shm"
+                )
         self.workers = [each for each in (self.sender, self.receiver) if each is not None]
         self.admin = options.begin([each.endpoint for each in self.workers], self.extra, place)
 
     def _options(self, place: options.Place, role: int) -> dict[str, Any]:
-        """The options of prefill's endpoint (0) or decode's (1). With both, each DP rank takes two ports for each of
-        its ranks: the workers of a dense model do not know how many DP ranks there are.
+        """The options of prefill's endpoint (0) or decode's (1). With both, each DP rank takes two
+        ports for each of its ranks: the workers of a dense model do not know how many DP ranks
+        there are.
         """
         if self.kv_role != "kv_both" or not self.extra.get("port"):
             return self.extra
-        return self.extra | {"port": self.extra["port"] + (place.replica + role) * place.sizes.pp * place.sizes.tp}
+        return self.extra | {
+            "port": self.extra["port"] + (place.replica + role) * place.sizes.pp * place.sizes.tp
+        }
 
     def _event(self) -> Any:
         """An event behind the work that the model's stream has got so far; None on a CPU."""
@@ -354,11 +430,17 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         self.admin = None
 
     def unregister_kv_caches(self) -> None:
-        """Before sleep, which keeps the cache's addresses and replaces its memory. No block is in use by then.
+        """Before sleep, which keeps the cache's addresses and replaces its memory. No block is in
+        use by then.
 
-        An endpoint registers its memory once, so one whose transport holds on to that memory is closed.
+        An endpoint registers its memory once, so one whose transport holds on to that memory is
+        closed.
         """
-        if self.extra["transport"] not in internals.IN_PROCESS and self.workers and not self._is_asleep:
+        if (
+            self.extra["transport"] not in internals.IN_PROCESS
+            and self.workers
+            and not self._is_asleep
+        ):
             self._last_samples = self._samples()
             self._close_workers()
             self._is_asleep = True
@@ -370,7 +452,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
             self._is_asleep = False
 
     def _lead(self) -> tuple[int, str, int, str]:
-        """What the first rank chooses for those of all nodes: the epoch, its host and pid, the bootstrap address."""
+        """What the first rank chooses for those of all nodes: the epoch, its host and pid, the
+        bootstrap address.
+        """
         process = next_epoch(), socket.gethostname(), os.getpid()
         if self.kv_role == "kv_consumer":
             return *process, ""
@@ -379,15 +463,21 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return *process, self._reachable(self.bootstrap_server.port)
 
     def _identify(self) -> identity.Identity:
-        """The traits of the draft model are named only by a server that has one, so one side alone may have it."""
+        """The traits of the draft model are named only by a server that has one, so one side alone
+        may have it.
+        """
         config, speculation = self._vllm_config, self._vllm_config.speculative_config
 
         def identify(model: Any) -> identity.Identity:
             files = model.model, model.revision, config.load_config.download_dir
-            return identity.identify(self.extra, model.hf_text_config.to_dict(), model.max_model_len, *files)
+            return identity.identify(
+                self.extra, model.hf_text_config.to_dict(), model.max_model_len, *files
+            )
 
         def backends(names: list[str]) -> str:
-            return ", ".join(sorted({each.get_name() for each in get_current_attn_backends(config, names)}))
+            return ", ".join(
+                sorted({each.get_name() for each in get_current_attn_backends(config, names)})
+            )
 
         digest, traits = identify(config.model_config)
         layers = list(config.compilation_config.static_forward_context)
@@ -402,12 +492,16 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return identity.Identity(digest, (*traits, *more.items()))
 
     def get_handshake_metadata(self) -> Bootstrap | None:
-        """Only from the first stage: in a MultiConnector, most other members refuse metadata of a later one."""
+        """Only from the first stage: in a MultiConnector, most other members refuse metadata of a
+        later one.
+        """
         return Bootstrap(self.bootstrap) if self.bootstrap and not self.place.pp else None
 
     @contained()
     def bind_connector_metadata(self, connector_metadata: Any) -> None:
-        """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only after it."""
+        """Prefill sends here, before the forward pass. vLLM calls ``start_load_kv`` only
+        after it.
+        """
         super().bind_connector_metadata(connector_metadata)
         self._is_snapshot_due |= connector_metadata.takes_snapshot
         if self.receiver is not None and connector_metadata.receive:
@@ -415,7 +509,8 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.receiver is not None and not connector_metadata.is_paused:
             self.receiver.progressed()
         if self.sender is not None:
-            self.sender.progressed()  # also in a pause, which ends only when decode has fetched all blocks
+            # also in a pause, which ends only when decode has fetched all blocks
+            self.sender.progressed()
             self.sender.carry_out(connector_metadata)
 
     @contained()
@@ -430,18 +525,24 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
     def wait_for_layer_load(self, layer_name: str) -> None:
         """No-op: a load is complete before its request is scheduled."""
 
-    def save_kv_layer(self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any) -> None:
+    def save_kv_layer(
+        self, layer_name: str, kv_layer: Any, attn_metadata: Any, **kwargs: Any
+    ) -> None:
         """No-op: blocks are sent when the prompt is complete."""
 
     @contained()
     def wait_for_save(self) -> None:
-        """Waits for nothing: vLLM keeps the blocks until they are sent. It calls this after the draft model."""
+        """Waits for nothing: vLLM keeps the blocks until they are sent. It calls this after the
+        draft model.
+        """
         if self.sender is not None:
             self.sender.forward_enqueued()
 
     @property
     def supports_transfer_polling(self) -> bool:
-        """vLLM may ask for results between steps too, so that a load is reported with the step that is running."""
+        """vLLM may ask for results between steps too, so that a load is reported with the step that
+        is running.
+        """
         return True
 
     @contained(lambda *arguments, **more: (None, None))
@@ -449,11 +550,14 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         if self.news.is_set():
             self.news.clear()
         done = self._finished(finished_req_ids)
-        is_idle_step = self.has_connector_metadata() and not self._get_connector_metadata().has_forward
+        is_idle_step = (
+            self.has_connector_metadata() and not self._get_connector_metadata().has_forward
+        )
         if is_idle_step and not any(done) and any(each.is_waiting for each in self.workers):
             self.news.wait(IDLE_S)
             done = self._finished(set())
-        if is_idle_step and self._is_snapshot_due:  # this snapshot may be the last, so it must miss no request
+        # this snapshot may be the last, so it must miss no request
+        if is_idle_step and self._is_snapshot_due:
             for worker in self.workers:
                 if worker.has_given_up:
                     worker.catch_up()
@@ -467,7 +571,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return sent, received
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
-        """Name failed loads by request too. Only then does vLLM give up all their blocks, and not recompute in them."""
+        """Name failed loads by request too. Only then does vLLM give up all their blocks, and not
+        recompute in them.
+        """
         results = super().get_transfer_results(finished_req_ids)
         if self.receiver is not None:
             results.failed_recving, self.receiver.failed = self.receiver.failed, set()
@@ -477,7 +583,9 @@ class KvpollConnector(KVConnectorBase_V1, SupportsHMA):
         return None if self.receiver is None else self.receiver.report()
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        """vLLM acts on these without waiting for the other TP ranks. It accepts them only with one group of caches."""
+        """vLLM acts on these without waiting for the other TP ranks. It accepts them only with one
+        group of caches.
+        """
         if self.receiver is None:
             return set()
         lost, self.receiver.lost = self.receiver.lost, set()

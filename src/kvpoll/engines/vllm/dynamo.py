@@ -8,12 +8,17 @@ from importlib import import_module
 
 
 def register(name: str) -> None:
-    """In a Dynamo worker, have ``kv_transfer_params`` passed from prefill to decode, as for NixlConnector."""
+    """In a Dynamo worker, have ``kv_transfer_params`` passed from prefill to decode, as for
+    NixlConnector.
+    """
     if "dynamo.vllm" not in sys.modules:
         return
     try:
         protocols = import_module("dynamo.vllm.kv_connector_protocols")
         protocols.KV_CONNECTOR_PROTOCOLS.setdefault(name, protocols.NixlConnectorProtocol)
     except (ImportError, AttributeError) as error:
-        text = "kvpoll could not register with this release of Dynamo, which may reject its requests: %s"
+        text = (
+            "kvpoll could not register with this release of Dynamo, "
+            "which may reject its requests: %s"
+        )
         logging.getLogger("vllm.kvpoll").warning(text, error)

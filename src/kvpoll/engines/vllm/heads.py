@@ -1,4 +1,6 @@
-"""How many KV heads each layer has over all TP ranks. A cache with one head does not show which ranks hold copies."""
+"""How many KV heads each layer has over all TP ranks. A cache with one head does not show which
+ranks hold copies.
+"""
 
 from __future__ import annotations
 
@@ -20,14 +22,19 @@ class Heads:
         if is_draft:
             return int(self._config.speculative_config.draft_model_config.get_total_num_kv_heads())
         model, number = self._config.model_config, re.search(r"\.(\d+)\.", name)
-        layers = getattr(getattr(model, "model_arch_config", None), "per_layer_overrides", None) or ()
+        layers = (
+            getattr(getattr(model, "model_arch_config", None), "per_layer_overrides", None) or ()
+        )
         own = layers[int(number[1])] if number and int(number[1]) < len(layers) else {}
         return int(own.get("total_num_kv_heads") or model.get_total_num_kv_heads())
 
     @cached_property
     def _of_modules(self) -> dict[str, int]:
         """By convention, the module that owns an ``Attention`` has ``total_num_kv_heads``."""
-        models = [getattr(self._worker, getter, lambda: None)() for getter in ("get_model", "get_draft_model")]
+        models = [
+            getattr(self._worker, getter, lambda: None)()
+            for getter in ("get_model", "get_draft_model")
+        ]
         return {
             layer.layer_name: total
             for model in models

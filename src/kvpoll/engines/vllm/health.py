@@ -1,11 +1,15 @@
-"""Adds kvpoll's liveness to vLLM's ``/health``, and its readiness as ``/ready``; serves the option ``ready_port``.
+"""Adds kvpoll's liveness to vLLM's ``/health``, and its readiness as ``/ready``; serves the option
+``ready_port``.
 
-vLLM's DP supervisor ends all ranks at the first 503 from ``/health``, and its Helm chart uses that route for liveness.
+vLLM's DP supervisor ends all ranks at the first 503 from ``/health``, and its Helm chart uses that
+route for liveness.
 
-Each engine's first worker has a board (``operations.readiness``), to which its ranks report. The API server asks
-the engines once for these addresses, and then the boards, so a probe does not wait for a step of the engine.
+Each engine's first worker has a board (``operations.readiness``), to which its ranks report. The
+API server asks the engines once for these addresses, and then the boards, so a probe does not wait
+for a step of the engine.
 
-Only the HTTP routes are changed. Dynamo and others call ``check_health`` themselves, and end the server if it raises.
+Only the HTTP routes are changed. Dynamo and others call ``check_health`` themselves, and end the
+server if it raises.
 """
 
 from __future__ import annotations
@@ -32,8 +36,9 @@ logger = init_logger("vllm.kvpoll")
 class Readiness:
     """A worker's part. endpoints: those that are reported; none while the server sleeps.
 
-    With ``ready_port``, the DP ranks behind one API server share the board of the first. Where each node has an API
-    server of its own, each DP rank has a board, at that port plus its number on the node.
+    With ``ready_port``, the DP ranks behind one API server share the board of the first. Where each
+    node has an API server of its own, each DP rank has a board, at that port plus its number on the
+    node.
     """
 
     def __init__(self, given: Mapping[str, Any], parallel: Any, worker: Any) -> None:
@@ -49,7 +54,11 @@ class Readiness:
         given, parallel = dict(self._given), self._parallel
         replica, on_node = parallel.data_parallel_index, parallel.data_parallel_rank_local or 0
         if self._is_shared and replica:
-            host = readiness.board_host(given, True) if replica == on_node else parallel.data_parallel_master_ip
+            host = (
+                readiness.board_host(given, True)
+                if replica == on_node
+                else parallel.data_parallel_master_ip
+            )
             return str(Address(host, given["ready_port"]))
         if "ready_port" in given:
             given["ready_port"] += on_node
@@ -63,7 +72,9 @@ class Readiness:
         self.endpoints[:] = endpoints
         if self._reporter is None:
             place = place if self._is_shared else place._replace(replica=0, replicas=1)
-            self._reporter = readiness.report(self.endpoints, self._given, place, parse_address(board))
+            self._reporter = readiness.report(
+                self.endpoints, self._given, place, parse_address(board)
+            )
             if self._worker is not None:
                 PATCHES.replace(self._worker, "Worker.kvpoll_board", board)
 
@@ -79,10 +90,13 @@ class Readiness:
 def answer_in_engine_core(core: Any, given: Mapping[str, Any]) -> None:
     """Give vLLM's ``EngineCore`` the method by which the API server asks for its board.
 
-    An engine with a process of its own also reports its refusals to that board, for the life of the process.
+    An engine with a process of its own also reports its refusals to that board, for the life of the
+    process.
     """
     PATCHES.replace(
-        core, "EngineCore.kvpoll_board", lambda: next(iter(core.model_executor.collective_rpc(_board_of)), "")
+        core,
+        "EngineCore.kvpoll_board",
+        lambda: next(iter(core.model_executor.collective_rpc(_board_of)), ""),
     )
     with logged("adding the scheduler's state to /ready"):
         if hasattr(core, "shutdown_state") and (board := core.kvpoll_board()):
@@ -91,7 +105,9 @@ def answer_in_engine_core(core: Any, given: Mapping[str, Any]) -> None:
 
 
 def _refusal(core: Any) -> str:
-    """Why an engine refuses every new request, or "". Sleep, a pause that keeps, and any before 0.36 queue them."""
+    """Why an engine refuses every new request, or "". Sleep, a pause that keeps, and any before
+    0.36 queue them.
+    """
     if core.shutdown_state.name != "RUNNING":
         return "is shutting down"
     return "is paused" if getattr(core, "reject_new_requests", False) else ""
@@ -102,7 +118,8 @@ def _board_of(worker: Any) -> str:
 
 
 class Probe:
-    """The API server's part. boards: the question for each engine's address. remotes: the boards, by address.
+    """The API server's part. boards: the question for each engine's address. remotes: the boards,
+    by address.
     liveness: the latest inquiry about that.
     """
 
@@ -116,30 +133,45 @@ class Probe:
         """Why the engines of this ``EngineCoreClient`` are not ready; "" if they are."""
         boards, is_complete = await self._find_boards(core)
         found = await _ask(each.problems for each in boards)
-        return self._log("is not ready", [*found, *["an engine does not answer"] * (not is_complete)])
+        return self._log(
+            "is not ready", [*found, *["an engine does not answer"] * (not is_complete)]
+        )
 
     async def fault(self, core: Any) -> str:
         """Why these engines need a restart; "" if they do not.
 
-        A probe that is late fails too, so this waits for no worker, except to confirm what the last inquiry has found.
+        A probe that is late fails too, so this waits for no worker, except to confirm what the last
+        inquiry has found.
         """
         last = self.liveness
         if last is not None and not last.done():
             return ""
         self.liveness = asyncio.ensure_future(self._inquire(core))
-        return await self.liveness if last is not None and not last.cancelled() and last.result() else ""
+        return (
+            await self.liveness
+            if last is not None and not last.cancelled() and last.result()
+            else ""
+        )
 
     async def _inquire(self, core: Any) -> str:
         boards, _ = await self._find_boards(core)
-        return self._log("needs a restart of this server", await _ask(each.faults for each in boards))
+        return self._log(
+            "needs a restart of this server", await _ask(each.faults for each in boards)
+        )
 
     async def _find_boards(self, core: Any) -> tuple[list[readiness.RemoteBoard], bool]:
         """The boards, and whether every engine has answered."""
         for engine in set(core.core_engines) - self.boards.keys():
-            self.boards[engine] = asyncio.ensure_future(core._call_utility_async("kvpoll_board", engine=engine))
-        done, waiting = await asyncio.wait([self.boards[each] for each in core.core_engines], timeout=SILENCE_S)
+            self.boards[engine] = asyncio.ensure_future(
+                core._call_utility_async("kvpoll_board", engine=engine)
+            )
+        done, waiting = await asyncio.wait(
+            [self.boards[each] for each in core.core_engines], timeout=SILENCE_S
+        )
         addresses = sorted({each.result() for each in done if each.exception() is None} - {""})
-        return [self.remotes.setdefault(each, readiness.RemoteBoard(each)) for each in addresses], not waiting
+        return [
+            self.remotes.setdefault(each, readiness.RemoteBoard(each)) for each in addresses
+        ], not waiting
 
     def _log(self, state: str, reasons: Sequence[str]) -> str:
         """Join the reasons, and log them if they are new."""
@@ -169,8 +201,12 @@ class _Checked:
         await self._client.check_health()
         problem = ""
         with logged("checking the health"):
-            is_strict = _wants_readiness(self._client.vllm_config.kv_transfer_config.kv_connector_extra_config)
-            problem = await (self._probe.problem if is_strict else self._probe.fault)(self._client.engine_core)
+            is_strict = _wants_readiness(
+                self._client.vllm_config.kv_transfer_config.kv_connector_extra_config
+            )
+            problem = await (self._probe.problem if is_strict else self._probe.fault)(
+                self._client.engine_core
+            )
         if problem:  # the route turns only this exception into a 503
             raise import_module("vllm.v1.engine.exceptions").EngineDeadError()
 
@@ -182,7 +218,9 @@ def _wants_readiness(extra: Mapping[str, Any]) -> bool:
 
 
 def join_route() -> None:
-    """Make vLLM's ``/health`` ask kvpoll too, and add ``/ready``, should this process serve them."""
+    """Make vLLM's ``/health`` ask kvpoll too, and add ``/ready``, should this process
+    serve them.
+    """
     if not releases.has(releases.HEALTH):
         return
     route: Any = import_module("vllm.entrypoints.serve.instrumentator.health")
@@ -196,7 +234,9 @@ def join_route() -> None:
     async def ready(request: Any) -> Any:
         problem, client = "", find(request)
         if client is not None:
-            problem = "the engine has died" if client.errored else await probe.problem(client.engine_core)
+            problem = (
+                "the engine has died" if client.errored else await probe.problem(client.engine_core)
+            )
         status = HTTPStatus.SERVICE_UNAVAILABLE if problem else HTTPStatus.OK
         body = {"ok": not problem, "problems": {"server": problem} if problem else {}}
         return import_module("starlette.responses").JSONResponse(body, status)

@@ -1,4 +1,5 @@
-"""The start-up check of the vLLM connector: the hooks that it relies on, and the settings that it supports.
+"""The start-up check of the vLLM connector: the hooks that it relies on, and the settings that it
+supports.
 
 A hook that vLLM has renamed would never be called, and nothing would report that.
 """
@@ -18,18 +19,24 @@ from kvpoll.spec.source import BadInput
 Connector = TypeVar("Connector")
 
 IN_PROCESS: Final = ("tcp", "shm")
-"""The transports that reach the KV cache only through its addresses. The others register its physical memory."""
+"""The transports that reach the KV cache only through its addresses. The others register its
+physical memory.
+"""
 
 
 def fitted(connector: type[Connector]) -> type[Connector]:
-    """Remove the hooks of a feature that is off from the connector's class, so that vLLM's defaults run."""
+    """Remove the hooks of a feature that is off from the connector's class, so that vLLM's defaults
+    run.
+    """
     for name in () if releases.has(releases.METRICS) else releases.METRICS_HOOKS:
         delattr(connector, name)
     return connector
 
 
 def check_hooks(connector: type) -> None:
-    """Raises BadInput, naming every public method of the connector that vLLM lacks or calls with other parameters."""
+    """Raises BadInput, naming every public method of the connector that vLLM lacks or calls with
+    other parameters.
+    """
     problems, may_lack = [], releases.NEWER_HOOKS | releases.DISPENSABLE_HOOKS
     for name in (name for name in vars(connector) if name[0] != "_"):
         theirs = getattr(KVConnectorBase_V1, name, None) or getattr(SupportsHMA, name, None)
@@ -38,9 +45,13 @@ def check_hooks(connector: type) -> None:
             continue
         if isinstance(theirs, property):
             continue
-        found, expected = (list(inspect.signature(each).parameters) for each in (theirs, getattr(connector, name)))
+        found, expected = (
+            list(inspect.signature(each).parameters) for each in (theirs, getattr(connector, name))
+        )
         if found != expected:
-            problems.append(f"the hook {name} takes ({', '.join(found)}), not ({', '.join(expected)})")
+            problems.append(
+                f"the hook {name} takes ({', '.join(found)}), not ({', '.join(expected)})"
+            )
     if problems:
         raise releases.INTERNALS.refusal(releases.version(), problems)
 
@@ -56,17 +67,30 @@ def check_settings(vllm_config: Any, kv_cache_config: Any, transport: str) -> No
         if vllm_config.kv_transfer_config.kv_role == "kv_consumer":
             found.append("--pipeline-parallel-size on decode (use tensor or data parallelism)")
         if releases.has_draft_layers(speculation):
-            found.append("--pipeline-parallel-size together with a draft model (give the draft model to decode only)")
+            found.append(
+                "--pipeline-parallel-size together with a draft model (give the draft model to "
+                "decode only)"
+            )
     reports_sleep = hasattr(KVConnectorBase_V1, "unregister_kv_caches")
-    if not reports_sleep and transport not in IN_PROCESS and vllm_config.model_config.enable_sleep_mode:
+    if (
+        not reports_sleep
+        and transport not in IN_PROCESS
+        and vllm_config.model_config.enable_sleep_mode
+    ):
         found.append(
             f"--enable-sleep-mode with the transport {transport} before vLLM 0.33 (use tcp, or "
             "--enable-cumem-allocator if the server never sleeps)"
         )
     groups = releases.groups(kv_cache_config, vllm_config)
     found += kinds.unsupported(groups)
-    if not hasattr(KVConnectorBase_V1, "get_loaded_kv_cache_group_ids"):  # vLLM then loads such a cache only in part
-        uncached = {type(spec).__name__ for group in groups if not group.is_prefix_cached for spec in group.distinct}
+    # vLLM then loads such a cache only in part
+    if not hasattr(KVConnectorBase_V1, "get_loaded_kv_cache_group_ids"):
+        uncached = {
+            type(spec).__name__
+            for group in groups
+            if not group.is_prefix_cached
+            for spec in group.distinct
+        }
         found += [f"a {name} without a prefix cache before vLLM 0.32" for name in sorted(uncached)]
     if found:
         raise BadInput(f"KvpollConnector does not support: {', '.join(found)}")
@@ -90,7 +114,9 @@ def _features_of_settings(vllm_config: Any, transport: str) -> list[Feature]:
 
 
 def cache_access(transport: str) -> Any:
-    """How vLLM must allocate the cache so that this transport can reach it. Raises BadInput if it cannot be told."""
+    """How vLLM must allocate the cache so that this transport can reach it. Raises BadInput if it
+    cannot be told.
+    """
     if transport in IN_PROCESS and not releases.has(releases.REGISTERING):
         return KVConnectorBase_V1.kv_cache_access(None)
     releases.INTERNALS.require(releases.version(), [releases.REGISTERING])

@@ -1,7 +1,8 @@
-"""Decode, beside vLLM's scheduler: which requests load their KV, which may compute it, and which blocks stay pinned.
+"""Decode, beside vLLM's scheduler: which requests load their KV, which may compute it, and which
+blocks stay pinned.
 
-vLLM asks ``matched`` before every computation of a prompt: at first, after a failed load and after a preemption. An
-answer of None makes it pass over the request for one step.
+vLLM asks ``matched`` before every computation of a prompt: at first, after a failed load and after
+a preemption. An answer of None makes it pass over the request for one step.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from kvpoll.statemachine.room_choice import KNOWN_MAX, ROOM_IN_USE, RoomChoice
 class Stage(Enum):
     """How far a request's load is.
 
-    CLAIMED: it waits for blocks. WAITING: its load has ended, and it waits to run. OVER: it runs, has ended or
-    never loads.
+    CLAIMED: it waits for blocks. WAITING: its load has ended, and it waits to run. OVER: it runs,
+    has ended or never loads.
     """
 
     CLAIMED = auto()
@@ -40,8 +41,9 @@ class Stage(Enum):
 class Load:
     """A request that asks for a load.
 
-    tokens: how many to load. first: the first sample of its family (``offers``), which it waits for, to find the
-    prompt in the prefix cache. complaint: the cause to count when it computes its prompt. adapter: prefill's.
+    tokens: how many to load. first: the first sample of its family (``offers``), which it waits
+    for, to find the prompt in the prefix cache. complaint: the cause to count when it computes its
+    prompt. adapter: prefill's.
     """
 
     room: int
@@ -62,9 +64,19 @@ class Loads:
     """
 
     def __init__(
-        self, configs: tuple[Any, Any], orders: Orders, scheduler: Scheduler, choice: RoomChoice, limit_s: float
+        self,
+        configs: tuple[Any, Any],
+        orders: Orders,
+        scheduler: Scheduler,
+        choice: RoomChoice,
+        limit_s: float,
     ) -> None:
-        self._config, self._orders, self._scheduler, self._choice = configs[0], orders, scheduler, choice
+        self._config, self._orders, self._scheduler, self._choice = (
+            configs[0],
+            orders,
+            scheduler,
+            choice,
+        )
         self._groups = releases.groups(configs[1], configs[0])
         self._held_back = kinds.held_back(configs[0], self._groups)
         self._of_prompt = kinds.PromptBlocks(self._groups)
@@ -78,18 +90,26 @@ class Loads:
         self.overtaking = Overtaking(self._groups, limit_s, self._unpinned)
 
     def check_inputs(self, request: Any) -> None:
-        """Note which inputs a request lacks. Raises BadInput if its parameters describe them wrongly."""
+        """Note which inputs a request lacks. Raises BadInput if its parameters describe them
+        wrongly.
+        """
         inputs = prompts.inputs(request, params.media(request.kv_transfer_params), self._config)
         if inputs.missing_end:
             self.lacking[request.request_id] = request, inputs
             prompts.separate_cache(request, inputs.items)
 
     def arrive(self, request: Any, asked: params.Params) -> None:
-        """Claim a room at once; the other hooks are not called while the request waits for a slot."""
+        """Claim a room at once; the other hooks are not called while the request waits for
+        a slot.
+        """
         rid, prompt = request.request_id, request.prompt_token_ids or []
         tokens = asked.covered(len(prompt), self._held_back)
         load = self.loads[rid] = Load(asked.room, tokens, adapter=asked.adapter)
-        family = request.client_index, request.arrival_time, hash(tuple(prompt)) if asked.more_rooms else 0
+        family = (
+            request.client_index,
+            request.arrival_time,
+            hash(tuple(prompt)) if asked.more_rooms else 0,
+        )
         first, rooms = self.families.get(asked.room), [asked.room]
         if first is not None and first[:2] == family[:2]:
             load.first = self.loads.get(self._choice.claims.get(asked.room, ""))
@@ -101,13 +121,20 @@ class Loads:
             put_newest(self.families, room, family, KNOWN_MAX)
             self._orders.expect[rid] = room, asked.bootstrap
             if room != asked.room:
-                checksums.select_further_room(request.kv_transfer_params, asked.more_rooms.index(room))
+                checksums.select_further_room(
+                    request.kv_transfer_params, asked.more_rooms.index(room)
+                )
         if len(prompt) == asked.tokens + self._held_back + 1 and prompt[-1] == asked.early_token:
-            why = "with this model prefill leaves the end of the prompt to decode, so its token does not continue it"
+            why = (
+                "with this model prefill leaves the end of the prompt to decode, "
+                "so its token does not continue it"
+            )
             self.refuse(rid, f"first_token_appended: {why}; have the proxy discard that token")
 
     def matched(self, request: Any, cached: int) -> int | None:
-        """How many tokens a request loads beyond the cached ones. None if it must not be admitted now."""
+        """How many tokens a request loads beyond the cached ones. None if it must not be admitted
+        now.
+        """
         rid = request.request_id
         load, count = self.loads.get(rid), 0
         self.overtaking.asking = None
@@ -115,7 +142,8 @@ class Loads:
             return None
         if load is not None:
             if load.stage is Stage.FAILED:
-                # It has lost its blocks, but is still in the queue of those that hold some, and would block them.
+                # It has lost its blocks, but is still in the queue of those that hold some, and
+                # would block them.
                 load.stage = Stage.WAITING
                 self._scheduler.unreserve(request)
                 return None
@@ -123,7 +151,10 @@ class Loads:
                 return None
             if self.awaits_blocks(load) and not (rid in self.lacking and _skips_loads(request)):
                 count = max(0, load.tokens - cached)
-        if rid in self.lacking and min(cached + count, request.num_tokens - 1) < self.lacking[rid][1].missing_end:
+        if (
+            rid in self.lacking
+            and min(cached + count, request.num_tokens - 1) < self.lacking[rid][1].missing_end
+        ):
             self.refuse(rid, f"inputs_missing: {self.lacking[rid][1].why}")
             return None
         return count if self.overtaking.may_ask(request) else None
@@ -163,12 +194,20 @@ class Loads:
         """vLLM has planned a step. counts: its tokens, by request."""
         for rid in self.lacking.keys() & counts.keys():
             request, inputs = self.lacking[rid]
-            if request.num_computed_tokens < inputs.missing_end:  # vLLM goes back further than it has told ``matched``
+            # vLLM goes back further than it has told ``matched``
+            if request.num_computed_tokens < inputs.missing_end:
                 self.refuse(rid, f"inputs_missing: {inputs.why}")
                 self._scheduler.uncache(rid)
         for rid in self.overtaking.end_step():
-            why = f"the request does not fit beside {len(self.pinned)} blocks that a lost prefill may still write"
-            self.refuse(rid, f"blocks_quarantined: {why}; report its exit with declare_dead, or restart this server")
+            why = (
+                f"the request does not fit beside {len(self.pinned)} blocks that a lost prefill "
+                "may still write"
+            )
+            self.refuse(
+                rid,
+                f"blocks_quarantined: {why}; report its exit with declare_dead, "
+                "or restart this server",
+            )
 
     def refuse(self, rid: str, cause: str) -> None:
         """Fail a request that is not loading."""
@@ -179,10 +218,12 @@ class Loads:
             load.stage = Stage.OVER
 
     def finish(self, rid: str) -> bool:
-        """A request has ended. Returns whether vLLM must keep its blocks until it is reported as sent.
+        """A request has ended. Returns whether vLLM must keep its blocks until it is reported as
+        sent.
 
-        For a load that is still open vLLM keeps them anyway. But if another connector keeps them too, vLLM frees them
-        at the first report and crashes at the second. MultiConnector merges only the reports of sends.
+        For a load that is still open vLLM keeps them anyway. But if another connector keeps them
+        too, vLLM frees them at the first report and crashes at the second. MultiConnector merges
+        only the reports of sends.
         """
         self.overtaking.leave(rid)
         self.lacking.pop(rid, None)
@@ -197,7 +238,9 @@ class Loads:
         return rid in self.discarded
 
     def abandon(self, rid: str, is_awaited: bool) -> int:
-        """Give up a load after an exception. is_awaited: vLLM waits for it, so it must fail. Returns its room, or 0."""
+        """Give up a load after an exception. is_awaited: vLLM waits for it, so it must fail.
+        Returns its room, or 0.
+        """
         load = self.loads.get(rid)
         if load is not None and is_awaited:
             self._orders.receive[rid], load.stage = ([], b""), Stage.LOADING
@@ -206,8 +249,14 @@ class Loads:
         return self._choice.abandon(rid)
 
     def queued(self) -> list[str]:
-        """The requests that keep blocks of prefill waiting, and could compute their prompts instead."""
-        return [rid for rid, load in self.loads.items() if self.awaits_blocks(load) and rid not in self.lacking]
+        """The requests that keep blocks of prefill waiting, and could compute their prompts
+        instead.
+        """
+        return [
+            rid
+            for rid, load in self.loads.items()
+            if self.awaits_blocks(load) and rid not in self.lacking
+        ]
 
     def decline_queued(self) -> None:
         """Let prefill free the blocks of the ``queued`` requests."""
@@ -220,10 +269,11 @@ class Loads:
         load.stage = Stage.OVER
 
     def reported(self, output: Any) -> None:
-        """Pin and unpin blocks, before vLLM frees those of the loads that the same step has finished.
+        """Pin and unpin blocks, before vLLM frees those of the loads that the same step has
+        finished.
 
-        If pinning raises, it is retried in later steps. Until then vLLM must not learn that a failed load is over. A
-        discarded load is over when it is reported as sent.
+        If pinning raises, it is retried in later steps. Until then vLLM must not learn that a
+        failed load is over. A discarded load is over when it is reported as sent.
         """
         if (reported := output.kv_connector_worker_meta) is not None:
             self.pins.add(reported.pin, reported.unpin)
@@ -234,12 +284,16 @@ class Loads:
         elif not (output.finished_recving or self.discarded or self.pins.withheld):
             return
         received = (output.finished_recving or set()) - self.discarded
-        sent = self.discarded.intersection(output.finished_sending or ()) if self.discarded else set()
+        sent = (
+            self.discarded.intersection(output.finished_sending or ()) if self.discarded else set()
+        )
         failed = output.failed_recving | self.pins.withheld | sent
         over = self.pins.finished(received | sent, failed)
         output.finished_recving = over - self.discarded
         if self.discarded:
-            output.finished_sending = ((output.finished_sending or set()) - sent) | (over & self.discarded)
+            output.finished_sending = ((output.finished_sending or set()) - sent) | (
+                over & self.discarded
+            )
             self._scheduler.forget_loads(over & self.discarded)
             self.discarded -= over
         for rid in output.finished_recving & self.loads.keys():

@@ -1,4 +1,6 @@
-"""Carries kvpoll's metrics from vLLM's workers to its ``/metrics``, through vLLM's connector statistics."""
+"""Carries kvpoll's metrics from vLLM's workers to its ``/metrics``, through vLLM's connector
+statistics.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,10 @@ from kvpoll.engines.vllm import releases
 from kvpoll.runtime.operations.metrics_export import LATENCY, Exporter
 
 if TYPE_CHECKING or releases.has(releases.METRICS):
-    from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
+    from vllm.distributed.kv_transfer.kv_connector.v1.metrics import (
+        KVConnectorPromMetrics,
+        KVConnectorStats,
+    )
 else:  # the connector then has no hook that uses these classes
     KVConnectorPromMetrics = KVConnectorStats = object
 
@@ -30,7 +35,10 @@ class Stats(KVConnectorStats):
     def reduce(self) -> dict[str, int | float]:
         """The figures of vLLM's periodic log line."""
         latencies = [value for _, name, _, _, value in self.data["samples"] if name == LATENCY]
-        return {"Successful transfers": len(latencies), "Max latency (ms)": round(max(latencies, default=0.0), 1)}
+        return {
+            "Successful transfers": len(latencies),
+            "Max latency (ms)": round(max(latencies, default=0.0), 1),
+        }
 
     def is_empty(self) -> bool:
         return not self.data.get("samples")
@@ -39,7 +47,9 @@ class Stats(KVConnectorStats):
 class PromMetrics(KVConnectorPromMetrics):
     """Runs in the API server."""
 
-    def __init__(self, vllm_config: Any, metric_types: Any, labelnames: Any, per_engine_labelvalues: Any) -> None:
+    def __init__(
+        self, vllm_config: Any, metric_types: Any, labelnames: Any, per_engine_labelvalues: Any
+    ) -> None:
         super().__init__(vllm_config, metric_types, labelnames, per_engine_labelvalues)
         self._exporter = Exporter(metric_types)
 

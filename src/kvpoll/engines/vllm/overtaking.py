@@ -1,8 +1,9 @@
 """Lets requests pass one that does not fit beside the pinned blocks.
 
-vLLM admits nothing behind a request for which it has no blocks, and expects that all blocks come back. Pinned ones may
-stay away until an operator acts. So a request that may be too large for the rest of the pool is set aside when it has
-held up the queue. It is tried again in turn with the others that were set aside, and fails after a time.
+vLLM admits nothing behind a request for which it has no blocks, and expects that all blocks come
+back. Pinned ones may stay away until an operator acts. So a request that may be too large for the
+rest of the pool is set aside when it has held up the queue. It is tried again in turn with the
+others that were set aside, and fails after a time.
 """
 
 from __future__ import annotations
@@ -15,14 +16,16 @@ from kvpoll.engines.vllm.releases import Group
 
 
 class Overtaking:
-    """limit_s: how long a request may be set aside. unpinned: returns the number of blocks that are not pinned, or None
-    while none is.
+    """limit_s: how long a request may be set aside. unpinned: returns the number of blocks that are
+    not pinned, or None while none is.
 
-    aside: since when, by request id; the next to be tried comes first. asking: the request for which vLLM is looking
-    for blocks. trying: the one that is tried again in this step.
+    aside: since when, by request id; the next to be tried comes first. asking: the request for
+    which vLLM is looking for blocks. trying: the one that is tried again in this step.
     """
 
-    def __init__(self, groups: Sequence[Group], limit_s: float, unpinned: Callable[[], int | None]) -> None:
+    def __init__(
+        self, groups: Sequence[Group], limit_s: float, unpinned: Callable[[], int | None]
+    ) -> None:
         self._groups, self._limit_s, self._unpinned = groups, limit_s, unpinned
         self.aside: dict[str, float] = {}
         self.asking: Any = None
@@ -56,7 +59,12 @@ class Overtaking:
         return [rid for rid, since_s in self.aside.items() if now_s - since_s > self._limit_s]
 
     def _fits(self, request: Any) -> bool:
-        """Will a request get its blocks once the others have ended? Counts windows as whole, and one spare block."""
+        """Will a request get its blocks once the others have ended? Counts windows as whole, and
+        one spare block.
+        """
         unpinned = self._unpinned()
-        needed = (-(-request.num_tokens // each.block_size) + each.scratch_blocks + 1 for each in self._groups)
+        needed = (
+            -(-request.num_tokens // each.block_size) + each.scratch_blocks + 1
+            for each in self._groups
+        )
         return unpinned is None or sum(needed) <= unpinned

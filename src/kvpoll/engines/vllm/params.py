@@ -1,13 +1,15 @@
 """The ``kv_transfer_params`` that a router carries from prefill's response to decode's request.
 
-Routers decode and encode this JSON again. Go and JavaScript keep numbers as 64-bit floats, protobuf's ``Struct`` also
-prints them as floats, and Lua keeps 14 digits. So the room travels as text (``room_id``). It is also given as a number
-(``room``), which is all that a decode of 0.1.0 reads, and prefill draws rooms that survive as one.
+Routers decode and encode this JSON again. Go and JavaScript keep numbers as 64-bit floats,
+protobuf's ``Struct`` also prints them as floats, and Lua keeps 14 digits. So the room travels as
+text (``room_id``). It is also given as a number (``room``), which is all that a decode of 0.1.0
+reads, and prefill draws rooms that survive as one.
 
 From 0.3.0 on, prefill also describes what it has computed. An older decode ignores these keys:
 
 * ``kv_tokens``: how many tokens of the prompt the KV covers;
-* ``kv_media``: the inputs other than tokens, each as "offset:length:hash", also if there is no room;
+* ``kv_media``: the inputs other than tokens, each as "offset:length:hash", also if there is no
+  room;
 * ``more_room_ids``: the rooms of further samples of the prompt;
 * ``more_kv_checksums``: vLLM's checksums of their KV, if it computes any (``checksums``);
 * ``early_token``: what prefill has generated, if it had shortened the prompt;
@@ -32,7 +34,9 @@ ADDRESS_MAX: Final = 300
 
 
 class Params(NamedTuple):
-    """What a request asks of the connector. room: 0 if it names none. tokens: 0 if prefill has not given them."""
+    """What a request asks of the connector. room: 0 if it names none. tokens: 0 if prefill has not
+    given them.
+    """
 
     sends: bool = False
     loads: bool = False
@@ -44,12 +48,16 @@ class Params(NamedTuple):
     adapter: str = ""
 
     def covered(self, prompt_tokens: int, held_back: int) -> int:
-        """How many tokens the KV covers. A prompt may be longer than prefill's, as when a proxy appends a token."""
+        """How many tokens the KV covers. A prompt may be longer than prefill's, as when a proxy
+        appends a token.
+        """
         return min(prompt_tokens - held_back, self.tokens or prompt_tokens)
 
 
 class Item(NamedTuple):
-    """An input other than tokens, such as an image, and the positions that it fills in the prompt."""
+    """An input other than tokens, such as an image, and the positions that it fills in
+    the prompt.
+    """
 
     offset: int
     length: int
@@ -81,7 +89,9 @@ def of_prompt(tokens: int, items: Sequence[Item], adapter: str = "") -> dict[str
 
 def of_samples(more_rooms: Sequence[int], early_token: int | None) -> dict[str, Any]:
     """The parameters that only some responses have."""
-    found: dict[str, Any] = {"more_room_ids": [str(each) for each in more_rooms]} if more_rooms else {}
+    found: dict[str, Any] = (
+        {"more_room_ids": [str(each) for each in more_rooms]} if more_rooms else {}
+    )
     return found if early_token is None else found | {"early_token": str(early_token)}
 
 
@@ -90,14 +100,18 @@ def media(given: Any) -> list[Item] | None:
     if not isinstance(given, dict) or not (given.get("kv_media") or given.get("kv_tokens")):
         return None
     texts = _list(given, "kv_media")
-    found = [re.fullmatch(r"([0-9]{1,9}):([0-9]{1,9}):(.*)", str(each), re.DOTALL) for each in texts]
+    found = [
+        re.fullmatch(r"([0-9]{1,9}):([0-9]{1,9}):(.*)", str(each), re.DOTALL) for each in texts
+    ]
     if not all(found):
         raise BadInput(f"kv_media is {str(texts)[:40]!r}; pass it on as prefill has returned it")
     return [Item(int(each[1]), int(each[2]), each[3]) for each in found if each]
 
 
 def read(given: Any, role: str) -> Params:
-    """A request's parameters on a server of this ``kv_role``. Raises BadInput, since clients can write anything."""
+    """A request's parameters on a server of this ``kv_role``. Raises BadInput, since clients can
+    write anything.
+    """
     if not isinstance(given := given or {}, dict):
         raise BadInput(f"they are {str(given)[:40]!r}, not a JSON object")
     sends, loads = bool(given.get("do_remote_decode")), bool(given.get("do_remote_prefill"))
@@ -109,12 +123,18 @@ def read(given: Any, role: str) -> Params:
     if bootstrap is not None and (type(bootstrap) is not str or len(bootstrap) > ADDRESS_MAX):
         raise BadInput(f"bootstrap is {str(bootstrap)[:40]!r}, not HOST:PORT")
     if loads and not (room and bootstrap):
-        raise BadInput("room or bootstrap is missing; pass on everything that kvpoll's prefill has returned")
+        raise BadInput(
+            "room or bootstrap is missing; pass on everything that kvpoll's prefill has returned"
+        )
     more_rooms = tuple(_room(each) for each in _list(given, "more_room_ids") if each is not None)
     tokens, early_token = _count(given, "kv_tokens"), _count(given, "early_token")
     if type(adapter := given.get("kv_adapter") or "") is not str:
-        raise BadInput(f"kv_adapter is {str(adapter)[:40]!r}, not text; pass it on as prefill has returned it")
-    return Params(sends, loads, room, bootstrap or "", tokens or 0, more_rooms, early_token, adapter)
+        raise BadInput(
+            f"kv_adapter is {str(adapter)[:40]!r}, not text; pass it on as prefill has returned it"
+        )
+    return Params(
+        sends, loads, room, bootstrap or "", tokens or 0, more_rooms, early_token, adapter
+    )
 
 
 def _room(given: Any) -> int:
@@ -129,13 +149,18 @@ def _count(given: dict[str, Any], key: str) -> int | None:
     if (found := given.get(key)) is None:
         return None
     if not _is_whole(found) or int(found) < 0:
-        raise BadInput(f"{key} is {str(found)[:40]!r}, not a whole number; pass it on as prefill has returned it")
+        raise BadInput(
+            f"{key} is {str(found)[:40]!r}, not a whole number; "
+            "pass it on as prefill has returned it"
+        )
     return int(found)
 
 
 def _list(given: dict[str, Any], key: str) -> list[Any]:
     if not isinstance(found := given.get(key) or [], list):
-        raise BadInput(f"{key} is {str(found)[:40]!r}, not a list; pass it on as prefill has returned it")
+        raise BadInput(
+            f"{key} is {str(found)[:40]!r}, not a list; pass it on as prefill has returned it"
+        )
     return found
 
 

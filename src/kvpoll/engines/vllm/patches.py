@@ -12,19 +12,27 @@ FOLLOWED: Final = (
     "reload_weights", "init_weight_transfer_engine", "start_weight_update", "start_draft_weight_update",
     "update_weights", "finish_weight_update", "sleep", "wake_up",
 )  # fmt: skip
-"""Methods of the worker, each of which runs through the method of ``weights.Updates`` with its name."""
+"""Methods of the worker, each of which runs through the method of ``weights.Updates`` with its
+name.
+"""
 
 PATCHES: Final = Patches(
     Patch(
         ("WorkerWrapperBase.init_device",),
         when="every server",
-        why="Registration: a plugin gets no configuration, so this learns whether the worker uses kvpoll.",
+        why=(
+            "Registration: a plugin gets no configuration, "
+            "so this learns whether the worker uses kvpoll."
+        ),
         upstream="A class method of the connector that each worker calls before it loads its model",
     ),
     Patch(
         ("base_loader.initialize_model", "base_loader.process_weights_after_loading"),
         when="kvpoll",
-        why="The connector is created only after the weights are loaded and packed for their kernels.",
+        why=(
+            "The connector is created only after the weights are loaded and packed for their "
+            "kernels."
+        ),
         upstream="A hook before and after a model is loaded",
     ),
     LOAD_WEIGHTS,
@@ -48,21 +56,30 @@ PATCHES: Final = Patches(
     Patch(
         ("the call stack",),
         when="kvpoll",
-        why="Read once for each connector, to find the worker, or the scheduler and the engine core.",
+        why=(
+            "Read once for each connector, to find the worker, "
+            "or the scheduler and the engine core."
+        ),
         upstream="These objects as arguments of the connector, or the other hooks of this table",
     ),
     Patch(
         ("EngineCore.preprocess_add_request", "Request.kvpoll_digest"),
         when="kvpoll",
-        why="A long prompt's digest would delay a step. This computes it in the input thread, beside the block hashes.",
+        why=(
+            "A long prompt's digest would delay a step. This computes it in the input thread, "
+            "beside the block hashes."
+        ),
         upstream="A call of the connector for each new request, in the input thread",
     ),
     Patch(
         ("Scheduler.update_from_output",),
         when="kvpoll",
-        why="A request whose inputs decode lacks must fail, whatever the failure policy. With n > 1, a response "
-        "would have the KV checksums of another sample than its room.",
-        upstream="A way for a connector to end a request with an error, and the checksums in request_finished",
+        why="A request whose inputs decode lacks must fail, whatever the failure policy. With n > 1, "
+        "a response would have the KV checksums of another sample than its room.",
+        upstream=(
+            "A way for a connector to end a request with an error, "
+            "and the checksums in request_finished"
+        ),
     ),
     Patch(
         ("Scheduler._handle_failed_recving",),
@@ -71,7 +88,11 @@ PATCHES: Final = Patches(
         upstream="A failure policy for each load",
     ),
     Patch(
-        ("Request.skip_reading_prefix_cache", "Request.prefix_cache_hit_limit", "Request.has_failed_kv_load"),
+        (
+            "Request.skip_reading_prefix_cache",
+            "Request.prefix_cache_hit_limit",
+            "Request.has_failed_kv_load",
+        ),
         when="kvpoll, for one step",
         why="vLLM would schedule a request that the connector has asked it to pass over.",
         upstream="get_num_new_matched_tokens returning None is heeded for every request",
@@ -118,11 +139,18 @@ class Owners(NamedTuple):
 
     @classmethod
     def find(cls) -> Owners:
-        """Find them on the call stack. No hook passes them, and vLLM may import the connector in their constructors."""
-        callers = [frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe(1))]
+        """Find them on the call stack. No hook passes them, and vLLM may import the connector in
+        their constructors.
+        """
+        callers = [
+            frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe(1))
+        ]
 
         def having(*methods: str) -> Any:
-            return next((each for each in callers if all(hasattr(type(each), name) for name in methods)), None)
+            return next(
+                (each for each in callers if all(hasattr(type(each), name) for name in methods)),
+                None,
+            )
 
         scheduler = having("finish_requests", "update_from_output")
         core = None if scheduler is None else having("collective_rpc", "step")

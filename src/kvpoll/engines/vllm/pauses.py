@@ -1,8 +1,9 @@
 """Notices that vLLM's scheduler has been paused for long, although a paused engine takes no steps.
 
-vLLM completes a pause of prefill only when decode has fetched every block. A paused decode fetches nothing, so pausing
-both servers would last until a timeout, which also fails the requests. Instead, after ``LONG_S`` decode declines the
-transfers of its queued requests, and computes their prompts when it resumes. A shorter pause keeps its transfers.
+vLLM completes a pause of prefill only when decode has fetched every block. A paused decode fetches
+nothing, so pausing both servers would last until a timeout, which also fails the requests. Instead,
+after ``LONG_S`` decode declines the transfers of its queued requests, and computes their prompts
+when it resumes. A shorter pause keeps its transfers.
 """
 
 from __future__ import annotations
@@ -22,12 +23,16 @@ LONG_S: Final = 10.0
 
 
 class Pause:
-    """The pause of a scheduler. core: its ``EngineCore``, or None. resumed: is called when a long pause ends.
+    """The pause of a scheduler. core: its ``EngineCore``, or None. resumed: is called when a long
+    pause ends.
 
-    numbers: the option. An operator who sets ``engine_stall_s`` has chosen how long a pause keeps its transfers.
+    numbers: the option. An operator who sets ``engine_stall_s`` has chosen how long a pause keeps
+    its transfers.
     """
 
-    def __init__(self, scheduler: Any, core: Any, numbers: Mapping[str, float], resumed: Callable[[], None]) -> None:
+    def __init__(
+        self, scheduler: Any, core: Any, numbers: Mapping[str, float], resumed: Callable[[], None]
+    ) -> None:
         self._scheduler, self._core, self._resumed = scheduler, core, resumed
         self._limit_s = numbers.get("engine_stall_s", LONG_S)
         self._long_from_s = math.inf
@@ -48,7 +53,9 @@ class Pause:
     def _begin(self) -> None:
         if self._timer is None:
             self._long_from_s = time.monotonic() + self._limit_s
-            self._timer = threading.Timer(min(self._limit_s, threading.TIMEOUT_MAX), releases.wake, [self._core])
+            self._timer = threading.Timer(
+                min(self._limit_s, threading.TIMEOUT_MAX), releases.wake, [self._core]
+            )
             self._timer.daemon = True
             self._timer.start()
 

@@ -1,7 +1,7 @@
 """Has a worker's models watched while vLLM loads them. The connector is created only afterwards.
 
-vLLM calls ``register`` in each of its processes, whatever the connector. So this module imports little, and changes the
-loader only in the workers of a server that uses kvpoll.
+vLLM calls ``register`` in each of its processes, whatever the connector. So this module imports
+little, and changes the loader only in the workers of a server that uses kvpoll.
 """
 
 from __future__ import annotations
@@ -35,18 +35,24 @@ def _init_device(call: Any, wrapper: Any, *arguments: Any, **more: Any) -> Any:
     result = call(wrapper, *arguments, **more)
     with logged("preparing to watch the weights"):
         transfer = wrapper.vllm_config.kv_transfer_config
-        if transfer and ("kvpoll" in repr(transfer).lower() or f"{__package__}.connector" in sys.modules):
+        if transfer and (
+            "kvpoll" in repr(transfer).lower() or f"{__package__}.connector" in sys.modules
+        ):
             _watch_new_models()
     return result
 
 
 def _prepare_library(transfer: Any) -> None:
-    """Not within a MultiConnector, whose other connectors may need UCX's cache. The connector reports bad options."""
+    """Not within a MultiConnector, whose other connectors may need UCX's cache. The connector
+    reports bad options.
+    """
     if getattr(transfer, "kv_connector", None) == "KvpollConnector":
         from kvpoll.engines import library_settings, recipes
 
         with suppress(BadInput):
-            library_settings.before_model_loads(recipes.of_vllm(transfer.kv_connector_extra_config).options)
+            library_settings.before_model_loads(
+                recipes.of_vllm(transfer.kv_connector_extra_config).options
+            )
 
 
 @functools.cache
@@ -73,7 +79,9 @@ def sample_parameters(model: Any, model_config: Any) -> None:
     """Sample what the loader has left in a model. Only the first call counts."""
     with logged("sampling the model's parameters"):
         stages = import_module("vllm.distributed.parallel_state").get_pp_group()
-        watch(model, model_config).sample_parameters(model, stages.rank_in_group == stages.world_size - 1)
+        watch(model, model_config).sample_parameters(
+            model, stages.rank_in_group == stages.world_size - 1
+        )
 
 
 def watch(model: Any, model_config: Any) -> Loaded:

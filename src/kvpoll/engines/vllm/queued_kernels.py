@@ -1,12 +1,14 @@
 """Decides which loads must wait for the kernels that vLLM has queued on the GPU.
 
-A transfer follows no CUDA stream. vLLM frees a block when it has the output of the last forward pass that used it, but
-that output does not wait for every kernel. One that runs later would overwrite the KV that has arrived for the block's
-next request. ``docs/patches.md`` lists these kernels for each release.
+A transfer follows no CUDA stream. vLLM frees a block when it has the output of the last forward
+pass that used it, but that output does not wait for every kernel. One that runs later would
+overwrite the KV that has arrived for the block's next request. ``docs/patches.md`` lists these
+kernels for each release.
 
-All of them run on the model's stream, so one event covers them. The worker records it before the forward pass of the
-step that starts the load, and prefill gets the blocks when it has passed. With asynchronous scheduling that can take a
-whole step, so a load that no kernel can reach does not wait.
+All of them run on the model's stream, so one event covers them. The worker records it before the
+forward pass of the step that starts the load, and prefill gets the blocks when it has passed. With
+asynchronous scheduling that can take a whole step, so a load that no kernel can reach does not
+wait.
 """
 
 from __future__ import annotations
@@ -25,24 +27,33 @@ if TYPE_CHECKING:
     from kvpoll.engines.vllm.scheduler import Scheduler
 
 METHODS_WITHOUT_KV: Final = ("ngram", "ngram_gpu", "suffix", "medusa", "mlp_speculator")
-"""The methods of speculation whose drafter writes no cache. A method that is not known here is assumed to write one."""
+"""The methods of speculation whose drafter writes no cache. A method that is not known here is
+assumed to write one.
+"""
 
 
 class QueuedKernels:
     """Follows the steps of one scheduler, to know which blocks a queued kernel may still access."""
 
-    def __init__(self, config: VllmConfig, groups: Sequence[releases.Group], scheduler: Scheduler) -> None:
+    def __init__(
+        self, config: VllmConfig, groups: Sequence[releases.Group], scheduler: Scheduler
+    ) -> None:
         self._config = config
         self._groups = groups
         self._scheduler = scheduler
         self._planned_passes = 0
-        # The blocks that vLLM zeroes or copies, by the number of the next pass. Its output proves that they are done.
+        # The blocks that vLLM zeroes or copies, by the number of the next pass. Its output proves
+        # that they are done.
         self._prepared_before: dict[int, set[int]] = {}
 
     # If vLLM has changed so that this raises, every load waits.
     @contained(lambda self, cause, step, loads: set(loads))
-    def plan_step(self, step: SchedulerOutput, loads: Mapping[str, tuple[kinds.Blocks, bytes]]) -> set[str]:
-        """Note the kernels of a step, and return the ids of its new loads that must wait. Call it for every step."""
+    def plan_step(
+        self, step: SchedulerOutput, loads: Mapping[str, tuple[kinds.Blocks, bytes]]
+    ) -> set[str]:
+        """Note the kernels of a step, and return the ids of its new loads that must wait. Call it
+        for every step.
+        """
         if self._may_write_any_freed_block:
             return set(loads)
         if self._prepared_before:
@@ -55,7 +66,9 @@ class QueuedKernels:
 
     @cached_property
     def _may_write_any_freed_block(self) -> bool:
-        """Whether a request's kernels can outlast its blocks. The scheduler is complete only after the connector."""
+        """Whether a request's kernels can outlast its blocks. The scheduler is complete only after
+        the connector.
+        """
         has_overlapping_steps = self._config.max_concurrent_batches > 1
         if has_overlapping_steps and not self._scheduler.defers_freeing:
             return True
@@ -63,11 +76,13 @@ class QueuedKernels:
         has_recurrent_state = any(map(kinds.is_recurrent, self._groups))
         speculation = self._config.speculative_config
         if speculation is None:
-            # ReplaySSM stores states after the output, and vLLM has a wait of its own only with a drafter.
+            # ReplaySSM stores states after the output, and vLLM has a wait of its own only with a
+            # drafter.
             return has_recurrent_state and bool(self._config.cache_config.use_replayssm)
         if releases.output_waits_for_drafter():
             return False
-        # With any method, a recurrent state is copied once it is known how many drafts were accepted.
+        # With any method, a recurrent state is copied once it is known how many drafts were
+        # accepted.
         return has_recurrent_state or speculation.method not in METHODS_WITHOUT_KV
 
     def _forget_finished_passes(self) -> None:
@@ -75,7 +90,9 @@ class QueuedKernels:
         passes_in_flight_max = self._config.max_concurrent_batches - 1
         last_finished = self._planned_passes - passes_in_flight_max
         self._prepared_before = {
-            number: blocks for number, blocks in self._prepared_before.items() if number > last_finished
+            number: blocks
+            for number, blocks in self._prepared_before.items()
+            if number > last_finished
         }
 
     def _note_prepared_blocks(self, step: SchedulerOutput) -> None:
@@ -86,4 +103,8 @@ class QueuedKernels:
             prepared.update((copy.src_block_id, copy.dst_block_id))
 
     def _is_any_being_prepared(self, blocks: kinds.Blocks) -> bool:
-        return any(not prepared.isdisjoint(group) for prepared in self._prepared_before.values() for group in blocks)
+        return any(
+            not prepared.isdisjoint(group)
+            for prepared in self._prepared_before.values()
+            for group in blocks
+        )

@@ -1,8 +1,9 @@
 """Frees prefill's blocks when decode's API ends a request that its scheduler has not served.
 
-vLLM tells the connector of some of these, by a request with the same ``kv_transfer_params`` that it aborts at once. It
-misses a body that fails validation, and an error in a stream. So every call without a result sends such a request;
-the connector ignores all but the first for a room. With DP, ``balancing`` sends it to the rank that has the room.
+vLLM tells the connector of some of these, by a request with the same ``kv_transfer_params`` that it
+aborts at once. It misses a body that fails validation, and an error in a stream. So every call
+without a result sends such a request; the connector ignores all but the first for a room. With DP,
+``balancing`` sends it to the rank that has the room.
 """
 
 from __future__ import annotations
@@ -40,14 +41,23 @@ class Call(http_calls.Call):
 
     def answered(self, chunk: bytes) -> None:
         if not self._has_result and chunk and self.status == HTTPStatus.OK:
-            self._has_result = not chunk.startswith((b"data:", b"event:")) or any(key in chunk for key in RESULTS)
+            self._has_result = not chunk.startswith((b"data:", b"event:")) or any(
+                key in chunk for key in RESULTS
+            )
 
     async def ended(self) -> None:
-        params = None if self._has_result else self.fields("kv_transfer_params").get("kv_transfer_params")
+        params = (
+            None
+            if self._has_result
+            else self.fields("kv_transfer_params").get("kv_transfer_params")
+        )
         if isinstance(params, dict) and params.get("do_remote_prefill"):
             client = self.scope["app"].state.engine_client
             # The rank that the router has named may have this room from another API process.
-            ranks = {b"%d" % rank: rank for rank in range(len(getattr(client.engine_core, "core_engines", ())))}
+            ranks = {
+                b"%d" % rank: rank
+                for rank in range(len(getattr(client.engine_core, "core_engines", ())))
+            }
             rank = ranks.get(dict(self.scope["headers"]).get(b"x-data-parallel-rank", b""))
             rid = f"kvpoll-refused-{uuid.uuid4().hex}"
             await client.notify_kv_transfer_request_rejected(rid, params, data_parallel_rank=rank)

@@ -19,15 +19,18 @@ READS_EXTERNAL_KV: Final = {
     "prefix_cache_hit_limit": None,
     "has_failed_kv_load": False,
 }
-"""The attributes by which some release ignores a connector's answer for a request, and values with which none does."""
+"""The attributes by which some release ignores a connector's answer for a request, and values with
+which none does.
+"""
 
 
 class Scheduler:
     """The scheduler that is creating the connector. own: vLLM's object; None in a worker.
 
-    refused: the requests to end with an error in the next step, with their causes. changed: the attributes that
-    ``pass_over`` has changed, with their own values. duplicates: requests whose load is about to fail because
-    another DP rank or server has their room. amendments: by request id, what ``amend_response`` was given.
+    refused: the requests to end with an error in the next step, with their causes. changed: the
+    attributes that ``pass_over`` has changed, with their own values. duplicates: requests whose
+    load is about to fail because another DP rank or server has their room. amendments: by request
+    id, what ``amend_response`` was given.
     """
 
     def __init__(self, own: Any) -> None:
@@ -48,17 +51,23 @@ class Scheduler:
 
     @property
     def defers_freeing(self) -> bool:
-        """Whether vLLM keeps an ended request's blocks until its passes in flight have given their output."""
+        """Whether vLLM keeps an ended request's blocks until its passes in flight have given their
+        output.
+        """
         return bool(getattr(self.own, "defer_block_free", False))
 
     def refuse(self, rid: str, cause: str) -> None:
-        """End a request with an error, whatever the failure policy. What it generates from now on is dropped."""
+        """End a request with an error, whatever the failure policy. What it generates from now on
+        is dropped.
+        """
         if rid not in self.refused:
             logger.error("%s has failed: %s", rid, cause)
             self.refused[rid] = cause
 
     def amend_response(self, rid: str, amend: Callable[[dict[str, Any]], None]) -> None:
-        """Have the ``kv_transfer_params`` of a request that is ending changed, once vLLM has added its checksums."""
+        """Have the ``kv_transfer_params`` of a request that is ending changed, once vLLM has added
+        its checksums.
+        """
         if getattr(self.own, "kv_checksum", None) is not None:
             self.amendments[rid] = amend
 
@@ -71,7 +80,9 @@ class Scheduler:
                     amendments[output.request_id](output.kv_transfer_params)
 
     def _update_and_refuse(self, update: Any, *arguments: Any, **more: Any) -> Any:
-        """vLLM fails a request for a connector only after a load, and only under the policy "fail"."""
+        """vLLM fails a request for a connector only after a load, and only under the
+        policy "fail".
+        """
         causes, self.refused = self.refused, {}
         ended = self.own.finish_requests(causes, RequestStatus.FINISHED_ERROR) if causes else ()
         outputs = update(*arguments, **more)
@@ -83,11 +94,15 @@ class Scheduler:
             outputs.setdefault(request.client_index, EngineCoreOutputs()).outputs.append(output)
             if hasattr(output, "error"):  # from 0.33 on, the client gets the cause
                 with logged("describing an error"):
-                    output.error = import_module("vllm.outputs").RequestError("kvpoll", causes[request.request_id])
+                    output.error = import_module("vllm.outputs").RequestError(
+                        "kvpoll", causes[request.request_id]
+                    )
         return outputs
 
     def _fail_or_compute(self, fail: Any, failed: set[str]) -> Any:
-        """Apply the policy "recompute" to the failed loads of ``duplicates``, and the server's own to the others."""
+        """Apply the policy "recompute" to the failed loads of ``duplicates``, and the server's own
+        to the others.
+        """
         policy, self.own.recompute_kv_load_failures = self.own.recompute_kv_load_failures, True
         try:
             fail(failed & self.duplicates)
@@ -98,7 +113,8 @@ class Scheduler:
     def pass_over(self, request: Any) -> None:
         """Have vLLM heed the answer None for a request, until ``end_step``.
 
-        It would take it for 0 if the request has ``prompt_logprobs``, and from 0.36 on after a failed load.
+        It would take it for 0 if the request has ``prompt_logprobs``, and from 0.36 on after a
+        failed load.
         """
         for name in READS_EXTERNAL_KV.keys() & vars(request).keys():
             self.changed.append((request, name, getattr(request, name)))
@@ -115,13 +131,19 @@ class Scheduler:
 
     def uncache(self, rid: str) -> None:
         """Take a request's blocks out of the prefix cache."""
-        self.own.kv_cache_manager.evict_blocks({number for group in self.blocks(rid) for number in group})
+        self.own.kv_cache_manager.evict_blocks(
+            {number for group in self.blocks(rid) for number in group}
+        )
 
     def unreserve(self, request: Any) -> None:
-        """After a failed load vLLM frees the request's blocks, but starts no other load that would need them."""
+        """After a failed load vLLM frees the request's blocks, but starts no other load that would
+        need them.
+        """
         getattr(self.own, "_inflight_prefills", set()).discard(request)
         getattr(self.own, "_unreserve_parked", lambda request: None)(request)  # from 0.34 on
 
     def forget_loads(self, rids: set[str]) -> None:
-        """From 0.34 on, vLLM counts aborted loads towards its limit until they are reported as received."""
+        """From 0.34 on, vLLM counts aborted loads towards its limit until they are reported as
+        received.
+        """
         getattr(self.own, "_aborted_kv_loads", set()).difference_update(rids)

@@ -1,8 +1,8 @@
 """Chooses the steps in which vLLM's workers take a snapshot of their metrics.
 
-vLLM collects a connector's metrics only in a step. A snapshot is pickled and passes through three processes, so a busy
-engine takes one at an interval, however many requests it serves. An engine that falls idle before it has reported its
-last requests is woken for one more step.
+vLLM collects a connector's metrics only in a step. A snapshot is pickled and passes through three
+processes, so a busy engine takes one at an interval, however many requests it serves. An engine
+that falls idle before it has reported its last requests is woken for one more step.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ INTERVAL_S: Final = 1.0
 
 
 class SnapshotSchedule:
-    """The schedule of one engine. It runs beside the scheduler, so that all workers report in the same step."""
+    """The schedule of one engine. It runs beside the scheduler, so that all workers report in the
+    same step.
+    """
 
     def __init__(self, scheduler: Scheduler, core: EngineCore | None) -> None:
         self._scheduler = scheduler
@@ -36,7 +38,8 @@ class SnapshotSchedule:
     def needs_step(self) -> bool:
         """Whether the engine must take a step for the metrics, even if it has no other work."""
         has_unreported_change = self._timer is not None
-        # A pause may be followed by sleep, in which no step should run. vLLM completes the pause after this step.
+        # A pause may be followed by sleep, in which no step should run. vLLM completes the pause
+        # after this step.
         return has_unreported_change and (self._is_overdue or self._scheduler.is_paused)
 
     def note_change(self) -> None:
@@ -48,9 +51,13 @@ class SnapshotSchedule:
             self._timer.start()
 
     def plan_step(self) -> bool:
-        """Return whether the step that is being planned takes a snapshot. If so, a new interval begins."""
+        """Return whether the step that is being planned takes a snapshot. If so, a new interval
+        begins.
+        """
         now_s = time.monotonic()
-        has_interval_passed = self._last_snapshot_s is None or now_s - self._last_snapshot_s >= INTERVAL_S
+        has_interval_passed = (
+            self._last_snapshot_s is None or now_s - self._last_snapshot_s >= INTERVAL_S
+        )
         if not (has_interval_passed or self.needs_step):
             return False
         self._last_snapshot_s = now_s

@@ -1,7 +1,8 @@
-"""The internals of vLLM whose absence gives a warning at startup, by what the adapter needs them for.
+"""The internals of vLLM whose absence gives a warning at startup, by what the adapter needs them
+for.
 
-Those whose absence refuses a server or turns a feature off are in ``releases``. A test fails if the adapter touches a
-name that is in neither place.
+Those whose absence refuses a server or turns a feature off are in ``releases``. A test fails if the
+adapter touches a name that is in neither place.
 """
 
 from __future__ import annotations
@@ -14,8 +15,9 @@ USES: Final[dict[str, list[Use]]] = {
     "the connector's hooks": [
         Use(
             "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
-            "wait_for_layer_load save_kv_layer request_finished get_required_kvcache_layout _kv_transfer_config "
-            "_vllm_config _kv_cache_config _get_connector_metadata has_connector_metadata",
+            "wait_for_layer_load save_kv_layer request_finished get_required_kvcache_layout "
+            "_kv_transfer_config _vllm_config _kv_cache_config _get_connector_metadata "
+            "has_connector_metadata",
         ),
         Use(
             "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
@@ -27,9 +29,15 @@ USES: Final[dict[str, list[Use]]] = {
             "unregister_kv_caches restore_kv_caches",
             since="0.33",
         ),
-        Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1", "kv_cache_access", since="0.34"),
         Use(
-            "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1", "supports_transfer_polling", since="0.35"
+            "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
+            "kv_cache_access",
+            since="0.34",
+        ),
+        Use(
+            "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
+            "supports_transfer_polling",
+            since="0.35",
         ),
         Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorRole", "SCHEDULER"),
         Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorWorkerMetadata", "aggregate"),
@@ -45,19 +53,27 @@ USES: Final[dict[str, list[Use]]] = {
         Use("config.cache:CacheConfig", "enable_extensible_kv_cache", since="0.34"),
         Use(
             "config.kv_transfer:KVTransferConfig",
-            "kv_connector kv_connector_extra_config kv_role kv_buffer_device enable_permute_local_kv",
+            "kv_connector kv_connector_extra_config kv_role kv_buffer_device "
+            "enable_permute_local_kv",
         ),
         Use("config.load:LoadConfig", "download_dir load_format"),
         Use(
             "config.model:ModelConfig",
             "dtype enable_sleep_mode hf_config hf_text_config max_model_len model revision use_mla",
         ),
-        Use("config.parallel:ParallelConfig", "data_parallel_size pipeline_parallel_size tensor_parallel_size"),
+        Use(
+            "config.parallel:ParallelConfig",
+            "data_parallel_size pipeline_parallel_size tensor_parallel_size",
+        ),
         Use(
             "config.vllm:VllmConfig",
-            "cache_config compilation_config kv_transfer_config load_config model_config parallel_config",
+            "cache_config compilation_config kv_transfer_config load_config model_config "
+            "parallel_config",
         ),
-        Use("distributed.parallel_state:GroupCoordinator", "broadcast_object rank_in_group world_size cpu_group"),
+        Use(
+            "distributed.parallel_state:GroupCoordinator",
+            "broadcast_object rank_in_group world_size cpu_group",
+        ),
     ],
     "describing the KV caches": [
         Use("config.compilation:CompilationConfig", "static_forward_context"),
@@ -69,7 +85,11 @@ USES: Final[dict[str, list[Use]]] = {
         Use("v1.kv_cache_interface", "KVCacheGroupSpec", until="0.34"),
         Use("v1.kv_cache_interface:AttentionSpec", "num_kv_heads max_tp_shards"),
         Use("v1.kv_cache_interface:KVCacheConfig", "global_kv_cache_groups", since="0.36"),
-        Use("v1.kv_cache_interface:KVCacheGroup", "manager_config host_resident prefix_cacheable", since="0.35"),
+        Use(
+            "v1.kv_cache_interface:KVCacheGroup",
+            "manager_config host_resident prefix_cacheable",
+            since="0.35",
+        ),
         Use("v1.kv_cache_interface:KVCacheGroup", "distinct_specs", since="0.35", until="0.35"),
         Use("v1.kv_cache_interface:KVCacheGroupSpec", "host_resident kv_cache_spec", until="0.34"),
         Use("v1.kv_cache_interface:KVCacheSpec", "block_size"),
@@ -77,7 +97,11 @@ USES: Final[dict[str, list[Use]]] = {
         Use("v1.kv_cache_interface:KVCacheSpec", "slice_for_tp_transfer", since="0.36"),
         Use("v1.kv_cache_interface:ManagerConfig", "params", since="0.35"),
         Use("v1.kv_cache_interface:UniformTypeKVCacheSpecs", "kv_cache_specs", until="0.34"),
-        Use("v1.worker.gpu.spec_decode.speculator_config:SpeculatorConfig", "base_method", since="0.34"),
+        Use(
+            "v1.worker.gpu.spec_decode.speculator_config:SpeculatorConfig",
+            "base_method",
+            since="0.34",
+        ),
     ],
     "counting each layer's KV heads": [
         Use("config.model:ModelConfig", "model_arch_config"),
@@ -88,7 +112,11 @@ USES: Final[dict[str, list[Use]]] = {
     "keeping queued kernels from overwriting received KV": [
         Use("config.cache:CacheConfig", "use_replayssm"),
         Use("config.vllm:VllmConfig", "max_concurrent_batches"),
-        Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1", "has_unordered_loads", since="0.36"),
+        Use(
+            "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
+            "has_unordered_loads",
+            since="0.36",
+        ),
         Use("v1.core.kv_cache_utils:KVCacheBlockCopy", "src_block_id dst_block_id"),
         Use("v1.core.sched.output:SchedulerOutput", "new_block_ids_to_zero kv_cache_block_copies"),
         Use("v1.core.sched.scheduler:Scheduler", "defer_block_free"),
@@ -97,7 +125,9 @@ USES: Final[dict[str, list[Use]]] = {
     "recovering from a failed or aborted load": [
         Use("v1.core.kv_cache_manager:KVCacheManager", "get_block_ids evict_blocks"),
         Use("v1.core.sched.scheduler:Scheduler", "kv_cache_manager _inflight_prefills"),
-        Use("v1.core.sched.scheduler:Scheduler", "_unreserve_parked _aborted_kv_loads", since="0.34"),
+        Use(
+            "v1.core.sched.scheduler:Scheduler", "_unreserve_parked _aborted_kv_loads", since="0.34"
+        ),
         Use("v1.request:Request", "skip_reading_prefix_cache", until="0.33"),
         Use("v1.request:Request", "skip_reading_external_kv prefix_cache_hit_limit", since="0.34"),
         Use("v1.request:Request", "has_failed_kv_load", since="0.36"),
@@ -112,7 +142,11 @@ USES: Final[dict[str, list[Use]]] = {
     ],
     "passing on KV checksums": [
         Mention("distributed.kv_transfer.kv_checksum.scheduler", "kv_checksums", since="0.36"),
-        Use("distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1", "_cache_hit_source", since="0.32"),
+        Use(
+            "distributed.kv_transfer.kv_connector.v1.base:KVConnectorBase_V1",
+            "_cache_hit_source",
+            since="0.32",
+        ),
         Use("v1.core.sched.scheduler:Scheduler", "kv_checksum", since="0.36"),
         Use("v1.engine:EngineCoreOutput", "kv_transfer_params"),
         Use("v1.metrics.cache_hit_source:CacheHitSource", "P2P", since="0.32"),
@@ -120,7 +154,11 @@ USES: Final[dict[str, list[Use]]] = {
     "serving media that only prefill has": [
         Use("config.model:ModelConfig", "uses_mrope"),
         Use("config.vllm:VllmConfig", "use_v2_model_runner", until="0.33"),
-        Use("distributed.kv_transfer.kv_connector.utils", "get_transferred_mrope_position_delta", since="0.35"),
+        Use(
+            "distributed.kv_transfer.kv_connector.utils",
+            "get_transferred_mrope_position_delta",
+            since="0.35",
+        ),
         Use("multimodal.inputs:MultiModalFieldElem", "data"),
         Use("multimodal.inputs:PlaceholderRange", "offset length"),
         Mention("platforms", "current_platform"),
@@ -132,16 +170,21 @@ USES: Final[dict[str, list[Use]]] = {
         Use("v1.engine.async_llm:AsyncLLM", "engine_core notify_kv_transfer_request_rejected"),
         Use("v1.request:Request", "abort_immediately"),
     ],
-    "keeping the samples of a call on one DP rank": [Use("sampling_params:SamplingParams", "extra_args")],
+    "keeping the samples of a call on one DP rank": [
+        Use("sampling_params:SamplingParams", "extra_args")
+    ],
     "waking an idle engine": [Use("v1.engine.core:EngineCoreProc", "input_queue")],
     "reporting its health and metrics": [
         Use(
             "config.parallel:ParallelConfig",
-            "data_parallel_external_lb data_parallel_hybrid_lb data_parallel_master_ip data_parallel_rank_local "
-            "distributed_executor_backend nnodes",
+            "data_parallel_external_lb data_parallel_hybrid_lb data_parallel_master_ip "
+            "data_parallel_rank_local distributed_executor_backend nnodes",
         ),
         Use("distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorPromMetrics", "observe"),
-        Use("distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorStats", "data aggregate is_empty reduce reset"),
+        Use(
+            "distributed.kv_transfer.kv_connector.v1.metrics:KVConnectorStats",
+            "data aggregate is_empty reduce reset",
+        ),
         Use("entrypoints.serve.instrumentator.health", "router"),
         Use("v1.engine.async_llm:AsyncLLM", "check_health errored vllm_config"),
         Use("v1.engine.core:EngineCoreProc", "shutdown_state"),
@@ -150,12 +193,18 @@ USES: Final[dict[str, list[Use]]] = {
     ],
     "comparing the weights": [
         Use("config.model:ModelConfig", "is_moe"),
-        Use("config.parallel:ParallelConfig", "enable_elastic_ep enable_ep_weight_filter enable_expert_parallel"),
+        Use(
+            "config.parallel:ParallelConfig",
+            "enable_elastic_ep enable_ep_weight_filter enable_expert_parallel",
+        ),
         Use("distributed.parallel_state", "get_ep_group"),
         Use("lora.layers.base_linear:BaseLinearLayerWithLoRA", "base_layer"),
         Use("model_executor.layers.linear:ColumnParallelLinear", "output_partition_sizes"),
         Use("model_executor.layers.linear:LinearBase", "quant_method"),
-        Use("model_executor.model_loader.base_loader", "initialize_model process_weights_after_loading"),
+        Use(
+            "model_executor.model_loader.base_loader",
+            "initialize_model process_weights_after_loading",
+        ),
         Mention("model_executor.model_loader.default_loader", "load_weights"),
         Use("v1.worker.gpu_worker:Worker", "get_draft_model"),
         Use("v1.worker.worker_base:WorkerWrapperBase", "init_device vllm_config"),
@@ -163,13 +212,17 @@ USES: Final[dict[str, list[Use]]] = {
     "following updates of the weights": [
         Use("config.vllm:VllmConfig", "weight_transfer_config"),
         Use("config.weight_transfer:WeightTransferConfig", "backend"),
-        Use("distributed.weight_transfer.nccl_engine:NCCLWeightTransferEngine", "_plan_metadata", since="0.34"),
+        Use(
+            "distributed.weight_transfer.nccl_engine:NCCLWeightTransferEngine",
+            "_plan_metadata",
+            since="0.34",
+        ),
         Use("v1.engine.core:EngineCore", "set_weight_version"),
         Use(
             "v1.worker.gpu_worker:Worker",
-            "reload_weights init_weight_transfer_engine start_weight_update start_draft_weight_update update_weights "
-            "finish_weight_update sleep wake_up weight_transfer_engine checkpoint_prepare checkpoint_restore "
-            "elastic_ep_execute",
+            "reload_weights init_weight_transfer_engine start_weight_update "
+            "start_draft_weight_update update_weights finish_weight_update sleep wake_up "
+            "weight_transfer_engine checkpoint_prepare checkpoint_restore elastic_ep_execute",
         ),
     ],
     "comparing LoRA adapters": [

@@ -1,4 +1,5 @@
-"""Follows every way in which vLLM changes a worker's weights, for ``stamps.Weights``. No hook reports any of them.
+"""Follows every way in which vLLM changes a worker's weights, for ``stamps.Weights``. No hook
+reports any of them.
 
 | vLLM | Is seen by |
 |---|---|
@@ -34,7 +35,9 @@ from kvpoll.runtime.pools.aux_row import Stamp
 logger = init_logger("vllm.kvpoll")
 
 SHOWING_BACKENDS: Final = ("nccl", "ipc")
-"""The backends of ``--weight-transfer-config`` that pass every tensor, whole, to ``model.load_weights``."""
+"""The backends of ``--weight-transfer-config`` that pass every tensor, whole, to
+``model.load_weights``.
+"""
 
 ADAPTER_FILES: Final = ("adapter_model.safetensors", "adapter_model.bin", "adapter_model.pt")
 
@@ -64,25 +67,34 @@ class Mark(NamedTuple):
 
 
 class Updates:
-    """The weights of the worker that is creating the connector. Creating it is a collective of all ranks.
+    """The weights of the worker that is creating the connector. Creating it is a collective of all
+    ranks.
 
-    session: the weights that a weight transfer is updating. adapters: the loaded ones, by number. checksums: of the
-    parameters before the current RPC, with the marks of that time.
+    session: the weights that a weight transfer is updating. adapters: the loaded ones, by number.
+    checksums: of the parameters before the current RPC, with the marks of that time.
     """
 
     def __init__(self, given: Mapping[str, Any], config: Any, worker: Any) -> None:
         self._config, self._worker = config, worker
-        self.weights = self._weights_of(given, self._worker and self._worker.get_model(), config.model_config)
+        self.weights = self._weights_of(
+            given, self._worker and self._worker.get_model(), config.model_config
+        )
         if releases.has_draft_layers(config.speculative_config):
             draft = getattr(self._worker, "get_draft_model", lambda: None)()
-            self.weights.draft = self._weights_of(given, draft, config.speculative_config.draft_model_config)
+            self.weights.draft = self._weights_of(
+                given, draft, config.speculative_config.draft_model_config
+            )
         self.session: stamps.Weights | None = None
         self.adapters: dict[int, stamps.Adapter] = {}
         self.checksums: list[tuple[int, Any]] | None = None
         self._is_asleep = False
-        self._lora_manager: Any = getattr(getattr(self._worker, "model_runner", None), "lora_manager", None)
+        self._lora_manager: Any = getattr(
+            getattr(self._worker, "model_runner", None), "lora_manager", None
+        )
         if self._worker is None:
-            logger.warning("kvpoll has not found vLLM's worker, so it cannot follow updates of the weights")
+            logger.warning(
+                "kvpoll has not found vLLM's worker, so it cannot follow updates of the weights"
+            )
             return
         PATCHES.replace(self._worker, "Worker.kvpoll_updates", self)
         for name in (name for name in FOLLOWED if hasattr(self._worker, name)):
@@ -90,16 +102,22 @@ class Updates:
         if self._lora_manager is not None:
             PATCHES.around(self._lora_manager, "WorkerLoRAManager.add_adapter", self._add_adapter)
 
-    def _weights_of(self, given: Mapping[str, Any], model: Any, model_config: Any) -> stamps.Weights:
+    def _weights_of(
+        self, given: Mapping[str, Any], model: Any, model_config: Any
+    ) -> stamps.Weights:
         load, parallel = self._config.load_config, self._config.parallel_config
         if model is not None and not hasattr(model, "kvpoll_loaded") and not given.get("model"):
-            logger.warning("kvpoll has not seen vLLM load the weights; if VLLM_PLUGINS is set, add kvpoll to it")
+            logger.warning(
+                "kvpoll has not seen vLLM load the weights; if VLLM_PLUGINS is set, "
+                "add kvpoll to it"
+            )
         loaded = plugin.watch(model, model_config)
         if model is not None and model_config is self._config.model_config:
             plugin.sample_parameters(model, model_config)
             loaded.join(parallel_state.get_tp_group())
             loaded.join(parallel_state.get_pp_group())
-            is_elastic = getattr(parallel, "enable_elastic_ep", False)  # a rank that is added later would join alone
+            # a rank that is added later would join alone
+            is_elastic = getattr(parallel, "enable_elastic_ep", False)
             is_filtered = getattr(parallel, "enable_ep_weight_filter", False) and not is_elastic
             if is_filtered and parallel.enable_expert_parallel and model_config.is_moe:
                 loaded.join(parallel_state.get_ep_group())
@@ -110,7 +128,9 @@ class Updates:
 
     def mark(self, adapter: Adapter | None) -> Mark:
         """Prefill: call this after a prompt's first forward pass, which loads its adapter."""
-        return Mark(self.weights.mark, self._describe(adapter and adapter._replace(is_reloaded=False)))
+        return Mark(
+            self.weights.mark, self._describe(adapter and adapter._replace(is_reloaded=False))
+        )
 
     def stamp(self, begun: Mark, adapter: Adapter | None) -> Stamp:
         """Prefill: the stamp of a prompt whose last forward pass has just run."""
@@ -125,16 +145,21 @@ class Updates:
         """An adapter that vLLM has yet to load is what its files hold now."""
         if adapter is None:
             return None
-        is_loaded = adapter.number in self.adapters and adapter.number in self._lora_manager.list_adapters()
+        is_loaded = (
+            adapter.number in self.adapters and adapter.number in self._lora_manager.list_adapters()
+        )
         is_current = is_loaded and not adapter.is_reloaded
         return self.adapters[adapter.number] if is_current else self._read_adapter(adapter.path)
 
     def _read_adapter(self, path: str) -> stamps.Adapter:
-        """The file that vLLM would choose. The tensors that vLLM itself reads depend on the rank's experts."""
+        """The file that vLLM would choose. The tensors that vLLM itself reads depend on the rank's
+        experts.
+        """
         try:
             folder = checkpoints.folder(path)
             file = next(each for name in ADAPTER_FILES if (each := folder / name).is_file())
-            with file.open("rb") as opened:  # opening it refreshes a network file system's cached attributes
+            # opening it refreshes a network file system's cached attributes
+            with file.open("rb") as opened:
                 now = os.fstat(opened.fileno())
             revision = now.st_dev, now.st_ino, now.st_size, now.st_mtime_ns, now.st_ctime_ns
             config = (folder / "adapter_config.json").read_bytes()
@@ -172,21 +197,31 @@ class Updates:
         return result
 
     def update_weights(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        """If this raises, the model is half loaded, so the session stays open until the next one or a reload."""
+        """If this raises, the model is half loaded, so the session stays open until the next one or
+        a reload.
+        """
         if self.session is None:
             return call(*arguments, **more)
-        with self.session.update() as update, self.session.loaded.ignoring() if self._hides() else nullcontext():
+        with (
+            self.session.update() as update,
+            self.session.loaded.ignoring() if self._hides() else nullcontext(),
+        ):
             update.is_hidden = self._hides()
             return call(*arguments, **more)
 
     def finish_weight_update(self, call: Any, *arguments: Any, **more: Any) -> Any:
-        with self.session.loaded.ignoring() if self.session is not None and self._hides() else nullcontext():
+        with (
+            self.session.loaded.ignoring()
+            if self.session is not None and self._hides()
+            else nullcontext()
+        ):
             result = call(*arguments, **more)
         self._end_session()
         return result
 
     def _hides(self) -> bool:
-        has_plan = getattr(self._worker.weight_transfer_engine, "_plan_metadata", None) is not None  # from 0.34 on
+        # from 0.34 on
+        has_plan = getattr(self._worker.weight_transfer_engine, "_plan_metadata", None) is not None
         return has_plan or self._config.weight_transfer_config.backend not in SHOWING_BACKENDS
 
     def _end_session(self) -> None:
@@ -213,8 +248,12 @@ class Updates:
         result = call(lora_request)
         if before is not None:
             loaded, after = self._lora_manager.list_adapters(), self._read_adapter(adapter.path)
-            self.adapters = {number: each for number, each in self.adapters.items() if number in loaded}
-            self.adapters[adapter.number] = after if before == after or not before.digest else stamps.Adapter()
+            self.adapters = {
+                number: each for number, each in self.adapters.items() if number in loaded
+            }
+            self.adapters[adapter.number] = (
+                after if before == after or not before.digest else stamps.Adapter()
+            )
         return result
 
     # -- any other code
@@ -238,12 +277,23 @@ class Updates:
     def _checksums(self) -> list[tuple[int, Any]] | None:
         if self._is_asleep:
             return None
-        return [(weights.mark, [_checksum(each) for each in model.parameters()]) for weights, model in self._models()]
+        return [
+            (weights.mark, [_checksum(each) for each in model.parameters()])
+            for weights, model in self._models()
+        ]
 
     def _models(self) -> list[tuple[stamps.Weights, Any]]:
-        draft = None if self.weights.draft is None else getattr(self._worker, "get_draft_model", lambda: None)()
+        draft = (
+            None
+            if self.weights.draft is None
+            else getattr(self._worker, "get_draft_model", lambda: None)()
+        )
         found = [(self.weights, self._worker.get_model())]
-        return found if self.weights.draft is None or draft is None else [*found, (self.weights.draft, draft)]
+        return (
+            found
+            if self.weights.draft is None or draft is None
+            else [*found, (self.weights.draft, draft)]
+        )
 
 
 def follow_engine_core(core: Any) -> None:
@@ -272,10 +322,16 @@ def follow_engine_core(core: Any) -> None:
 
 
 @functools.lru_cache(256)
-def _described_adapter(path: str, file: Path, config: bytes, dtype: Any, revision: Any) -> stamps.Adapter:
+def _described_adapter(
+    path: str, file: Path, config: bytes, dtype: Any, revision: Any
+) -> stamps.Adapter:
     """Read an adapter's file once. revision: changes when the file does."""
     load_file = import_module("safetensors.torch").load_file
-    found = load_file(file) if file.suffix == ".safetensors" else torch.load(file, "cpu", weights_only=True)
+    found = (
+        load_file(file)
+        if file.suffix == ".safetensors"
+        else torch.load(file, "cpu", weights_only=True)
+    )
     samples = {name: tensors.sample(each, dtype) for name, each in found.items()}
     return stamps.Adapter.of(samples, json.loads(config), path)
 
@@ -287,8 +343,12 @@ def _in_worker(worker: Any, name: str, *arguments: str) -> None:
 
 
 def _checksum(parameter: Any) -> tuple[Any, int | None]:
-    """A sample, and the sum of all words, which also shows a change of a few values. Neither copies the tensor."""
-    dense = parameter.data.permute(sorted(range(parameter.ndim), key=parameter.stride, reverse=True))
+    """A sample, and the sum of all words, which also shows a change of a few values. Neither copies
+    the tensor.
+    """
+    dense = parameter.data.permute(
+        sorted(range(parameter.ndim), key=parameter.stride, reverse=True)
+    )
     sample = tensors.sample(dense, dense.dtype).stored
     try:
         return sample, int(dense.view(-1).view(torch.int64).sum())

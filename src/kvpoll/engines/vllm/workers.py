@@ -1,4 +1,6 @@
-"""The worker's half of the vLLM connector: carries out the scheduler's orders on an endpoint, and reports back."""
+"""The worker's half of the vLLM connector: carries out the scheduler's orders on an endpoint, and
+reports back.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +10,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
+from vllm.distributed.kv_transfer.kv_connector.v1.base import (
+    KVConnectorMetadata,
+    KVConnectorWorkerMetadata,
+)
 from vllm.logger import init_logger
 
 from kvpoll.engines.containment import contained
@@ -32,16 +37,20 @@ CLIENT_LEFT: Final = "client_left"
 class Orders(KVConnectorMetadata):
     """From the scheduler to the worker, by vLLM's request id.
 
-    Prefill. admit: rooms of requests that are being computed. offer: blocks whose KV this step completes, and the
-    prompt's digest. send: the same for requests that have ended, whose blocks vLLM keeps until they are reported.
+    Prefill. admit: rooms of requests that are being computed. offer: blocks whose KV this step
+    completes, and the prompt's digest. send: the same for requests that have ended, whose blocks
+    vLLM keeps until they are reported.
 
-    Decode. expect: room and bootstrap address of requests that have arrived. receive: blocks that decode lacks, and the
-    digest. discard: requests that have ended during their load. They are reported as sent when that is over.
-    duplicates: acknowledges ``Quarantine.duplicates``. after_kernels: the requests in ``receive`` whose blocks a queued
-    kernel may still access.
+    Decode. expect: room and bootstrap address of requests that have arrived. receive: blocks that
+    decode lacks, and the digest. discard: requests that have ended during their load. They are
+    reported as sent when that is over.
+    duplicates: acknowledges ``Quarantine.duplicates``. after_kernels: the requests in ``receive``
+    whose blocks a queued kernel may still access.
 
-    give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows ``expect``.
-    adapters: of the requests in ``admit`` and ``receive`` that have one. is_paused: only without a forward pass.
+    give_up: room and cause of requests that go on without a transfer. This or ``receive`` follows
+        ``expect``.
+    adapters: of the requests in ``admit`` and ``receive`` that have one. is_paused: only without a
+        forward pass.
     takes_snapshot: the workers report their metrics in this step.
     """
 
@@ -83,7 +92,8 @@ NO_ORDERS: Final = Orders()
 
 @dataclass
 class Quarantine(KVConnectorWorkerMetadata):
-    """From decode's workers to the scheduler: the blocks to pin and to unpin (``statemachine.pins``).
+    """From decode's workers to the scheduler: the blocks to pin and to unpin
+    (``statemachine.pins``).
 
     duplicates: see ``Scheduler.duplicates``.
     """
@@ -94,17 +104,22 @@ class Quarantine(KVConnectorWorkerMetadata):
 
     def aggregate(self, other: Any) -> Quarantine:
         """Combine the reports of two ranks. A block appears once per rank."""
-        return Quarantine(self.pin + other.pin, self.unpin + other.unpin, self.duplicates | other.duplicates)
+        return Quarantine(
+            self.pin + other.pin, self.unpin + other.unpin, self.duplicates | other.duplicates
+        )
 
 
 class Worker(ABC):
-    """The transfers of one endpoint by vLLM's request id. Each side has ``carry_out``, for orders of the scheduler, and
-    ``finished``, which gets the requests that vLLM is done with, and returns those whose blocks it may use again.
+    """The transfers of one endpoint by vLLM's request id. Each side has ``carry_out``, for orders
+    of the scheduler, and ``finished``, which gets the requests that vLLM is done with, and returns
+    those whose blocks it may use again.
 
-    Everything that is done for one request is contained: an exception aborts its transfer, which then ends like any
-    other failed one. awaited: blocks and prompt digest of each request whose report vLLM waits for. unsent: the same,
-    until one of the two threads gives them to the transfer. news: is set when a transfer may have changed.
-    unchecked: the awaited requests whose transfer may have ended. has_given_up: since the last ``catch_up``.
+    Everything that is done for one request is contained: an exception aborts its transfer, which
+    then ends like any other failed one. awaited: blocks and prompt digest of each request whose
+    report vLLM waits for. unsent: the same, until one of the two threads gives them to the
+    transfer. news: is set when a transfer may have changed.
+    unchecked: the awaited requests whose transfer may have ended. has_given_up: since the last
+    ``catch_up``.
     """
 
     endpoint: Any
@@ -146,7 +161,9 @@ class Worker(ABC):
 
     @contained()
     def catch_up(self) -> None:
-        """Wait until the endpoint has counted the requests that were given up, for which vLLM does not wait."""
+        """Wait until the endpoint has counted the requests that were given up, for which vLLM does
+        not wait.
+        """
         self.has_given_up = False
         self.endpoint.status()
 
@@ -174,9 +191,15 @@ class Worker(ABC):
 
     @contained(_abort)
     def _hand_over(self, rid: str) -> None:
-        """Give a transfer its pages, once both are ready. That is in a step of vLLM or in the endpoint's thread."""
+        """Give a transfer its pages, once both are ready. That is in a step of vLLM or in the
+        endpoint's thread.
+        """
         transfer = self.live.get(rid)
-        if transfer is not None and transfer.poll() == KVPoll.WaitingForInput and (ready := self.unsent.pop(rid, None)):
+        if (
+            transfer is not None
+            and transfer.poll() == KVPoll.WaitingForInput
+            and (ready := self.unsent.pop(rid, None))
+        ):
             self._give(transfer, *ready)
 
     @abstractmethod
@@ -187,7 +210,8 @@ class Worker(ABC):
         """Remove and return the awaited requests with which vLLM may continue."""
         if not self.unchecked:
             return set()
-        taken = [self.unchecked.pop() for _ in range(len(self.unchecked))]  # before the polls, so that none is missed
+        # before the polls, so that none is missed
+        taken = [self.unchecked.pop() for _ in range(len(self.unchecked))]
         ended = {rid for rid in taken if rid in self.awaited and not self._is_running(rid)}
         done = {rid for rid in ended if self._is_over(rid)}
         self.unchecked |= ended - done
@@ -209,25 +233,34 @@ class Worker(ABC):
 
     @abstractmethod
     def _settle(self, rid: str, transfer: Any) -> bool:
-        """Finish a transfer that has ended, or could not be opened (None). Returns whether vLLM may continue."""
+        """Finish a transfer that has ended, or could not be opened (None). Returns whether vLLM may
+        continue.
+        """
 
 
 class PrefillWorker(Worker):
     """Blocks go out when they are computed and decode has published, whichever comes last.
 
-    event: returns an event for the device's work so far, or None on a CPU. vLLM can answer a request before the draft
-    model's kernels have run. step: the orders of the current one. begun: the weights of each request's first pass.
+    event: returns an event for the device's work so far, or None on a CPU. vLLM can answer a
+    request before the draft model's kernels have run. step: the orders of the current one. begun:
+    the weights of each request's first pass.
     written: the event and the stamp of each request that has its blocks.
     """
 
     def __init__(
-        self, settings: Settings, caches: Caches, updates: Updates, news: threading.Event, event: Callable[[], Any]
+        self,
+        settings: Settings,
+        caches: Caches,
+        updates: Updates,
+        news: threading.Event,
+        event: Callable[[], Any],
     ) -> None:
         super().__init__(caches, updates, news)
         self.endpoint = PrefillEndpoint(settings)
         self.event = event
         self.step = NO_ORDERS
-        self._recorded: Any = None  # one event for all requests of a hook, so that the endpoint polls only one
+        # one event for all requests of a hook, so that the endpoint polls only one
+        self._recorded: Any = None
         self.begun: dict[str, Mark] = {}
         self.written: dict[str, tuple[Any, Stamp]] = {}
 
@@ -264,7 +297,10 @@ class PrefillWorker(Worker):
     def _provide(self, rid: str, blocks: tuple[Blocks, bytes]) -> None:
         if self._recorded is None:
             self._recorded = self.event()
-        self.written[rid] = self._recorded, self.updates.stamp(self.begun[rid], self.adapters.get(rid))
+        self.written[rid] = (
+            self._recorded,
+            self.updates.stamp(self.begun[rid], self.adapters.get(rid)),
+        )
         self.unsent[rid] = blocks
         self._hand_over(rid)
 
@@ -280,7 +316,8 @@ class PrefillWorker(Worker):
         transfer.send(pages, last=True, payload=prompt, after=event, stamp=stamp)
 
     def finished(self, ended: set[str]) -> set[str]:
-        aborted = ended.difference(self.awaited)  # no response has named their rooms, so nothing was sent
+        # no response has named their rooms, so nothing was sent
+        aborted = ended.difference(self.awaited)
         for rid in aborted & self.live.keys():
             self.give_up(rid, 0, "aborted")
         done = self._settled()
@@ -297,18 +334,25 @@ class PrefillWorker(Worker):
 
 
 class DecodeWorker(Worker):
-    """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and prefill is found.
+    """Admits a request when it arrives, and publishes its blocks when vLLM has allocated them and
+    prefill is found.
 
-    loads: the failed ones whose blocks are not free yet. failed, lost: the requests and the blocks of failed loads, for
-    the next report. discarding: see ``Orders.discard``. duplicates: loads whose room another engine has, and
-    whether the scheduler has acknowledged that. Only then may such a load fail, because vLLM applies its failure policy
-    before it passes a step's report on.
+    loads: the failed ones whose blocks are not free yet. failed, lost: the requests and the blocks
+    of failed loads, for the next report. discarding: see ``Orders.discard``. duplicates: loads
+    whose room another engine has, and whether the scheduler has acknowledged that. Only then may
+    such a load fail, because vLLM applies its failure policy before it passes a step's report on.
 
-    event: as in ``PrefillWorker``. publish_after: for each load, the event that its blocks wait for, or None.
+    event: as in ``PrefillWorker``. publish_after: for each load, the event that its blocks wait
+    for, or None.
     """
 
     def __init__(
-        self, settings: Settings, caches: Caches, updates: Updates, news: threading.Event, event: Callable[[], Any]
+        self,
+        settings: Settings,
+        caches: Caches,
+        updates: Updates,
+        news: threading.Event,
+        event: Callable[[], Any],
     ) -> None:
         super().__init__(caches, updates, news)
         self.endpoint = DecodeEndpoint(settings)
@@ -327,9 +371,11 @@ class DecodeWorker(Worker):
 
     @contained()
     def before_forward(self, orders: Orders) -> None:
-        """Record the event for a step's loads, behind the kernels of earlier steps and this one's zeroing and copies.
+        """Record the event for a step's loads, behind the kernels of earlier steps and this one's
+        zeroing and copies.
 
-        If this raises, the loads have no entry in ``publish_after``, and fail instead of starting too early.
+        If this raises, the loads have no entry in ``publish_after``, and fail instead of starting
+        too early.
         """
         event = self.event() if orders.after_kernels else None
         for rid in orders.receive:
@@ -342,7 +388,9 @@ class DecodeWorker(Worker):
         self.duplicates |= dict.fromkeys(orders.duplicates & self.duplicates.keys(), True)
         self.awaited |= orders.receive
         self.unchecked.update(orders.receive)
-        self.unsent |= {rid: load for rid, load in orders.receive.items() if rid not in orders.give_up}
+        self.unsent |= {
+            rid: load for rid, load in orders.receive.items() if rid not in orders.give_up
+        }
         for rid, (room, bootstrap) in orders.expect.items():
             self._open(rid, room, bootstrap)
         for rid in orders.receive:
@@ -350,7 +398,9 @@ class DecodeWorker(Worker):
             self._hand_over(rid)
 
     def _give(self, transfer: Any, blocks: Blocks, prompt: bytes) -> None:
-        transfer.publish(self.caches.pages(blocks), expect=prompt, after=self.publish_after[transfer.rid])
+        transfer.publish(
+            self.caches.pages(blocks), expect=prompt, after=self.publish_after[transfer.rid]
+        )
 
     def finished(self, ended: set[str]) -> set[str]:
         for rid in ended & self.awaited.keys():
@@ -376,11 +426,18 @@ class DecodeWorker(Worker):
     def _settle(self, rid: str, transfer: Any) -> bool:
         """Commit a load that has succeeded, or report one that has failed.
 
-        A success is reported without waiting for ``pages_free``, which would cost a step. No write is left by then, and
-        the endpoint carries out this release before any later request's ``publish`` of the same blocks.
+        A success is reported without waiting for ``pages_free``, which would cost a step. No write
+        is left by then, and the endpoint carries out this release before any later request's
+        ``publish`` of the same blocks.
         """
-        has_arrived = transfer is not None and transfer.poll() == KVPoll.Success and transfer.given_up_as is None
-        if has_arrived and (problem := self.updates.problem(transfer.stamp(), self.adapters.get(rid))):
+        has_arrived = (
+            transfer is not None
+            and transfer.poll() == KVPoll.Success
+            and transfer.given_up_as is None
+        )
+        if has_arrived and (
+            problem := self.updates.problem(transfer.stamp(), self.adapters.get(rid))
+        ):
             transfer.abort(problem)
         elif has_arrived:
             if transfer.absent_layers:
@@ -388,7 +445,9 @@ class DecodeWorker(Worker):
             transfer.commit()
             transfer.release()
             return True
-        is_duplicate = transfer is not None and (transfer.failure or "").partition(":")[0] == ROOM_IN_USE
+        is_duplicate = (
+            transfer is not None and (transfer.failure or "").partition(":")[0] == ROOM_IN_USE
+        )
         if is_duplicate and not self.duplicates.pop(rid, False):
             self.duplicates[rid] = False
             return False

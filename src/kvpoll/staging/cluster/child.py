@@ -1,10 +1,11 @@
 """Child processes, forked from multiprocessing's fork server, which has imported what they need.
 
-A crashed rank therefore restarts in milliseconds, as soon as a scenario asks, and not after the second that imports
-take. No child outlives its parent: the fork server ends with the parent, however that ends, and the kernel then kills
-its children, even paused ones.
+A crashed rank therefore restarts in milliseconds, as soon as a scenario asks, and not after the
+second that imports take. No child outlives its parent: the fork server ends with the parent,
+however that ends, and the kernel then kills its children, even paused ones.
 
-A child that needs what its parent has imported or built, such as an engine, is forked from the parent instead.
+A child that needs what its parent has imported or built, such as an engine, is forked from the
+parent instead.
 """
 
 from __future__ import annotations
@@ -36,9 +37,11 @@ PAUSE_LIMIT_S: Final = 60.0
 
 
 class Child:
-    """A process that can be paused, killed and restarted. epoch: the number of its latest start, from 0; -1 before.
+    """A process that can be paused, killed and restarted. epoch: the number of its latest start,
+    from 0; -1 before.
 
-    fork: ``os.fork`` or a function like it, to copy this process and not the fork server. Nothing is pickled then.
+    fork: ``os.fork`` or a function like it, to copy this process and not the fork server. Nothing
+    is pickled then.
     """
 
     def __init__(self, fork: Callable[[], int] | None = None) -> None:
@@ -52,7 +55,9 @@ class Child:
 
     @property
     def status(self) -> int | None:
-        """The exit status, or minus the signal, if the process has ended by itself; otherwise None."""
+        """The exit status, or minus the signal, if the process has ended by itself;
+        otherwise None.
+        """
         return None if self._process is None else self._process.exitcode
 
     def begin(self, log: Path | None, run: Callable[..., None], *arguments: Any) -> None:
@@ -76,10 +81,13 @@ class Child:
                 os.kill(self.pid, number)
 
     def pause(self) -> None:
-        """SIGSTOP, and wait until every thread has stopped. Raises TimeoutError after ``PAUSE_LIMIT_S``."""
+        """SIGSTOP, and wait until every thread has stopped. Raises TimeoutError after
+        ``PAUSE_LIMIT_S``.
+        """
         self.signal(signal.SIGSTOP)
         end_s = time.monotonic() + PAUSE_LIMIT_S
-        while self.pid is not None and _is_running(self.pid):  # only the fork server could use waitpid
+        # only the fork server could use waitpid
+        while self.pid is not None and _is_running(self.pid):
             if time.monotonic() > end_s:
                 raise TimeoutError(f"process {self.pid} has not stopped")
             time.sleep(0.001)
@@ -104,7 +112,9 @@ class Child:
 
 
 class _Copy:
-    """A direct child, with the part of the interface of ``multiprocessing.Process`` that ``Child`` uses."""
+    """A direct child, with the part of the interface of ``multiprocessing.Process`` that ``Child``
+    uses.
+    """
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -120,7 +130,8 @@ class _Copy:
             self._reap(0)
 
     def join(self, limit_s: float) -> None:
-        for _ in range(round(limit_s * 1000)):  # counted, because the fuzzer may have stopped the clock
+        # counted, because the fuzzer may have stopped the clock
+        for _ in range(round(limit_s * 1000)):
             if self.exitcode is not None:
                 return
             time.sleep(0.001)
@@ -141,17 +152,23 @@ def _is_running(pid: int) -> bool:
     return False
 
 
-def _live(log: Path | None, run: Callable[..., None], arguments: tuple[Any, ...], is_copy: bool = False) -> NoReturn:
-    """The main function of a child. It leaves with ``_exit``, since engines have threads that never end."""
+def _live(
+    log: Path | None, run: Callable[..., None], arguments: tuple[Any, ...], is_copy: bool = False
+) -> NoReturn:
+    """The main function of a child. It leaves with ``_exit``, since engines have threads that never
+    end.
+    """
     status = 1
     try:
         if log is not None:
             for stream in (1, 2):  # native libraries print to both
                 os.dup2(os.open(log, os.O_WRONLY | os.O_APPEND | os.O_CREAT), stream)
-        # Every child is given an end of the pipe that keeps the fork server alive, so that it may fork too.
+        # Every child is given an end of the pipe that keeps the fork server alive, so that it may
+        # fork too.
         if not is_copy:
             os.close(forkserver._forkserver._forkserver_alive_fd)  # type: ignore[attr-defined]
-            gc.freeze()  # or a collection would visit, and so copy, all that the fork server has imported
+            # or a collection would visit, and so copy, all that the fork server has imported
+            gc.freeze()
         ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
         run(*arguments)
         status = 0

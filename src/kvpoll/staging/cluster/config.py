@@ -18,7 +18,9 @@ LAUNCHER: Final = "R"
 
 @dataclass(frozen=True)
 class Lengths:
-    """Sizes that prefill and decode have in common, how requests find their DP rank, and how they are admitted."""
+    """Sizes that prefill and decode have in common, how requests find their DP rank, and how they
+    are admitted.
+    """
 
     page_tokens: int
     chunk_tokens: int
@@ -32,11 +34,12 @@ class Lengths:
 
 @dataclass(frozen=True, kw_only=True)
 class Plan:
-    """The cluster to start. layout: the whole model's memory, of which ranks keep their slices; pages are per rank.
+    """The cluster to start. layout: the whole model's memory, of which ranks keep their slices;
+    pages are per rank.
 
-    folder: where traces and the log go. awaits: trace events that trigger faults. s_per_token: seconds in which a NIC
-    would move one token, for slowed links. adapter: the adapter whose timeouts and limits apply, or "". groups: the
-    model's cache groups beside ``layout``.
+    folder: where traces and the log go. awaits: trace events that trigger faults. s_per_token:
+    seconds in which a NIC would move one token, for slowed links. adapter: the adapter whose
+    timeouts and limits apply, or "". groups: the model's cache groups beside ``layout``.
     """
 
     prefill: EngineShape
@@ -59,11 +62,17 @@ class Plan:
         count = len(whole.layers)
         layers = whole.layers[count * pp // sizes.pp : count * (pp + 1) // sizes.pp]
         own = replace(whole, layers=layers, pages=shape.kv_pages, tp_rank=tp, tp_size=sizes.tp)
-        cache = rank_cache(self.groups, side, pp == sizes.pp - 1, shape.kv_pages, self.lengths.page_tokens)
+        cache = rank_cache(
+            self.groups, side, pp == sizes.pp - 1, shape.kv_pages, self.lengths.page_tokens
+        )
         more = []
         for group in cache.groups[1:] if cache else ():
-            band, kind = next((at, each) for at, each in enumerate(self.groups, 1) if each.name == group.name)
-            ids = [band * count + layer for layer in (whole.layers[-1:] if kind.last_stage else layers)]
+            band, kind = next(
+                (at, each) for at, each in enumerate(self.groups, 1) if each.name == group.name
+            )
+            ids = [
+                band * count + layer for layer in (whole.layers[-1:] if kind.last_stage else layers)
+            ]
             more.append(replace(own, layers=tuple(ids), name=group.name, optional=group.optional))
         return replace(own, rows=shape.rows, more=tuple(more))
 
@@ -81,8 +90,9 @@ class Plan:
 class ProcessConfig:
     """The configuration of any process of the cluster.
 
-    launcher: the launcher's control endpoint. origin: the ``time.monotonic()`` at which the trace starts; None at the
-    cluster's start, when the launcher sends it later. control_port: the port of the previous process instance, or 0.
+    launcher: the launcher's control endpoint. origin: the ``time.monotonic()`` at which the trace
+    starts; None at the cluster's start, when the launcher sends it later. control_port: the port of
+    the previous process instance, or 0.
     defects: the files of the profile's defects that do not ship with kvpoll.
     """
 

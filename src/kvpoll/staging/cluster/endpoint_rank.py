@@ -1,6 +1,8 @@
-"""Lets the simulator's schedulers drive an endpoint: what they call on a rank becomes the endpoint's public calls.
+"""Lets the simulator's schedulers drive an endpoint: what they call on a rank becomes the
+endpoint's public calls.
 
-It belongs to the engine's thread, and sees of the rank what a serving engine sees: transfers and their callbacks.
+It belongs to the engine's thread, and sees of the rank what a serving engine sees: transfers and
+their callbacks.
 """
 
 from __future__ import annotations
@@ -21,10 +23,12 @@ from kvpoll.statemachine.ranks.host import Request
 
 
 class EndpointRank:
-    """Replaces a scheduler's ``Sender`` or ``Receiver``, including their ``finder``, ``aux`` and ``timers``.
+    """Replaces a scheduler's ``Sender`` or ``Receiver``, including their ``finder``, ``aux`` and
+    ``timers``.
 
-    transfers: kept until they are released and their pages are free. entries: kept until they are released. is_able,
-    has_stopped, tables, late_timers: the rank's state, as the endpoint's thread last sent it.
+    transfers: kept until they are released and their pages are free. entries: kept until they are
+    released. is_able, has_stopped, tables, late_timers: the rank's state, as the endpoint's thread
+    last sent it.
     """
 
     def __init__(self, endpoint: StagedPrefill | StagedDecode, client: Client, loop: Loop) -> None:
@@ -42,15 +46,28 @@ class EndpointRank:
     def open(self, request: Request) -> Pair:
         """Admit a request to the endpoint. Returns the (room, attempt) that it has there."""
         endpoint, lengths = self.endpoint, self.endpoint.config.plan.lengths
-        room, attempt = request.handover or request.pair[0], request.pair[1] if lengths.counts_attempts else None
-        told = rid_of(request), partial(self.loop.post, self._polled), partial(self.loop.post, self._pages_freed)
+        room, attempt = (
+            request.handover or request.pair[0],
+            request.pair[1] if lengths.counts_attempts else None,
+        )
+        told = (
+            rid_of(request),
+            partial(self.loop.post, self._polled),
+            partial(self.loop.post, self._pages_freed),
+        )
         transfer: Transfer
         named = request.prefill_dp if lengths.prefill_first and attempt is None else None  # as vLLM
         if isinstance(endpoint, StagedPrefill):
-            transfer = endpoint.admit(room, attempt, *told, computing=lengths.prefill_first, prefill_dp=named)
+            transfer = endpoint.admit(
+                room, attempt, *told, computing=lengths.prefill_first, prefill_dp=named
+            )
         else:
             transfer = endpoint.admit(
-                room, endpoint.config.servers[f"P{request.prefill}"], attempt, *told, prefill_dp=named
+                room,
+                endpoint.config.servers[f"P{request.prefill}"],
+                attempt,
+                *told,
+                prefill_dp=named,
             )
         if attempt is None:  # the scheduler's trace events must carry the rank's own attempt number
             endpoint.read(lambda: None)
@@ -78,7 +95,8 @@ class EndpointRank:
     def commit(self, pair: Pair) -> None:
         try:
             self.transfers[pair].commit()
-        except TransferError:  # a scheduler with a defect decodes all the same, and the trace has to show that
+        except TransferError:
+            # a scheduler with a defect decodes all the same, and the trace has to show that
             self.endpoint.do(getattr(self.endpoint.rank, "commit"), pair)  # noqa: B009
 
     def abort(self, pair: Pair, cause: str) -> None:
@@ -97,7 +115,9 @@ class EndpointRank:
 
     def _polled(self, transfer: Transfer, poll: KVPoll) -> None:
         self.client.polled(
-            transfer.pending.pair, cast("Poll", poll.name), _cause_of(transfer) if poll == KVPoll.Failed else None
+            transfer.pending.pair,
+            cast("Poll", poll.name),
+            _cause_of(transfer) if poll == KVPoll.Failed else None,
         )
 
     def _pages_freed(self, transfer: Transfer) -> None:
@@ -111,13 +131,18 @@ class EndpointRank:
     # -- what a scheduler reads
 
     def poll(self, entry: Entry) -> str:
-        """The poll of a request. One that has sent pages is Transferring, even before the rank has got them."""
+        """The poll of a request. One that has sent pages is Transferring, even before the rank has
+        got them.
+        """
         poll: KVPoll = self.transfers[entry.incarnation.pair].poll()
         return "Transferring" if poll == KVPoll.WaitingForInput and entry.chunks else poll.name
 
     def report(self, entry: Entry) -> Report:
         poll = KVPoll[self.poll(entry)]
-        return Report(int(poll), _cause_of(self.transfers[entry.incarnation.pair]) if poll == KVPoll.Failed else None)
+        return Report(
+            int(poll),
+            _cause_of(self.transfers[entry.incarnation.pair]) if poll == KVPoll.Failed else None,
+        )
 
     @property
     def held(self) -> set[Pair]:
@@ -126,7 +151,9 @@ class EndpointRank:
 
     @property
     def free(self) -> range:
-        """A range as long as the number of free aux rows. A row is freed with its pages, or by releasing a Success."""
+        """A range as long as the number of free aux rows. A row is freed with its pages, or by
+        releasing a Success.
+        """
         held = map(self.transfers.__getitem__, self.held)
         used = sum(not (each.is_released and each.poll() == KVPoll.Success) for each in held)
         return range(self.endpoint.settings.layout.rows - used)

@@ -45,7 +45,9 @@ class Observer(Protocol):
 
 
 def rid_of(request: Request) -> str:
-    """The name under which an engine admits a request. It carries the router's pair, which the rank may not see."""
+    """The name under which an engine admits a request. It carries the router's pair, which the rank
+    may not see.
+    """
     return f"{request.rid}#{request.pair[0]}#{request.pair[1]}"
 
 
@@ -56,7 +58,9 @@ def request_of(transfer: Transfer) -> Pair:
 
 
 class StagedEndpoint(Endpoint):
-    """Its thread runs only posted calls until the launcher sends the origin of time; then it sets ``has_begun``."""
+    """Its thread runs only posted calls until the launcher sends the origin of time; then it sets
+    ``has_begun``.
+    """
 
     def __init__(self, settings: Settings, config: RankConfig, observer: Observer) -> None:
         self.config, self.observer = config, observer
@@ -104,7 +108,11 @@ class StagedEndpoint(Endpoint):
     def _choose_pair(self, transfer: Transfer) -> Pair:
         pair = super()._choose_pair(transfer)
         if not transfer.is_counted:
-            self.host.emit(Assigned(self.host.now, self.node, Incarnation(*pair, self.epoch), request_of(transfer)))
+            self.host.emit(
+                Assigned(
+                    self.host.now, self.node, Incarnation(*pair, self.epoch), request_of(transfer)
+                )
+            )
         return pair
 
     def committed(self, entry: Entry) -> None:
@@ -117,7 +125,9 @@ class StagedEndpoint(Endpoint):
         self.observer.health_changed()
 
     def read(self, function: Callable[[], Any]) -> Any:
-        """Call a function in the endpoint's thread and return its result; None if that thread does not answer."""
+        """Call a function in the endpoint's thread and return its result; None if that thread does
+        not answer.
+        """
         found = []
         self._catch_up(READ_LIMIT_S, lambda: found.append(function()))
         return found[0] if found else None
@@ -128,7 +138,9 @@ class StagedPrefill(StagedEndpoint, PrefillEndpoint):
 
 
 class StagedDecode(StagedEndpoint, DecodeEndpoint):
-    """A decode rank. It calls a prefill engine "P0", as traces do, and not by its bootstrap address."""
+    """A decode rank. It calls a prefill engine "P0", as traces do, and not by its bootstrap
+    address.
+    """
 
     def _servers(self) -> dict[str, str]:
         return self.config.servers
@@ -138,8 +150,12 @@ class StagedDecode(StagedEndpoint, DecodeEndpoint):
         super()._admit(pair, engine, prefill_dp)
 
 
-def open_endpoint(config: RankConfig, observer: Observer, secret: bytes, token: str) -> StagedPrefill | StagedDecode:
-    """The endpoint of one rank: at the address of its former instance, or elsewhere if that was taken."""
+def open_endpoint(
+    config: RankConfig, observer: Observer, secret: bytes, token: str
+) -> StagedPrefill | StagedDecode:
+    """The endpoint of one rank: at the address of its former instance, or elsewhere if that was
+    taken.
+    """
     plan, is_prefill = config.plan, config.engine[0] == "P"
     shape = plan.prefill if is_prefill else plan.decode
     kind: type[StagedPrefill | StagedDecode] = StagedPrefill if is_prefill else StagedDecode

@@ -1,8 +1,9 @@
-"""Starts a cluster of real processes, routes requests to it, kills and restarts parts of it, and shuts it down.
+"""Starts a cluster of real processes, routes requests to it, kills and restarts parts of it, and
+shuts it down.
 
-The launcher is the cluster's router (node ``R``). To a fault injector it looks like the simulator's ``Cluster``, except
-that ``engine(name).crash()`` sends SIGKILL. A rank that dies by itself takes its engine with it, as in SGLang, and is
-recorded in ``unexpected``.
+The launcher is the cluster's router (node ``R``). To a fault injector it looks like the simulator's
+``Cluster``, except that ``engine(name).crash()`` sends SIGKILL. A rank that dies by itself takes
+its engine with it, as in SGLang, and is recorded in ``unexpected``.
 """
 
 from __future__ import annotations
@@ -24,7 +25,16 @@ from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.sim.schedulers.router import Router
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
-from kvpoll.spec.trace import FaultBegan, FaultEnded, GivenUp, HealthReported, Marked, NodeStopped, Stream, decode
+from kvpoll.spec.trace import (
+    FaultBegan,
+    FaultEnded,
+    GivenUp,
+    HealthReported,
+    Marked,
+    NodeStopped,
+    Stream,
+    decode,
+)
 from kvpoll.staging.cluster.child import Child
 from kvpoll.staging.cluster.config import LAUNCHER, Plan, ProcessConfig, RankConfig
 from kvpoll.staging.cluster.process import run_engine, run_server
@@ -65,7 +75,9 @@ class Member:
         return self.process.epoch
 
     def born(self, config: Callable[..., Any], **more: Any) -> Any:
-        """Reset this node, and return the configuration for its next process, which is not started yet."""
+        """Reset this node, and return the configuration for its next process, which is not started
+        yet.
+        """
         launcher = self.launcher
         self.endpoint, self.has_begun, self.stats = None, False, {}
         return config(
@@ -83,7 +95,9 @@ class Member:
         )
 
     def suffer(self, acts: dict[str, Any] | None) -> None:
-        """Send the node the faults that are active now: ``acts``, or those that an injector has set on this object."""
+        """Send the node the faults that are active now: ``acts``, or those that an injector has set
+        on this object.
+        """
         if acts is not None:
             self.order("faults", **acts)
 
@@ -100,7 +114,9 @@ class Member:
 
 
 class Server(Member):
-    """A bootstrap server. slow_s: the delay of every request. error_share: the share that is answered with 500."""
+    """A bootstrap server. slow_s: the delay of every request. error_share: the share that is
+    answered with 500.
+    """
 
     slow_s = error_share = 0.0
 
@@ -115,9 +131,14 @@ class Server(Member):
         return self.pid is not None
 
     def start(self, amnesia: bool = True) -> None:
-        """Start a process with empty tables, unless one is running. Raises BadInput if ``amnesia`` is false."""
+        """Start a process with empty tables, unless one is running. Raises BadInput if ``amnesia``
+        is false.
+        """
         if not amnesia:
-            raise BadInput(f"{self.name}: a real server that was killed has lost its tables; give amnesia = true")
+            raise BadInput(
+                f"{self.name}: a real server that was killed has lost its tables; "
+                "give amnesia = true"
+            )
         if not self.up:
             self.process.begin(self.launcher.log, run_server, self.born(ProcessConfig), self.port)
 
@@ -133,12 +154,16 @@ class Server(Member):
 class Rank(Member):
     """A rank, with the one method that a fault injector needs to fail a request on it."""
 
-    def __init__(self, launcher: Launcher, node: str, process: Child, place: dict[str, int]) -> None:
+    def __init__(
+        self, launcher: Launcher, node: str, process: Child, place: dict[str, int]
+    ) -> None:
         super().__init__(launcher, node, process)
         self.place = place
 
     def give_up(self, request: Request, cause: str) -> bool:
-        """Fail a request on this rank alone, as a worker error does. The process checks whether it has it."""
+        """Fail a request on this rank alone, as a worker error does. The process checks whether it
+        has it.
+        """
         self.launcher.emit(GivenUp(self.launcher.now, self.node, request.pair, cause))
         self.order("abort_room", pair=request.pair, cause=cause)
         return True
@@ -176,7 +201,9 @@ class Engine:
         launcher = self.launcher
         servers = {f"P{server.name[1:]}": f"127.0.0.1:{server.port}" for server in launcher.servers}
         configs = tuple(
-            rank.born(RankConfig, engine=self.name, **rank.place, servers=servers, plan=launcher.plan)
+            rank.born(
+                RankConfig, engine=self.name, **rank.place, servers=servers, plan=launcher.plan
+            )
             for rank in self.ranks.values()
         )
         self.process.begin(launcher.log, run_engine, configs)
@@ -232,7 +259,8 @@ class Launcher:
         self.world = self
         self.origin: float | None = None
         self._surveyed: set[str] = set()
-        self._handovers: dict[str, Any] = {}  # each is sent just before the answer that it belongs to
+        # each is sent just before the answer that it belongs to
+        self._handovers: dict[str, Any] = {}
         self._trace = TraceFile(self.new_trace(LAUNCHER, 0), {"node": LAUNCHER})
         self.servers = [Server(self, number) for number in range(plan.prefill.count)]
         self.prefill = [Engine(self, "P", number) for number in range(plan.prefill.count)]
@@ -300,8 +328,8 @@ class Launcher:
     # -- starting and stopping
 
     def start(self, servers_late: set[str] | frozenset[str] = frozenset()) -> None:
-        """Start all processes except ``servers_late``, wait for them, and start the clock. Raises BadInput if one
-        fails.
+        """Start all processes except ``servers_late``, wait for them, and start the clock. Raises
+        BadInput if one fails.
         """
         for server in self.servers:
             if server.name not in servers_late:
@@ -316,7 +344,10 @@ class Launcher:
                 raise KeyboardInterrupt
             lost = [member for member in missing if member.process.status is not None]
             if lost or time.monotonic() > end_s:
-                raise BadInput(f"{(lost or missing)[0].node} did not come up: {self.complaint() or 'it said nothing'}")
+                raise BadInput(
+                    f"{(lost or missing)[0].node} did not come up: "
+                    f"{self.complaint() or 'it said nothing'}"
+                )
         self.origin = time.monotonic() + 0.01
         self.loop.origin = self.origin
         for member in expected:
@@ -342,7 +373,9 @@ class Launcher:
         parts: list[Server | Engine] = [*self.servers, *self.engines()]
         for part in parts:
             if part.process.status is not None:
-                self.unexpected.append(f"{part.name} ended with status {part.process.status}: {self.complaint()}")
+                self.unexpected.append(
+                    f"{part.name} ended with status {part.process.status}: {self.complaint()}"
+                )
                 part.stop() if isinstance(part, Server) else part.crash()
         self.after(LOOK_S * self.loop.speed, self._look)
 
@@ -351,7 +384,9 @@ class Launcher:
         return [member for member in self.members.values() if is_of(member.node, target)]
 
     def pause(self, target: str) -> Callable[[], None]:
-        """Pause the processes of ``target`` with SIGSTOP. Returns the function that resumes them."""
+        """Pause the processes of ``target`` with SIGSTOP. Returns the function that
+        resumes them.
+        """
         processes = {member.process for member in self.below(target)}
 
         def send(number: signal.Signals) -> None:
@@ -411,7 +446,8 @@ class Launcher:
     def change_speed(self, speed: float) -> None:
         """Change the speed of the clock in every process. No process may be starting.
 
-        Tombstones, which last minutes of cluster time to catch late messages, then expire in seconds of wall time.
+        Tombstones, which last minutes of cluster time to catch late messages, then expire in
+        seconds of wall time.
         """
         at = time.monotonic()
         self.loop.change_speed(at, speed)
@@ -434,11 +470,17 @@ class Launcher:
         self._surveyed.clear()
         for engine in self.engines():
             engine.report_health()
-        asked = {member.node for member in self.members.values() if isinstance(member, Rank) and member.order("survey")}
+        asked = {
+            member.node
+            for member in self.members.values()
+            if isinstance(member, Rank) and member.order("survey")
+        }
         end_s = time.monotonic() + SURVEY_LIMIT_S
         while not asked <= self._surveyed and time.monotonic() < end_s:
             self.loop.turn(self.receive, 0.01)
-        self.unexpected += [f"{node} does not answer" for node in sorted(asked - self._surveyed)[:1]]
+        self.unexpected += [
+            f"{node} does not answer" for node in sorted(asked - self._surveyed)[:1]
+        ]
 
 
 class Fleet:
@@ -448,19 +490,35 @@ class Fleet:
         self.launcher = launcher
         self.prefill, self.decode = launcher.plan.prefill, launcher.plan.decode
         lengths = launcher.plan.lengths
-        self.load_balance, self.follows_room, self.mla = lengths.load_balance, lengths.follows_room, lengths.mla
+        self.load_balance, self.follows_room, self.mla = (
+            lengths.load_balance,
+            lengths.follows_room,
+            lengths.mla,
+        )
         self.latency_s, self.prefill_first = 0.0, lengths.prefill_first
         self.avoids_draining = True
         self.fails_over = False
         self.draw = launcher.random("rooms").getrandbits
 
     def share(self, tokens: int) -> float:
-        """``share_of`` with the plan's compute speed, since this machine's memory is faster than any forward pass."""
+        """``share_of`` with the plan's compute speed, since this machine's memory is faster than
+        any forward pass.
+        """
         within_s = self.launcher.profile.number("admission_timeout_s")
         page_tokens = self.launcher.plan.lengths.page_tokens
-        return share_of(tokens, page_tokens, self.prefill, self.decode, self.prefill.tokens_per_s, within_s)
+        return share_of(
+            tokens, page_tokens, self.prefill, self.decode, self.prefill.tokens_per_s, within_s
+        )
 
-    def command(self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]) -> bool:
-        """Hand a command to an engine's controller, which hands it to ``leader``. False: the connection is refused."""
+    def command(
+        self, engine: str, leader: str, request: Request, message: str, command: tuple[Any, ...]
+    ) -> bool:
+        """Hand a command to an engine's controller, which hands it to ``leader``. False: the
+        connection is refused.
+        """
         target = self.launcher.engine(engine)
-        return target is not None and target.has_begun() and target.ranks[leader].order("work", command=command)
+        return (
+            target is not None
+            and target.has_begun()
+            and target.ranks[leader].order("work", command=command)
+        )

@@ -1,7 +1,8 @@
 """The processes of the cluster: a bootstrap server that can be made slow or faulty, and an engine.
 
-An engine's main thread runs the schedulers of ``sim.schedulers``. Each of its ranks is a real endpoint with its own
-thread, which also writes the rank's trace and exchanges its messages with the launcher.
+An engine's main thread runs the schedulers of ``sim.schedulers``. Each of its ranks is a real
+endpoint with its own thread, which also writes the rank's trace and exchanges its messages with the
+launcher.
 """
 
 from __future__ import annotations
@@ -56,7 +57,9 @@ _log: Final = logging.getLogger("kvpoll.runtime")
 
 
 def _prepare_process() -> None:
-    logging.basicConfig(stream=sys.stderr, level=logging.WARNING, format="%(asctime)s %(name)s %(message)s")
+    logging.basicConfig(
+        stream=sys.stderr, level=logging.WARNING, format="%(asctime)s %(name)s %(message)s"
+    )
     signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
@@ -77,11 +80,13 @@ class Station:
 
 
 def listen(config: ProcessConfig) -> ControlPlane:
-    """Open the control plane at the previous instance's port, as a restarted server would, or elsewhere
-    if it is taken.
+    """Open the control plane at the previous instance's port, as a restarted server would, or
+    elsewhere if it is taken.
     """
     try:
-        return ControlPlane(config.node, config.epoch, port=config.control_port, secret=own_secret())
+        return ControlPlane(
+            config.node, config.epoch, port=config.control_port, secret=own_secret()
+        )
     except BadInput as error:
         if not config.control_port:
             raise
@@ -90,7 +95,9 @@ def listen(config: ProcessConfig) -> ControlPlane:
 
 
 class StagedServer(BootstrapServer):
-    """A bootstrap server that delays requests by ``slow_s`` wall-clock seconds, and fails ``error_share`` of them."""
+    """A bootstrap server that delays requests by ``slow_s`` wall-clock seconds, and fails
+    ``error_share`` of them.
+    """
 
     slow_s = error_share = 0.0
 
@@ -103,7 +110,9 @@ class StagedServer(BootstrapServer):
 
 
 def run_server(config: ProcessConfig, port: int) -> None:
-    """Run a bootstrap server on ``port`` and obey the launcher, until the launcher kills this process."""
+    """Run a bootstrap server on ``port`` and obey the launcher, until the launcher kills this
+    process.
+    """
     station = Station(config)
     server = StagedServer(
         station.protocol,
@@ -124,7 +133,10 @@ def run_server(config: ProcessConfig, port: int) -> None:
             elif kind == "speed":
                 station.loop.change_speed(**content)
             elif kind == "disturb":
-                server.slow_s, server.error_share = content["slow_s"] / station.loop.speed, content["error_share"]
+                server.slow_s, server.error_share = (
+                    content["slow_s"] / station.loop.speed,
+                    content["error_share"],
+                )
 
     server.listen()  # a port that is taken ends this process before it sends "hello"
     tell_launcher(station.plane, config.launcher, "hello")
@@ -150,9 +162,11 @@ class _Alarm:
 
 
 class SiblingHost:
-    """The host of one rank's scheduler, in the engine's thread. siblings: the schedulers of this process, by name.
+    """The host of one rank's scheduler, in the engine's thread. siblings: the schedulers of this
+    process, by name.
 
-    What it traces or sends is posted to the endpoint's thread, in order with the scheduler's calls on the endpoint.
+    What it traces or sends is posted to the endpoint's thread, in order with the scheduler's calls
+    on the endpoint.
     """
 
     write_guard = ""
@@ -160,7 +174,11 @@ class SiblingHost:
     def __init__(self, member: Member, loop: Loop, siblings: dict[str, Scheduler]) -> None:
         self.loop, self.siblings, self.endpoint = loop, siblings, member.endpoint
         self._host, config = member.endpoint.host, member.config
-        self.profile, self.topology, self.wants = self._host.profile, config.plan.lengths, self._host.wants
+        self.profile, self.topology, self.wants = (
+            self._host.profile,
+            config.plan.lengths,
+            self._host.wants,
+        )
         self.machines = Machines(self._host.protocol, self.profile)
         self.after = self.later = loop.after
         self._rng = random.Random(f"{config.plan.seed}/{config.node}/{config.epoch}/scheduler")
@@ -185,7 +203,9 @@ class SiblingHost:
         """``delay_s`` times a random factor between ``low`` and ``high``."""
         return delay_s * self._rng.uniform(low, high)
 
-    def timers(self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]) -> Timers:
+    def timers(
+        self, durations_s: dict[str, float], fire: Callable[[Incarnation, str], None]
+    ) -> Timers:
         """For the rank that a scheduler's constructor makes, and that ``Member`` replaces."""
         return Timers(self, durations_s, fire)
 
@@ -194,22 +214,33 @@ class SiblingHost:
         self.loop.soon(self.siblings[to].receive, message)
 
     def leg_answered(self, node: str, request: Request, side: Any, cause: str | None) -> None:
-        """Answer the router's leg, once the other ranks of the replica have traced what led to the answer."""
+        """Answer the router's leg, once the other ranks of the replica have traced what led to the
+        answer.
+        """
         for name in self.siblings[node].group.names:
             if name != node:
                 cast(EndpointRank, self.siblings[name].rank).endpoint.read(lambda: None)
         self.endpoint.do(self._answer, request, side, cause)
 
     def _answer(self, request: Request, side: Any, cause: str | None) -> None:
-        launcher, message = self.endpoint.config.launcher, "FirstToken" if cause is None else "Error"
+        launcher, message = (
+            self.endpoint.config.launcher,
+            "FirstToken" if cause is None else "Error",
+        )
         if request.handover is not None and side == "prefill" and cause is None:
-            tell_launcher(self._host.plane, launcher, "handover", rid=request.rid, handover=request.handover)
-        is_sent = self._host.plane.send(launcher, LAUNCHER, None, wire.Reply(request.rid, side, cause))
+            tell_launcher(
+                self._host.plane, launcher, "handover", rid=request.rid, handover=request.handover
+            )
+        is_sent = self._host.plane.send(
+            launcher, LAUNCHER, None, wire.Reply(request.rid, side, cause)
+        )
         self._host.trace_sent(LAUNCHER, launcher, message, Incarnation(*request.pair, 0), is_sent)
 
 
 class _OnEndpoint(Worker):
-    """A scheduler whose rank is an ``EndpointRank``. The endpoint chooses the attempt as it admits a request."""
+    """A scheduler whose rank is an ``EndpointRank``. The endpoint chooses the attempt as it admits
+    a request.
+    """
 
     may_index = False
 
@@ -226,14 +257,21 @@ class _Decode(_OnEndpoint, DecodeScheduler):
 
 
 class Member:
-    """One rank: its endpoint, its scheduler, its memory, and the launcher's commands. To the scheduler it is the engine
-    (``Home`` of ``sim.schedulers.worker``); the launcher puts together what is true of the engine as a whole.
+    """One rank: its endpoint, its scheduler, its memory, and the launcher's commands. To the
+    scheduler it is the engine (``Home`` of ``sim.schedulers.worker``); the launcher puts together
+    what is true of the engine as a whole.
 
-    loop: the engine's. siblings, groups: the schedulers of this process, and their groups by replica and stage.
+    loop: the engine's. siblings, groups: the schedulers of this process, and their groups by
+    replica and stage.
     """
 
     def __init__(
-        self, config: RankConfig, loop: Loop, siblings: dict[str, Scheduler], groups: dict[Any, Group], *keys: Any
+        self,
+        config: RankConfig,
+        loop: Loop,
+        siblings: dict[str, Scheduler],
+        groups: dict[Any, Group],
+        *keys: Any,
     ) -> None:
         self.config, self.loop = config, loop
         self.name, self.epoch = config.engine, config.epoch
@@ -247,9 +285,13 @@ class Member:
         self.host: Any = SiblingHost(self, loop, siblings)
         group = groups.setdefault((config.dp, config.pp), Group(self, config.dp, config.pp))
         place = (group, config.node, config.tp)
-        self.worker = siblings[config.node] = _Prefill(self, *place, 0) if is_prefill else _Decode(self, *place)
+        self.worker = siblings[config.node] = (
+            _Prefill(self, *place, 0) if is_prefill else _Decode(self, *place)
+        )
         self.rank = EndpointRank(endpoint, self.worker, loop)
-        self.memory = PatternPool(self.host, config.node, endpoint.pool, plan.sources(), self._request_of)
+        self.memory = PatternPool(
+            self.host, config.node, endpoint.pool, plan.sources(), self._request_of
+        )
         self.memory.cache = self.worker.kv.cache
         self.worker.rank, self.worker.kv = cast(Any, self.rank), self.memory
         endpoint.do(self._join, endpoint.host)
@@ -280,7 +322,9 @@ class Member:
         self.loop.after(0.5 * self.loop.speed, self.send_stats)
         memory = {"free": len(self.memory.free), "size": self.memory.size}
         self.endpoint.do(
-            self._tell_stats, self._standing() | memory | {"queues": self.worker.gauges}, [*self.loop.failed]
+            self._tell_stats,
+            self._standing() | memory | {"queues": self.worker.gauges},
+            [*self.loop.failed],
         )
 
     def _survey(self, tables: dict[str, int], overdue: int) -> None:
@@ -310,20 +354,26 @@ class Member:
             self.loop.post(setattr, self.loop, "clock", host.loop.clock)
         elif order == "work":
             kind, *rest = content["command"]
-            self.loop.post(self.worker.accept, (kind, request_in(rest[0])) if kind == "open" else (kind, *rest))
+            self.loop.post(
+                self.worker.accept, (kind, request_in(rest[0])) if kind == "open" else (kind, *rest)
+            )
         elif order == "abort_room":
             for transfer in self.endpoint.transfers.values():
                 if request_of(transfer) == tuple(content["pair"]) and not transfer.is_released:
                     host.mark(host.node, f"staged:{content['cause']}")
                     transfer.abort(content["cause"])
         elif order == "survey":
-            host.after(0.0, self._count_tables)  # behind every timer that is due, however late this process is
+            # behind every timer that is due, however late this process is
+            host.after(0.0, self._count_tables)
         else:
             self.staged.order(order, content)
 
     def _count_tables(self) -> None:
         host, rank = self.endpoint.host, self.endpoint.rank
-        tables = rank.kept() | {"writes": len(host.writes), "transfers": len(self.endpoint.transfers)}
+        tables = rank.kept() | {
+            "writes": len(host.writes),
+            "transfers": len(self.endpoint.transfers),
+        }
         self.loop.post(self.loop.after, 0.0, self._survey, tables, rank.timers.overdue())
 
     def _tell_stats(self, of_engine: dict[str, Any], defects: list[str]) -> None:
@@ -349,7 +399,9 @@ class Member:
 
     def health_changed(self) -> None:
         """Pass the rank's health on to the engine's thread."""
-        self.loop.post(self._take_health, self.endpoint.rank.can_serve(), self.endpoint.rank.stopped)
+        self.loop.post(
+            self._take_health, self.endpoint.rank.can_serve(), self.endpoint.rank.stopped
+        )
 
 
 def run_engine(configs: tuple[RankConfig, ...]) -> None:
@@ -357,7 +409,8 @@ def run_engine(configs: tuple[RankConfig, ...]) -> None:
     _prepare_process()
     sys.setswitchinterval(SWITCH_S)
     first, keys = configs[0], (own_secret(), own_token())
-    # Every cluster has a "P0" of epoch 0, so the files that prove the end of a process must be this cluster's own.
+    # Every cluster has a "P0" of epoch 0, so the files that prove the end of a process must be this
+    # cluster's own.
     os.environ["XDG_STATE_HOME"] = str(first.plan.folder)
     loop = Loop(cast(ControlPlane, _Alarm(first.engine)), first.origin, first.speed)
     siblings: dict[str, Scheduler] = {}

@@ -1,7 +1,9 @@
-"""Fault injection inside a process: pausing at a trace event, and disturbing its messages and writes.
+"""Fault injection inside a process: pausing at a trace event, and disturbing its messages and
+writes.
 
-Whenever a fault begins or ends, the launcher sends the active ones, in the lists that the simulator's network and
-transport keep. As in the simulator, messages are disturbed where they arrive, and writes where they are posted.
+Whenever a fault begins or ends, the launcher sends the active ones, in the lists that the
+simulator's network and transport keep. As in the simulator, messages are disturbed where they
+arrive, and writes where they are posted.
 """
 
 from __future__ import annotations
@@ -51,8 +53,8 @@ def request_in(content: Any) -> Request:
 
 
 class Faults:
-    """The active message and write faults, in the lists that an injector expects of the simulator's network and
-    transport.
+    """The active message and write faults, in the lists that an injector expects of the simulator's
+    network and transport.
     """
 
     def __init__(self) -> None:
@@ -76,11 +78,13 @@ class Faults:
             if strike.fault.id == fault:
                 strike.injector.fired(strike.fault)
 
-    def told(self, s_per_token: float, name: Callable[[str], str] = lambda node: node) -> dict[str, list[Any]] | None:
+    def told(
+        self, s_per_token: float, name: Callable[[str], str] = lambda node: node
+    ) -> dict[str, list[Any]] | None:
         """The content of a "faults" command; None if no fault has ever been active.
 
-        s_per_token: seconds per token on a link that is not slowed. name: maps a scenario's node to the node's own
-        name.
+        s_per_token: seconds per token on a link that is not slowed. name: maps a scenario's node to
+        the node's own name.
         """
         acts: dict[str, list[Any]] = {
             "severed": [(name(left), name(right)) for left, right in self.severed],
@@ -88,7 +92,12 @@ class Faults:
             "duplicating": [(name(target), share) for target, share in self.duplicating],
             "slow": [(name(target), factor * s_per_token) for target, factor in self.slow],
             "strikes": [
-                {"fault": each.fault.id, "target": name(each.target), "share": each.share, **each.fault.parameters}
+                {
+                    "fault": each.fault.id,
+                    "target": name(each.target),
+                    "share": each.share,
+                    **each.fault.parameters,
+                }
                 for each in self.faults
             ],
         }
@@ -99,11 +108,13 @@ class Faults:
 class Staged:
     """The faults that are active on one host.
 
-    tell: sends a message to the launcher. awaits: patterns of trace events that the host reports to the launcher, and
-    at which it blocks until the launcher answers.
+    tell: sends a message to the launcher. awaits: patterns of trace events that the host reports to
+    the launcher, and at which it blocks until the launcher answers.
     """
 
-    def __init__(self, host: Host, tell: Callable[..., None], awaits: Iterable[Mapping[str, Any]] = ()) -> None:
+    def __init__(
+        self, host: Host, tell: Callable[..., None], awaits: Iterable[Mapping[str, Any]] = ()
+    ) -> None:
         self.host = host
         self.tell = tell
         self.acts: dict[str, list[Any]] = {}
@@ -135,7 +146,9 @@ class Staged:
     # -- pausing
 
     def _halt(self, event: Any) -> None:
-        """At a matching event, SIGSTOP this process, or block its loop until the launcher sends "go_on"."""
+        """At a matching event, SIGSTOP this process, or block its loop until the launcher sends
+        "go_on".
+        """
         for halt in self._halts:
             pattern, is_awaited = halt
             if event.fits(pattern):
@@ -144,7 +157,8 @@ class Staged:
                     self.tell("happened", event=encode(event))
                     self._hear_orders()
                 else:
-                    # Sent to this thread, which would otherwise run on until another one has handled the signal.
+                    # Sent to this thread, which would otherwise run on until another one has
+                    # handled the signal.
                     signal.raise_signal(signal.SIGSTOP)
                 return
 
@@ -169,7 +183,8 @@ class Staged:
             self.host.writes.use(StruckTransport(self))
         self.acts = acts
         for node, envelope in list(self._cut.items()):
-            if not self.is_cut(node):  # both ends learn that something was lost, as from the control plane
+            # both ends learn that something was lost, as from the control plane
+            if not self.is_cut(node):
                 del self._cut[node]
                 self.host.plane.send(envelope.endpoint, node, envelope.epoch, wire.Missed(1))
                 self._take(envelope, wire.Missed(1))
@@ -183,7 +198,9 @@ class Staged:
         )
 
     def take(self, envelope: Envelope, message: Any) -> None:
-        """Receive a message, which may be dropped, delayed or duplicated. Messages of one sender stay in order."""
+        """Receive a message, which may be dropped, delayed or duplicated. Messages of one sender
+        stay in order.
+        """
         host, node = self.host, envelope.node
         if isinstance(message, wire.Command) and wire.hint_in(message) is None:
             self._take(envelope, message)
@@ -193,7 +210,9 @@ class Staged:
             host.mark(host.node, "message_lost")
             if hasattr(message, "incarnation"):
                 kind = type(message).__name__
-                host.emit(Lost(host.now, host.node, node, kind, message.incarnation, envelope.serial))
+                host.emit(
+                    Lost(host.now, host.node, node, kind, message.incarnation, envelope.serial)
+                )
             return
         delay_s = sum(
             extra_s * (host.rng.random() if is_random else 1.0)
@@ -201,7 +220,8 @@ class Staged:
             if covers(target, node)
         )
         again = engine_of(node) != engine_of(host.node) and any(
-            covers(target, node) and host.rng.random() < share for target, share in self.acts["duplicating"]
+            covers(target, node) and host.rng.random() < share
+            for target, share in self.acts["duplicating"]
         )
         if again:
             host.mark(host.node, "message_duplicated")
@@ -214,7 +234,9 @@ class Staged:
 
 
 class StruckTransport:
-    """Wraps the host's transport to delay, truncate or fail some writes. Those get negative handles."""
+    """Wraps the host's transport to delay, truncate or fail some writes. Those get negative
+    handles.
+    """
 
     def __init__(self, staged: Staged) -> None:
         self.staged, self.inner = staged, staged.host.transport
@@ -240,7 +262,11 @@ class StruckTransport:
             strike = CUT
         layout = host.pool.layout
         tokens = copies.total * layout.page_tokens / (layout.page_bytes * len(layout.planes))
-        slow = (each for target, each in acts["slow"] if covers(target, host.node) or covers(target, self._to))
+        slow = (
+            each
+            for target, each in acts["slow"]
+            if covers(target, host.node) or covers(target, self._to)
+        )
         late_s = tokens * sum(slow)
         if strike is None and not late_s:
             return self.inner.post(peer, copies, tag)
@@ -249,7 +275,14 @@ class StruckTransport:
         if strike is not None and strike is not CUT:
             staged.tell("struck", fault=strike["fault"])
         if strike is None or strike["late_s"]:
-            host.after(late_s + (0.0 if strike is None else strike["late_s"]), self._begin, handle, peer, copies, tag)
+            host.after(
+                late_s + (0.0 if strike is None else strike["late_s"]),
+                self._begin,
+                handle,
+                peer,
+                copies,
+                tag,
+            )
             return handle
         self._failed[handle] = False
         placed = int(len(copies.nbytes) * strike["places"])
@@ -277,7 +310,9 @@ class StruckTransport:
         real = self._real(handle)
         moved = PENDING if real is None else self.inner.poll(real)
         if handle in self._failed:
-            return Progress("failed", self._failed[handle] and (real is None or moved.drained), "a staged fault")
+            return Progress(
+                "failed", self._failed[handle] and (real is None or moved.drained), "a staged fault"
+            )
         return moved
 
     def abort(self, handle: int) -> None:
@@ -302,8 +337,8 @@ class StruckTransport:
 
 
 def join(host: Host, launcher: str) -> None:
-    """Let the launcher at this control endpoint inject faults into a real engine's host. Call it in the
-    loop's thread.
+    """Let the launcher at this control endpoint inject faults into a real engine's host. Call it in
+    the loop's thread.
     """
     tell = partial(tell_launcher, host.plane, launcher)
     staged = Staged(host, tell)

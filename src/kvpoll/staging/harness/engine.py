@@ -1,7 +1,9 @@
-"""A minimal engine around one real endpoint: it takes requests through the public API and checks every byte.
+"""A minimal engine around one real endpoint: it takes requests through the public API and checks
+every byte.
 
-Prefill fills each page with a word that names its request, plane and position in the prompt, and both sides compare
-the pages at Success. A free page holds ``FREE``, which is checked before its next use, so a late write is detected.
+Prefill fills each page with a word that names its request, plane and position in the prompt, and
+both sides compare the pages at Success. A free page holds ``FREE``, which is checked before its
+next use, so a late write is detected.
 """
 
 from __future__ import annotations
@@ -27,13 +29,16 @@ ABORT_CAUSE: Final = "scripted"
 """The failure cause of a request that is aborted because of its ``Script``."""
 
 Moment = Literal["admitted", "waiting", "given"]
-"""Right after admission; at WaitingForInput, before it has pages; right after its pages were sent or published."""
+"""Right after admission; at WaitingForInput, before it has pages; right after its pages were sent
+or published.
+"""
 
 
 class Script(NamedTuple):
     """What an engine does with one request.
 
-    pages: its length. chunks: into how many ``send`` calls prefill splits it. abort_at: when this side aborts it.
+    pages: its length. chunks: into how many ``send`` calls prefill splits it. abort_at: when this
+        side aborts it.
     is_held: it never gets pages, and so stays at WaitingForInput.
     """
 
@@ -46,7 +51,8 @@ class Script(NamedTuple):
 class Ended(NamedTuple):
     """A request has reached Success or Failed on this side.
 
-    failure: None at Success. t: ``time.monotonic()``. intact: at Success, for each page, whether every byte is right.
+    failure: None at Success. t: ``time.monotonic()``. intact: at Success, for each page, whether
+        every byte is right.
     has_row: decode has the request's aux row.
     """
 
@@ -70,7 +76,9 @@ class Over(NamedTuple):
 
 
 class Pages:
-    """The allocator and the contents of a pool in host memory. order: the free list at the start; default ascending."""
+    """The allocator and the contents of a pool in host memory. order: the free list at the start;
+    default ascending.
+    """
 
     def __init__(self, pool: KVPool, order: Iterable[int] | None = None) -> None:
         layout = pool.layout
@@ -94,14 +102,18 @@ class Pages:
 
     def intact(self, pages: Sequence[int], pair: Pair) -> list[bool]:
         """For each page, whether all its planes hold what ``fill`` writes for this request."""
-        return list(map(bool, (self._words[:, pages] == self._prompt(pair, len(pages))).all(axis=(0, 2))))
+        return list(
+            map(bool, (self._words[:, pages] == self._prompt(pair, len(pages))).all(axis=(0, 2)))
+        )
 
     def written(self, pages: Sequence[int]) -> int:
         """How many of these pages have a byte that differs from ``FREE``."""
         return int((self._words[:, pages] != FREE).any(axis=(0, 2)).sum())
 
     def _prompt(self, pair: Pair, count: int) -> NDArray[np.int64]:
-        """[planes, count, 1]. Distinct for rooms below 2**31, 256 attempts, 256 planes and 65,536 pages."""
+        """[planes, count, 1]. Distinct for rooms below 2**31, 256 attempts, 256 planes and 65,536
+        pages.
+        """
         room, attempt = pair
         planes, positions = np.ix_(np.arange(len(self._words)), np.arange(count))
         words: NDArray[np.int64] = room << 32 | attempt << 24 | planes << 16 | positions
@@ -120,10 +132,12 @@ class Request:
 
 
 class Engine:
-    """Drives the requests of one endpoint; ``step`` must be called again and again, as a ``Worker`` does.
+    """Drives the requests of one endpoint; ``step`` must be called again and again, as a ``Worker``
+    does.
 
     report: receives every ``Ended``, ``Overwritten`` and ``Over``. order: see ``Pages``.
-    wrong_pages: how many pages were not intact at Success, or were found overwritten when they were allocated.
+    wrong_pages: how many pages were not intact at Success, or were found overwritten when they were
+        allocated.
     """
 
     def __init__(
@@ -139,7 +153,9 @@ class Engine:
         self.wrong_pages = 0
 
     def admit_request(self, room: int, attempt: int | None, bootstrap: str, script: Script) -> None:
-        """Admit a request. Without an attempt number it is known here as (room, 0). Prefill ignores ``bootstrap``."""
+        """Admit a request. Without an attempt number it is known here as (room, 0). Prefill ignores
+        ``bootstrap``.
+        """
         endpoint = self.endpoint
         transfer = (
             endpoint.admit(room, attempt)

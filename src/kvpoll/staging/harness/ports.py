@@ -13,8 +13,12 @@ _promised: deque[int] = deque(maxlen=1000)
 
 
 def free_port() -> int:
-    """A free loopback port below the ephemeral range, so that no client connection takes it. Raises OSError."""
-    for port in filterfalse(_promised.__contains__, random.SystemRandom().sample(range(20_000, 32_000), 100)):
+    """A free loopback port below the ephemeral range, so that no client connection takes it. Raises
+    OSError.
+    """
+    for port in filterfalse(
+        _promised.__contains__, random.SystemRandom().sample(range(20_000, 32_000), 100)
+    ):
         with socket.socket() as probe, contextlib.suppress(OSError):
             probe.bind(("127.0.0.1", port))
             _promised.append(port)

@@ -1,4 +1,6 @@
-"""A child process that serves method calls on one object, and can be paused, killed and restarted."""
+"""A child process that serves method calls on one object, and can be paused, killed
+and restarted.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +33,8 @@ class CallFailed(RuntimeError):
 class Place(NamedTuple):
     """Where a worker runs.
 
-    namespace: the pid of a process whose user and network namespaces it enters; None stays in the parent's.
+    namespace: the pid of a process whose user and network namespaces it enters; None stays in the
+        parent's.
     environment: all of its environment variables; None copies the parent's at each start.
     folder: its working directory; None is the parent's.
     log: the file to which its output is appended; None keeps the fork server's streams.
@@ -44,9 +47,11 @@ class Place(NamedTuple):
 
 
 class Worker(Child):
-    """A ``Child`` with a pipe. Results and reports share that pipe, so receive all reports before a ``call``.
+    """A ``Child`` with a pipe. Results and reports share that pipe, so receive all reports before a
+    ``call``.
 
-    name: used in errors. limit_s: the longest wait for a result or a report, or None. fork: see ``Child``.
+    name: used in errors. limit_s: the longest wait for a result or a report, or None. fork: see
+        ``Child``.
     step_s: the longest pause between two calls of the served object's ``step``.
     """
 
@@ -63,22 +68,31 @@ class Worker(Child):
         self.pipe: Connection | None = None
 
     def start(self, build: Callable[..., Any], *arguments: Any, explains: bool = False) -> None:
-        """Start a process that calls ``build(report, *arguments)``, without waiting for it. Everything is pickled.
+        """Start a process that calls ``build(report, *arguments)``, without waiting for it.
+        Everything is pickled.
 
-        If ``build`` returns None, the process ends. Otherwise it serves calls on the returned object until the pipe is
-        closed. If the object has them, its ``step`` runs between calls and its ``close`` at the end.
+        If ``build`` returns None, the process ends. Otherwise it serves calls on the returned
+        object until the pipe is closed. If the object has them, its ``step`` runs between calls and
+        its ``close`` at the end.
 
         explains: an exception in ``build`` or ``step`` becomes the failure of the next call.
         """
         self.connect(_serve_or_explain if explains else _serve, self.step_s, build, arguments)
 
     def connect(self, main: Callable[..., None], *arguments: Any) -> None:
-        """Start a process that calls ``main(pipe, *arguments)``, for an exchange that is not made of calls."""
-        ends = _socket.socketpair()  # the fuzzer replaces the ``socket`` module's, which ``Pipe`` would use
+        """Start a process that calls ``main(pipe, *arguments)``, for an exchange that is not made
+        of calls.
+        """
+        # the fuzzer replaces the ``socket`` module's, which ``Pipe`` would use
+        ends = _socket.socketpair()
         for end in ends:
             end.setblocking(True)
         self.pipe, theirs = (Connection(end.detach()) for end in ends)
-        place = self.place if self.fork else self.place._replace(environment=dict(self.place.environment or os.environ))
+        place = (
+            self.place
+            if self.fork
+            else self.place._replace(environment=dict(self.place.environment or os.environ))
+        )
         with theirs:
             self.begin(place.log, _run, theirs, place, main, arguments)
 
@@ -89,12 +103,16 @@ class Worker(Child):
             self.pipe.send(message)
 
     def post(self, method: str, *arguments: Any) -> None:
-        """Call a method without waiting, unless the process is down. An exception in the method ends the process."""
+        """Call a method without waiting, unless the process is down. An exception in the method
+        ends the process.
+        """
         if self.pipe is not None:
             self.pipe.send((method, arguments, {}, False))
 
     def call(self, method: str, /, *arguments: Any, **named: Any) -> Any:
-        """Call a method and return its result. Raises CallFailed if the method raises, and what ``receive`` does."""
+        """Call a method and return its result. Raises CallFailed if the method raises, and what
+        ``receive`` does.
+        """
         self.send((method, arguments, named, True))
         result = self.receive(method)
         if isinstance(result, Exception):
@@ -102,11 +120,16 @@ class Worker(Child):
         return result
 
     def expect(self, method: str, /, *arguments: Any, **named: Any) -> Any:
-        """``call`` in a conformance suite: it is an AssertionError if the method raises, blocks or ends the process."""
+        """``call`` in a conformance suite: it is an AssertionError if the method raises, blocks or
+        ends the process.
+        """
         try:
             return self.call(method, *arguments, **named)
         except TimeoutError:
-            problem = f"{method} did not return within {self.limit_s:g} s: the {self.name} blocks its caller"
+            problem = (
+                f"{method} did not return within {self.limit_s:g} s: "
+                f"the {self.name} blocks its caller"
+            )
         except CallFailed as error:
             problem = f"{self.name} raised {error.traceback.splitlines()[-1]}\n{error.traceback}"
         except WorkerEnded as error:
@@ -114,15 +137,21 @@ class Worker(Child):
         raise AssertionError(problem)
 
     def receive(self, during: str = "its start") -> Any:
-        """The next report. Raises TimeoutError after ``limit_s``, or WorkerEnded; both name ``during``."""
+        """The next report. Raises TimeoutError after ``limit_s``, or WorkerEnded; both name
+        ``during``.
+        """
         assert self.pipe is not None, f"the {self.name} is down"
         if self.limit_s is not None and not self.pipe.poll(self.limit_s):
-            raise TimeoutError(f"the {self.name} sent nothing for {self.limit_s:g} s during {during}")
+            raise TimeoutError(
+                f"the {self.name} sent nothing for {self.limit_s:g} s during {during}"
+            )
         try:
             return self.pipe.recv()
         except (EOFError, OSError):
             self.wait(END_LIMIT_S)
-            raise WorkerEnded(f"the {self.name} has ended with status {self.status} during {during}") from None
+            raise WorkerEnded(
+                f"the {self.name} has ended with status {self.status} during {during}"
+            ) from None
 
     def disconnect(self) -> None:
         """Close the pipe. A process that serves calls then closes its object and ends."""
@@ -139,14 +168,17 @@ class Worker(Child):
 def enter_namespace(holder: int) -> None:
     """Move this process into the user and network namespaces of the process ``holder``.
 
-    Raises OSError if the kernel refuses, as it does for the user namespace once a process has a second thread.
+    Raises OSError if the kernel refuses, as it does for the user namespace once a process has a
+    second thread.
     """
     for kind in ("user", "net"):
         theirs = Path(f"/proc/{holder}/ns/{kind}")
         if not theirs.samefile(f"/proc/self/ns/{kind}"):
             with theirs.open("rb") as namespace:
                 if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
-                    raise OSError(ctypes.get_errno(), f"cannot enter the {kind} namespace of process {holder}")
+                    raise OSError(
+                        ctypes.get_errno(), f"cannot enter the {kind} namespace of process {holder}"
+                    )
 
 
 def failure(during: str, error: BaseException) -> CallFailed:
@@ -156,7 +188,9 @@ def failure(during: str, error: BaseException) -> CallFailed:
     return failed
 
 
-def _run(pipe: Connection, place: Place, main: Callable[..., None], arguments: tuple[Any, ...]) -> None:
+def _run(
+    pipe: Connection, place: Place, main: Callable[..., None], arguments: tuple[Any, ...]
+) -> None:
     """The main function of a worker's process."""
     try:
         if place.namespace is not None:
@@ -171,7 +205,9 @@ def _run(pipe: Connection, place: Place, main: Callable[..., None], arguments: t
         raise
 
 
-def _serve(pipe: Connection, step_s: float, build: Callable[..., Any], arguments: tuple[Any, ...]) -> None:
+def _serve(
+    pipe: Connection, step_s: float, build: Callable[..., Any], arguments: tuple[Any, ...]
+) -> None:
     served = build(pipe.send, *arguments)
     while served is not None:
         wait_s = step_s

@@ -1,4 +1,6 @@
-"""GPU memory from the allocator that the engine takes its KV cache from. NVLink and RDMA cannot reach every kind."""
+"""GPU memory from the allocator that the engine takes its KV cache from. NVLink and RDMA cannot
+reach every kind.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +14,17 @@ from kvpoll.engines import library_settings
 from kvpoll.spec.source import BadInput
 
 KINDS: Final = ("torch", "mooncake-nvlink", "mooncake-barex", "vllm-cumem", "vllm-extensible")
-SGLANG_POOLS: Final = {"true": "mooncake-nvlink", "NVLINK": "mooncake-nvlink", "BAREX": "mooncake-barex"}
+SGLANG_POOLS: Final = {
+    "true": "mooncake-nvlink",
+    "NVLINK": "mooncake-nvlink",
+    "BAREX": "mooncake-barex",
+}
 
 
 def default_kind(engine: str, transport: str) -> str:
-    """The kind that the installed engine chooses without further flags. The GPU must be selected."""
+    """The kind that the installed engine chooses without further flags. The GPU must
+    be selected.
+    """
     if engine == "sglang":
         pool = os.environ.get("SGLANG_MOONCAKE_CUSTOM_MEM_POOL", "")
         return SGLANG_POOLS.get(pool) or SGLANG_POOLS.get(pool.lower(), "torch")
@@ -26,14 +34,20 @@ def default_kind(engine: str, transport: str) -> str:
     if not hasattr(driver, "imex_channel_available"):
         raise BadInput("this vLLM's choice of an allocator is not known; name it with --memory")
     handles = _handle_types(transport)
-    is_off = (handles and not driver.imex_channel_available()) or driver.vmm_unavailable_reason(handles)
+    is_off = (handles and not driver.imex_channel_available()) or driver.vmm_unavailable_reason(
+        handles
+    )
     return "torch" if is_off else "vllm-extensible"
 
 
-def allocate(torch: Any, kind: str, transport: str, device: str, shape: tuple[int, ...]) -> tuple[list[Any], object]:
-    """A tensor of bytes for each plane, and what must live as long as they do. shape: begins with the planes.
+def allocate(
+    torch: Any, kind: str, transport: str, device: str, shape: tuple[int, ...]
+) -> tuple[list[Any], object]:
+    """A tensor of bytes for each plane, and what must live as long as they do. shape: begins with
+    the planes.
 
-    Each is an allocation of its own, except in vLLM's extensible cache. Raises BadInput if the allocator is missing.
+    Each is an allocation of its own, except in vLLM's extensible cache. Raises BadInput if the
+    allocator is missing.
     """
     nbytes = math.prod(shape)
     try:
@@ -54,11 +68,19 @@ def allocate(torch: Any, kind: str, transport: str, device: str, shape: tuple[in
         else:
             owner, scope = None, torch.cuda.device(device)
     except ImportError as error:
-        raise BadInput(f"{kind} memory: {error}; run this in the server's environment, or change --memory") from None
+        raise BadInput(
+            f"{kind} memory: {error}; run this in the server's environment, or change --memory"
+        ) from None
     with scope:
-        return [torch.empty(shape[1:], dtype=torch.uint8, device=device) for _ in range(shape[0])], owner
+        return [
+            torch.empty(shape[1:], dtype=torch.uint8, device=device) for _ in range(shape[0])
+        ], owner
 
 
 def _handle_types(transport: str) -> int:
     """What the vLLM adapter asks for: only NIXL exports fabric handles."""
-    return int(import_module("vllm.utils.vmm_driver").MEM_HANDLE_TYPE_FABRIC) if transport == "nixl" else 0
+    return (
+        int(import_module("vllm.utils.vmm_driver").MEM_HANDLE_TYPE_FABRIC)
+        if transport == "nixl"
+        else 0
+    )

@@ -1,4 +1,6 @@
-"""The speed of a path without kvpoll's protocol, planning and threads. One side is the target, the other measures."""
+"""The speed of a path without kvpoll's protocol, planning and threads. One side is the target, the
+other measures.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ from kvpoll.staging.qualification.pages import PLANES
 
 
 class BareLibrary:
-    """One call of NIXL or Mooncake for a range in each plane, through the agent that an idle endpoint has made."""
+    """One call of NIXL or Mooncake for a range in each plane, through the agent that an idle
+    endpoint has made.
+    """
 
     def __init__(self, transport: TwoPathTransport, planes: list[int], nbytes: int) -> None:
         self._transport, self._planes, self._nbytes = transport, planes, nbytes
@@ -26,7 +30,13 @@ class BareLibrary:
         """What the other side passes to ``seconds``."""
         transport = self._transport
         descriptor = transport.descriptor_of[transport.agent]
-        return [descriptor, transport.node, transport.epoch, transport.regions[0].kind, self._planes]
+        return [
+            descriptor,
+            transport.node,
+            transport.epoch,
+            transport.regions[0].kind,
+            self._planes,
+        ]
 
     def progress(self) -> bool:
         """Drive a target that has no thread of its own. Returns whether it is one."""
@@ -41,7 +51,11 @@ class BareLibrary:
         size, is_read = self._nbytes // PLANES, way != "writes"
         here = Side(np.array([0]), np.array(self._planes), transport.regions[0].kind == "cuda")
         there = Side(np.array([0]), np.array(planes), kind == "cuda")
-        agent = transport.reading_agent(max(transport.agents), way == "reads") if is_read else transport.agent
+        agent = (
+            transport.reading_agent(max(transport.agents), way == "reads")
+            if is_read
+            else transport.agent
+        )
         began_s = time.perf_counter()
         ticket = agent.start(body, Part(here, there, np.full(PLANES, size)), is_read)
         while not agent.landed(ticket):

@@ -1,7 +1,7 @@
 """The checks of one pair of devices: bytes, path, speed, and faults in the middle of a transfer.
 
-After a fault, each side overwrites its pages as soon as its endpoint calls them free. Then the paused process goes on,
-and whatever still arrives in decode's pages is a late write.
+After a fault, each side overwrites its pages as soon as its endpoint calls them free. Then the
+paused process goes on, and whatever still arrives in decode's pages is a late write.
 """
 
 from __future__ import annotations
@@ -22,7 +22,9 @@ ATTEMPTS: Final = 5
 """How often a fault is tried that comes after the last byte."""
 
 WATCH_S: Final = 0.5
-"""How long decode's pages are watched after prefill is done with a failed request, beyond a transfer's duration."""
+"""How long decode's pages are watched after prefill is done with a failed request, beyond a
+transfer's duration.
+"""
 
 DECODE_PAUSE_S: Final = 2.0
 TRAFFIC_SHARE_MIN: Final = 0.05
@@ -35,7 +37,9 @@ PROTECTIONS: Final = {
 
 
 class Outcome(NamedTuple):
-    """How a request has ended on decode. wrong: bytes, after Success. arrived: bytes, just after the fault."""
+    """How a request has ended on decode. wrong: bytes, after Success. arrived: bytes, just after
+    the fault.
+    """
 
     failure: str | None
     wrong: int
@@ -45,12 +49,16 @@ class Outcome(NamedTuple):
 
 
 class Checks:
-    """The checks, which run in order. Each returns its note, or raises Failed, or Skipped if it has shown nothing.
+    """The checks, which run in order. Each returns its note, or raises Failed, or Skipped if it has
+    shown nothing.
 
-    devices: prefill's and decode's. mib: the size of a request. figures: what has been measured, for the report.
+    devices: prefill's and decode's. mib: the size of a request. figures: what has been measured,
+    for the report.
     """
 
-    def __init__(self, prefill: Call, decode: Call, devices: tuple[str, str], mib: int, limit_s: float) -> None:
+    def __init__(
+        self, prefill: Call, decode: Call, devices: tuple[str, str], mib: int, limit_s: float
+    ) -> None:
         self._prefill, self._decode = prefill, decode
         self._devices, self._mib, self._limit_s = devices, mib, limit_s
         self._rooms = itertools.count(1)
@@ -71,13 +79,20 @@ class Checks:
         self._start_prefill()
         self._decode("start", self._devices[1], self._mib)
         prefill, decode = self._prefill("facts"), self._decode("facts")
-        ends = " to ".join(f"{each['address']} ({each['memory']} memory)" for each in (prefill, decode))
+        ends = " to ".join(
+            f"{each['address']} ({each['memory']} memory)" for each in (prefill, decode)
+        )
         try:
             self._transfer()
         except Failed as error:
-            advice = "Each host must reach the other's address, which the options host and advertise set"
-            raise Failed(f"{ends}: {error}" + f". {advice}" * bool(self._decode("failure"))) from None
-        self._free_bytes = self._prefill("facts")["free"]  # after a transfer, which makes the library allocate
+            advice = (
+                "Each host must reach the other's address, which the options host and advertise set"
+            )
+            raise Failed(
+                f"{ends}: {error}" + f". {advice}" * bool(self._decode("failure"))
+            ) from None
+        # after a transfer, which makes the library allocate
+        self._free_bytes = self._prefill("facts")["free"]
         return f"{ends}: {self._mib} MiB are right, and no other page has changed"
 
     def _path(self) -> str:
@@ -86,25 +101,48 @@ class Checks:
         self._transfer()
         nbytes, used, is_tcp = self._mib << 20, [], True
         for side, old in zip(sides, before, strict=True):
-            shares = {name: (count - old.get(name, count)) / nbytes for name, count in side("traffic").items()}
-            used.append(", ".join(name for name, share in shares.items() if share >= TRAFFIC_SHARE_MIN) or "no NIC")
-            is_tcp &= sum(share for name, share in shares.items() if not name.endswith("(RDMA)")) >= 1
+            shares = {
+                name: (count - old.get(name, count)) / nbytes
+                for name, count in side("traffic").items()
+            }
+            used.append(
+                ", ".join(name for name, share in shares.items() if share >= TRAFFIC_SHARE_MIN)
+                or "no NIC"
+            )
+            is_tcp &= (
+                sum(share for name, share in shares.items() if not name.endswith("(RDMA)")) >= 1
+            )
         protection, way, reason = self._decode("path")
         self.figures |= {"protection": protection, "way": way, "is_tcp": is_tcp}
         if protection and way in FALLBACKS:
             taken = "kvpoll's tcp" if way == "tcp" else "RDMA"
-            raise Skipped(f"{used[0]} to {used[1]} over {taken}, since the library's own link is unusable: {reason}")
-        how = f"{PROTECTIONS[protection]} ({reason})" if protection else "decode receives, and can refuse late bytes"
+            raise Skipped(
+                f"{used[0]} to {used[1]} over {taken}, since the library's own link is unusable: "
+                f"{reason}"
+            )
+        how = (
+            f"{PROTECTIONS[protection]} ({reason})"
+            if protection
+            else "decode receives, and can refuse late bytes"
+        )
         return f"{used[0]} to {used[1]}; {how}"
 
     def _speed(self) -> str:
         way = self.figures["way"]
         is_read = way in ("reads", "rdma_reads")
         caller, target = (self._decode, self._prefill) if is_read else (self._prefill, self._decode)
-        rounds = [(caller("bare_seconds", target("bare_target", way), way), self._transfer()) for _ in range(ROUNDS)]
-        bare, own = ((self._mib << 20) / statistics.median(each) / 1e9 for each in zip(*rounds, strict=True))
+        rounds = [
+            (caller("bare_seconds", target("bare_target", way), way), self._transfer())
+            for _ in range(ROUNDS)
+        ]
+        bare, own = (
+            (self._mib << 20) / statistics.median(each) / 1e9 for each in zip(*rounds, strict=True)
+        )
         self.figures |= {"gb_per_s": own, "bare_gb_per_s": bare}
-        return f"{own:.3g} GB/s; the bare {'socket' if way == 'tcp' else 'library'} has {bare:.3g} GB/s"
+        return (
+            f"{own:.3g} GB/s; the bare {'socket' if way == 'tcp' else 'library'} has {bare:.3g} "
+            "GB/s"
+        )
 
     # -- faults
 
@@ -115,13 +153,18 @@ class Checks:
             time.sleep(WATCH_S + self._transfer_s)
             if late := self._decode("late_bytes"):
                 raise Failed(
-                    f"late write: about {late:,} bytes arrived in pages that were free; do not serve on this path"
+                    f"late write: about {late:,} bytes arrived in pages that were free; "
+                    "do not serve on this path"
                 )
             self._recover()
             if 0 < outcome.arrived < self._mib << 20:
                 share = 100 * outcome.arrived // (self._mib << 20)
-                return f"at {share}% of the bytes; pages back in {outcome.took_s:.1f} s; no late write"
-        raise Skipped(f"no late write, but the fault came after the last byte {ATTEMPTS} times; raise --mib")
+                return (
+                    f"at {share}% of the bytes; pages back in {outcome.took_s:.1f} s; no late write"
+                )
+        raise Skipped(
+            f"no late write, but the fault came after the last byte {ATTEMPTS} times; raise --mib"
+        )
 
     def _abort(self) -> Outcome:
         outcome = self._finish(aborts=True)
@@ -136,7 +179,9 @@ class Checks:
         return outcome
 
     def _pause_decode(self) -> Outcome:
-        """Prefill gives up and may reuse its pages. A decode that reads them afterwards must not report Success."""
+        """Prefill gives up and may reuse its pages. A decode that reads them afterwards must not
+        report Success.
+        """
         self._decode("pause")
         self._prefill("reclaim", DECODE_PAUSE_S)
         self._decode("resume")
@@ -151,14 +196,17 @@ class Checks:
         return outcome
 
     def _memory(self) -> str:
-        """A real prefill fills its GPU, so it cannot restart while decode keeps its predecessor's cache mapped."""
+        """A real prefill fills its GPU, so it cannot restart while decode keeps its predecessor's
+        cache mapped.
+        """
         until_s = time.monotonic() + self._limit_s
         while (lost_mib := (self._free_bytes - self._prefill("facts")["free"]) >> 20) >= self._mib:
             if time.monotonic() > until_s:
                 raise Failed(
-                    f"{lost_mib:,} MiB of the killed prefill's GPU memory are still allocated, so a server could not "
-                    "restart before its decodes; use NIXL 1.5 or later without UCX's cache, or give up NVLink with the "
-                    "transport option keep_mappings=false; and keep other processes off this GPU"
+                    f"{lost_mib:,} MiB of the killed prefill's GPU memory are still allocated, so "
+                    "a server could not restart before its decodes; use NIXL 1.5 or later "
+                    "without UCX's cache, or give up NVLink with the transport option "
+                    "keep_mappings=false; and keep other processes off this GPU"
                 )
             time.sleep(0.2)
         return "the killed prefill's GPU memory is free again"
@@ -191,17 +239,24 @@ class Checks:
         """Start a transfer, and return in its middle."""
         self._send(waits=False)
         if not self._decode("await_first_bytes"):
-            raise Failed(f"a transfer has stopped before the fault: {self._decode('failure') or 'no byte arrived'}")
+            raise Failed(
+                "a transfer has stopped before the fault: "
+                f"{self._decode('failure') or 'no byte arrived'}"
+            )
 
     def _transfer(self, attempts: int = 1) -> float:
-        """Move one request and compare its bytes. Returns the seconds from prefill's ``send`` to its Success."""
+        """Move one request and compare its bytes. Returns the seconds from prefill's ``send`` to
+        its Success.
+        """
         for _ in range(attempts):
             self._transfer_s = self._send(waits=True)
             failure = self._finish().failure
             self._reclaim_source()
             if failure is None:
                 return self._transfer_s
-        raise Failed(f"a transfer without a fault has failed: {failure}; see the logs in the report")
+        raise Failed(
+            f"a transfer without a fault has failed: {failure}; see the logs in the report"
+        )
 
     def _recover(self) -> None:
         """The first request after a restart may still be sent to the process that was killed."""
@@ -211,7 +266,8 @@ class Checks:
         outcome = Outcome(**self._decode("finish", aborts))
         if outcome.wrong:
             raise Failed(
-                f"{outcome.wrong:,} bytes in {self._devices[1]} are wrong after Success; do not serve on this path"
+                f"{outcome.wrong:,} bytes in {self._devices[1]} are wrong after Success; "
+                "do not serve on this path"
             )
         if not outcome.is_free:
             has_no_fence = self.figures.get("protection") == "grants"
@@ -221,10 +277,14 @@ class Checks:
                 else "see the logs in the report"
             )
             raise Failed(
-                f"decode's pages are still held {self._limit_s:g} s after its failure ({outcome.failure}); {advice}"
+                f"decode's pages are still held {self._limit_s:g} s after its failure "
+                f"({outcome.failure}); {advice}"
             )
         return outcome
 
     def _reclaim_source(self) -> None:
         if not self._prefill("reclaim", self._limit_s):
-            raise Failed(f"prefill's pages are still held after {self._limit_s:g} s; see the logs in the report")
+            raise Failed(
+                f"prefill's pages are still held after {self._limit_s:g} s; "
+                "see the logs in the report"
+            )

@@ -1,4 +1,5 @@
-"""The connection over which decode's host calls prefill's side. Both prove that they know the secret.
+"""The connection over which decode's host calls prefill's side. Both prove that they know the
+secret.
 
 Messages are MessagePack, never pickles. They are not encrypted, like the KV itself.
 """
@@ -37,14 +38,20 @@ class Lost(Exception):
 
 
 class Link:
-    """One end of the connection. Decode's is a ``Call``. handshake: its two challenges, in this end's order."""
+    """One end of the connection. Decode's is a ``Call``. handshake: its two challenges, in this
+    end's order.
+    """
 
-    def __init__(self, opened: socket.socket, secret: bytes, *handshake: Callable[[Connection, bytes], None]) -> None:
+    def __init__(
+        self, opened: socket.socket, secret: bytes, *handshake: Callable[[Connection, bytes], None]
+    ) -> None:
         with opened:
             opened.settimeout(None)
             keep_alive(opened)
             opened.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 3 * HANDSHAKE_LIMIT_S, 0))
+            opened.setsockopt(
+                socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", 3 * HANDSHAKE_LIMIT_S, 0)
+            )
             self._connection = Connection(opened.detach())
         for challenge in handshake:
             challenge(self._connection, secret)
@@ -94,9 +101,13 @@ def accept(address: Address, secret: bytes, warn: Callable[[str], None]) -> Link
                 except REFUSALS:
                     warn(f"refused a connection from {origin[0]} that does not have this secret")
     except TimeoutError:
-        raise BadInput(f"decode's host has not connected to {address} in {MEETING_LIMIT_S:g} s; {ADVICE}") from None
+        raise BadInput(
+            f"decode's host has not connected to {address} in {MEETING_LIMIT_S:g} s; {ADVICE}"
+        ) from None
     except OSError as error:
-        raise BadInput(f"cannot listen on {address}: {error.strerror}; choose another --port") from None
+        raise BadInput(
+            f"cannot listen on {address}: {error.strerror}; choose another --port"
+        ) from None
 
 
 def connect(address: Address, secret: bytes) -> Link:
@@ -113,6 +124,10 @@ def connect(address: Address, secret: bytes) -> Link:
     try:
         return Link(opened, secret, answer_challenge, deliver_challenge)
     except AuthenticationError:
-        raise BadInput(f"{address} rejects this secret; give both hosts the same --secret-file") from None
+        raise BadInput(
+            f"{address} rejects this secret; give both hosts the same --secret-file"
+        ) from None
     except REFUSALS:
-        raise BadInput(f"{address} does not answer as `kvpoll doctor --hosts`; choose another --port") from None
+        raise BadInput(
+            f"{address} does not answer as `kvpoll doctor --hosts`; choose another --port"
+        ) from None

@@ -1,4 +1,6 @@
-"""The KV memory of a test process, on the host or a GPU. It is filled and compared where it lies."""
+"""The KV memory of a test process, on the host or a GPU. It is filled and compared where
+it lies.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ PAGE_BYTES: Final = 64 << 10
 """In one plane, so that a page is 1 MiB over all planes."""
 
 MARK_STRIDE: Final = 4 << 10
-"""One byte in this many is a *mark*. Clearing or counting the marks is much faster than a transfer."""
+"""One byte in this many is a *mark*. Clearing or counting the marks is much faster than
+a transfer.
+"""
 
 SHIFTS: Final = 4093
 """Each plane of each request holds the same random bytes, shifted by one of this many distances."""
@@ -27,15 +31,21 @@ SHIFTS: Final = 4093
 class Pages:
     """A pool, and the scattered pages in it that every request uses. No byte of a request is zero.
 
-    device: "cpu" or "cuda:N". count: pages of a request. seed: for their order. allocate: returns the planes of a shape
-    on the GPU, which is selected. addresses: of the planes. Raises BadInput.
+    device: "cpu" or "cuda:N". count: pages of a request. seed: for their order. allocate: returns
+    the planes of a shape on the GPU, which is selected. addresses: of the planes. Raises BadInput.
     """
 
-    def __init__(self, device: str, count: int, seed: int, allocate: Callable[[Any, Any], list[Any]]) -> None:
+    def __init__(
+        self, device: str, count: int, seed: int, allocate: Callable[[Any, Any], list[Any]]
+    ) -> None:
         shape = PLANES, count + count // 4 + 1, PAGE_BYTES
-        layout = Layout(tuple(range(PLANES // 2)), shape[1], 64, heads=8, head_dim=128, dtype="uint8", rows=4)
+        layout = Layout(
+            tuple(range(PLANES // 2)), shape[1], 64, heads=8, head_dim=128, dtype="uint8", rows=4
+        )
         order = np.random.default_rng(seed).permutation(layout.pages)
-        random = np.frombuffer(hashlib.shake_128().digest(count * PAGE_BYTES + SHIFTS), np.uint8).clip(1)
+        random = np.frombuffer(
+            hashlib.shake_128().digest(count * PAGE_BYTES + SHIFTS), np.uint8
+        ).clip(1)
         self.numbers: list[int] = order[:count].tolist()
         arrays: list[Any] = [order[:count], order[count:], random]
         self._torch = None if device == "cpu" else torch_with_cuda(device)
@@ -56,7 +66,10 @@ class Pages:
     def _select(self, torch: Any, device: str) -> None:
         index = torch.device(device).index
         if index >= torch.cuda.device_count():
-            raise BadInput(f"torch sees {torch.cuda.device_count()} GPUs, so there is no {device}; change --devices")
+            raise BadInput(
+                f"torch sees {torch.cuda.device_count()} GPUs, so there is no {device}; "
+                "change --devices"
+            )
         torch.cuda.set_device(index)
 
     def free_bytes(self) -> int | None:
@@ -73,7 +86,8 @@ class Pages:
     def wrong_bytes(self, room: int) -> int:
         """How many bytes differ from those of a request, or from zero outside its pages."""
         return sum(
-            self._nonzero(plane[self._used] != self._expected(room, number)) + self._nonzero(plane[self._others])
+            self._nonzero(plane[self._used] != self._expected(room, number))
+            + self._nonzero(plane[self._others])
             for number, plane in enumerate(self._planes)
         )
 

@@ -20,7 +20,9 @@ from kvpoll.staging.qualification.pages import Pages
 from kvpoll.staging.qualification.server import Server
 
 NUMBERS: Final = {"drain_timeout_s": 1, "heartbeat_interval_s": 0.5, "heartbeat_max_silent": 60}
-"""Shorter waits than the defaults. They change when pages return, but not the proof that is needed."""
+"""Shorter waits than the defaults. They change when pages return, but not the proof that
+is needed.
+"""
 
 PORTS: Final = ("link", "bootstrap", "prefill", "decode", "socket")
 """What listens at consecutive ports."""
@@ -30,8 +32,8 @@ PORTS: Final = ("link", "bootstrap", "prefill", "decode", "socket")
 class Setup:
     """What a host's own command line decides.
 
-    host: its address in ``--hosts``. first_port: of ``PORTS``, or 0 for any. limit_s: of each wait. memory: one of
-    ``allocators.KINDS``, or None for the engine's default.
+    host: its address in ``--hosts``. first_port: of ``PORTS``, or 0 for any. limit_s: of each wait.
+    memory: one of ``allocators.KINDS``, or None for the engine's default.
     """
 
     role: str
@@ -53,7 +55,9 @@ class Setup:
 
 
 class Rank:
-    """What a ``Worker`` serves. It reports its bootstrap address, or "" on decode, when it is ready."""
+    """What a ``Worker`` serves. It reports its bootstrap address, or "" on decode, when it is
+    ready.
+    """
 
     def __init__(self, report: Callable[[str], None], setup: Setup, device: str, mib: int) -> None:
         sys.setswitchinterval(options.SWITCH_S)
@@ -72,11 +76,15 @@ class Rank:
     def _allocate(self, torch: Any, shape: tuple[int, ...]) -> list[Any]:
         setup = self._setup
         self._memory = setup.memory or allocators.default_kind(setup.server.engine, setup.transport)
-        planes, self._allocator = allocators.allocate(torch, self._memory, setup.transport, self._device, shape)
+        planes, self._allocator = allocators.allocate(
+            torch, self._memory, setup.transport, self._device, shape
+        )
         return planes
 
     def _settings(self, setup: Setup) -> tuple[Settings, str]:
-        """The server's settings with short timeouts, and the address of the bootstrap server that prefill starts."""
+        """The server's settings with short timeouts, and the address of the bootstrap server that
+        prefill starts.
+        """
         given = {**setup.server.options, "numbers": dict(NUMBERS), "trace": None}
         given["port"] = setup.first_port and (given.get("port") or setup.port(setup.role))
         token, own, routed = options.read(given, "token"), "", ""
@@ -84,15 +92,26 @@ class Rank:
             token = hashlib.sha256(b"kvpoll doctor" + setup.secret).hexdigest()
         if self._is_prefill:
             listens, reachable = options.bootstrap_hosts(given)
-            self._server = BootstrapServer(load(), load().profile(REFERENCE), listens, setup.port("bootstrap"), token)
+            self._server = BootstrapServer(
+                load(), load().profile(REFERENCE), listens, setup.port("bootstrap"), token
+            )
             own = str(Address(reachable, self._server.start().port))
-            # vLLM's prefill names the address in its response. SGLang's router names the host of its own list.
-            routed = own if setup.server.engine == "vllm" else str(Address(setup.host, self._server.port))
+            # vLLM's prefill names the address in its response. SGLang's router names the host of
+            # its own list.
+            routed = (
+                own
+                if setup.server.engine == "vllm"
+                else str(Address(setup.host, self._server.port))
+            )
         settings = options.settings(given, self._pages.pool, own, "doctor")
-        return replace(settings, token=token, secret=settings.secret if setup.server.source else setup.secret), routed
+        return replace(
+            settings, token=token, secret=settings.secret if setup.server.source else setup.secret
+        ), routed
 
     def facts(self) -> dict[str, Any]:
-        """The address that this rank advertises, the kind of its memory, and the free memory of its GPU."""
+        """The address that this rank advertises, the kind of its memory, and the free memory of its
+        GPU.
+        """
         settings = self._endpoint.settings
         return {
             "address": settings.advertise or settings.host,
@@ -144,7 +163,8 @@ class Rank:
         return cause
 
     def finish(self, aborts: bool) -> dict[str, Any]:
-        """Await the end of decode's request, and reuse its pages at the first moment that this is allowed.
+        """Await the end of decode's request, and reuse its pages at the first moment that this is
+        allowed.
 
         Returns the fields of ``checks.Outcome``.
         """
@@ -153,10 +173,20 @@ class Rank:
             transfer.abort()
         arrived, poll = self._pages.written_bytes(), self._wait(KVPoll.Success)
         wrong = self._pages.wrong_bytes(self._room) if poll is KVPoll.Success else 0
-        failure = None if poll is KVPoll.Success else transfer.failure or f"no end within {self._limit_s:g} s"
+        failure = (
+            None
+            if poll is KVPoll.Success
+            else transfer.failure or f"no end within {self._limit_s:g} s"
+        )
         is_free = self.reclaim(self._limit_s)
         took_s = time.monotonic() - began_s
-        return {"failure": failure, "wrong": wrong, "is_free": is_free, "arrived": arrived, "took_s": took_s}
+        return {
+            "failure": failure,
+            "wrong": wrong,
+            "is_free": is_free,
+            "arrived": arrived,
+            "took_s": took_s,
+        }
 
     def reclaim(self, limit_s: float) -> bool:
         """End the request, and overwrite its pages once they are free. Returns whether they are."""
@@ -173,19 +203,29 @@ class Rank:
     # -- the path
 
     def path(self) -> list[str]:
-        """Decode's protection from the prefill rank, the way that the bytes have taken, and the reason for it."""
+        """Decode's protection from the prefill rank, the way that the bytes have taken, and the
+        reason for it.
+        """
         host = self._endpoint.host
         protection, reason, _ = host.data_path(*next(iter(host.lookups.features)))
-        taken = next(iter(self._endpoint.health().get("paths", {}).values()), {"way": "tcp", "reason": reason})
+        taken = next(
+            iter(self._endpoint.health().get("paths", {}).values()),
+            {"way": "tcp", "reason": reason},
+        )
         return [protection, taken["way"], taken["reason"] if taken["way"] in FALLBACKS else reason]
 
     def _bare_of(self, way: str) -> BareLibrary | BareSocket:
-        """A library that kvpoll has stopped using is not called: its read may be emulated, or stale."""
+        """A library that kvpoll has stopped using is not called: its read may be emulated, or
+        stale.
+        """
         if way != "tcp":
             return BareLibrary(self._endpoint.host.transport, self._pages.addresses, self._nbytes)
         settings = self._endpoint.settings
         self._socket = self._socket or BareSocket(
-            settings.host, settings.advertise or settings.host, self._setup.port("socket"), self._nbytes
+            settings.host,
+            settings.advertise or settings.host,
+            self._setup.port("socket"),
+            self._nbytes,
         )
         return self._socket
 

@@ -1,4 +1,6 @@
-"""One host's part in a qualification: it describes the host, and starts, pauses and kills its own test process."""
+"""One host's part in a qualification: it describes the host, and starts, pauses and kills its own
+test process.
+"""
 
 from __future__ import annotations
 
@@ -39,17 +41,25 @@ class Side:
     def __init__(self, setup: Setup, folder: Path) -> None:
         self._setup, self._log = setup, folder / f"{setup.role}.log"
         self._log.touch()
-        self._worker = Worker("test process", Place(log=self._log), 2 * setup.limit_s + START_LIMIT_S)
+        self._worker = Worker(
+            "test process", Place(log=self._log), 2 * setup.limit_s + START_LIMIT_S
+        )
 
     def __call__(self, method: str, *arguments: Any) -> Any:
         role = self._setup.role
         if method not in (*OWN_CALLS, *RANK_CALLS):
             raise Failed(f"{role} has no call {method!r}; install the same kvpoll on both hosts")
         try:
-            return getattr(self, method)(*arguments) if method in OWN_CALLS else self._worker.call(method, *arguments)
+            return (
+                getattr(self, method)(*arguments)
+                if method in OWN_CALLS
+                else self._worker.call(method, *arguments)
+            )
         except WorkerEnded as error:
             last = "".join(self._lines()[-1:])
-            raise Failed(f"{role}: {last.split(': ', 2)[-1] if last.startswith('kvpoll: ') else error}") from None
+            raise Failed(
+                f"{role}: {last.split(': ', 2)[-1] if last.startswith('kvpoll: ') else error}"
+            ) from None
         except (RuntimeError, TimeoutError) as error:
             raise Failed(f"{role}: {error}") from None
 
@@ -67,15 +77,23 @@ class Side:
             "options": setup.server.options.get("options", {}),
             "engine": setup.server.engine,
             "server_options": setup.server.options,
-            "devices": list(setup.devices) or [f"cuda:{index}" for index in range(len(gpus))] or ["cpu"],
+            "devices": list(setup.devices)
+            or [f"cuda:{index}" for index in range(len(gpus))]
+            or ["cpu"],
             "gpus": gpus,
             "rdma": {name: "up" if name in active else "down" for name in nics.present()},
             "leads": setup_checks.observed(),
             "system": f"{platform.platform()}, Python {platform.python_version()}",
             "packages": {
-                each.name: each.version for each in metadata.distributions() if PACKAGES.fullmatch(each.name or "")
+                each.name: each.version
+                for each in metadata.distributions()
+                if PACKAGES.fullmatch(each.name or "")
             },
-            "environment": {name: value for name, value in sorted(os.environ.items()) if VARIABLES.fullmatch(name)},
+            "environment": {
+                name: value
+                for name, value in sorted(os.environ.items())
+                if VARIABLES.fullmatch(name)
+            },
         }
 
     def start(self, device: str, mib: int) -> str:
@@ -104,7 +122,10 @@ class Side:
         return lines
 
     def _lines(self) -> list[str]:
-        return [line[:1000] for line in self._log.read_text("utf-8", "replace").splitlines()[-LOG_LINES:]]
+        return [
+            line[:1000]
+            for line in self._log.read_text("utf-8", "replace").splitlines()[-LOG_LINES:]
+        ]
 
 
 def _report_gpus(report: Callable[[list[str]], None]) -> None:

@@ -1,5 +1,5 @@
-"""Faults of the bootstrap server inside a real prefill server. The two ends talk through a file beside the traces,
-because the server may have to be down from its first moment.
+"""Faults of the bootstrap server inside a real prefill server. The two ends talk through a file
+beside the traces, because the server may have to be down from its first moment.
 """
 
 from __future__ import annotations
@@ -53,7 +53,9 @@ class Remote:
 
 
 class Controlled:
-    """Runs a bootstrap server in a thread, and stops, starts or slows it as the control file requires."""
+    """Runs a bootstrap server in a thread, and stops, starts or slows it as the control file
+    requires.
+    """
 
     def __init__(self, folder: Path, host: str, port: int) -> None:
         self._address, self._file = (host, port), folder / FILE
@@ -67,7 +69,11 @@ class Controlled:
             self._obey()
 
     def _obey(self) -> None:
-        is_down, slow_s = json.loads(self._file.read_text(encoding="utf-8")) if self._file.exists() else (False, 0.0)
+        is_down, slow_s = (
+            json.loads(self._file.read_text(encoding="utf-8"))
+            if self._file.exists()
+            else (False, 0.0)
+        )
         if self._server is None and not is_down:
             self._server = StagedServer(load(), load().profile(REFERENCE), *self._address)
             self._server.start()

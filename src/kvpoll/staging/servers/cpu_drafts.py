@@ -1,6 +1,8 @@
-"""SGLang's bookkeeping kernels for speculative decoding in plain torch, for chains (``--speculative-eagle-topk 1``).
+"""SGLang's bookkeeping kernels for speculative decoding in plain torch, for chains
+(``--speculative-eagle-topk 1``).
 
-table: SGLang's ``req_to_token``, the cache slot of each position of each request. rows: the requests of a batch in it.
+table: SGLang's ``req_to_token``, the cache slot of each position of each request. rows: the
+requests of a batch in it.
 """
 
 from __future__ import annotations
@@ -30,7 +32,9 @@ def install() -> None:
 def _between(rows: Any, table: Any, begins: Any, ends: Any) -> tuple[Any, Any]:
     """The indices in the table of these positions of each request."""
     columns = torch.arange(table.shape[1])
-    request, column = ((columns >= begins[:, None]) & (columns < ends[:, None])).nonzero(as_tuple=True)
+    request, column = ((columns >= begins[:, None]) & (columns < ends[:, None])).nonzero(
+        as_tuple=True
+    )
     return rows.long()[request], column
 
 
@@ -43,7 +47,9 @@ def _load_slots(rows: Any, table: Any, begins: Any, ends: Any, out: Any, width: 
     out[: slots.numel()] = slots
 
 
-def _draft_slots(rows: Any, table: Any, lengths: Any, out: Any, width: int, topk: int, steps: int) -> None:
+def _draft_slots(
+    rows: Any, table: Any, lengths: Any, out: Any, width: int, topk: int, steps: int
+) -> None:
     _load_slots(rows, table, lengths, lengths + steps, out, width)
 
 
@@ -51,8 +57,12 @@ def _draft_table(table: Any, rows: Any, *unused: Any) -> Any:
     return table.index_select(0, rows.long())
 
 
-def _build_chain(parents: Any, scores: Any, lengths: Any, mask: Any, positions: Any, *tree: Any) -> None:
-    """Each draft token follows the one before it. tree: index, next token and next sibling, each [requests, tokens]."""
+def _build_chain(
+    parents: Any, scores: Any, lengths: Any, mask: Any, positions: Any, *tree: Any
+) -> None:
+    """Each draft token follows the one before it. tree: index, next token and next sibling, each
+    [requests, tokens].
+    """
     index, successor, _, topk, *_ = tree
     if topk != 1:
         raise ValueError("only --speculative-eagle-topk 1 runs on this CPU")

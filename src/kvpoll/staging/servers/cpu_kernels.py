@@ -1,4 +1,5 @@
-"""Plain torch in place of what SGLang has only for GPUs and AMX, so that more of its features run on any CPU.
+"""Plain torch in place of what SGLang has only for GPUs and AMX, so that more of its features run
+on any CPU.
 
 This concerns computing alone. Scheduling, memory pools and disaggregation stay SGLang's own.
 """
@@ -17,7 +18,9 @@ import torch
 
 
 def install(model: Path, arguments: Sequence[str] = ()) -> None:
-    """Patch SGLang in this process, for the model in this folder and a server with these arguments."""
+    """Patch SGLang in this process, for the model in this folder and a server with
+    these arguments.
+    """
     install_scheduling()
     if "--enable-lora" in arguments:
         ignore_pinning()
@@ -35,7 +38,9 @@ def install(model: Path, arguments: Sequence[str] = ()) -> None:
     if kind in ("deepseek_v3", "deepseek_v32"):
         from sglang.srt.models import deepseek_v2
 
-        deepseek_v2.DeepseekV2AttentionMLA.dispatch_attn_forward_method = lambda *_: deepseek_v2.AttnForwardMethod.MLA
+        deepseek_v2.DeepseekV2AttentionMLA.dispatch_attn_forward_method = lambda *_: (
+            deepseek_v2.AttnForwardMethod.MLA
+        )
     if kind == "lfm2":
         declare_missing_operators()
         from sglang.srt.models import lfm2
@@ -62,7 +67,9 @@ class _Event:
 
 
 def ignore_pinning() -> None:
-    """SGLang's LoRA layers, and DP attention in older releases, ask for pinned memory, which needs a GPU."""
+    """SGLang's LoRA layers, and DP attention in older releases, ask for pinned memory, which needs
+    a GPU.
+    """
 
     def unpinned(make: Any) -> Any:
         return lambda *arguments, pin_memory=False, **more: make(*arguments, **more)
@@ -72,24 +79,33 @@ def ignore_pinning() -> None:
 
 
 def _replace_allocation_kernels() -> None:
-    """Up to 0.5.21, SGLang allocates pages only with Triton kernels, which are called as ``kernel[grid](...)``."""
+    """Up to 0.5.21, SGLang allocates pages only with Triton kernels, which are called as
+    ``kernel[grid](...)``.
+    """
     from sglang.srt.mem_cache.allocator import PagedTokenToKVPoolAllocator
 
     paged: Any = sys.modules[PagedTokenToKVPoolAllocator.__module__]
     if hasattr(paged, "alloc_decode_naive"):
         return
 
-    def extend(prefix_lens: Any, seq_lens: Any, last: Any, free: Any, out: Any, _: int, page_size: int) -> None:
+    def extend(
+        prefix_lens: Any, seq_lens: Any, last: Any, free: Any, out: Any, _: int, page_size: int
+    ) -> None:
         paged.alloc_extend_naive(prefix_lens, seq_lens, last, free, out, page_size, "cpu")
 
     def decode(seq_lens: Any, *rest: Any) -> None:
         extend(seq_lens - 1, seq_lens, *rest)
 
-    paged.alloc_extend_kernel, paged.alloc_decode_kernel = defaultdict(lambda: extend), defaultdict(lambda: decode)
+    paged.alloc_extend_kernel, paged.alloc_decode_kernel = (
+        defaultdict(lambda: extend),
+        defaultdict(lambda: decode),
+    )
 
 
 def declare_missing_operators() -> None:
-    """SGLang's linear attention and Qwen3.5 look these up when they are imported. The tiny models never call them."""
+    """SGLang's linear attention and Qwen3.5 look these up when they are imported. The tiny models
+    never call them.
+    """
     for name in (
         "causal_conv1d_fwd",
         "causal_conv1d_update",
@@ -106,7 +122,9 @@ def declare_missing_operators() -> None:
 
 
 def _convolve(x: Any, states: Any, slot: int, weight: Any, bias: Any) -> Any:
-    """Continue the causal convolution of one request, whose last inputs are in ``states[slot]``. x: [dim, tokens]."""
+    """Continue the causal convolution of one request, whose last inputs are in ``states[slot]``. x:
+    [dim, tokens].
+    """
     whole = torch.cat([states[slot].to(x.dtype), x], dim=1)
     states[slot] = whole[:, -states.shape[2] :]
     return torch.conv1d(whole[None], weight[:, None], bias, groups=len(x))[0]
@@ -123,4 +141,6 @@ def _convolve_prompts(x: Any, weight: Any, bias: Any, **batch: Any) -> Any:
 
 def _convolve_tokens(x: Any, states: Any, weight: Any, bias: Any, **batch: Any) -> Any:
     rows = zip(x, batch["conv_state_indices"].tolist(), strict=True)
-    return torch.stack([_convolve(row[:, None], states, slot, weight, bias)[:, 0] for row, slot in rows])
+    return torch.stack(
+        [_convolve(row[:, None], states, slot, weight, bias)[:, 0] for row, slot in rows]
+    )

@@ -1,7 +1,8 @@
-"""Stands in for packages that SGLang imports and that do not exist for a CPU: importing this is enough.
+"""Stands in for packages that SGLang imports and that do not exist for a CPU: importing this is
+enough.
 
-Every name in them is an empty class, so that it may be inherited from, compared with and annotated with. SGLang's own
-code is as it was installed.
+Every name in them is an empty class, so that it may be inherited from, compared with and annotated
+with. SGLang's own code is as it was installed.
 """
 
 from __future__ import annotations
@@ -51,7 +52,11 @@ class Finder(MetaPathFinder, Loader):
     """Finds the stubs."""
 
     def find_spec(self, fullname: str, path: Any, target: Any = None) -> ModuleSpec | None:
-        return ModuleSpec(fullname, self, is_package=True) if fullname.split(".")[0] in MISSING else None
+        return (
+            ModuleSpec(fullname, self, is_package=True)
+            if fullname.split(".")[0] in MISSING
+            else None
+        )
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         return Stub(spec.name)
@@ -68,7 +73,9 @@ def implement(package: str, **functions: Any) -> None:
 
 
 def _allow_model_types_again() -> None:
-    """Older SGLang releases register model types that the installed transformers has gained since, which it refuses."""
+    """Older SGLang releases register model types that the installed transformers has gained since,
+    which it refuses.
+    """
     configs = importlib.import_module("transformers").AutoConfig
     configs.register = partial(configs.register, exist_ok=True)
 

@@ -1,7 +1,7 @@
 """Explains from its log why a server did not start.
 
-The end of such a log rarely shows the cause. A worker raises first, and the engine core and the API server then
-add tracebacks of their own, which only report that a child has failed.
+The end of such a log rarely shows the cause. A worker raises first, and the engine core and the API
+server then add tracebacks of their own, which only report that a child has failed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 LEADING_LINES: Final = 3
-"""How many lines before a traceback are shown. If native code has crashed, only these name the cause."""
+"""How many lines before a traceback are shown. If native code has crashed, only these name the
+cause.
+"""
 
 FRAME_LINES_MAX: Final = 12
 """How many lines of each stack are shown."""
@@ -19,12 +21,17 @@ FRAME_LINES_MAX: Final = 12
 LAST_LINES: Final = 25
 
 COLOR: Final = re.compile(r"\x1b\[[\d;]*m")
-PREFIX: Final = re.compile(r"(?P<process>\([^()]*pid=\d+\) ?)?(?:(?P<level>[A-Z]+) [\d-]+ [\d:.]+ \[[^\]]*\] ?)?")
+PREFIX: Final = re.compile(
+    r"(?P<process>\([^()]*pid=\d+\) ?)?(?:(?P<level>[A-Z]+) [\d-]+ [\d:.]+ \[[^\]]*\] ?)?"
+)
 """What vLLM puts before every line, even within a traceback."""
 
 TRACEBACK: Final = "Traceback (most recent call last):"
 CRASH: Final = "Fatal Python error:"
-CHAIN_LINKS: Final = ("During handling of the above exception", "The above exception was the direct cause")
+CHAIN_LINKS: Final = (
+    "During handling of the above exception",
+    "The above exception was the direct cause",
+)
 
 HARMLESS_LEVELS: Final = ("DEBUG", "INFO", "WARNING")
 HARMLESS_TEXT: Final = re.compile(r"Exception ignored|Ignore import error")
@@ -32,10 +39,14 @@ HARMLESS_TEXT: Final = re.compile(r"Exception ignored|Ignore import error")
 
 
 class NotStarted(RuntimeError):
-    """A server has exited or timed out while it was starting. ``log`` is the path of its whole log."""
+    """A server has exited or timed out while it was starting. ``log`` is the path of its
+    whole log.
+    """
 
     def __init__(self, summary: str, log: Path, offset: int = 0) -> None:
-        """Only the log from byte ``offset`` on is read, because a restarted server appends to its predecessor's."""
+        """Only the log from byte ``offset`` on is read, because a restarted server appends to its
+        predecessor's.
+        """
         text = log.read_bytes()[offset:].decode(errors="replace") if log.exists() else ""
         parts = [f"{summary}. Its whole log is {log}"]
         if cause := first_exception(text):
@@ -54,7 +65,9 @@ class _Line(NamedTuple):
 
 
 def first_exception(log: str) -> str:
-    """Return the first traceback of a log that is not a warning, with those chained to it, or "" if it has none."""
+    """Return the first traceback of a log that is not a warning, with those chained to it, or "" if
+    it has none.
+    """
     lines = [_parse(line) for line in COLOR.sub("", log).splitlines()]
     start = 0
     while start < len(lines):
@@ -63,10 +76,14 @@ def first_exception(log: str) -> str:
             start += 1
             continue
         # Ranks fail at the same time, so their lines can alternate.
-        own = [number for number in range(start, len(lines)) if lines[number].process == first.process]
+        own = [
+            number for number in range(start, len(lines)) if lines[number].process == first.process
+        ]
         chain = _chain([lines[number].text for number in own])
         leading = [line.text for line in lines[max(0, start - LEADING_LINES) : start]]
-        is_harmless = first.level in HARMLESS_LEVELS or HARMLESS_TEXT.search("".join([*leading[-1:], first.text]))
+        is_harmless = first.level in HARMLESS_LEVELS or HARMLESS_TEXT.search(
+            "".join([*leading[-1:], first.text])
+        )
         if not is_harmless:
             return "\n".join([*leading, *_shorten_stacks(chain)])
         start = own[len(chain) - 1] + 1
@@ -80,7 +97,9 @@ def _parse(line: str) -> _Line:
 
 
 def _chain(lines: list[str]) -> list[str]:
-    """Given lines that begin with a traceback, return those that belong to it and to the tracebacks chained to it."""
+    """Given lines that begin with a traceback, return those that belong to it and to the tracebacks
+    chained to it.
+    """
     end = 1
     while True:
         while end < len(lines) and _is_indented(lines[end]):  # the stack

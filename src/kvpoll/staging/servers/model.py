@@ -1,4 +1,6 @@
-"""A tiny model with random weights and a tokenizer of numbered words, for engines that must run on a laptop's CPU."""
+"""A tiny model with random weights and a tokenizer of numbered words, for engines that must run on
+a laptop's CPU.
+"""
 
 from __future__ import annotations
 
@@ -36,31 +38,41 @@ STRONGER: Final = {
     "q_norm.weight": 6,
     "conv.conv.weight": 6,
 }
-"""With the usual weights a random model soon repeats one token, and a small mistake in its KV would go unseen."""
+"""With the usual weights a random model soon repeats one token, and a small mistake in its KV would
+go unseen.
+"""
 
 ROUNDING: Final = 1e-3
-"""Logits that are closer than this are a tie. float32 puts them up to 2e-4 off, depending on the batch."""
+"""Logits that are closer than this are a tie. float32 puts them up to 2e-4 off, depending on the
+batch.
+"""
 
 
 def exact(folder: Path) -> Any:
     """The model in a folder, in float64 and without an engine."""
-    return AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float64, experts_implementation="eager").eval()
+    return AutoModelForCausalLM.from_pretrained(
+        folder, dtype=torch.float64, experts_implementation="eager"
+    ).eval()
 
 
 def shortfall(folder: Path, prompt: Tokens, answer: Tokens) -> float:
-    """How far the logit of any token of an answer is below the best one, computed in float64 without an engine."""
+    """How far the logit of any token of an answer is below the best one, computed in float64
+    without an engine.
+    """
     return shortfall_in(exact(folder), prompt, answer)
 
 
 def shortfall_in(model: Any, prompt: Tokens, answer: Tokens) -> float:
     """``shortfall`` for a result of ``exact``."""
     with torch.no_grad():
-        logits = model(torch.tensor([prompt + answer[:-1]])).logits[0, len(prompt) - 1 :]  # [answer, words]
+        # [answer, words]
+        logits = model(torch.tensor([prompt + answer[:-1]])).logits[0, len(prompt) - 1 :]
     return float((logits.amax(1) - logits[range(len(answer)), answer]).max())
 
 
 def make(folder: Path, seed: int = 11, kind: str = "llama", **settings: Any) -> None:
-    """Write a model to a folder; by default 4 layers, 4 heads, 2 KV heads of 64, and 2.9 million weights.
+    """Write a model to a folder; by default 4 layers, 4 heads, 2 KV heads of 64, and 2.9 million
+    weights.
 
     kind: a ``model_type`` of transformers. settings: overrides of its configuration.
     """
@@ -69,9 +81,13 @@ def make(folder: Path, seed: int = 11, kind: str = "llama", **settings: Any) -> 
     model = AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **SIZES | settings)).eval()
     with torch.no_grad():
         for name, weights in model.named_parameters():
-            weights.mul_(next((factor for end, factor in STRONGER.items() if name.endswith(end)), 1))
+            weights.mul_(
+                next((factor for end, factor in STRONGER.items() if name.endswith(end)), 1)
+            )
     model.save_pretrained(folder)
-    words = {"<pad>": 0, "<s>": 1, "</s>": 2, "<unk>": 3} | {f"w{number}": number for number in range(4, WORDS)}
+    words = {"<pad>": 0, "<s>": 1, "</s>": 2, "<unk>": 3} | {
+        f"w{number}": number for number in range(4, WORDS)
+    }
     tokenizer = Tokenizer(models.WordLevel(words, unk_token="<unk>"))
     tokenizer.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
     special = {"bos_token": "<s>", "eos_token": "</s>", "unk_token": "<unk>", "pad_token": "<pad>"}

@@ -19,10 +19,11 @@ class _Process(NamedTuple):
 
 
 def kill_session(leader: int) -> None:
-    """Kill a process, the members of its session and all their descendants, and wait until they have exited.
+    """Kill a process, the members of its session and all their descendants, and wait until they
+    have exited.
 
-    A signal to the process group is not enough: the ranks under vLLM's supervisor have groups of their own. Only
-    Linux lists its processes in ``/proc``, so elsewhere this finds none.
+    A signal to the process group is not enough: the ranks under vLLM's supervisor have groups of
+    their own. Only Linux lists its processes in ``/proc``, so elsewhere this finds none.
     """
     doomed = {leader}
     while doomed := _with_descendants(doomed, leader):
@@ -38,7 +39,9 @@ def family_of(leader: int) -> set[int]:
 
 
 def _with_descendants(pids: set[int], session: int) -> set[int]:
-    """Return those of these processes that still run, the members of a session, and the descendants of both."""
+    """Return those of these processes that still run, the members of a session, and the descendants
+    of both.
+    """
     processes = _running()
     found = {each.pid for each in processes if each.pid in pids or each.session == session}
     while children := {each.pid for each in processes if each.parent in found} - found:

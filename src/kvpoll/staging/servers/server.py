@@ -1,8 +1,10 @@
-"""The engine-independent part of real test servers: one server with its processes, a group of them, and a pair.
+"""The engine-independent part of real test servers: one server with its processes, a group of them,
+and a pair.
 
-A server is two or three processes that each import the whole engine, which takes minutes on a laptop. Here one process
-imports it once, and every server is forked from that process within seconds. The engines themselves require "spawn", so
-this is only for tests. A command that needs a new interpreter starts in the same way, through ``run_python``.
+A server is two or three processes that each import the whole engine, which takes minutes on a
+laptop. Here one process imports it once, and every server is forked from that process within
+seconds. The engines themselves require "spawn", so this is only for tests. A command that needs a
+new interpreter starts in the same way, through ``run_python``.
 """
 
 from __future__ import annotations
@@ -67,7 +69,9 @@ class Unreached(Refused):
 
 
 def prompt(length: int, seed: int | str = 0, begin: Tokens | None = None) -> Tokens:
-    """Return ``begin`` followed by ``length`` random tokens, which depend only on the seed and the length."""
+    """Return ``begin`` followed by ``length`` random tokens, which depend only on the seed and the
+    length.
+    """
     draw = random.Random(f"{seed}/{length}")
     return [*(begin or []), *(draw.randrange(4, WORDS) for _ in range(length))]
 
@@ -78,8 +82,8 @@ class Launch:
 
     * main: runs in place of the usual main function, with the same arguments.
     * variables: changes to its environment.
-    * source: a folder with another release of kvpoll. The server then imports its main function in a new interpreter,
-      so that function may use only what that release has.
+    * source: a folder with another release of kvpoll. The server then imports its main function in
+      a new interpreter, so that function may use only what that release has.
     * name: of the server and its log, if several servers have the same role.
     """
 
@@ -101,7 +105,9 @@ def run_python(arguments: list[str]) -> None:
 
 
 def _code_that_calls(main: Main, more: Sequence[str]) -> str:
-    """Write a program for ``python -c``. It runs this release's ``plain_cpu`` by path, as earlier ones have none."""
+    """Write a program for ``python -c``. It runs this release's ``plain_cpu`` by path, as earlier
+    ones have none.
+    """
     plain_cpu = str(Path(__file__).with_name("plain_cpu.py"))
     statements = [
         "import runpy, sys",
@@ -112,7 +118,9 @@ def _code_that_calls(main: Main, more: Sequence[str]) -> str:
     return "; ".join(statements)
 
 
-def _run(main: Main, log: Path, arguments: list[str], environment: Variables, more: Sequence[str]) -> None:
+def _run(
+    main: Main, log: Path, arguments: list[str], environment: Variables, more: Sequence[str]
+) -> None:
     """The main process of a server, from which its other processes are forked."""
     gc.freeze()  # or each collection would walk, and so copy, all that the fork server has imported
     os.setsid()
@@ -131,8 +139,11 @@ def _run(main: Main, log: Path, arguments: list[str], environment: Variables, mo
 
 
 def enable_fault_injection() -> None:
-    """Make the engine option ``stage`` work in this process and in the workers that are forked from it."""
-    # Imported here, so that the engine is loaded before the libraries that it configures, such as prometheus_client.
+    """Make the engine option ``stage`` work in this process and in the workers that are forked from
+    it.
+    """
+    # Imported here, so that the engine is loaded before the libraries that it configures, such as
+    # prometheus_client.
     from kvpoll.engines import options
     from kvpoll.staging.cluster.staged import join
 
@@ -140,7 +151,9 @@ def enable_fault_injection() -> None:
 
 
 def delayed(step: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap an engine's forward pass, so that it takes the extra time that ``Server.slow_down`` sets."""
+    """Wrap an engine's forward pass, so that it takes the extra time that ``Server.slow_down``
+    sets.
+    """
 
     @functools.wraps(step)
     def slow_step(*arguments: Any, **more: Any) -> Any:
@@ -161,7 +174,9 @@ class Server:
 
     LOADS: ClassVar[str]
 
-    def __init__(self, name: str, folder: Path, launch: Launch = USUAL, port: int | None = None) -> None:
+    def __init__(
+        self, name: str, folder: Path, launch: Launch = USUAL, port: int | None = None
+    ) -> None:
         self.name = launch.name or name
         self.launch = launch
         self.port = port or free_port()
@@ -172,7 +187,9 @@ class Server:
         self._is_closed = False
 
     def start(self, main: Main, arguments: list[str], environment: Variables, *more: str) -> None:
-        """Run ``main(arguments, *more)`` in a process of its own, with the changes of ``launch``."""
+        """Run ``main(arguments, *more)`` in a process of its own, with the changes
+        of ``launch``.
+        """
         main = self.launch.main or main
         environment = {**environment, **self.launch.variables}
         if self.launch.source:
@@ -182,7 +199,9 @@ class Server:
             main = run_python
             arguments = ["-P", "-c", code, *arguments]
             more = ()
-        self.process = IMPORTER.Process(target=_run, args=(main, self.log, arguments, environment, more))
+        self.process = IMPORTER.Process(
+            target=_run, args=(main, self.log, arguments, environment, more)
+        )
         try:
             self.process.start()
         except (EOFError, ConnectionError) as error:
@@ -195,7 +214,9 @@ class Server:
         return self.process.exitcode is not None
 
     def held(self) -> int | None:
-        """How many tokens of the KV cache are held by requests, or None if the server does not answer."""
+        """How many tokens of the KV cache are held by requests, or None if the server does not
+        answer.
+        """
         try:
             answer = requests.get(self.url + self.LOADS, timeout=5)
         except requests.RequestException:
@@ -206,31 +227,46 @@ class Server:
         """The transfers that have ended on all of its ranks, by cause, as its /metrics has them."""
         found = Counter[str]()
         text = requests.get(f"{self.url}/metrics", timeout=ANSWER_S).text
-        for cause, count in re.findall(r'^kvpoll_transfers_total\{.*cause="([^"]*)".*\} (\S+)', text, re.MULTILINE):
+        for cause, count in re.findall(
+            r'^kvpoll_transfers_total\{.*cause="([^"]*)".*\} (\S+)', text, re.MULTILINE
+        ):
             found[cause] += round(float(count))
         return found
 
     def read_held(self, text: str) -> int:
-        """Parse the number of held tokens from the response of ``LOADS``. Only an engine's subclass can."""
+        """Parse the number of held tokens from the response of ``LOADS``. Only an engine's subclass
+        can.
+        """
         raise NotImplementedError(f"{self.name} does not report its KV cache usage")
 
     def wait_ready(self, tell: Tell = lambda text: None) -> None:
-        """Block until the server is healthy. Raises NotStarted, with the cause, if it exits or times out."""
+        """Block until the server is healthy. Raises NotStarted, with the cause, if it exits or
+        times out.
+        """
         self._wait(self.is_ready, tell)
 
     def wait_live(self) -> None:
-        """``wait_ready`` for a server that cannot become ready, such as a prefill whose bootstrap server is down."""
+        """``wait_ready`` for a server that cannot become ready, such as a prefill whose bootstrap
+        server is down.
+        """
         self._wait(self.is_live, lambda text: None)
 
     def _wait(self, has_started: Callable[[], bool], tell: Tell) -> None:
         begun = time.monotonic()
         while not has_started():
             taken_s = time.monotonic() - begun
-            if statuses := [each.process.exitcode for each in (self, *self.nodes) if each.has_ended()]:
-                summary = f"{self.name} did not start: it exited with status {statuses[0]} after {taken_s:.0f} s"
+            if statuses := [
+                each.process.exitcode for each in (self, *self.nodes) if each.has_ended()
+            ]:
+                summary = (
+                    f"{self.name} did not start: "
+                    f"it exited with status {statuses[0]} after {taken_s:.0f} s"
+                )
                 raise NotStarted(summary, self.log, self._log_offset)
             if taken_s > START_S:
-                raise NotStarted(f"{self.name} did not start within {START_S:g} s", self.log, self._log_offset)
+                raise NotStarted(
+                    f"{self.name} did not start within {START_S:g} s", self.log, self._log_offset
+                )
             tell(f"{self.name} starts, {taken_s:.0f} s")
             time.sleep(0.5)
 
@@ -240,7 +276,10 @@ class Server:
 
     def is_ready(self) -> bool:
         """Whether ``/health`` succeeds, and ``/ready`` too if the server has that route."""
-        return self.is_live() and self._status("ready") not in (None, HTTPStatus.SERVICE_UNAVAILABLE)
+        return self.is_live() and self._status("ready") not in (
+            None,
+            HTTPStatus.SERVICE_UNAVAILABLE,
+        )
 
     def _status(self, route: str) -> int | None:
         try:
@@ -249,10 +288,14 @@ class Server:
             return None
 
     async def post(self, route: str, body: Mapping[str, Any]) -> Any:
-        """POST a JSON body, and return the JSON response. Cancelling closes the connection. Raises Refused."""
+        """POST a JSON body, and return the JSON response. Cancelling closes the connection. Raises
+        Refused.
+        """
         limit = aiohttp.ClientTimeout(total=ANSWER_S)
         try:
-            async with aiohttp.request("POST", f"{self.url}{route}", json=body, timeout=limit) as answer:
+            async with aiohttp.request(
+                "POST", f"{self.url}{route}", json=body, timeout=limit
+            ) as answer:
                 found = await answer.json(content_type=None)
         except TimeoutError:
             raise Refused(f"no answer in {ANSWER_S:g} s") from None
@@ -261,7 +304,8 @@ class Server:
         except (aiohttp.ClientError, ValueError) as error:
             raise Refused(f"{self.name}: {type(error).__name__}") from None
         if not answer.ok:
-            text = str(found.get("error", found).get("message", found)).rpartition("): ")[2]  # ids come first
+            # ids come first
+            text = str(found.get("error", found).get("message", found)).rpartition("): ")[2]
             raise Rejected(text) if answer.status == HTTPStatus.BAD_REQUEST else Refused(text)
         return found
 
@@ -280,7 +324,8 @@ class Server:
         """Kill all processes of the server, and wait for their exit."""
         for node in self.nodes:
             node.close()
-        # A main process that has ended may have left workers behind, unless its number has been given out again.
+        # A main process that has ended may have left workers behind, unless its number has been
+        # given out again.
         is_pid_reused = self.has_ended() and Path(f"/proc/{self.pid}").exists()
         if not self._is_closed and not is_pid_reused:
             kill_session(self.pid)
@@ -291,10 +336,18 @@ class Server:
 
 
 class Command(Server):
-    """A server or router that runs ``main(arguments, *more)``, and listens on the ``--port`` among its arguments."""
+    """A server or router that runs ``main(arguments, *more)``, and listens on the ``--port`` among
+    its arguments.
+    """
 
     def __init__(
-        self, name: str, folder: Path, main: Main, arguments: list[str], *more: str, launch: Launch = USUAL
+        self,
+        name: str,
+        folder: Path,
+        main: Main,
+        arguments: list[str],
+        *more: str,
+        launch: Launch = USUAL,
     ) -> None:
         super().__init__(name, folder, launch, flag(arguments, "--port", 0))
         self.start(main, arguments, {}, *more)
@@ -304,7 +357,8 @@ AnyServer = TypeVar("AnyServer", bound=Server)
 
 
 class ServerGroup:
-    """Servers that are stopped together. As a context manager, it stops them at the end of the block.
+    """Servers that are stopped together. As a context manager, it stops them at the end of the
+    block.
 
     ``started`` lists every server that was added, including those that have been closed since.
     """
@@ -340,7 +394,9 @@ Startable = TypeVar("Startable", bound=Server | ServerGroup)
 
 @contextlib.contextmanager
 def running(servers: Startable) -> Iterator[Startable]:
-    """Wait until a server or a group is healthy, yield it, and kill it afterwards. Raises NotStarted."""
+    """Wait until a server or a group is healthy, yield it, and kill it afterwards. Raises
+    NotStarted.
+    """
     with contextlib.closing(servers):
         servers.wait_ready()
         yield servers
@@ -352,14 +408,17 @@ def flag(arguments: Sequence[str], name: str, default: int = 1) -> int:
 
 
 def on_node(options: Mapping[str, Any], node: int) -> dict[str, Any]:
-    """kvpoll's options on a node of an engine. Each further node stands for another host, by a loopback address."""
+    """kvpoll's options on a node of an engine. Each further node stands for another host, by a
+    loopback address.
+    """
     return {**options, "host": f"127.0.0.{node + 1}"} if node else dict(options)
 
 
 class Pair(ServerGroup, ABC):
     """A prefill and a decode server, and a client that behaves like the engine's own proxies.
 
-    * CONNECTORS: the supported connectors, kvpoll first. ROOMLESS: those whose requests carry no room.
+    * CONNECTORS: the supported connectors, kvpoll first. ROOMLESS: those whose requests carry no
+      room.
     * LONGEST: the most tokens in a prompt.
     * CAN_ABORT: whether a request can be aborted on one side alone.
     * bootstrap: the address of prefill's bootstrap server, if it has one.
@@ -389,7 +448,9 @@ class Pair(ServerGroup, ABC):
         return [self.prefill, self.decode]
 
     @classmethod
-    def arguments_for(cls, prefill: Sizes, decode: Sizes, load_balance: str) -> dict[str, list[str]] | None:
+    def arguments_for(
+        cls, prefill: Sizes, decode: Sizes, load_balance: str
+    ) -> dict[str, list[str]] | None:
         """The arguments that give "prefill" and "decode" these sizes, scaled down to fit on one
         small machine. None if this engine cannot be run so.
         """
@@ -397,15 +458,21 @@ class Pair(ServerGroup, ABC):
 
     @abstractmethod
     def start(self, name: str, *more: str) -> Server:
-        """Start "prefill" or "decode", or restart it with the same bootstrap address. more: arguments of the engine."""
+        """Start "prefill" or "decode", or restart it with the same bootstrap address. more:
+        arguments of the engine.
+        """
 
     @abstractmethod
     async def single(self, prompt: Tokens, count: int) -> Tokens:
         """Generate ``count`` tokens without disaggregation, as a reference."""
 
     @abstractmethod
-    async def answer(self, prompt: Tokens, count: int, room: int | None = None, **more: Any) -> dict[str, Any]:
-        """Send a request through prefill and decode. Cancelling closes the connections. Raises Refused."""
+    async def answer(
+        self, prompt: Tokens, count: int, room: int | None = None, **more: Any
+    ) -> dict[str, Any]:
+        """Send a request through prefill and decode. Cancelling closes the connections. Raises
+        Refused.
+        """
 
     async def abort(self, name: str, rid: str) -> None:
         """Abort a request on one side alone, where that is possible."""

@@ -1,6 +1,7 @@
 """Two real SGLang servers on loopback, prefill and decode, and a client that asks both at once.
 
-The client does what SGLang's router does: the same request goes to both, with one room. A third server answers alone.
+The client does what SGLang's router does: the same request goes to both, with one room. A third
+server answers alone.
 """
 
 from __future__ import annotations
@@ -76,7 +77,12 @@ CPU: Final = [
 MODES: Final = {
     "single": ["--disaggregation-mode", "null"],
     "prefill": ["--disaggregation-mode", "prefill", "--chunked-prefill-size", "128"],
-    "decode": ["--disaggregation-mode", "decode", "--disaggregation-decode-retraction-backup", "cpu_tensor"],
+    "decode": [
+        "--disaggregation-mode",
+        "decode",
+        "--disaggregation-decode-retraction-backup",
+        "cpu_tensor",
+    ],
 }
 """The flags of each mode. Decode's default backup of retracted requests needs a GPU."""
 
@@ -101,7 +107,9 @@ IMPORTER.set_forkserver_preload(IMPORTED)
 
 
 def serve(arguments: list[str], mistake: str) -> None:
-    """The main process of a server. mistake: the name of a module that injects a defect when it is imported."""
+    """The main process of a server. mistake: the name of a module that injects a defect when it is
+    imported.
+    """
     ranks = math.prod(flag(arguments, f"--{name}-size") for name in ("tp", "pp", "dp"))
     if ranks > 1:  # else there may be no more ranks than sockets
         os.environ["SGLANG_CPU_OMP_THREADS_BIND"] = "|".join(["0-1"] * ranks)
@@ -122,7 +130,8 @@ def serve(arguments: list[str], mistake: str) -> None:
 
     Scheduler.run_batch = delayed(Scheduler.run_batch)
     kill_itself_when_parent_died()
-    sys.stdin = os.fdopen(0, closefd=False)  # multiprocessing's replacement does not exist in uvicorn's workers
+    # multiprocessing's replacement does not exist in uvicorn's workers
+    sys.stdin = os.fdopen(0, closefd=False)
     multiprocessing.set_start_method("fork", force=True)
     multiprocessing.set_start_method = lambda *_, **__: None
     load_plugins()
@@ -132,12 +141,15 @@ def serve(arguments: list[str], mistake: str) -> None:
         MooncakeKVSender.supports_host_tensor_indices = False
     try:
         run_server(prepare_server_args(arguments))
-    finally:  # as SGLang's own main does; otherwise an error would wait for the children, and never be printed
+    finally:
+        # as SGLang's own main does; otherwise an error would wait for the children, and never be
+        # printed
         kill_process_tree(os.getpid(), include_parent=False)
 
 
 class SGLang(Server):
-    """One SGLang server. name: "prefill", "decode", or "single" for one that does both. more: arguments.
+    """One SGLang server. name: "prefill", "decode", or "single" for one that does both. more:
+    arguments.
     variables: added to its environment. has_tokenizer: whether it takes text as well as tokens.
     """
 
@@ -174,10 +186,23 @@ class SGLang(Server):
             for rank in range(1, flag(more, "--nnodes")):
                 others = [*more, *meeting, "--node-rank", str(rank)]
                 self.nodes.append(
-                    SGLang(name, model, folder, others, options, mistake, variables, launch, has_tokenizer)
+                    SGLang(
+                        name,
+                        model,
+                        folder,
+                        others,
+                        options,
+                        mistake,
+                        variables,
+                        launch,
+                        has_tokenizer,
+                    )
                 )
         self.start(
-            serve, arguments, {"KVPOLL_OPTIONS": json.dumps(on_node(options, node)), **(variables or {})}, mistake
+            serve,
+            arguments,
+            {"KVPOLL_OPTIONS": json.dumps(on_node(options, node)), **(variables or {})},
+            mistake,
         )
 
     def read_held(self, text: str) -> int:
@@ -186,7 +211,9 @@ class SGLang(Server):
     async def complete(self, prompt: Tokens, count: int, **more: Any) -> dict[str, Any]:
         """POST to ``/generate``, and return the response. Raises Refused."""
         sampling = {"temperature": 0, "max_new_tokens": count, "ignore_eos": True}
-        found: dict[str, Any] = await self.post("/generate", {"input_ids": prompt, "sampling_params": sampling, **more})
+        found: dict[str, Any] = await self.post(
+            "/generate", {"input_ids": prompt, "sampling_params": sampling, **more}
+        )
         return found
 
 
@@ -222,20 +249,31 @@ class SGLangPair(Pair):
         self.model, self.folder, self.options, self.mistake = model, folder, options or {}, mistake
         port = free_port()
         self.bootstrap = f"127.0.0.1:{port}"
-        self.backend = ["--disaggregation-transfer-backend", connector, "--disaggregation-bootstrap-port", str(port)]
+        self.backend = [
+            "--disaggregation-transfer-backend",
+            connector,
+            "--disaggregation-bootstrap-port",
+            str(port),
+        ]
         if has_single:
             self.third = self.start("single")
         self.prefill, self.decode = self.start("prefill"), self.start("decode")
         self._others: set[asyncio.Task[Any]] = set()
 
     @classmethod
-    def arguments_for(cls, prefill: Sizes, decode: Sizes, load_balance: str) -> dict[str, list[str]] | None:
+    def arguments_for(
+        cls, prefill: Sizes, decode: Sizes, load_balance: str
+    ) -> dict[str, list[str]] | None:
         """At most two ranks in each dimension. DP ranks are plain replicas of one TP rank."""
         found = {"prefill": ["--load-balance-method", load_balance], "decode": []}
         for side, sizes in (("prefill", prefill), ("decode", decode)):
             if sizes.cp > 1 or min(sizes.dp, sizes.pp) > 1:
                 return None
-            for name, size in (("dp", sizes.dp), ("pp", sizes.pp), ("tp", sizes.tp if sizes.dp == 1 else 1)):
+            for name, size in (
+                ("dp", sizes.dp),
+                ("pp", sizes.pp),
+                ("tp", sizes.tp if sizes.dp == 1 else 1),
+            ):
                 found[side] += [f"--{name}-size", "2"] * (size > 1)
         return found
 
@@ -248,7 +286,9 @@ class SGLangPair(Pair):
         own = {"name": "D0"} if name == "decode" else {}
         options = {**own, "trace": str(self.folder / f"{name}.jsonl"), **self.options}
         arguments = [*self.backend, *self.arguments.get(name, ()), *more]
-        return self.adopt(SGLang(name, self.model, self.folder, arguments, options, self.mistake, self.variables))
+        return self.adopt(
+            SGLang(name, self.model, self.folder, arguments, options, self.mistake, self.variables)
+        )
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
         return self.tokens(await self.third.complete(prompt, count))
@@ -259,21 +299,26 @@ class SGLangPair(Pair):
         number = random.getrandbits(62) if room is None else room
         return {"bootstrap_host": host, "bootstrap_port": int(port), "bootstrap_room": number}
 
-    async def answer(self, prompt: Tokens, count: int, room: int | None = None, **more: Any) -> dict[str, Any]:
-        """Return decode's response, without waiting for prefill's. If prefill is unreachable or rejects the request,
-        raise at once. ``routed_dp_rank`` goes only to prefill.
+    async def answer(
+        self, prompt: Tokens, count: int, room: int | None = None, **more: Any
+    ) -> dict[str, Any]:
+        """Return decode's response, without waiting for prefill's. If prefill is unreachable or
+        rejects the request, raise at once. ``routed_dp_rank`` goes only to prefill.
         """
         assert isinstance(self.prefill, SGLang) and isinstance(self.decode, SGLang)
         more |= self.meeting(room)
         sides = (self.prefill, more), (self.decode, more | {"routed_dp_rank": None})
-        other, answer = (asyncio.create_task(side.complete(prompt, count, **fields)) for side, fields in sides)
+        other, answer = (
+            asyncio.create_task(side.complete(prompt, count, **fields)) for side, fields in sides
+        )
         self._others.add(other)  # the event loop keeps only a weak reference
         other.add_done_callback(self._forget)
         try:
             await asyncio.wait((other, answer), return_when=asyncio.FIRST_COMPLETED)
             if other.done() and isinstance(error := other.exception(), Unreached | Rejected):
                 if isinstance(error, Rejected) and "dp_conflict" in str(error) and "rid" in more:
-                    await self.abort("decode", more["rid"])  # only the router can tell decode, which looks elsewhere
+                    # only the router can tell decode, which looks elsewhere
+                    await self.abort("decode", more["rid"])
                 answer.cancel()
                 raise error
             return await answer

@@ -1,6 +1,8 @@
-"""Two real vLLM servers on loopback, prefill and decode, and a client that asks one after the other.
+"""Two real vLLM servers on loopback, prefill and decode, and a client that asks one after the
+other.
 
-The client does what vLLM's own proxies do: the ``kv_transfer_params`` of prefill's answer go to decode.
+The client does what vLLM's own proxies do: the ``kv_transfer_params`` of prefill's answer go to
+decode.
 """
 
 from __future__ import annotations
@@ -17,7 +19,17 @@ from typing import Any, ClassVar, Final
 
 from kvpoll.staging.harness.ports import free_port
 from kvpoll.staging.servers import vllm_on_cpu
-from kvpoll.staging.servers.server import IMPORTER, USUAL, Launch, Pair, Server, Tokens, delayed, flag, on_node
+from kvpoll.staging.servers.server import (
+    IMPORTER,
+    USUAL,
+    Launch,
+    Pair,
+    Server,
+    Tokens,
+    delayed,
+    flag,
+    on_node,
+)
 
 QUIET: Final = {
     "OMP_NUM_THREADS": "1",
@@ -31,7 +43,9 @@ QUIET: Final = {
     "VLLM_LOGGING_LEVEL": "WARNING",
     "PYTHONWARNINGS": "ignore",
 }
-"""The environment: one thread and at most one GiB of KV cache for each server, and no outside network access."""
+"""The environment: one thread and at most one GiB of KV cache for each server, and no outside
+network access.
+"""
 
 IMPORTED: Final = [
     __name__,
@@ -55,7 +69,12 @@ BLOCK: Final = 32
 CACHE: Final = ("--kv-cache-memory-bytes", str(256 << 20))
 """Zeroing a whole GiB would take a third of the startup."""
 
-EAGER_PIPELINE: Final = ("-cc", '{"backend": "eager"}', "--kernel-config", '{"enable_jit_warmup": false}')
+EAGER_PIPELINE: Final = (
+    "-cc",
+    '{"backend": "eager"}',
+    "--kernel-config",
+    '{"enable_jit_warmup": false}',
+)
 """In place of ``--enforce-eager``, which hangs a pipeline on a CPU."""
 
 
@@ -71,7 +90,8 @@ def serve(arguments: list[str]) -> None:
     fork = multiprocessing.get_context("fork")
     multiprocessing.get_context = lambda method=None: fork  # type: ignore[assignment]
     if "--headless" in arguments:
-        from vllm.entrypoints.cli.serve import ServeSubcommand  # the command ``vllm`` itself fails in the CPU package
+        # the command ``vllm`` itself fails in the CPU package
+        from vllm.entrypoints.cli.serve import ServeSubcommand
         from vllm.utils.argparse_utils import FlexibleArgumentParser
 
         parser, command = FlexibleArgumentParser(), ServeSubcommand()
@@ -129,7 +149,9 @@ class VLLM(Server):
                 self.nodes.append(VLLM(name, model, folder, transfer, others, launch))
         self.start(serve, arguments, {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())})
 
-    async def complete(self, prompt: Tokens, count: int, kv: Any = None, **more: Any) -> dict[str, Any]:
+    async def complete(
+        self, prompt: Tokens, count: int, kv: Any = None, **more: Any
+    ) -> dict[str, Any]:
         """POST to ``/v1/completions``, and return the response. Raises Refused."""
         body = {
             "model": "tiny",
@@ -177,22 +199,36 @@ class VLLMPair(Pair):
         role: str = "",
     ) -> None:
         super().__init__()
-        self.model, self.folder, self.connector, self.options = model, folder, connector, options or {}
+        self.model, self.folder, self.connector, self.options = (
+            model,
+            folder,
+            connector,
+            options or {},
+        )
         self.policy, self.arguments, self.role = policy, arguments or {}, role
         self.bootstrap = f"127.0.0.1:{free_port()}"
         self.prefill, self.decode = self.start("prefill"), self.start("decode")
 
     def start(self, name: str, *more: str) -> VLLM:
         arguments = [*self.arguments.get(name, ()), *more]
-        return self.adopt(VLLM(name, self.model, self.folder, self.transfer_config(name), arguments))
+        return self.adopt(
+            VLLM(name, self.model, self.folder, self.transfer_config(name), arguments)
+        )
 
     def transfer_config(self, name: str) -> dict[str, Any]:
         """The ``--kv-transfer-config`` of "prefill" or "decode"."""
         role = {"kv_role": self.role or ROLES[name], "kv_load_failure_policy": self.policy}
         if self.connector == "nixl":
             # The threads of NIXL's pool spin, and would take the cores from the model.
-            return {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", **role, EXTRA: {"num_threads": 0}}
-        known = "kvpoll.engines.vllm:KvpollConnector" if self.connector == "kvpoll" else self.connector
+            return {
+                "kv_connector": "NixlConnector",
+                "kv_buffer_device": "cpu",
+                **role,
+                EXTRA: {"num_threads": 0},
+            }
+        known = (
+            "kvpoll.engines.vllm:KvpollConnector" if self.connector == "kvpoll" else self.connector
+        )
         module, _, made = known.partition(":")
         own = {"bootstrap": self.bootstrap} if name == "prefill" else {"name": "D0"}
         own = {} if self.role else own
@@ -204,19 +240,29 @@ class VLLMPair(Pair):
         }
 
     async def single(self, prompt: Tokens, count: int) -> Tokens:
-        """Generate on prefill alone. A fresh cache salt keeps this request from sharing a prefix with any other."""
+        """Generate on prefill alone. A fresh cache salt keeps this request from sharing a prefix
+        with any other.
+        """
         assert isinstance(self.prefill, VLLM)
-        return self.tokens(await self.prefill.complete(prompt, count, cache_salt=str(time.monotonic_ns())))
+        return self.tokens(
+            await self.prefill.complete(prompt, count, cache_salt=str(time.monotonic_ns()))
+        )
 
     async def first(self, prompt: Tokens, room: int | None = None) -> dict[str, Any]:
         """Run prefill's half of a request, and return the ``kv_transfer_params`` for decode."""
         assert isinstance(self.prefill, VLLM)
-        asked = dict.fromkeys(("remote_engine_id", "remote_block_ids", "remote_host", "remote_port"))
+        asked = dict.fromkeys(
+            ("remote_engine_id", "remote_block_ids", "remote_host", "remote_port")
+        )
         asked |= {"do_remote_decode": True, "do_remote_prefill": False, "room": room}
-        params: dict[str, Any] = (await self.prefill.complete(prompt, 1, asked))["kv_transfer_params"]
+        params: dict[str, Any] = (await self.prefill.complete(prompt, 1, asked))[
+            "kv_transfer_params"
+        ]
         return params
 
-    async def answer(self, prompt: Tokens, count: int, room: int | None = None, **more: Any) -> dict[str, Any]:
+    async def answer(
+        self, prompt: Tokens, count: int, room: int | None = None, **more: Any
+    ) -> dict[str, Any]:
         assert isinstance(self.decode, VLLM)
         params = await self.first(prompt, room)
         self.before_decode()

@@ -1,4 +1,5 @@
-"""Turns on what vLLM's CPU platform turns off or cannot import, so that more of its features run on any CPU.
+"""Turns on what vLLM's CPU platform turns off or cannot import, so that more of its features run on
+any CPU.
 
 Scheduling, block pools and the connector interface stay vLLM's own.
 """
@@ -24,11 +25,15 @@ NIXL_IDLE_WAIT_US: Final = 100_000
 
 def install(arguments: Sequence[str]) -> None:
     """Patch vLLM in this process, for a server with this command line."""
-    # Even with --enforce-eager, vLLM compiles its sampling helpers with a C++ compiler, which takes minutes.
+    # Even with --enforce-eager, vLLM compiles its sampling helpers with a C++ compiler, which takes
+    # minutes.
     import_module("torch").compiler.set_stance(force_backend="eager")
     _inspect_models_in_this_process()
     config = Path(arguments[arguments.index("--model") + 1]) / "config.json"
-    if config.exists() and json.loads(config.read_text(encoding="utf-8"))["model_type"] == "qwen3_5_text":
+    if (
+        config.exists()
+        and json.loads(config.read_text(encoding="utf-8"))["model_type"] == "qwen3_5_text"
+    ):
         _register_qwen3_5()
     if "--async-scheduling" in arguments:
         _keep_async_scheduling()
@@ -43,7 +48,9 @@ def install(arguments: Sequence[str]) -> None:
 
 
 def import_text_model(module: str) -> ModuleType:
-    """Import a model's module that needs torchvision, which does not load beside the CPU build, only for images."""
+    """Import a model's module that needs torchvision, which does not load beside the CPU build,
+    only for images.
+    """
     missing = ("torchvision", "torchvision.transforms", "torchvision.transforms.v2")
     sys.modules.update(dict.fromkeys(missing, mock.MagicMock()))
     try:
@@ -54,7 +61,9 @@ def import_text_model(module: str) -> ModuleType:
 
 
 def _inspect_models_in_this_process() -> None:
-    """To leave CUDA untouched, vLLM inspects a new kind of model in another interpreter, which doubles the startup."""
+    """To leave CUDA untouched, vLLM inspects a new kind of model in another interpreter, which
+    doubles the startup.
+    """
     registry: Any = import_module("vllm.model_executor.models.registry")
     registry._run_in_subprocess = lambda inspect: inspect()
 
@@ -64,14 +73,16 @@ def _register_qwen3_5() -> None:
     from vllm import ModelRegistry
 
     for module, name in (("qwen3_5", "Qwen3_5ForCausalLM"), ("qwen3_5_mtp", "Qwen3_5MTP")):
-        ModelRegistry.register_model(name, getattr(import_text_model(f"vllm.model_executor.models.{module}"), name))
+        ModelRegistry.register_model(
+            name, getattr(import_text_model(f"vllm.model_executor.models.{module}"), name)
+        )
 
 
 def keep_nixl_unpinned() -> None:
     """Let a NixlConnector server use all cores, as it does on a GPU.
 
-    On a CPU, the connector pins the thread that also runs the model to the last core of each NUMA node. Prefill and
-    decode would then share one core, and any other connector would seem faster.
+    On a CPU, the connector pins the thread that also runs the model to the last core of each NUMA
+    node. Prefill and decode would then share one core, and any other connector would seem faster.
     """
     from vllm.platforms.cpu import CpuPlatform
 
@@ -79,7 +90,9 @@ def keep_nixl_unpinned() -> None:
 
 
 def _let_nixl_sleep() -> None:
-    """Make NIXL's progress thread wait for events. By default it spins, which takes a core from the model."""
+    """Make NIXL's progress thread wait for events. By default it spins, which takes a core from the
+    model.
+    """
     bindings = sys.modules[import_module("nixl._api").nixl_agent.__module__].nixlBind
     make_agent = bindings.nixlAgent
 
@@ -103,7 +116,9 @@ def _keep_async_scheduling() -> None:
 
 
 def _add_uneven_collectives() -> None:
-    """Expert parallelism exchanges batches of unequal length, for which the CPU's communicator has no calls."""
+    """Expert parallelism exchanges batches of unequal length, for which the CPU's communicator has
+    no calls.
+    """
     import torch
     from vllm.distributed.device_communicators.cpu_communicator import CpuCommunicator
 
@@ -113,36 +128,51 @@ def _add_uneven_collectives() -> None:
         return found
 
     def all_gatherv(communicator: Any, own: Any, dim: int = 0, sizes: Any = None) -> Any:
-        ranks = of_all_ranks(communicator, [each.clone() for each in (own if isinstance(own, list) else [own])])
+        ranks = of_all_ranks(
+            communicator, [each.clone() for each in (own if isinstance(own, list) else [own])]
+        )
         joined = [torch.cat(parts, dim) for parts in zip(*ranks, strict=True)]
         return joined if isinstance(own, list) else joined[0]
 
     def reduce_scatterv(communicator: Any, own: Any, dim: int = -1, sizes: Any = None) -> Any:
         total: Any = torch.stack(of_all_ranks(communicator, own.clone())).sum(0)
-        shares = total.chunk(communicator.world_size, dim) if sizes is None else total.split(sizes, dim)
+        shares = (
+            total.chunk(communicator.world_size, dim) if sizes is None else total.split(sizes, dim)
+        )
         return shares[communicator.rank_in_group]
 
     CpuCommunicator.all_gatherv, CpuCommunicator.reduce_scatterv = all_gatherv, reduce_scatterv
 
 
 def _skip_foreign_experts() -> None:
-    """The CPU's kernel ignores ``expert_map``. So it gets local numbers, and no weight for another rank's experts."""
+    """The CPU's kernel ignores ``expert_map``. So it gets local numbers, and no weight for another
+    rank's experts.
+    """
     from vllm.model_executor.layers.fused_moe.experts.cpu_moe import CPUUnquantizedExperts
 
     apply = CPUUnquantizedExperts.apply
 
-    def apply_own(experts: Any, *, topk_ids: Any, topk_weights: Any, expert_map: Any, **more: Any) -> Any:
+    def apply_own(
+        experts: Any, *, topk_ids: Any, topk_weights: Any, expert_map: Any, **more: Any
+    ) -> Any:
         if expert_map is not None:
             topk_ids = expert_map.to(topk_ids.dtype)[topk_ids]
             is_foreign = topk_ids < 0
-            topk_ids, topk_weights = topk_ids.masked_fill(is_foreign, 0), topk_weights.masked_fill(is_foreign, 0)
-        return apply(experts, topk_ids=topk_ids, topk_weights=topk_weights, expert_map=expert_map, **more)
+            topk_ids, topk_weights = (
+                topk_ids.masked_fill(is_foreign, 0),
+                topk_weights.masked_fill(is_foreign, 0),
+            )
+        return apply(
+            experts, topk_ids=topk_ids, topk_weights=topk_weights, expert_map=expert_map, **more
+        )
 
     CPUUnquantizedExperts.apply = apply_own
 
 
 def _release_memory_in_sleep() -> None:
-    """As on a GPU, the KV cache keeps its addresses and loses its contents. Any access while it sleeps is a crash."""
+    """As on a GPU, the KV cache keeps its addresses and loses its contents. Any access while it
+    sleeps is a crash.
+    """
     from vllm.distributed.kv_transfer import get_kv_transfer_group
     from vllm.platforms.cpu import CpuPlatform
     from vllm.v1.worker.cpu_worker import CPUWorker
@@ -166,5 +196,7 @@ def _release_memory_in_sleep() -> None:
         protect(worker, mmap.PROT_READ | mmap.PROT_WRITE)
         getattr(get_kv_transfer_group(), "restore_kv_caches", lambda: None)()
 
-    CpuPlatform.is_sleep_mode_available = CpuPlatform.is_cumem_allocator_available = lambda self: True
+    CpuPlatform.is_sleep_mode_available = CpuPlatform.is_cumem_allocator_available = lambda self: (
+        True
+    )
     CPUWorker.sleep, CPUWorker.wake_up = sleep, wake_up

@@ -1,12 +1,17 @@
-"""The fuzzer: it runs generated cases on an engine's real code, and checks what happens against the invariants.
+"""The fuzzer: it runs generated cases on an engine's real code, and checks what happens against the
+invariants.
 
 Read in this order:
 
-* ``case``: a topology, a set-up and a list of steps. ``generation`` draws, mutates and shrinks cases.
+* ``case``: a topology, a set-up and a list of steps. ``generation`` draws, mutates and shrinks
+  cases.
 * ``playing``: performs a case on a cluster. ``checks`` observes the tested code meanwhile.
-* ``vllm`` and ``sglang``: the drivers of the engines. They run on ``virtual`` processes over stand-in ``libraries``.
-* ``backend``: the driver of an SGLang backend without schedulers, in the real processes of ``system``.
+* ``vllm`` and ``sglang``: the drivers of the engines. They run on ``virtual`` processes over
+  stand-in ``libraries``.
+* ``backend``: the driver of an SGLang backend without schedulers, in the real processes of
+  ``system``.
 * ``searching``: runs many cases. ``guidance``: their branch coverage, and the corpus.
 * ``findings``: the results, their causes and their files.
-* ``api``: ``fuzz``, ``replay`` and the declarations. ``targets`` chooses a driver, and ``given`` has the user's flags.
+* ``api``: ``fuzz``, ``replay`` and the declarations. ``targets`` chooses a driver, and ``given``
+  has the user's flags.
 """

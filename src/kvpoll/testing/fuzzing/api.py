@@ -69,9 +69,10 @@ def fuzz(
 ) -> Report:
     """Search a backend for violations of the invariants, in a network namespace of its own.
 
-    * backend: for vLLM, a connector's name or its ``--kv-transfer-config``, as text or a dictionary. For SGLang,
-      "mooncake", "nixl" or "kvpoll", a ``BackendClasses`` or a subclass of ``BackendConformance``. Or a subclass of
-      ``Connector``, or a driver such as ``configured`` returns.
+    * backend: for vLLM, a connector's name or its ``--kv-transfer-config``, as text or a
+      dictionary. For SGLang, "mooncake", "nixl" or "kvpoll", a ``BackendClasses`` or a subclass of
+      ``BackendConformance``. Or a subclass of ``Connector``, or a driver such as ``configured``
+      returns.
     * budget_s: no run starts after this many seconds.
     * seed: selects the generated cases.
     * until: stop at the first finding or variant for which this returns true.
@@ -80,11 +81,13 @@ def fuzz(
     * cases: instead of the budget, generate so many cases, and shrink all that they find.
     * jobs: the number of processes that run cases.
     * known: a file of known findings, which are counted but not reported.
-    * corpus: also mutate the cases that reach new branches, and keep them in this file. It is created if it is missing.
-    * coverage: false leaves the tested code without probes, and the report without branches and functions.
+    * corpus: also mutate the cases that reach new branches, and keep them in this file. It is
+      created if it is missing.
+    * coverage: false leaves the tested code without probes, and the report without branches and
+      functions.
 
-    Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be imported, if it transfers
-    no KV, or if no case has run.
+    Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be
+    imported, if it transfers no KV, or if no case has run.
     """
     if not 1 <= jobs <= JOBS_MAX:
         raise BadInput(f"jobs must be from 1 to {JOBS_MAX}, not {jobs}")
@@ -108,7 +111,9 @@ def fuzz(
         with contextlib.closing(isolated(search, log, tick)) as updates:
             for counts, new, changes in updates:
                 report = replace(counts, findings=report.findings + new)
-                for finding, (seen, known_as, variants) in zip(report.findings, changes, strict=False):
+                for finding, (seen, known_as, variants) in zip(
+                    report.findings, changes, strict=False
+                ):
                     finding.seen, finding.causes = seen, known_as
                     finding.variants += variants
                     new += variants
@@ -132,11 +137,14 @@ def _updates(search: Search) -> Iterator[_Update]:
         sent = [len(one.variants) for one in each.findings]
 
 
-def replay(backend: Any, case: Case | Path | str, *, real_time: bool = False, log: Path | None = None) -> Finding:
+def replay(
+    backend: Any, case: Case | Path | str, *, real_time: bool = False, log: Path | None = None
+) -> Finding:
     """Run one case once. The result has no violations if all invariants hold.
 
     * backend, log: as for ``fuzz``.
-    * case: a ``Case``, or the path of a saved finding. One that was found without schedulers runs without them.
+    * case: a ``Case``, or the path of a saved finding. One that was found without schedulers runs
+      without them.
     * real_time: use the real clock and the real transfer library.
 
     Raises BadInput if the file is invalid or the backend cannot be imported.
@@ -146,12 +154,18 @@ def replay(backend: Any, case: Case | Path | str, *, real_time: bool = False, lo
 
 
 def replay_all(
-    backend: Any, cases: list[Case | Path | str], *, real_time: bool = False, log: Path | None = None
+    backend: Any,
+    cases: list[Case | Path | str],
+    *,
+    real_time: bool = False,
+    log: Path | None = None,
 ) -> Iterator[Finding]:
     """``replay`` for several cases, with one import of the backend."""
     read = [each if isinstance(each, Case) else read_case(Path(each)) for each in cases]
     driver = _driver_for(backend, cases)
-    read = [_configure(case, source, driver.given) for case, source in zip(read, cases, strict=True)]
+    read = [
+        _configure(case, source, driver.given) for case, source in zip(read, cases, strict=True)
+    ]
 
     def run() -> Iterator[Finding]:
         prepare(driver, real_time)
@@ -162,17 +176,25 @@ def replay_all(
 
 
 def _configure(case: Case, source: Case | Path | str, given: Given) -> Case:
-    """The caller's flags and fields replace the saved ones. A file alone must not make an engine load code."""
+    """The caller's flags and fields replace the saved ones. A file alone must not make an engine
+    load code.
+    """
     if given != Given():
         return msgspec.structs.replace(case, given=given)
     if not isinstance(source, Case) and (name := case.given.unsafe()):
         again = shlex.join(case.given.arguments())
-        raise BadInput(f"{source}: its {name} could name code or a file; if you trust it, add {again}")
+        raise BadInput(
+            f"{source}: its {name} could name code or a file; if you trust it, add {again}"
+        )
     return case
 
 
 def _driver_for(backend: Any, cases: list[Case | Path | str]) -> type[Cluster]:
-    """The driver with which the files were saved, if they agree. Only SGLang's schedulers have collectives (S7)."""
+    """The driver with which the files were saved, if they agree. Only SGLang's schedulers have
+    collectives (S7).
+    """
     checked = [[] if isinstance(each, Case) else checked_in(Path(each)) for each in cases]
     modes = {"S7" in each if {"S3", "S7"} & {*each} else None for each in checked}
-    return driver_of(backend, modes.pop() if len(modes) == 1 and not is_connector(backend) else None)
+    return driver_of(
+        backend, modes.pop() if len(modes) == 1 and not is_connector(backend) else None
+    )

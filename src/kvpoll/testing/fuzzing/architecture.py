@@ -1,6 +1,8 @@
-"""The layers of the stub model, as a ``config.json`` lists them. The engine derives its cache groups from these.
+"""The layers of the stub model, as a ``config.json`` lists them. The engine derives its cache
+groups from these.
 
-They come from a case's options, or from the flag with which the user overrides a model's configuration.
+They come from a case's options, or from the flag with which the user overrides a model's
+configuration.
 """
 
 from __future__ import annotations
@@ -36,7 +38,9 @@ WINDOWED: Final[dict[str, tuple[Kind, ...]]] = {
 
 
 class Architecture(Data, frozen=True):
-    """The keys of a model's configuration that the stub follows. layer_types: those of one pipeline stage."""
+    """The keys of a model's configuration that the stub follows. layer_types: those of one pipeline
+    stage.
+    """
 
     layer_types: Annotated[tuple[Kind, ...], Meta(max_length=16)] = ()
     sliding_window: Tokens = WINDOW_TOKENS
@@ -47,7 +51,9 @@ def overridden(given: Given) -> Architecture:
     """What the user's flags set. Raises BadInput."""
     found = set()
     for side in SIDES:
-        flags = {name: values for name, values in given.flags(side).items() if name.startswith(FLAGS)}
+        flags = {
+            name: values for name, values in given.flags(side).items() if name.startswith(FLAGS)
+        }
         name, values = next(iter(flags.items()), ("", ["{}"]))
         try:
             found.add(msgspec.json.decode(" ".join(values), type=Architecture))
@@ -57,19 +63,25 @@ def overridden(given: Given) -> Architecture:
                 f"the fuzzer's model cannot follow {name}: {error}; give a JSON object with {keys}"
             ) from None
     if len(found) > 1:
-        raise BadInput("prefill and decode would have different models; override the configuration in --flags")
+        raise BadInput(
+            "prefill and decode would have different models; override the configuration in --flags"
+        )
     return found.pop()
 
 
 def chosen(case: Case) -> Architecture:
     """The architecture of a case. Without ``layer_types``, the driver's usual layers apply."""
     found, options = overridden(case.given), case.setup.options
-    varied = next((kinds for name, kinds in WINDOWED.items() if name in options and "window" in options), ())
+    varied = next(
+        (kinds for name, kinds in WINDOWED.items() if name in options and "window" in options), ()
+    )
     return msgspec.structs.replace(found, layer_types=found.layer_types or varied)
 
 
 def agrees(given: Given, options: Collection[str], offered: Collection[Collection[str]]) -> bool:
-    """Whether generated options describe the layers that the user has listed. offered: ``Cluster.options``."""
+    """Whether generated options describe the layers that the user has listed. offered:
+    ``Cluster.options``.
+    """
     kinds = overridden(given).layer_types
     needed = {OPTIONS.get(kind) for kind in kinds} & {each for group in offered for each in group}
     varied = {*OPTIONS.values(), *WINDOWED, *["mla"] * ({*kinds} != {FULL})}

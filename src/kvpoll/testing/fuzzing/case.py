@@ -1,6 +1,7 @@
 """A case of the fuzzer: a topology, a set-up and a list of steps, as plain data.
 
-Every step makes sense by itself, and every fault ends by itself. So any steps can be removed from a case.
+Every step makes sense by itself, and every fault ends by itself. So any steps can be removed from a
+case.
 """
 
 from __future__ import annotations
@@ -36,18 +37,24 @@ PROMPT_MAX, ANSWER_MAX = 100, 36
 LATE_S: Final = 8.0
 """A request with a leg that is later than this need not succeed."""
 
-ALIASES: Final = {name: kind.fuzz.get("alias", name) for name, kind in table().items() if "fuzz" in kind.tools}
+ALIASES: Final = {
+    name: kind.fuzz.get("alias", name) for name, kind in table().items() if "fuzz" in kind.tools
+}
 """The fuzzer's kinds in ``spec/faults.toml``, with the released names that a ``Fault`` holds."""
 
 FAULTS: Final = {alias: table()[name].fuzz["step"] for name, alias in ALIASES.items()}
 COMMANDS: Final = ("retract", "flush")
 """The faults that are an operator's commands to a whole engine."""
 
-LIBRARY_FAULTS: Final = tuple(kind for kind in FAULTS if kind.startswith(("transfer", "notify", "connect")))
+LIBRARY_FAULTS: Final = tuple(
+    kind for kind in FAULTS if kind.startswith(("transfer", "notify", "connect"))
+)
 """The faults that wait for a call of the transfer library, at either end of which their rank is."""
 
 START_FAULTS: Final = ("init_fail", "register_fail", "start_block", "start_crash")
-"""The faults that restart an engine, and then wait for a call with which their rank sets up its library."""
+"""The faults that restart an engine, and then wait for a call with which their rank sets up its
+library.
+"""
 
 ROUTES: Final = {
     "both": "",
@@ -64,7 +71,9 @@ class Data(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_default
 
 
 class Node(NamedTuple):
-    """One process: a rank, or the bootstrap server. name: as in traces, such as ``P0/dp1/tp0``. engine: 0 or 1."""
+    """One process: a rank, or the bootstrap server. name: as in traces, such as ``P0/dp1/tp0``.
+    engine: 0 or 1.
+    """
 
     name: str
     side: str
@@ -85,9 +94,11 @@ class Engine(Data, frozen=True):
 class Topology(Data, frozen=True):
     """One prefill engine with its bootstrap server, one decode engine, and a router.
 
-    balance: prefill's ``--load-balance-method``. router_cancels: the router aborts the other leg of a failed request.
+    balance: prefill's ``--load-balance-method``. router_cancels: the router aborts the other leg of
+        a failed request.
     second: the side that has another engine of the same sizes, which no fault hits.
-    alone: there is no prefill, and decode serves whole requests. That is how a cache runs without a transfer connector.
+    alone: there is no prefill, and decode serves whole requests. That is how a cache runs without a
+        transfer connector.
     """
 
     prefill: Engine = Engine()
@@ -105,9 +116,21 @@ class Topology(Data, frozen=True):
         """The ranks of one engine, or of one of its DP ranks."""
         sizes, found = {axis: getattr(self.engine(side), axis) for axis in ("dp", "pp", "tp")}, []
         for place in itertools.product(*map(range, sizes.values())):
-            parts = [f"/{axis}{index}" for axis, index in zip(sizes, place, strict=True) if sizes[axis] > 1]
-            found.append(Node(f"{side[0].upper()}{engine}{''.join(parts)}", side, *place)._replace(engine=engine))
-        return [node for node in found if dp in (None, node.dp) and not (self.alone and side == "prefill")]
+            parts = [
+                f"/{axis}{index}"
+                for axis, index in zip(sizes, place, strict=True)
+                if sizes[axis] > 1
+            ]
+            found.append(
+                Node(f"{side[0].upper()}{engine}{''.join(parts)}", side, *place)._replace(
+                    engine=engine
+                )
+            )
+        return [
+            node
+            for node in found
+            if dp in (None, node.dp) and not (self.alone and side == "prefill")
+        ]
 
     def nodes(self) -> list[Node]:
         """All processes, in the order in which they start."""
@@ -119,7 +142,8 @@ class Topology(Data, frozen=True):
 class Setup(Data, frozen=True):
     """How the engines are configured.
 
-    prefill_pages, decode_pages: each pool holds so many times ``PAGE_TOKENS`` tokens. slots: the most running requests.
+    prefill_pages, decode_pages: each pool holds so many times ``PAGE_TOKENS`` tokens. slots: the
+        most running requests.
     options: the features that are on, from those that the driver lists.
     """
 
@@ -136,10 +160,13 @@ class Setup(Data, frozen=True):
 class Request(Data, frozen=True, tag="request", tag_field="step"):
     """The router sends a request to both sides, unless ``route`` is another of ``ROUTES``.
 
-    dp_shift: it goes to the prefill DP rank so many after the one that the balancing chooses, and decode is not told.
-    late: the side that gets it ``late_s`` after the other. tokens, answer: the lengths of its prompt and its output.
-    shared: so many of its first tokens are from the shared text number ``text``. answered: so many of the next ones
-    are the model's answer to those, as in the next turn of a conversation. second: it uses the second engine.
+    dp_shift: it goes to the prefill DP rank so many after the one that the balancing chooses, and
+    decode is not told.
+    late: the side that gets it ``late_s`` after the other. tokens, answer: the lengths of its
+    prompt and its output.
+    shared: so many of its first tokens are from the shared text number ``text``. answered: so many
+    of the next ones are the model's answer to those, as in the next turn of a conversation. second:
+    it uses the second engine.
     fields: further request fields, by the names that the driver lists.
     """
 
@@ -158,31 +185,38 @@ class Request(Data, frozen=True, tag="request", tag_field="step"):
 
 
 class Retry(Data, frozen=True, tag="retry", tag_field="step"):
-    """The router sends one leg again, with the same parameters: of the latest request, or of one ``back`` before it."""
+    """The router sends one leg again, with the same parameters: of the latest request, or of one
+    ``back`` before it.
+    """
 
     side: Side
     back: Annotated[int, Meta(ge=0)] = 0
 
 
 class Abort(Data, frozen=True, tag="abort", tag_field="step"):
-    """One side is told to abort a request: the latest one, or the one ``back`` requests before it."""
+    """One side is told to abort a request: the latest one, or the one ``back`` requests
+    before it.
+    """
 
     side: Side
     back: Annotated[int, Meta(ge=0)] = 0
 
 
 class Reset(Data, frozen=True, tag="reset", tag_field="step"):
-    """An operator resets a side's prefix cache and its connector's cache. preempts: also its running requests."""
+    """An operator resets a side's prefix cache and its connector's cache. preempts: also its
+    running requests.
+    """
 
     side: Side
     preempts: bool = False
 
 
 class Wait(Data, frozen=True, tag="wait", tag_field="step"):
-    """The schedulers take ``turns`` steps, and then run for ``for_s``. Nothing runs between two other steps.
+    """The schedulers take ``turns`` steps, and then run for ``for_s``. Nothing runs between two
+    other steps.
 
-    until: before that, they run for up to a second, until the latest request has reached decode, a transfer has been
-    posted, or the latest request has its answer.
+    until: before that, they run for up to a second, until the latest request has reached decode, a
+    transfer has been posted, or the latest request has its answer.
     """
 
     turns: Annotated[int, Meta(ge=0, le=1000)] = 0
@@ -191,15 +225,21 @@ class Wait(Data, frozen=True, tag="wait", tag_field="step"):
 
 
 class Fault(Data, frozen=True, tag="fault", tag_field="step"):
-    """A fault of the bootstrap server or of one rank, for ``for_s``. rank: its index on its side, modulo their number.
+    """A fault of the bootstrap server or of one rank, for ``for_s``. rank: its index on its side,
+    modulo their number.
 
-    late_start: the server, or the whole engine, starts late; the position of this step does not matter.
-    crash: SIGKILL. A rank takes its engine down, and prefill its bootstrap server. They restart empty.
+    late_start: the server, or the whole engine, starts late; the position of this step does not
+    matter.
+    crash: SIGKILL. A rank takes its engine down, and prefill its bootstrap server. They restart
+    empty.
     pause: SIGSTOP. slow: the process runs only for a moment every two seconds.
-    message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault ends, or lost.
-    The bootstrap server's HTTP responses can be lost too. ``kvpoll list faults`` has all kinds, with both names.
-    ``START_FAULTS``: the engine restarts at this step. If the fault makes it exit, it is started once more.
-    part: a fault of a transfer waits for one that writes to this pool. Only "cache" hits those of a cache.
+    message_delay, message_drop: after ``spared`` more, its ZeroMQ messages are held until the fault
+    ends, or lost. The bootstrap server's HTTP responses can be lost too. ``kvpoll list faults`` has
+    all kinds, with both names.
+    ``START_FAULTS``: the engine restarts at this step. If the fault makes it exit, it is started
+    once more.
+    part: a fault of a transfer waits for one that writes to this pool. Only "cache" hits those of a
+    cache.
     """
 
     kind: FaultKind
@@ -212,13 +252,17 @@ class Fault(Data, frozen=True, tag="fault", tag_field="step"):
     def __post_init__(self) -> None:
         msgspec.structs.force_setattr(self, "kind", ALIASES.get(self.kind, self.kind))
         if self.kind not in FAULTS:
-            raise ValueError(f"the fuzzer has no fault {self.kind!r}{nearest(self.kind, {*ALIASES, *FAULTS})}")
+            raise ValueError(
+                f"the fuzzer has no fault {self.kind!r}{nearest(self.kind, {*ALIASES, *FAULTS})}"
+            )
 
     @property
     def name(self) -> str:
         """Its kind as traces and the other tools name it."""
         names = [name for name, alias in ALIASES.items() if alias == self.kind]
-        return max(names, key=lambda name: name.startswith("bootstrap") == (self.target == "bootstrap"))
+        return max(
+            names, key=lambda name: name.startswith("bootstrap") == (self.target == "bootstrap")
+        )
 
 
 Step = Request | Abort | Wait | Fault | Retry | Reset
@@ -227,8 +271,10 @@ Step = Request | Abort | Wait | Fault | Retry | Reset
 class Case(Data, frozen=True):
     """What the fuzzer runs once.
 
-    timeout_s: the timeouts of a transfer, such as SGLang's bootstrap and waiting timeouts, whose default is 300.
-    interleaving: seeds the order in which ranks and threads run. With 0, a thread runs until it waits.
+    timeout_s: the timeouts of a transfer, such as SGLang's bootstrap and waiting timeouts, whose
+        default is 300.
+    interleaving: seeds the order in which ranks and threads run. With 0, a thread runs until it
+        waits.
     given: the user's engine flags and request fields, which shrinking keeps.
     """
 
@@ -246,7 +292,9 @@ class Case(Data, frozen=True):
 
 def late_starts(case: Case) -> tuple[Fault, ...]:
     """The steps that act before the cluster starts."""
-    return tuple(step for step in case.steps if isinstance(step, Fault) and step.kind == "late_start")
+    return tuple(
+        step for step in case.steps if isinstance(step, Fault) and step.kind == "late_start"
+    )
 
 
 def deployment(case: Case) -> Case:
@@ -266,7 +314,10 @@ def ingredients(case: Case) -> frozenset[str]:
         f"second {topology.second}": topology.second is not None,
     }
     for side in SIDES:
-        found |= {f"{side} {axis}": size > 1 for axis, size in msgspec.structs.asdict(topology.engine(side)).items()}
+        found |= {
+            f"{side} {axis}": size > 1
+            for axis, size in msgspec.structs.asdict(topology.engine(side)).items()
+        }
     names = {name for name, is_there in found.items() if is_there} | set(case.setup.options)
     for step in case.steps:
         if isinstance(step, Fault) and step.kind in START_FAULTS:
@@ -283,7 +334,9 @@ def ingredients(case: Case) -> frozenset[str]:
 
 
 def circumstances(case: Case) -> frozenset[str]:
-    """The sizes and times of a case that are special. The shrinker removes those that a violation does not need."""
+    """The sizes and times of a case that are special. The shrinker removes those that a violation
+    does not need.
+    """
     requests = [step for step in case.steps if isinstance(step, Request)]
     faults = [step for step in case.steps if isinstance(step, Fault)]
     prefill, decode = case.topology.prefill.tp, case.topology.decode.tp
@@ -307,14 +360,22 @@ def describe(case: Case) -> list[str]:
     """A case in words: the deployment, and then one line for each step."""
     topology, setup, parts = case.topology, case.setup, []
     for side in SIDES[topology.alone :]:
-        sizes = [f"{axis}={size}" for axis, size in msgspec.structs.asdict(topology.engine(side)).items() if size > 1]
+        sizes = [
+            f"{axis}={size}"
+            for axis, size in msgspec.structs.asdict(topology.engine(side)).items()
+            if size > 1
+        ]
         pages = f" and {setup.pages(side)} pages" * (setup.pages(side) != Setup().pages(side))
         flags = f" ({shlex.join(words)})" if (words := case.given.words(side)) else ""
-        parts.append(f"{side}{' alone' * topology.alone} {' '.join(sizes) or 'with one rank'}{pages}{flags}")
+        parts.append(
+            f"{side}{' alone' * topology.alone} {' '.join(sizes) or 'with one rank'}{pages}{flags}"
+        )
     parts += [f"request fields {case.given.fields}"] * bool(case.given.fields)
     parts += [f"a second {topology.second}"] * bool(topology.second)
     parts += [topology.balance] * (topology.prefill.dp > 1)
-    parts += [f"at most {setup.slots} running"] * (setup.slots != Setup().slots) + list(setup.options)
+    parts += [f"at most {setup.slots} running"] * (setup.slots != Setup().slots) + list(
+        setup.options
+    )
     parts += ["the router does not cancel"] * (not topology.router_cancels)
     parts += [f"interleaving {case.interleaving}"] * bool(case.interleaving)
     return [", ".join(parts), *(_describe_step(step, topology) for step in case.steps)]
@@ -344,14 +405,34 @@ def _describe_step(step: Step, topology: Topology) -> str:
         which = f" of the request {step.back} before the latest" * bool(step.back)
         return f"{type(step).__name__.lower()} on {step.side}{which}"
     if isinstance(step, Reset):
-        return f"{step.side} {'preempts its running requests and ' * step.preempts}resets all its caches"
+        return (
+            f"{step.side} {'preempts its running requests and ' * step.preempts}resets all its "
+            "caches"
+        )
     if isinstance(step, Wait):
-        until = {"decode": "until decode has it", "transfer": "until a transfer is posted", "answer": "for its answer"}
+        until = {
+            "decode": "until decode has it",
+            "transfer": "until a transfer is posted",
+            "answer": "for its answer",
+        }
         parts = [until[step.until]] if step.until else []
         parts += [f"{step.turns} scheduler step{'s' * (step.turns > 1)}"] * bool(step.turns)
         return "wait " + " and ".join(parts + [f"{step.for_s:g} s"] * bool(step.for_s or not parts))
     name = node_of(step, topology).name
-    what = "the bootstrap server" if name == SERVER else step.target if step.kind in ("late_start", *COMMANDS) else name
-    spared = f", {'not counting' if step.kind in LIBRARY_FAULTS + START_FAULTS else 'except'} the first {step.spared}"
-    text = FAULTS[step.kind].replace("next transfer", f"next {step.part} transfer") if step.part else FAULTS[step.kind]
+    what = (
+        "the bootstrap server"
+        if name == SERVER
+        else step.target
+        if step.kind in ("late_start", *COMMANDS)
+        else name
+    )
+    spared = (
+        f", {'not counting' if step.kind in LIBRARY_FAULTS + START_FAULTS else 'except'} the "
+        f"first {step.spared}"
+    )
+    text = (
+        FAULTS[step.kind].replace("next transfer", f"next {step.part} transfer")
+        if step.part
+        else FAULTS[step.kind]
+    )
     return text.format(what=what, s=f"{step.for_s:g}") + spared * bool(step.spared)

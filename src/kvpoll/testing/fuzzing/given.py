@@ -1,4 +1,6 @@
-"""The engine flags and request fields that a user gives. Every case of a search has them, and so every finding."""
+"""The engine flags and request fields that a user gives. Every case of a search has them, and so
+every finding.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +29,8 @@ CONTEXT_MIN: Final = 64
 _FLAG: Final = re.compile(r"--?[A-Za-z]")
 _PLAIN: Final = re.compile(r"[\w-]*|[\d.e+-]+")
 _LOADS: Final = re.compile(
-    r"(?<!pro)file|path|dir(?!ect(?!or))|folder|cls|class|module|plugin|processor|(?<!de)(?<!en)code|^--config"
+    r"(?<!pro)file|path|dir(?!ect(?!or))|folder|cls|class|module|plugin|processor|"
+    r"(?<!de)(?<!en)code|^--config"
 )
 
 
@@ -48,14 +51,21 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
                 stem, dot, key = name.partition(".")
                 found[stem.replace("_", "-") + dot + key] = values
             elif values is None:
-                raise BadInput(f"the engine's flags begin with {word!r}; give only flags, without a command or model")
+                raise BadInput(
+                    f"the engine's flags begin with {word!r}; give only flags, "
+                    "without a command or model"
+                )
             else:
                 values.append(word)
         return found
 
     def words(self, side: str) -> tuple[str, ...]:
         """A side's flags without the parallel sizes, which the case's topology has."""
-        flags = [each for each in self.flags(side).items() if not any(each[0] in names for names in SIZES.values())]
+        flags = [
+            each
+            for each in self.flags(side).items()
+            if not any(each[0] in names for names in SIZES.values())
+        ]
         return tuple(word for name, values in flags for word in (name, *values))
 
     def number(self, side: str, names: Sequence[str]) -> int | None:
@@ -69,7 +79,11 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
 
     def sizes(self, side: str) -> dict[str, int]:
         """The parallel sizes that a side's flags fix."""
-        return {axis: size for axis, names in SIZES.items() if (size := self.number(side, names)) is not None}
+        return {
+            axis: size
+            for axis, names in SIZES.items()
+            if (size := self.number(side, names)) is not None
+        }
 
     def body(self) -> dict[str, Any]:
         """The request fields. Raises BadInput."""
@@ -78,7 +92,9 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         except (ValueError, RecursionError):
             found = None
         if not isinstance(found, dict):
-            raise BadInput("""the request fields are not a JSON object; quote them as in '{"cache_salt": "a"}'""")
+            raise BadInput(
+                """the request fields are not a JSON object; quote them as in '{"cache_salt": "a"}'"""
+            )
         return found
 
     def check(self) -> None:
@@ -87,15 +103,28 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         for side in ("prefill", "decode"):
             for axis, size in self.sizes(side).items():
                 if size not in (1, 2, 4):
-                    raise BadInput(f"{SIZES[axis][0]} is {size}; the fuzzer's model runs with 1, 2 or 4")
+                    raise BadInput(
+                        f"{SIZES[axis][0]} is {size}; the fuzzer's model runs with 1, 2 or 4"
+                    )
             if (context := self.number(side, CONTEXT)) is not None and context < CONTEXT_MIN:
-                raise BadInput(f"a context of {context} tokens is too short for the cases; give at least {CONTEXT_MIN}")
+                raise BadInput(
+                    f"a context of {context} tokens is too short for the cases; "
+                    f"give at least {CONTEXT_MIN}"
+                )
 
     def unsafe(self) -> str | None:
-        """The first flag or field that could name code or a file. A replay does not take such from a finding."""
-        named = [*self.flags("prefill").items(), *self.flags("decode").items(), *self.body().items()]
+        """The first flag or field that could name code or a file. A replay does not take such from
+        a finding.
+        """
+        named = [
+            *self.flags("prefill").items(),
+            *self.flags("decode").items(),
+            *self.body().items(),
+        ]
         for name, value in named:
-            if any(_LOADS.search(text) or not _PLAIN.fullmatch(text) for text in (name, *_texts(value))):
+            if any(
+                _LOADS.search(text) or not _PLAIN.fullmatch(text) for text in (name, *_texts(value))
+            ):
                 return name
         return None
 
@@ -107,7 +136,9 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
         return found + [f"--fields={self.fields}"] * bool(self.fields)
 
 
-def given_of(flags: Flags, prefill_flags: Flags, decode_flags: Flags, fields: str | Mapping[str, Any]) -> Given:
+def given_of(
+    flags: Flags, prefill_flags: Flags, decode_flags: Flags, fields: str | Mapping[str, Any]
+) -> Given:
     """Read what ``configured`` was given. Raises BadInput."""
     try:
         both, prefill, decode = (
@@ -125,7 +156,10 @@ def given_of(flags: Flags, prefill_flags: Flags, decode_flags: Flags, fields: st
 
 
 def parse_flags(
-    parser: argparse.ArgumentParser, words: Sequence[str], refused: Sequence[str], required: Sequence[str] = ()
+    parser: argparse.ArgumentParser,
+    words: Sequence[str],
+    refused: Sequence[str],
+    required: Sequence[str] = (),
 ) -> dict[str, Any]:
     """What an engine's parser makes of the user's flags, by destination. Raises BadInput.
 
@@ -135,12 +169,17 @@ def parse_flags(
     def fail(message: str) -> NoReturn:
         raise BadInput(f"the engine rejects its flags: {message}")
 
-    actions, names = parser._option_string_actions, [each.partition(".")[0] for each in words if _FLAG.match(each)]
+    actions, names = (
+        parser._option_string_actions,
+        [each.partition(".")[0] for each in words if _FLAG.match(each)],
+    )
     for name in names:
         if name not in actions:
             raise BadInput(f"the engine's scheduler has no flag {name}{nearest(name, actions)}")
         if re.match("|".join(["help", "config$", *refused]), actions[name].dest):
-            raise BadInput(f"the fuzzer sets {name} itself, or its model cannot follow it; leave it out")
+            raise BadInput(
+                f"the fuzzer sets {name} itself, or its model cannot follow it; leave it out"
+            )
     vars(parser)["error"] = fail
     found = vars(parser.parse_args([*required, *words]))
     return {actions[name].dest: found.get(actions[name].dest) for name in names}

@@ -1,4 +1,6 @@
-"""The client: typed answers from a good server, and a plain word for everything that a bad one or a network does."""
+"""The client: typed answers from a good server, and a plain word for everything that a bad one or a
+network does.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,16 @@ from typing import Any
 
 import pytest
 from support import processes
-from support.bootstrap_stage import HURRIED, REFERENCE, SGLANG, WAIT_S, Client, answering, rank, server
+from support.bootstrap_stage import (
+    HURRIED,
+    REFERENCE,
+    SGLANG,
+    WAIT_S,
+    Client,
+    answering,
+    rank,
+    server,
+)
 from support.waiting import until
 
 from kvpoll.runtime.bootstrap.client import SERVERS_MAX, BootstrapClient, Caller, Reply
@@ -22,7 +33,14 @@ from kvpoll.staging.harness.ports import free_port
 
 
 def ok(body: str, *headers: str) -> bytes:
-    lines = ["HTTP/1.1 200 OK", f"Content-Length: {len(body)}", "Connection: close", *headers, "", body]
+    lines = [
+        "HTTP/1.1 200 OK",
+        f"Content-Length: {len(body)}",
+        "Connection: close",
+        *headers,
+        "",
+        body,
+    ]
     return "\r\n".join(lines).encode()
 
 
@@ -33,13 +51,22 @@ def test_a_rank_registers_is_found_and_leaves() -> None:
     info = rank(0, 1, process_epoch=4, rank_name="P0/tp0", node="host-a", prefill_http_port=30080)
     with server() as target:
         mine = Client(target.address)
-        assert mine.topology() == Reply(503, "Prefill server not fully registered yet (0 workers registered).")
+        assert mine.topology() == Reply(
+            503, "Prefill server not fully registered yet (0 workers registered)."
+        )
         assert mine.health() == mine.register(info) == Reply(200, target.epoch)
         assert mine.topology() == Reply(
-            200, Topology(1, 1, 1, 1, 16, "bfloat16", True, prefill_http_port=30080, server_epoch=target.epoch)
+            200,
+            Topology(
+                1, 1, 1, 1, 16, "bfloat16", True, prefill_http_port=30080, server_epoch=target.epoch
+            ),
         )
-        assert mine.endpoint(0, 0, 0, 0) == Reply(200, Endpoint("127.0.0.1", 30000, 4, "P0/tp0", "host-a"))
-        assert mine.endpoint(0, 0, 1, 0) == Reply(404, "Bootstrap info not found for dp0/pp0/cp0/tp1")
+        assert mine.endpoint(0, 0, 0, 0) == Reply(
+            200, Endpoint("127.0.0.1", 30000, 4, "P0/tp0", "host-a")
+        )
+        assert mine.endpoint(0, 0, 1, 0) == Reply(
+            404, "Bootstrap info not found for dp0/pp0/cp0/tp1"
+        )
         place = Coordinate(0, 0, 0, 0)
         assert mine.unregister(place, 3).status == mine.unregister(place).status == 409
         assert mine.unregister(place, 4) == Reply(200, target.epoch)
@@ -49,7 +76,11 @@ def test_a_rank_registers_is_found_and_leaves() -> None:
 def test_dp_ranks_are_filed_under_the_key_that_the_machines_use() -> None:
     with server() as target:
         mine = Client(target.address)
-        assert mine.register_dp_rank((7, 0), 1).status == mine.register_dp_rank((7, 1), 2).status == 200
+        assert (
+            mine.register_dp_rank((7, 0), 1).status
+            == mine.register_dp_rank((7, 1), 2).status
+            == 200
+        )
         assert mine.query_dp_ranks([(7, 0), (7, 1), (8, 0)]) == Reply(200, {(7, 0): 1, (7, 1): 2})
         assert mine.query_dp_ranks([7]) == Reply(200, {})
         assert mine.query_dp_ranks([]) == Reply(200, {})
@@ -63,7 +94,9 @@ def test_dp_ranks_are_filed_under_the_key_that_the_machines_use() -> None:
 def test_it_carries_the_token_where_it_has_one() -> None:
     with server(token="secret") as target:
         stranger = Client(target.address)
-        assert stranger.register(rank()) == Reply(401, "this request needs the server's bearer token")
+        assert stranger.register(rank()) == Reply(
+            401, "this request needs the server's bearer token"
+        )
         mine = Client(target.address, token="secret")
         assert mine.register(rank()).status == mine.register_dp_rank(1, 0).status == 200
 
@@ -145,10 +178,14 @@ def test_what_is_no_answer_of_a_bootstrap_server_is_told(answer: bytes) -> None:
         reply = mine.topology()
         assert reply.status in (502, "refused")
         if reply.status == 502:
-            assert reply.body.startswith("not a bootstrap server response: ") and len(reply.body) < 400
+            assert (
+                reply.body.startswith("not a bootstrap server response: ") and len(reply.body) < 400
+            )
 
 
-@pytest.mark.parametrize("body", ["{}", '{"rank_ip": 1, "rank_port": 1}', '{"rank_ip": "a", "rank_port": "1"}', "[1]"])
+@pytest.mark.parametrize(
+    "body", ["{}", '{"rank_ip": 1, "rank_port": 1}', '{"rank_ip": "a", "rank_port": "1"}', "[1]"]
+)
 def test_a_malformed_endpoint_is_told(body: str) -> None:
     with answering(ok(body)) as address:
         mine = Client(address)
@@ -186,7 +223,20 @@ def test_fields_of_a_newer_server_are_passed_over() -> None:
 
 @pytest.mark.parametrize(
     "address",
-    ["", "8998", ":8998", "host", "host:", "host:0", "host:65536", "host:x", "a b:1", "::1", "u@h:1", "h/p:1"],
+    [
+        "",
+        "8998",
+        ":8998",
+        "host",
+        "host:",
+        "host:0",
+        "host:65536",
+        "host:x",
+        "a b:1",
+        "::1",
+        "u@h:1",
+        "h/p:1",
+    ],
 )
 def test_what_is_no_address_is_bad_input(address: str) -> None:
     with pytest.raises(BadInput, match=r"HOST:PORT|brackets"):
@@ -227,7 +277,9 @@ def caller(scheduler: Scheduler) -> Iterator[Caller]:
     made.close()
 
 
-def test_the_reply_comes_back_on_the_schedulers_own_turn(scheduler: Scheduler, caller: Caller) -> None:
+def test_the_reply_comes_back_on_the_schedulers_own_turn(
+    scheduler: Scheduler, caller: Caller
+) -> None:
     with server() as target:
         assert caller.submit(target.address, BootstrapClient.health, scheduler.hear("health"))
         until(lambda: not scheduler.posted.empty(), "the reply")
@@ -248,8 +300,12 @@ def test_a_hung_server_delays_only_the_calls_to_itself(
         await release.wait()
         return Reply("timeout")
 
-    assert [caller.submit("hung:1", hang, scheduler.hear("hung")) for _ in range(5)] == [True] * 4 + [False]
-    assert caller.submit("other:1", lambda client: asyncio.sleep(0, Reply(200)), scheduler.hear("other"))
+    assert [caller.submit("hung:1", hang, scheduler.hear("hung")) for _ in range(5)] == [
+        True
+    ] * 4 + [False]
+    assert caller.submit(
+        "other:1", lambda client: asyncio.sleep(0, Reply(200)), scheduler.hear("other")
+    )
     scheduler.turn()
     assert scheduler.replies == [("other", Reply(200))]
     for port in range(2, 2 * SERVERS_MAX):
@@ -274,7 +330,10 @@ def test_a_name_whose_look_up_hangs_costs_one_thread_and_delays_no_other(
         return look_up("127.0.0.1", *given, **named)
 
     monkeypatch.setattr(socket, "getaddrinfo", slowly)
-    caller = Caller(scheduler.posted.put, lambda at: BootstrapClient(at, HURRIED if at == "hung:9" else REFERENCE))
+    caller = Caller(
+        scheduler.posted.put,
+        lambda at: BootstrapClient(at, HURRIED if at == "hung:9" else REFERENCE),
+    )
     with server() as target, contextlib.closing(caller):
         for address in ("hung:9", "hung:9", f"other:{target.port}"):
             caller.submit(address, BootstrapClient.health, scheduler.hear(address))
@@ -325,7 +384,9 @@ def test_closing_cancels_a_call(scheduler: Scheduler, caller: Caller) -> None:
     assert scheduler.posted.empty(), "nobody hears of it"
 
 
-def test_a_call_that_raises_is_no_answer_and_others_go_on(scheduler: Scheduler, caller: Caller) -> None:
+def test_a_call_that_raises_is_no_answer_and_others_go_on(
+    scheduler: Scheduler, caller: Caller
+) -> None:
     async def fail(client: BootstrapClient) -> Reply:
         raise KeyError("a defect")
 

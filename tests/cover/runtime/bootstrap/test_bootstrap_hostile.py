@@ -1,4 +1,6 @@
-"""What strangers send to the bootstrap server: every mistake is a 4xx with its reason, and changes nothing."""
+"""What strangers send to the bootstrap server: every mistake is a 4xx with its reason, and changes
+nothing.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +54,9 @@ def state(target: BootstrapServer) -> Any:
             answer = connection.getresponse()
             answers.append((answer.status, answer.read().decode()))
     (_, metrics), *others = answers
-    shown = [line for line in metrics.splitlines() if "requests" not in line and "refused" not in line]
+    shown = [
+        line for line in metrics.splitlines() if "requests" not in line and "refused" not in line
+    ]
     return shown, others
 
 
@@ -130,7 +134,9 @@ def test_sizes_that_multiply_to_too_much_are_refused(target: BootstrapServer) ->
         (b'{"a": ' + b"[" * 2000, ""),
     ],
 )
-def test_what_is_no_json_object_is_refused(target: BootstrapServer, path: str, body: bytes, told: str) -> None:
+def test_what_is_no_json_object_is_refused(
+    target: BootstrapServer, path: str, body: bytes, told: str
+) -> None:
     answer = refused(target, "PUT" if path == "/route" else "POST", path, data=body, headers=JSON)
     assert answer.status_code == 400
     assert told in answer.json()["error"]
@@ -146,7 +152,11 @@ def test_a_large_body_is_refused_however_it_is_announced(target: BootstrapServer
 
 def test_a_compressed_body_is_not_unpacked(target: BootstrapServer) -> None:
     answer = refused(
-        target, "PUT", "/route", data=b"\x1f\x8b" + b"\x00" * 50, headers={**JSON, "Content-Encoding": "gzip"}
+        target,
+        "PUT",
+        "/route",
+        data=b"\x1f\x8b" + b"\x00" * 50,
+        headers={**JSON, "Content-Encoding": "gzip"},
     )
     assert answer.status_code == 400
 
@@ -189,21 +199,41 @@ def test_a_wrong_query_is_named(target: BootstrapServer, body: Any, told: str) -
 @pytest.mark.parametrize("text", ["", "x", "0x1", "1_0", " 1", "-2", "9" * 30, "\u0663"])
 def test_a_wrong_place_is_named(target: BootstrapServer, method: str, text: str) -> None:
     names = ("prefill_dp_rank", "prefill_cp_rank", "target_tp_rank", "target_pp_rank")
-    answer = refused(target, method, "/route", params={**dict.fromkeys(names, "0"), "target_tp_rank": text})
+    answer = refused(
+        target, method, "/route", params={**dict.fromkeys(names, "0"), "target_tp_rank": text}
+    )
     assert answer.status_code == 400
     assert "target_tp_rank" in answer.json()["error"]
 
 
 def test_other_methods_and_paths_are_refused(target: BootstrapServer) -> None:
-    pairs = [("POST", "/route"), ("PATCH", "/route"), ("GET", "/register_dp_rank"), ("PUT", "/health"), ("GET", "/x")]
+    pairs = [
+        ("POST", "/route"),
+        ("PATCH", "/route"),
+        ("GET", "/register_dp_rank"),
+        ("PUT", "/health"),
+        ("GET", "/x"),
+    ]
     found = [refused(target, method, path).status_code for method, path in pairs]
     assert found == [405, 405, 405, 405, 404]
 
 
 def test_a_body_that_does_not_come_is_not_awaited() -> None:
-    """A client that announces more than it sends keeps one connection, for as long as it would itself have waited."""
-    with server(HURRIED) as target, socket.create_connection((target.host, target.port), WAIT_S) as slow:
-        lines = ["PUT /route HTTP/1.1", "Host: x", "Content-Type: application/json", "Content-Length: 100", "", "{"]
+    """A client that announces more than it sends keeps one connection, for as long as it would
+    itself have waited.
+    """
+    with (
+        server(HURRIED) as target,
+        socket.create_connection((target.host, target.port), WAIT_S) as slow,
+    ):
+        lines = [
+            "PUT /route HTTP/1.1",
+            "Host: x",
+            "Content-Type: application/json",
+            "Content-Length: 100",
+            "",
+            "{",
+        ]
         slow.sendall("\r\n".join(lines).encode())
         assert slow.recv(4096).startswith(b"HTTP/1.1 408")
         assert put(target, rank(0, 1)).status_code == 200
@@ -226,14 +256,28 @@ def test_what_is_no_http_does_no_harm(target: BootstrapServer) -> None:
 
 # -- garbage, drawn
 
-SCALARS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=20)
+SCALARS = (
+    st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=20)
+)
 VALUES = st.recursive(
     SCALARS,
-    lambda inner: st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4),
+    lambda inner: (
+        st.lists(inner, max_size=4) | st.dictionaries(st.text(max_size=8), inner, max_size=4)
+    ),
     max_leaves=8,
 )
 FIELDS = st.sampled_from(
-    [*GOOD, "process_epoch", "rank_name", "node", "bootstrap_room", "dp_rank", "attempt", "bootstrap_rooms", "attempts"]
+    [
+        *GOOD,
+        "process_epoch",
+        "rank_name",
+        "node",
+        "bootstrap_room",
+        "dp_rank",
+        "attempt",
+        "bootstrap_rooms",
+        "attempts",
+    ]
 )
 CHANGES = st.dictionaries(FIELDS, VALUES, min_size=1, max_size=3)
 BODIES = (
@@ -252,7 +296,9 @@ ROUTES = st.sampled_from(
     ]
 )
 QUERIES = st.dictionaries(
-    st.sampled_from(["prefill_dp_rank", "prefill_cp_rank", "target_tp_rank", "target_pp_rank", "process_epoch"]),
+    st.sampled_from(
+        ["prefill_dp_rank", "prefill_cp_rank", "target_tp_rank", "target_pp_rank", "process_epoch"]
+    ),
     st.text(st.characters(codec="utf-8"), max_size=6) | st.integers(-3, 3).map(str),
 )
 
@@ -263,7 +309,9 @@ QUERIES = st.dictionaries(
 def test_garbage_is_refused_and_changes_nothing(
     target: BootstrapServer, asked: tuple[str, str], body: bytes, query: dict[str, str]
 ) -> None:
-    """Drawn bodies may happen to be valid; what is not accepted leaves the server as it was, and never a 5xx."""
+    """Drawn bodies may happen to be valid; what is not accepted leaves the server as it was, and
+    never a 5xx.
+    """
     before = state(target)
     answer = ask(target, *asked, data=body, params=query, headers=JSON)
     assert (

@@ -1,4 +1,6 @@
-"""What a client without the token can take from the bootstrap server, and that real clients stay unaffected."""
+"""What a client without the token can take from the bootstrap server, and that real clients stay
+unaffected.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +65,12 @@ def test_the_query_token_registers_nothing(target: BootstrapServer) -> None:
 
 def test_a_decode_with_default_settings_claims_its_entry() -> None:
     with BootstrapServer(port=0) as target:
-        given = {"bootstrap": target.address, "sizes": Sizes(dp=2), "follows_room": False, "epoch": 7}
+        given = {
+            "bootstrap": target.address,
+            "sizes": Sizes(dp=2),
+            "follows_room": False,
+            "epoch": 7,
+        }
         with (
             PrefillEndpoint(Settings(LAYOUT, dp=0, **given)) as first,
             PrefillEndpoint(Settings(LAYOUT, dp=1, **given)) as second,
@@ -72,7 +79,10 @@ def test_a_decode_with_default_settings_claims_its_entry() -> None:
             first.wait_registered(WAIT_S)
             second.wait_registered(WAIT_S)
             with second.admit(room=4), decode.admit(room=4, bootstrap=target.address) as transfer:
-                assert transfer.wait(KVPoll.WaitingForInput, timeout_s=WAIT_S) == KVPoll.WaitingForInput
+                assert (
+                    transfer.wait(KVPoll.WaitingForInput, timeout_s=WAIT_S)
+                    == KVPoll.WaitingForInput
+                )
                 assert Client(target.address).query_dp_ranks([4]).body == {}
 
 
@@ -83,7 +93,9 @@ def test_a_decode_with_default_settings_claims_its_entry() -> None:
         (BEARER, bootstrap.BODY_BYTES_MAX, bootstrap.QUERY_ROOMS_MAX),
     ],
 )
-def test_the_size_of_a_query(target: BootstrapServer, headers: Any, bytes_max: int, rooms_max: int) -> None:
+def test_the_size_of_a_query(
+    target: BootstrapServer, headers: Any, bytes_max: int, rooms_max: int
+) -> None:
     def status(rooms: int, body_bytes: int) -> int:
         body = json.dumps({"bootstrap_rooms": [1] * rooms}).ljust(body_bytes)
         return ask(target, "POST", "/query_dp_ranks", data=body, headers=headers).status_code
@@ -97,14 +109,19 @@ def test_unfinished_bodies_make_room_and_evict_no_rank(target: BootstrapServer) 
     with RawClients(target.port) as clients:
         registered = clients.connect(HEALTH_WITH_TOKEN)
         assert registered.recv(4096).startswith(OK)
-        held = [clients.connect(QUERY + b"Content-Length: 9\r\n\r\n{") for _ in range(BOOTSTRAP.connections + 8)]
+        held = [
+            clients.connect(QUERY + b"Content-Length: 9\r\n\r\n{")
+            for _ in range(BOOTSTRAP.connections + 8)
+        ]
         until(lambda: all(map(has_ended, held[:8])), "the oldest make room")
         assert not any(map(has_ended, [registered, *held[8:]]))
         assert ask(target, "GET", "/health").status_code == 200
 
 
 @pytest.mark.parametrize("missing_bytes", [0, 1])
-def test_a_refused_body_is_freed_without_the_garbage_collector(target: BootstrapServer, missing_bytes: int) -> None:
+def test_a_refused_body_is_freed_without_the_garbage_collector(
+    target: BootstrapServer, missing_bytes: int
+) -> None:
     size = BOOTSTRAP.request_bytes
     request = QUERY + b"Content-Length: %d\r\n\r\n" % size + bytes(size - missing_bytes)
     with RawClients(target.port) as clients:
@@ -144,7 +161,9 @@ def test_only_the_token_gets_any_number_of_responses(target: BootstrapServer) ->
 
 def test_long_headers_are_not_read(hurried: BootstrapServer) -> None:
     def request(size: int) -> bytes:
-        head = b"GET /health HTTP/1.1\r\nHost: a\r\n" + (b"A: " + b"a" * 4000 + b"\r\n") * 4 + b"B: "
+        head = (
+            b"GET /health HTTP/1.1\r\nHost: a\r\n" + (b"A: " + b"a" * 4000 + b"\r\n") * 4 + b"B: "
+        )
         return head.ljust(size - 4, b"b") + b"\r\n\r\n"
 
     with RawClients(hurried.port) as clients:
@@ -164,13 +183,19 @@ def test_a_slow_request_ends_sooner_than_an_idle_connection(
         assert OK in read_to_end(idle)
 
 
-def test_long_requests_are_read_in_turns(target: BootstrapServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_requests_are_read_in_turns(
+    target: BootstrapServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(connections, "LONG_READ_INTERVAL_S", 3600)
     with RawClients(target.port) as clients:
         clients.connect(QUERY + b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\n \r\n" * 1000)
-        (waiting,) = until(lambda: list(target._connections.waiting_readers), "it waits for its turn")
+        (waiting,) = until(
+            lambda: list(target._connections.waiting_readers), "it waits for its turn"
+        )
         assert Client(target.address).query_dp_ranks(list(range(1000))).status == 200
-        assert waiting._allowed_bytes == connections.HEAD_BYTES_MAX - 2 * connections.HEAD_READ_BYTES
+        assert (
+            waiting._allowed_bytes == connections.HEAD_BYTES_MAX - 2 * connections.HEAD_READ_BYTES
+        )
 
 
 def test_costly_requests_wait_for_each_other_and_delay_no_others(target: BootstrapServer) -> None:

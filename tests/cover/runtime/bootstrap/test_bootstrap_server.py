@@ -45,20 +45,28 @@ def enter(target: BootstrapServer, room: int, dp_rank: int, **more: int) -> int:
 
 
 def query(target: BootstrapServer, *rooms: int, **more: Any) -> Any:
-    return ask(target, "POST", "/query_dp_ranks", json={"bootstrap_rooms": list(rooms), **more}).json()
+    return ask(
+        target, "POST", "/query_dp_ranks", json={"bootstrap_rooms": list(rooms), **more}
+    ).json()
 
 
 # -- as SGLang
 
 
 def test_the_answers_of_sglang_field_by_field() -> None:
-    """Fields and null fields as recorded from SGLang 0.5.23; one field more and its client could not read them."""
+    """Fields and null fields as recorded from SGLang 0.5.23; one field more and its client could
+    not read them.
+    """
     with server() as target:
         assert ask(target, "GET", "/health").text == "OK"
         assert route(target).status_code == 503
-        assert "Prefill server not fully registered yet (0 workers registered)." in route(target).text
+        assert (
+            "Prefill server not fully registered yet (0 workers registered)." in route(target).text
+        )
         for tp in (0, 1):
-            answer = put(target, rank(tp, prefill_http_port=30080, load_balance_method="round_robin"))
+            answer = put(
+                target, rank(tp, prefill_http_port=30080, load_balance_method="round_robin")
+            )
             assert (answer.status_code, answer.text) == (200, "OK")
         assert route(target).json() == {
             "attn_tp_size": 2,
@@ -81,7 +89,11 @@ def test_the_answers_of_sglang_field_by_field() -> None:
         }
         assert route(target, 1).json() == {"rank_ip": "127.0.0.1", "rank_port": 30001}
         assert route(target, 2).status_code == 404
-        assert ask(target, "POST", "/route").status_code == ask(target, "HEAD", "/route").status_code == 405
+        assert (
+            ask(target, "POST", "/route").status_code
+            == ask(target, "HEAD", "/route").status_code
+            == 405
+        )
         assert ask(target, "GET", "/route", params={"target_tp_rank": 0}).status_code == 400
 
 
@@ -122,13 +134,19 @@ def test_dp_ranks_are_told_to_whom_asks_and_not_consumed() -> None:
 
 
 def test_a_repeated_put_makes_nothing_ready() -> None:
-    """C1: SGLang counts PUTs; the retry after a lost answer made the engine ready with a rank missing."""
+    """C1: SGLang counts PUTs; the retry after a lost answer made the engine ready with a rank
+    missing.
+    """
     with server() as target:
         assert put(target, rank(0)).status_code == put(target, rank(0)).status_code == 200
         assert route(target).status_code == route(target, 0).status_code == 503
         ready = ask(target, "GET", "/ready")
         answer = ready.json()
-        assert (ready.status_code, answer["ready"], answer["missing"]) == (503, False, ["dp0/pp0/cp0/tp1"])
+        assert (ready.status_code, answer["ready"], answer["missing"]) == (
+            503,
+            False,
+            ["dp0/pp0/cp0/tp1"],
+        )
         assert (answer["registered"], answer["expected"]) == (1, 2)
         put(target, rank(1))
         assert route(target).status_code == 200
@@ -162,7 +180,9 @@ def test_all_dimensions_must_be_there() -> None:
 
 
 def test_a_newer_life_retires_the_endpoint_of_its_predecessor() -> None:
-    """With the epoch in the answer, decode sees that the rank behind the address is another process."""
+    """With the epoch in the answer, decode sees that the rank behind the address is another
+    process.
+    """
     with server() as target:
         put(target, rank(0, 1, process_epoch=1, rank_name="P0/tp0", node="host-a"))
         assert route(target, 0).json() == {
@@ -173,7 +193,11 @@ def test_a_newer_life_retires_the_endpoint_of_its_predecessor() -> None:
             "node": "host-a",
         }
         assert put(target, rank(0, 1, process_epoch=2, rank_port=31000)).status_code == 200
-        assert route(target, 0).json() == {"rank_ip": "127.0.0.1", "rank_port": 31000, "process_epoch": 2}
+        assert route(target, 0).json() == {
+            "rank_ip": "127.0.0.1",
+            "rank_port": 31000,
+            "process_epoch": 2,
+        }
 
 
 def test_an_older_life_is_refused_and_changes_nothing() -> None:
@@ -181,9 +205,15 @@ def test_an_older_life_is_refused_and_changes_nothing() -> None:
         put(target, rank(0, process_epoch=5))
         late = put(target, rank(0, process_epoch=4, rank_port=31000))
         assert late.status_code == 409
-        assert late.json() == {"error": "epoch 4 of dp0/pp0/cp0/tp0 is over: epoch 5 has registered"}
+        assert late.json() == {
+            "error": "epoch 4 of dp0/pp0/cp0/tp0 is over: epoch 5 has registered"
+        }
         put(target, rank(1, process_epoch=0))
-        assert route(target, 0).json() == {"rank_ip": "127.0.0.1", "rank_port": 30000, "process_epoch": 5}
+        assert route(target, 0).json() == {
+            "rank_ip": "127.0.0.1",
+            "rank_port": 30000,
+            "process_epoch": 5,
+        }
         assert gauges(target)['kvpoll_bootstrap_refused_total{reason="stale_epoch"}'] == 1
 
 
@@ -225,7 +255,9 @@ def test_a_rank_that_leaves_is_not_listed_while_its_sibling_still_is() -> None:
 def test_when_all_have_left_another_engine_may_come() -> None:
     with server() as target:
         put(target, rank(0))
-        assert put(target, rank(0, 4)).status_code == 200, "alone, it may come back with other sizes"
+        assert put(target, rank(0, 4)).status_code == 200, (
+            "alone, it may come back with other sizes"
+        )
         assert ask(target, "GET", "/ready").json()["expected"] == 4
         put(target, rank(1, 4))
         assert put(target, rank(0, 1, page_size=64)).status_code == 409
@@ -258,16 +290,30 @@ def test_a_lone_rank_with_other_sizes_is_still_bound_by_its_epoch() -> None:
         ("kv_layout", "other", 409, "kv_layout is 'other' on P1 at"),
         ("load_balance_method", "round_robin", 409, "follow_bootstrap_room is False on P1 at"),
         ("enable_kv_cache_sharding", True, 409, "enable_kv_cache_sharding is True on P1 at"),
-        ("dsv41_spec_layout", {"a": 1}, 400, "DeepSeek-V4.1 DSpark PD layout differs across prefill ranks: P1 at"),
-        ("decode_allocation_policy", "prefill_complete", 400, "Inconsistent prefill allocation policies: P1 at"),
+        (
+            "dsv41_spec_layout",
+            {"a": 1},
+            400,
+            "DeepSeek-V4.1 DSpark PD layout differs across prefill ranks: P1 at",
+        ),
+        (
+            "decode_allocation_policy",
+            "prefill_complete",
+            400,
+            "Inconsistent prefill allocation policies: P1 at",
+        ),
     ],
 )
-def test_a_rank_of_another_engine_is_refused_and_both_are_named(field: str, value: Any, status: int, told: str) -> None:
+def test_a_rank_of_another_engine_is_refused_and_both_are_named(
+    field: str, value: Any, status: int, told: str
+) -> None:
     with server() as target:
         put(target, rank(0, rank_name="P0", kv_layout="packed"))
         refusal = put(target, rank(1, **{field: value, "rank_name": "P1"}))
         assert refusal.status_code == status
-        assert told in refusal.json()["error"] and "P0 at 127.0.0.1:30000" in refusal.json()["error"]
+        assert (
+            told in refusal.json()["error"] and "P0 at 127.0.0.1:30000" in refusal.json()["error"]
+        )
         assert route(target).status_code == 503
         assert put(target, rank(1)).status_code == 200
         assert route(target).status_code == 200
@@ -288,12 +334,18 @@ def test_an_attempt_is_filed_beside_the_attempt_before_it() -> None:
 
 
 def test_what_is_filed_without_an_attempt_is_for_one_use_by_decode() -> None:
-    """Each of its ranks finds it. The next use, by whichever decode engine, waits for an entry of its own."""
+    """Each of its ranks finds it. The next use, by whichever decode engine, waits for an entry of
+    its own.
+    """
     with server() as target:
         enter(target, ROOM, 1)
         for _ in range(2):
             assert query(target, ROOM, attempts=[0], epoch=5) == {"7/0": 1}
-        assert query(target, ROOM, attempts=[1], epoch=5) == query(target, ROOM, attempts=[0], epoch=6) == {}
+        assert (
+            query(target, ROOM, attempts=[1], epoch=5)
+            == query(target, ROOM, attempts=[0], epoch=6)
+            == {}
+        )
         enter(target, ROOM, 2)
         assert query(target, ROOM, attempts=[0], epoch=6) == {"7/0": 2}
         assert query(target, ROOM, attempts=[0], epoch=5) == {"7/0": 1}
@@ -372,7 +424,10 @@ def test_writes_need_the_token_and_reads_do_not() -> None:
             assert (answer.status_code, answer.headers["WWW-Authenticate"]) == (401, "Bearer")
         assert leave(target, 0).status_code == enter(target, 1, 0) == 401
         assert route(target).status_code == 503 and query(target, 1) == {}
-        assert ask(target, "PUT", "/route", json=rank(0, 1).as_json(), headers=bearer).status_code == 200
+        assert (
+            ask(target, "PUT", "/route", json=rank(0, 1).as_json(), headers=bearer).status_code
+            == 200
+        )
         assert route(target).status_code == 200
         assert gauges(target)['kvpoll_bootstrap_refused_total{reason="unauthorized"}'] == 7
 
@@ -383,7 +438,10 @@ def test_every_answer_carries_the_servers_epoch_and_a_restart_has_a_larger_one()
     for _ in range(2):
         with server() as target:
             put(target, rank(0, 1))
-            answers = [ask(target, "GET", path) for path in ("/health", "/ready", "/metrics", "/route", "/nowhere")]
+            answers = [
+                ask(target, "GET", path)
+                for path in ("/health", "/ready", "/metrics", "/route", "/nowhere")
+            ]
             assert {answer.headers["X-Kvpoll-Epoch"] for answer in answers} == {str(target.epoch)}
             assert ask(target, "GET", "/ready").json()["server_epoch"] == target.epoch
             assert route(target, server_epoch=1).json()["server_epoch"] == target.epoch
@@ -419,7 +477,9 @@ def test_a_taken_port_and_a_foreign_address_are_one_line_and_leave_nothing() -> 
     threads = threading.active_count()
     with server() as target:
         taken = BootstrapServer(PROTOCOL, REFERENCE, port=target.port)
-        with pytest.raises(BadInput, match=rf"^127.0.0.1:{target.port}: cannot listen: .*; choose another port"):
+        with pytest.raises(
+            BadInput, match=rf"^127.0.0.1:{target.port}: cannot listen: .*; choose another port"
+        ):
             taken.start()
     for host in ("192.0.2.1", "no such host", "", "a" * 300):
         with pytest.raises(BadInput, match=r"cannot listen|is not a host name or address"):
@@ -444,7 +504,9 @@ def test_it_is_closed_once_and_for_all() -> None:
         assert route(successor).status_code == 503
 
 
-def test_a_server_that_cannot_start_says_so_and_lets_go_of_its_port(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_server_that_cannot_start_says_so_and_lets_go_of_its_port(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async def fail(runner: Any) -> None:
         raise OSError("no more threads")
 
@@ -457,7 +519,9 @@ def test_a_server_that_cannot_start_says_so_and_lets_go_of_its_port(monkeypatch:
         assert route(successor).status_code == 503
 
 
-def test_a_defect_is_one_500_and_neither_it_nor_a_listener_ends_the_server(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_defect_is_one_500_and_neither_it_nor_a_listener_ends_the_server(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def fail(*arguments: Any) -> None:
         raise KeyError("a defect")
 
@@ -493,7 +557,9 @@ def test_connections_that_have_asked_once_do_not_silence_the_server() -> None:
     """aiohttp keeps them for an hour."""
     with server() as target, ExitStack() as idle:
         for _ in range(BOOTSTRAP.connections + 8):
-            connection = idle.enter_context(socket.create_connection(("127.0.0.1", target.port), WAIT_S))
+            connection = idle.enter_context(
+                socket.create_connection(("127.0.0.1", target.port), WAIT_S)
+            )
             connection.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
             assert connection.recv(4096).startswith(b"HTTP/1.1 200")
         assert 0 < len(target._connections.unauthenticated) <= BOOTSTRAP.connections
@@ -504,7 +570,9 @@ def test_connections_that_have_asked_once_do_not_silence_the_server() -> None:
 def test_without_files_it_says_one_line_and_goes_on_or_is_closed(
     goes_on: bool, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """asyncio tries again after a second, hundreds of times: while the server closed, each try wrote a traceback."""
+    """asyncio tries again after a second, hundreds of times: while the server closed, each try
+    wrote a traceback.
+    """
     monkeypatch.setattr(asyncio.constants, "ACCEPT_RETRY_DELAY", 0.1)
     cleanup = web.AppRunner.cleanup
 

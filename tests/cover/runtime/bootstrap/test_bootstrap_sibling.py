@@ -1,4 +1,6 @@
-"""The real server and the simulated one are siblings: asked the same in the same order, they say the same."""
+"""The real server and the simulated one are siblings: asked the same in the same order, they say
+the same.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +42,9 @@ class Simulated:
     def ask(self, call: Call) -> tuple[Any, Any]:
         answers: list[tuple[Any, Any]] = []
         path, detail = self._request(call)
-        self.server.request("P0", path, detail, 0, lambda status, body: answers.append((status, body)))
+        self.server.request(
+            "P0", path, detail, 0, lambda status, body: answers.append((status, body))
+        )
         self.stage.until(self.stage.world.now + 1.0)
         ((status, body),) = answers
         if call[0] == "rank":
@@ -59,7 +63,10 @@ class Simulated:
             case ("enter", pair, dp_rank):
                 return "POST /register_dp_rank", (entry_key(profile, pair), dp_rank)
             case ("query", pairs):
-                return "POST /query_dp_ranks", (tuple(entry_key(profile, pair) for pair in pairs), None)
+                return "POST /query_dp_ranks", (
+                    tuple(entry_key(profile, pair) for pair in pairs),
+                    None,
+                )
         return "GET /route", None
 
 
@@ -84,8 +91,15 @@ class Real:
                 return ask(target, "POST", "/register_dp_rank", json=body).status_code, None
             case ("query", pairs):
                 rooms, attempts = [room for room, _ in pairs], [attempt for _, attempt in pairs]
-                answer = ask(target, "POST", "/query_dp_ranks", json={"bootstrap_rooms": rooms, "attempts": attempts})
-                return answer.status_code, {self._key(name): dp_rank for name, dp_rank in answer.json().items()}
+                answer = ask(
+                    target,
+                    "POST",
+                    "/query_dp_ranks",
+                    json={"bootstrap_rooms": rooms, "attempts": attempts},
+                )
+                return answer.status_code, {
+                    self._key(name): dp_rank for name, dp_rank in answer.json().items()
+                }
         return route(target).status_code, None
 
     def _key(self, name: str) -> Any:
@@ -93,13 +107,17 @@ class Real:
         return entry_key(self.target.profile, (int(room), int(attempt)))
 
 
-@pytest.mark.parametrize("profile", ["reference", pytest.param("sglang-0.5.23", marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "profile", ["reference", pytest.param("sglang-0.5.23", marks=pytest.mark.slow)]
+)
 @settings(max_examples=40)
 @given(calls=CALLS)
 def test_both_say_the_same(profile: str, calls: list[Call]) -> None:
-    """One difference is meant: a late PUT of an older life is passed over in silence there, and refused with 409 here.
+    """One difference is meant: a late PUT of an older life is passed over in silence there, and
+    refused with 409 here.
 
-    There it still counts as a PUT, which only a count of PUTs notices; so with that defect lives do not go back here.
+    There it still counts as a PUT, which only a count of PUTs notices; so with that defect lives do
+    not go back here.
     """
     simulated = Simulated(profile)
     counts = profile != "reference"
@@ -120,5 +138,9 @@ def test_both_say_the_same(profile: str, calls: list[Call]) -> None:
                 if call[0] == "leave" and answer[0] == 200:
                     del newest[call[1]]
         assert target.table.registry.state == simulated.server.registry.state
-        lives = {place.tp: dict(target.table.registry.ranks)[place.name] for place in target.table._rows}
-        assert lives == {int(name.removeprefix("tp")): epoch for name, epoch in simulated.server.registry.ranks}
+        lives = {
+            place.tp: dict(target.table.registry.ranks)[place.name] for place in target.table._rows
+        }
+        assert lives == {
+            int(name.removeprefix("tp")): epoch for name, epoch in simulated.server.registry.ranks
+        }

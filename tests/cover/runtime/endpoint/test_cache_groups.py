@@ -1,4 +1,6 @@
-"""Named cache groups between real endpoints: matching, optional groups, page counts, aux rows and segments."""
+"""Named cache groups between real endpoints: matching, optional groups, page counts, aux rows and
+segments.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,16 @@ import numpy as np
 import pytest
 from support.endpoint_stage import LIMIT_S, PROTOCOL, REFERENCE, Stage, over
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    KVPool,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+    Sizes,
+)
 from kvpoll.runtime.pools.layout import mismatch
 from kvpoll.runtime.pools.plan import Copier
 from kvpoll.spec.source import BadInput
@@ -18,7 +29,15 @@ from kvpoll.spec.source import BadInput
 FULL = Layout((0, 2), pages=8, page_tokens=4, heads=2, head_dim=8, dtype="uint8", name="full")
 WINDOW = Layout((1, 3), pages=3, page_tokens=2, heads=2, head_dim=16, dtype="uint8", name="window")
 DRAFT = Layout(
-    (9,), pages=8, page_tokens=4, heads=1, head_dim=8, dtype="uint8", kind="mla", name="draft", optional=True
+    (9,),
+    pages=8,
+    page_tokens=4,
+    heads=1,
+    head_dim=8,
+    dtype="uint8",
+    kind="mla",
+    name="draft",
+    optional=True,
 )
 PUBLISHED = {"full": [7, 2, 5], "window": [2, 0], "draft": [7, 2, 5]}
 SENT = {"full": [1, 3, 4], "window": [1, 2], "draft": [1, 3, 4]}
@@ -29,7 +48,11 @@ def cache(*groups, **fields):
 
 
 def numbered(layout, by_name):
-    return [page for group in layout.outline for page in layout.pages_of(group.name, by_name[group.name])]
+    return [
+        page
+        for group in layout.outline
+        for page in layout.pages_of(group.name, by_name[group.name])
+    ]
 
 
 def randomize(pool, seed=0):
@@ -40,7 +63,9 @@ def randomize(pool, seed=0):
 
 
 def written(source, target):
-    """For each group of decode: its pages that are not zero, and the page of prefill that each equals in all planes."""
+    """For each group of decode: its pages that are not zero, and the page of prefill that each
+    equals in all planes.
+    """
     found = {}
     for _, group in target.layout.groups:
         theirs = next((each for _, each in source.layout.groups if each.name == group.name), None)
@@ -49,7 +74,10 @@ def written(source, target):
                 (
                     each
                     for each in range(theirs.pages if theirs else 0)
-                    if all((source.get(*plane, each) == target.get(*plane, page)).all() for plane in group.planes)
+                    if all(
+                        (source.get(*plane, each) == target.get(*plane, page)).all()
+                        for plane in group.planes
+                    )
                 ),
                 None,
             )
@@ -60,7 +88,9 @@ def written(source, target):
 
 
 def stage_of(prefill, decode, transport="shm"):
-    return Stage(prefill={"layout": prefill}, decode={"layout": decode}, transport=transport, monitored=True)
+    return Stage(
+        prefill={"layout": prefill}, decode={"layout": decode}, transport=transport, monitored=True
+    )
 
 
 @pytest.mark.parametrize("transport", ["shm", "tcp"])
@@ -73,22 +103,42 @@ def stage_of(prefill, decode, transport="shm"):
         ((FULL, DRAFT, WINDOW), (FULL, WINDOW)),
         ((FULL,), (FULL, DRAFT)),
     ],
-    ids=["same", "another order and size", "draft on decode", "draft on prefill", "one group on prefill"],
+    ids=[
+        "same",
+        "another order and size",
+        "draft on decode",
+        "draft on prefill",
+        "one group on prefill",
+    ],
 )
 def test_each_group_fills_the_one_with_its_name(prefill, decode, transport):
     ours, theirs = cache(*prefill), cache(*decode)
     common = {each.name for each in prefill} & {each.name for each in decode}
     with stage_of(ours, theirs, transport) as stage:
         randomize(stage.prefill.pool)
-        by_position = itertools.zip_longest(*(theirs.pages_of(each.name, PUBLISHED[each.name]) for each in decode))
-        source, target = stage.ready([page for pages in by_position for page in pages if page is not None])
-        assert source.wanted_by_group == {each.name: len(SENT[each.name]) * (each.name in common) for each in prefill}
+        by_position = itertools.zip_longest(
+            *(theirs.pages_of(each.name, PUBLISHED[each.name]) for each in decode)
+        )
+        source, target = stage.ready(
+            [page for pages in by_position for page in pages if page is not None]
+        )
+        assert source.wanted_by_group == {
+            each.name: len(SENT[each.name]) * (each.name in common) for each in prefill
+        }
         assert source.wanted == sum(len(SENT[name]) for name in common)
         source.send(numbered(ours, {name: pages[:1] for name, pages in SENT.items()}))
-        source.send(numbered(ours, {name: pages[1:] for name, pages in SENT.items()}), last=True, first_token=5)
-        assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
+        source.send(
+            numbered(ours, {name: pages[1:] for name, pages in SENT.items()}),
+            last=True,
+            first_token=5,
+        )
+        assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success, (
+            target.failure
+        )
         assert written(stage.prefill.pool, stage.decode.pool) == {
-            each.name: dict(zip(PUBLISHED[each.name], SENT[each.name], strict=True)) if each.name in common else {}
+            each.name: dict(zip(PUBLISHED[each.name], SENT[each.name], strict=True))
+            if each.name in common
+            else {}
             for each in decode
         }
         assert (target.aux().first_token, target.aux().pages) == (5, source.wanted)
@@ -107,9 +157,14 @@ def test_equal_totals_do_not_hide_a_group_that_is_short():
     with stage_of(cache(FULL, WINDOW), cache(FULL, WINDOW)) as stage:
         randomize(stage.prefill.pool)
         source, target = stage.ready(numbered(stage.decode.pool.layout, PUBLISHED))
-        source.send(numbered(stage.prefill.pool.layout, {"full": [1, 3], "window": [0, 1, 2]}), last=True)
+        source.send(
+            numbered(stage.prefill.pool.layout, {"full": [1, 3], "window": [0, 1, 2]}), last=True
+        )
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-        assert target.failure == "page_count_mismatch: prefill has 2 pages of group 'full', decode published 3"
+        assert (
+            target.failure
+            == "page_count_mismatch: prefill has 2 pages of group 'full', decode published 3"
+        )
         assert written(stage.prefill.pool, stage.decode.pool) == {"full": {}, "window": {}}
 
 
@@ -117,11 +172,27 @@ def test_equal_totals_do_not_hide_a_group_that_is_short():
     ("prefill", "decode", "reason"),
     [
         ((FULL,), (FULL, WINDOW), "no prefill rank has layer 1, 3 of decode"),
-        ((FULL,), (replace(FULL, layers=(0, 2, 4, 9), optional_layers=(9,)),), "no prefill rank has layer 4 of decode"),
+        (
+            (FULL,),
+            (replace(FULL, layers=(0, 2, 4, 9), optional_layers=(9,)),),
+            "no prefill rank has layer 4 of decode",
+        ),
         ((FULL, WINDOW), (FULL,), "decode lacks the cache group 'window'"),
-        ((FULL, DRAFT), (FULL, replace(DRAFT, layers=(9, 10))), "no prefill rank has layer 10 of decode"),
-        ((FULL, replace(DRAFT, layers=(1, 3))), (FULL, WINDOW), "layers of prefill's cache group 'draft' in another"),
-        ((FULL, DRAFT), (FULL, replace(DRAFT, head_dim=4)), "cache group 'draft': head dimension differs"),
+        (
+            (FULL, DRAFT),
+            (FULL, replace(DRAFT, layers=(9, 10))),
+            "no prefill rank has layer 10 of decode",
+        ),
+        (
+            (FULL, replace(DRAFT, layers=(1, 3))),
+            (FULL, WINDOW),
+            "layers of prefill's cache group 'draft' in another",
+        ),
+        (
+            (FULL, DRAFT),
+            (FULL, replace(DRAFT, head_dim=4)),
+            "cache group 'draft': head dimension differs",
+        ),
     ],
 )
 def test_a_required_byte_without_a_writer_fails_the_request(prefill, decode, reason):
@@ -150,12 +221,19 @@ def test_optional_layers_are_written_if_both_sides_have_them(on_prefill, on_deco
 
 
 def test_a_trait_of_one_rank_is_compared_only_at_equal_tp_sizes():
-    one, other = (replace(FULL, traits=(("shape", each),), per_rank_traits=("shape",)) for each in "ab")
-    assert "shape differs" in mismatch(one, other) and mismatch(one, replace(other, tp_size=2)) is None
+    one, other = (
+        replace(FULL, traits=(("shape", each),), per_rank_traits=("shape",)) for each in "ab"
+    )
+    assert (
+        "shape differs" in mismatch(one, other) and mismatch(one, replace(other, tp_size=2)) is None
+    )
 
 
 def test_a_peer_without_names_may_have_the_optional_groups_too():
-    named, unnamed = cache(FULL, DRAFT), cache(replace(FULL, name=""), replace(DRAFT, name="", optional=False))
+    named, unnamed = (
+        cache(FULL, DRAFT),
+        cache(replace(FULL, name=""), replace(DRAFT, name="", optional=False)),
+    )
     assert mismatch(unnamed, named) is mismatch(named, unnamed) is None
 
 
@@ -172,7 +250,9 @@ def test_a_pipeline_stage_may_lack_a_group_that_another_stage_writes(has_window)
     with ExitStack() as stack:
         server = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0))
         stages = [
-            stack.enter_context(PrefillEndpoint(Settings(layout, server.address, sizes=Sizes(pp=2), pp=pp, epoch=1)))
+            stack.enter_context(
+                PrefillEndpoint(Settings(layout, server.address, sizes=Sizes(pp=2), pp=pp, epoch=1))
+            )
             for pp, layout in enumerate([cache(replace(FULL, layers=(0,))), cache(*last)])
         ]
         decode = stack.enter_context(DecodeEndpoint(Settings(cache(FULL, WINDOW, DRAFT), name="D")))
@@ -201,7 +281,9 @@ def test_a_pipeline_stage_may_lack_a_group_that_another_stage_writes(has_window)
     [((80, 200), b"abc", b"abcdefgh"), ((200, 70), b"abc", b"abc"), ((200, 70), b"a" * 7, None)],
 )
 def test_aux_rows_may_differ_in_length(rows, payload, arrives, transport):
-    with stage_of(cache(FULL, row_bytes=rows[0]), cache(FULL, row_bytes=rows[1]), transport) as stage:
+    with stage_of(
+        cache(FULL, row_bytes=rows[0]), cache(FULL, row_bytes=rows[1]), transport
+    ) as stage:
         source, target = stage.ready()
         source.send([0, 1], last=True, payload=payload, optional_payload=b"defgh")
         if arrives is None:
@@ -220,14 +302,28 @@ def test_a_state_is_resharded_segment_by_segment(prefill_tp, decode_tp):
     def rank(tp, size):
         shards = [np.split(each, size)[tp] for each in tensors]
         page = np.concatenate([*shards, np.zeros(48 // size - 40 // size, np.uint8)])
-        layout = Layout((0,), 3, 1, size, len(page), "uint8", "kv", "NHD", tp, size, segments=[*map(len, shards)])
+        layout = Layout(
+            (0,),
+            3,
+            1,
+            size,
+            len(page),
+            "uint8",
+            "kv",
+            "NHD",
+            tp,
+            size,
+            segments=[*map(len, shards)],
+        )
         return KVPool.on_host(layout), page
 
     for target, expected in [rank(tp, decode_tp) for tp in range(decode_tp)]:
         writers = np.zeros(target.layout.total_bytes, int)
         for source, page in [rank(tp, prefill_tp) for tp in range(prefill_tp)]:
             source.put(0, "kv", 2, page)
-            for here, there, nbytes in zip(*Copier(source.layout, target.layout).copies([2], [1]), strict=True):
+            for here, there, nbytes in zip(
+                *Copier(source.layout, target.layout).copies([2], [1]), strict=True
+            ):
                 target._blocks[0][there : there + nbytes] = source._blocks[0][here : here + nbytes]
                 writers[there : there + nbytes] += 1
         assert [target.get(0, "kv", page).tolist() for page in range(3)] == [
@@ -244,7 +340,10 @@ def test_a_state_is_resharded_segment_by_segment(prefill_tp, decode_tp):
         ({"more": (replace(WINDOW, name="full"),)}, "two groups are named 'full'"),
         ({"name": "", "optional": True}, "an optional group is matched by its name"),
         ({"segments": (4,)}, 'a group with segments has kind "kv"'),
-        ({"kind": "kv", "heads": 1, "segments": (30, 3)}, "segments of 33 bytes do not fit into a page of 32"),
+        (
+            {"kind": "kv", "heads": 1, "segments": (30, 3)},
+            "segments of 33 bytes do not fit into a page of 32",
+        ),
     ],
 )
 def test_a_contradictory_description_is_refused(change, reason):

@@ -1,4 +1,6 @@
-"""What an engine commonly needs works without further settings: a payload, and a prompt that decode has cached."""
+"""What an engine commonly needs works without further settings: a payload, and a prompt that decode
+has cached.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +22,25 @@ def test_the_default_row_holds_a_payload(transport: str) -> None:
     with Stage(transport=transport) as stage:
         source, target = stage.ready()
         source.send([0, 1], last=True, payload=bytes(range(256)))
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success and target.aux().payload == bytes(range(256))
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success and target.aux().payload == bytes(
+            range(256)
+        )
         over(source, target)
 
 
 def test_older_peers_see_rows_of_the_default_size_and_may_write_only_their_own() -> None:
     wide = LAYOUT.with_payload_room()
-    assert msgspec.msgpack.decode(wide.to_bytes()[4:])["row_bytes"] == 64 and Layout.from_bytes(wide.to_bytes()) == wide
+    assert (
+        msgspec.msgpack.decode(wide.to_bytes()[4:])["row_bytes"] == 64
+        and Layout.from_bytes(wide.to_bytes()) == wide
+    )
     allows = Published(wide, [0], 3)
     for layout in (LAYOUT, wide):
-        rows = [row for row in range(8) if allows(np.array([layout.row_offset(row)]), np.array([layout.row_bytes]))]
+        rows = [
+            row
+            for row in range(8)
+            if allows(np.array([layout.row_offset(row)]), np.array([layout.row_bytes]))
+        ]
         assert rows == [3]
     assert replace(LAYOUT, row_bytes=96).with_payload_room().row_bytes == 96
 
@@ -44,17 +55,29 @@ def test_older_peers_see_rows_of_the_default_size_and_may_write_only_their_own()
         ("tcp", replace(FULL, more=(WINDOW,)), replace(WINDOW, more=(FULL,))),
     ],
 )
-def test_a_fully_cached_prompt_gets_its_first_token_and_no_kv(transport: str, prefill: Layout, decode: Layout) -> None:
-    with Stage(transport=transport, monitored=True, prefill={"layout": prefill}, decode={"layout": decode}) as stage:
+def test_a_fully_cached_prompt_gets_its_first_token_and_no_kv(
+    transport: str, prefill: Layout, decode: Layout
+) -> None:
+    with Stage(
+        transport=transport, monitored=True, prefill={"layout": prefill}, decode={"layout": decode}
+    ) as stage:
         fill(stage.prefill, (0,), 1)
         requests = [stage.ready(pages=()) for _ in range(2)]
         for source, target in requests:
-            assert source.wanted == 0 and source.send([], last=True, first_token=5 if decode.rows else None)
-            assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
+            assert source.wanted == 0 and source.send(
+                [], last=True, first_token=5 if decode.rows else None
+            )
+            assert (
+                target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
+            ), target.failure
             assert target.pages_held() == 0 and (not decode.rows or target.aux().first_token == 5)
             target.commit()
             over(source, target)
-        assert not any(stage.decode.pool.get(*plane, page).any() for plane in LAYOUT.planes for page in range(64))
+        assert not any(
+            stage.decode.pool.get(*plane, page).any()
+            for plane in LAYOUT.planes
+            for page in range(64)
+        )
         assert stage.prefill.violations == stage.decode.violations == []
 
 
@@ -62,5 +85,7 @@ def test_pages_that_decode_did_not_ask_for_fail_the_transfer() -> None:
     with Stage() as stage:
         source, target = stage.ready(pages=())
         source.send([1], last=True)
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure.startswith("page_count_mismatch")
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure.startswith(
+            "page_count_mismatch"
+        )
         over(source, target)

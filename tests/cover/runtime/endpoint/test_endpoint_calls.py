@@ -28,10 +28,14 @@ def stage() -> Any:
 
 
 def test_a_request_from_admission_to_release(stage: Stage) -> None:
-    """Prompt pages 7, 8, 9 go to 21, 20, 22 in two chunks; decode finds every byte and the aux row."""
+    """Prompt pages 7, 8, 9 go to 21, 20, 22 in two chunks; decode finds every byte and the
+    aux row.
+    """
     polls: list[tuple[str, KVPoll]] = []
     source = stage.prefill.admit(70, on_poll=lambda end, poll: polls.append(("prefill", poll)))
-    target = stage.decode.admit(70, stage.address, on_poll=lambda end, poll: polls.append(("decode", poll)))
+    target = stage.decode.admit(
+        70, stage.address, on_poll=lambda end, poll: polls.append(("decode", poll))
+    )
     assert source.pages_free and target.pages_free and not target.is_over
     assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     assert target.publish([21, 20, 22])
@@ -68,7 +72,9 @@ def test_calls_that_cannot_mean_anything_are_refused_and_change_nothing(stage: S
         source.send([1])
     target = stage.decode.admit(80, stage.address)
     assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
-    with pytest.raises(TransferError, match=r"is WaitingForInput, and waits for .*; its pages are whole"):
+    with pytest.raises(
+        TransferError, match=r"is WaitingForInput, and waits for .*; its pages are whole"
+    ):
         target.commit()
     for pages, says in (
         ([1, 1], "page 1 is given twice"),
@@ -101,7 +107,9 @@ def test_calls_that_cannot_mean_anything_are_refused_and_change_nothing(stage: S
 
 
 def test_decodes_pages_are_one_transfers_at_a_time(stage: Stage) -> None:
-    """Whoever gives them again too early has made a mistake, and learns of it by the failure of that request alone."""
+    """Whoever gives them again too early has made a mistake, and learns of it by the failure of
+    that request alone.
+    """
     source, target = stage.ready((10, 11))
     gone = stage.decode.admit(91, stage.address)
     gone.release()
@@ -111,7 +119,9 @@ def test_decodes_pages_are_one_transfers_at_a_time(stage: Stage) -> None:
     assert other.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     other.publish([12, 11])
     assert other.wait(timeout_s=LIMIT_S) == KVPoll.Failed and other.pages_free
-    assert (other.failure or "").startswith(f"page_in_use: page 11 is still held by room {target.pair[0]} attempt 0")
+    assert (other.failure or "").startswith(
+        f"page_in_use: page 11 is still held by room {target.pair[0]} attempt 0"
+    )
     source.send([0, 1], last=True)
     assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
     over(source, target, idle, other)
@@ -128,7 +138,9 @@ def test_prefills_pages_are_read_by_several_transfers_at_once(stage: Stage) -> N
         until(lambda: len(own.prefill.host.writes) == 4, "four writes that read page 0")
         own.moving = True
         for number, (source, target) in enumerate(pairs):
-            assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
+            assert (
+                target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
+            )
             assert same_bytes(own, (0, 1 + number % 2), (2 * number, 2 * number + 1))
         over(*(end for pair in pairs for end in pair))
         assert own.prefill.rank.held == {} == own.decode.rank.held
@@ -157,17 +169,24 @@ def test_rooms_and_attempts(stage: Stage) -> None:
     over(source, target)
     stage.served(room=95, attempt=2)
     late = stage.prefill.admit(95, attempt=2)
-    assert late.wait(timeout_s=LIMIT_S) == KVPoll.Failed and late.failure == "room_in_use", "that one is over"
+    assert late.wait(timeout_s=LIMIT_S) == KVPoll.Failed and late.failure == "room_in_use", (
+        "that one is over"
+    )
     over(late)
 
 
 def test_prefill_is_told_how_many_pages_are_wanted_and_that_none_are(stage: Stage) -> None:
-    """Decode has a part of the prompt in its cache, or never begins the request: no failure of prefill's."""
+    """Decode has a part of the prompt in its cache, or never begins the request: no failure of
+    prefill's.
+    """
     source, target = stage.admit()
     assert source.wanted is None
     assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     target.publish([5, 6])
-    assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput and source.wanted == 2
+    assert (
+        source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        and source.wanted == 2
+    )
     prompt = [1, 2, 3, 4]
     source.send(prompt[-source.wanted :], last=True)
     assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
@@ -184,7 +203,10 @@ def test_prefill_is_told_how_many_pages_are_wanted_and_that_none_are(stage: Stag
     over(unwanted)
     stage.served(room=601, attempt=0)
     stage.decode.decline(601, stage.address, attempt=1)
-    until(lambda: stage.prefill.rank.rooms[601].local.poll == "Announced", "prefill having heard of it")
+    until(
+        lambda: stage.prefill.rank.rooms[601].local.poll == "Announced",
+        "prefill having heard of it",
+    )
     late = stage.prefill.admit(601, attempt=1)
     assert late.wait(timeout_s=LIMIT_S) == KVPoll.Failed and late.failure == "declined"
     over(late)
@@ -239,7 +261,9 @@ def test_requests_need_no_aux_row_where_the_layout_has_none(transport: str) -> N
         with pytest.raises(TransferError, match="no aux rows"):
             source.send([4, 5], last=True, first_token=1)
         source.send([4, 5], last=True)
-        assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success, target.failure
+        assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success, (
+            target.failure
+        )
         assert same_bytes(stage, (4, 5), (0, 1)) and target.aux() is None
         target.commit()
         over(source, target)
@@ -282,8 +306,12 @@ def test_decode_waits_for_an_aux_row() -> None:
         over(*pairs[2])
 
 
-def test_decode_is_quicker_with_the_next_attempt_than_prefill_with_clearing_the_last(stage: Stage) -> None:
-    """Prefill's engine has not released attempt 0 when decode publishes attempt 1: that is kept, not dropped."""
+def test_decode_is_quicker_with_the_next_attempt_than_prefill_with_clearing_the_last(
+    stage: Stage,
+) -> None:
+    """Prefill's engine has not released attempt 0 when decode publishes attempt 1: that is kept,
+    not dropped.
+    """
     source, target = stage.ready(room=96)
     source.send([0, 1], last=True)
     assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
@@ -292,7 +320,10 @@ def test_decode_is_quicker_with_the_next_attempt_than_prefill_with_clearing_the_
     assert gone.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
     gone.publish([2])
     heir = stage.decode.admit(97, stage.address)
-    until(lambda: stage.prefill.rank.inbox.backlog.early_count == 1, "prefill having heard of attempt 1")
+    until(
+        lambda: stage.prefill.rank.inbox.backlog.early_count == 1,
+        "prefill having heard of attempt 1",
+    )
     over(source)
     again = stage.prefill.admit(96, attempt=1)
     assert again.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
@@ -304,17 +335,25 @@ def test_decode_is_quicker_with_the_next_attempt_than_prefill_with_clearing_the_
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 @pytest.mark.parametrize("moment", ["Bootstrapping", "WaitingForInput", "Transferring", "Success"])
-def test_an_abort_at_every_poll_reaches_the_other_side_with_its_cause(stage: Stage, side: str, moment: str) -> None:
-    """The reason that an engine gives is heard by the peer at once: long before any timer, which are 60 s and more."""
+def test_an_abort_at_every_poll_reaches_the_other_side_with_its_cause(
+    stage: Stage, side: str, moment: str
+) -> None:
+    """The reason that an engine gives is heard by the peer at once: long before any timer, which
+    are 60 s and more.
+    """
     if moment == "Bootstrapping":
         source, target = stage.admit()
         given_up = source if side == "prefill" else target
         given_up.abort("client left: tab closed")
         if side == "decode":
             assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-            source.abort("told by the router")  # nobody has told prefill of a room that decode gave up so early
+            # nobody has told prefill of a room that decode gave up so early
+            source.abort("told by the router")
         else:
-            assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) in (KVPoll.WaitingForInput, KVPoll.Failed)
+            assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) in (
+                KVPoll.WaitingForInput,
+                KVPoll.Failed,
+            )
             if target.poll() == KVPoll.WaitingForInput:
                 target.publish([30])
     else:
@@ -327,7 +366,9 @@ def test_an_abort_at_every_poll_reaches_the_other_side_with_its_cause(stage: Sta
             given_up.abort("client left: tab closed")
         else:
             source.send([30, 31], last=True)
-            assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
+            assert (
+                target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
+            )
             given_up.abort("client left: tab closed")
             if side == "decode":
                 with pytest.raises(TransferError, match="was given up before"):
@@ -355,7 +396,9 @@ def test_the_first_cause_stays(stage: Stage) -> None:
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 def test_a_failure_reaches_the_peer_by_message_before_any_timer(side: str) -> None:
-    """Told as an order of events: what fails the peer's room is the news, and no deadline has rung anywhere."""
+    """Told as an order of events: what fails the peer's room is the news, and no deadline has rung
+    anywhere.
+    """
     with Stage() as stage:
         steps: list[tuple[str, str, str]] = []
 
@@ -432,7 +475,9 @@ def test_waiting_in_a_callback_is_refused(stage: Stage) -> None:
 
 
 def test_no_call_waits_for_a_peer_or_for_http(stage: Stage) -> None:
-    """The engine's thread goes on while the endpoint's is held: everything that it asks for is only handed over."""
+    """The engine's thread goes on while the endpoint's is held: everything that it asks for is only
+    handed over.
+    """
     held, go = threading.Event(), threading.Event()
 
     def hold() -> None:
@@ -447,7 +492,10 @@ def test_no_call_waits_for_a_peer_or_for_http(stage: Stage) -> None:
     more.abort()
     more.release()
     assert (more.poll(), source.poll()) == (KVPoll.Bootstrapping, KVPoll.WaitingForInput)
-    assert stage.prefill.health()["transfers"] == 2 and b"kvpoll_transfers_live" in stage.prefill.metrics.text()
+    assert (
+        stage.prefill.health()["transfers"] == 2
+        and b"kvpoll_transfers_live" in stage.prefill.metrics.text()
+    )
     go.set()
     assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
     over(source, target, more)
@@ -513,7 +561,9 @@ def test_what_sending_raises_ends_no_loop(stage: Stage, monkeypatch: pytest.Monk
     assert stage.decode.health()["defects"] == ["ValueError: a metric of the user's"]
 
 
-def test_a_defect_in_one_request_fails_that_request_only(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_defect_in_one_request_fails_that_request_only(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The plan of one request raises; the requests behind it in the queue are served."""
     writes = stage.prefill.host.writes
     assert writes is not None
@@ -544,7 +594,10 @@ def test_a_defect_in_one_request_fails_that_request_only(stage: Stage, monkeypat
     source.send([0, 1], last=True)
     assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
     assert source.failure == "internal_error"
-    until(lambda: stage.prefill.health()["defects"], "the defect is told, after the request was failed for it")
+    until(
+        lambda: stage.prefill.health()["defects"],
+        "the defect is told, after the request was failed for it",
+    )
     assert stage.prefill.health()["defects"] == ["RuntimeError: a defect of ours"]
     assert stage.prefill.health()["ok"], "requests still finish here"
     monkeypatch.undo()
@@ -579,7 +632,9 @@ def test_strange_messages_change_nothing(stage: Stage) -> None:
     assert stage.prefill.health()["ok"] and stage.prefill.health()["defects"] == []
 
 
-def test_deadlines_do_not_follow_the_wall_clock(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deadlines_do_not_follow_the_wall_clock(
+    stage: Stage, monkeypatch: pytest.MonkeyPatch
+) -> None:
     source, target = stage.ready()
     day_s = 86_400
     now, ns = time.time, time.time_ns
@@ -593,31 +648,45 @@ def test_deadlines_do_not_follow_the_wall_clock(stage: Stage, monkeypatch: pytes
 
 
 def test_the_deadline_that_was_asked_for_ends_a_request() -> None:
-    """Prefill's loop hangs, so nothing renews decode's timeout. The cause says whose timeout it was."""
+    """Prefill's loop hangs, so nothing renews decode's timeout. The cause says whose timeout it
+    was.
+    """
     with ManualClock() as clock, Stage(decode={"numbers": {"waiting_timeout_s": 2}}) as stage:
         source, target = stage.ready()
         with clock.blocking(stage.prefill):
-            assert clock.advance_until(lambda: target.poll() == KVPoll.Failed) == pytest.approx(2, abs=0.01)
+            assert clock.advance_until(lambda: target.poll() == KVPoll.Failed) == pytest.approx(
+                2, abs=0.01
+            )
         assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         assert target.failure == source.failure == "waiting_timeout"
         over(source, target)
 
 
 def test_another_name_for_the_same_server(stage: Stage) -> None:
-    """Prefill knows its bootstrap server as 127.0.0.1, decode as localhost: they find each other all the same."""
+    """Prefill knows its bootstrap server as 127.0.0.1, decode as localhost: they find each other
+    all the same.
+    """
     address = stage.address.replace("127.0.0.1", "localhost")
     with DecodeEndpoint(
-        Settings(stage.decode.settings.layout, transport=MemoryTransport, options={"fabric": stage.fabric})
+        Settings(
+            stage.decode.settings.layout,
+            transport=MemoryTransport,
+            options={"fabric": stage.fabric},
+        )
     ) as decode:
         source, target = stage.prefill.admit(500), decode.admit(500, address)
-        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, target.failure
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            target.failure
+        )
         target.publish([5])
         assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         source.send([5], last=True)
         assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
         over(source, target)
         source, target = stage.prefill.admit(501), decode.admit(501, address)
-        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, target.failure
+        assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            target.failure
+        )
         target.publish([5])
         assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         source.abort("no")
@@ -626,7 +695,9 @@ def test_another_name_for_the_same_server(stage: Stage) -> None:
 
 
 def test_aux_rows_of_prefill_are_waited_for() -> None:
-    """Eight requests end at once and prefill has two aux rows: each gets one in its turn, none goes without."""
+    """Eight requests end at once and prefill has two aux rows: each gets one in its turn, none goes
+    without.
+    """
     with Stage(moving=False, prefill={"layout": replace(LAYOUT, rows=2)}) as stage:
         ends = [stage.ready((page,)) for page in range(8)]
         for page, (source, _) in enumerate(ends):
@@ -634,20 +705,26 @@ def test_aux_rows_of_prefill_are_waited_for() -> None:
         until(lambda: len(stage.prefill.host.writes) == 8, "eight writes")
         stage.moving = True
         for page, (source, target) in enumerate(ends):
-            assert target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
+            assert (
+                target.wait(timeout_s=LIMIT_S) == source.wait(timeout_s=LIMIT_S) == KVPoll.Success
+            )
             said = target.aux()
             assert said is not None and said.first_token == 1000 + page
         over(*(end for pair in ends for end in pair))
 
 
 def test_a_suspected_peer_fails_the_request_and_says_so() -> None:
-    """Decode's loop stands still. Prefill asks it, hears nothing, and gives up its rooms; no page is lost."""
+    """Decode's loop stands still. Prefill asks it, hears nothing, and gives up its rooms; no page
+    is lost.
+    """
     with ManualClock() as clock, Stage(numbers=SOON) as stage:
         source, target = stage.ready()
         with clock.blocking(stage.decode):
             clock.advance_until(lambda: source.poll() == KVPoll.Failed)
             assert source.failure == "decode_lost"
-            assert not source.send([0, 1], last=True) and source.pages_free, "a failed transfer takes nothing"
+            assert not source.send([0, 1], last=True) and source.pages_free, (
+                "a failed transfer takes nothing"
+            )
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         over(source, target)
         stage.served()

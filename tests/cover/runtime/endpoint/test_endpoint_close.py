@@ -28,7 +28,9 @@ CLOSE_LIMIT_S = ORDERLY_LIMIT_S + 2.0
 
 @pytest.fixture
 def short_limits(monkeypatch):
-    """``close`` gives up its orderly part sooner. It has as much time as usual to end the threads."""
+    """``close`` gives up its orderly part sooner. It has as much time as usual to end
+    the threads.
+    """
     monkeypatch.setattr("kvpoll.runtime.api.endpoint.ORDERLY_LIMIT_S", ORDERLY_LIMIT_S)
     monkeypatch.setattr("kvpoll.runtime.api.endpoint.CLOSE_LIMIT_S", CLOSE_LIMIT_S)
 
@@ -40,7 +42,9 @@ def thread_of(endpoint: DecodeEndpoint) -> threading.Thread:
 
 
 class Interrupted(dict[Any, Any]):
-    """A table whose first entry is interrupted by a call, as by a signal handler or another thread."""
+    """A table whose first entry is interrupted by a call, as by a signal handler or
+    another thread.
+    """
 
     def __init__(self, call: Any) -> None:
         super().__init__()
@@ -60,8 +64,12 @@ def within_limit(work: Any) -> None:
     assert not thread.is_alive(), "it hangs"
 
 
-def test_a_signal_handler_closes_while_its_thread_hands_over_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    """SIGTERM came while a long prompt was published, and the handler waited for the lock that its own thread held."""
+def test_a_signal_handler_closes_while_its_thread_hands_over_pages(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """SIGTERM came while a long prompt was published, and the handler waited for the lock that its
+    own thread held.
+    """
     with Stage() as stage:
         _, target = stage.admit()
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
@@ -76,7 +84,9 @@ def test_a_signal_handler_closes_while_its_thread_hands_over_pages(monkeypatch: 
         assert target.poll() == KVPoll.Failed and target.failure == "endpoint_closed"
 
 
-def test_a_signal_handler_closes_while_its_thread_writes_a_log_line(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_signal_handler_closes_while_its_thread_writes_a_log_line(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """The endpoint's thread waited for the lock of that line, and the handler for the thread."""
     endpoint = DecodeEndpoint(Settings(LAYOUT))
     target = endpoint.admit(1, "127.0.0.1:9")
@@ -110,7 +120,9 @@ def test_close_ends_all_threads_beside_a_router_that_names_ever_new_engines() ->
     endpoint.close()
     assert set(threading.enumerate()) - threads <= {router}
     router.join(LIMIT_S)
-    assert not endpoint.transfers or {each.failure for each in endpoint.transfers.values()} == {"endpoint_closed"}
+    assert not endpoint.transfers or {each.failure for each in endpoint.transfers.values()} == {
+        "endpoint_closed"
+    }
 
 
 def test_close_ends_a_call_to_a_server_that_hangs() -> None:
@@ -154,7 +166,9 @@ def test_a_forked_child_is_told_and_its_parent_serves_on() -> None:
 
 
 def test_a_forked_child_keeps_no_port_of_its_parent() -> None:
-    """While a worker lived, nobody could listen where its parent had, and peers went on talking to nobody."""
+    """While a worker lived, nobody could listen where its parent had, and peers went on talking to
+    nobody.
+    """
     forks = multiprocessing.get_context("fork")
     here, there = forks.Pipe()
     with ExitStack() as stack:
@@ -163,7 +177,9 @@ def test_a_forked_child_keeps_no_port_of_its_parent() -> None:
             ports = control, stage.server.port, stage.decode.serve_metrics(0)
             peer = stack.enter_context(socket.create_connection(("127.0.0.1", control), LIMIT_S))
             assert peer.recv(1), "ZeroMQ greets"
-            child = forks.Process(target=lambda: (there.send(engines_own.getsockname()), there.recv()))
+            child = forks.Process(
+                target=lambda: (there.send(engines_own.getsockname()), there.recv())
+            )
             child.start()
             stack.callback(child.join)
             stack.callback(child.kill)
@@ -186,15 +202,23 @@ def test_a_callback_that_leaves_the_process_leaves_nothing_but_itself() -> None:
         assert transfer.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         stage.decode.do(sys.exit, "an order")
         stage.served()
-        assert stage.decode.callback_errors == 1 and stage.decode.host.loop.failed["SystemExit: an order"] == 1
+        assert (
+            stage.decode.callback_errors == 1
+            and stage.decode.host.loop.failed["SystemExit: an order"] == 1
+        )
 
 
-def test_close_ends_the_thread_although_a_request_cannot_be_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_ends_the_thread_although_a_request_cannot_be_given_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def raises(*order: Any) -> None:
         raise LookupError("a defect")
 
     endpoint = DecodeEndpoint(Settings(LAYOUT))
-    thread, address = thread_of(endpoint), ("127.0.0.1", int(endpoint.host.plane.endpoint.rpartition(":")[2]))
+    thread, address = (
+        thread_of(endpoint),
+        ("127.0.0.1", int(endpoint.host.plane.endpoint.rpartition(":")[2])),
+    )
     assert address in listening()
     transfer = endpoint.admit(1, "127.0.0.1:9")
     monkeypatch.setattr(endpoint.rank, "abort", raises)
@@ -211,7 +235,9 @@ def test_close_ends_the_thread_although_a_request_cannot_be_given_up(monkeypatch
 def test_a_signal_handler_closes_all_of_it_whatever_call_it_has_interrupted(
     monkeypatch: pytest.MonkeyPatch, inside: str
 ) -> None:
-    """The endpoint's thread waited for a lock of the interrupted call, and ``close`` for that thread, in vain."""
+    """The endpoint's thread waited for a lock of the interrupted call, and ``close`` for that
+    thread, in vain.
+    """
     real, caller, states = pkgutil.resolve_name(inside), threading.current_thread(), []
 
     def interrupted(*given: object) -> None:
@@ -222,7 +248,9 @@ def test_a_signal_handler_closes_all_of_it_whatever_call_it_has_interrupted(
         real(*given)
 
     with Stage() as stage:
-        _, target = stage.admit(on_poll=lambda end, poll: poll == KVPoll.Failed and (end.abort(), end.release()))
+        _, target = stage.admit(
+            on_poll=lambda end, poll: poll == KVPoll.Failed and (end.abort(), end.release())
+        )
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         until(lambda: not stage.decode._plane._is_woken, "a loop that has to be woken")
         monkeypatch.setattr(inside, interrupted)
@@ -233,8 +261,13 @@ def test_a_signal_handler_closes_all_of_it_whatever_call_it_has_interrupted(
 def test_a_callback_may_close_its_endpoint() -> None:
     with Stage() as stage:
         _, target = stage.admit(on_poll=lambda end, poll: stage.decode.close())
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure == "endpoint_closed"
-        until(lambda: not any(each.name.startswith("kvpoll D") for each in threading.enumerate()), "its threads ending")
+        assert (
+            target.wait(timeout_s=LIMIT_S) == KVPoll.Failed and target.failure == "endpoint_closed"
+        )
+        until(
+            lambda: not any(each.name.startswith("kvpoll D") for each in threading.enumerate()),
+            "its threads ending",
+        )
         assert stage.decode.callback_errors == 0
 
 
@@ -252,9 +285,17 @@ def test_a_request_that_reaches_the_rank_after_close_began_fails_as_closed() -> 
 
 @pytest.mark.parametrize("step", ["admit", "abort"])
 def test_close_ends_the_thread_however_deep_the_queue_is(step, monkeypatch, short_limits):
-    """Slow steps stand for a deep queue: opening or aborting all of it would take twice the limit."""
+    """Slow steps stand for a deep queue: opening or aborting all of it would take twice
+    the limit.
+    """
     endpoint = DecodeEndpoint(Settings(LAYOUT))
-    thread, real, done, goodbyes, count = thread_of(endpoint), getattr(endpoint.rank, step), [], [], 2000
+    thread, real, done, goodbyes, count = (
+        thread_of(endpoint),
+        getattr(endpoint.rank, step),
+        [],
+        [],
+        2000,
+    )
 
     def slow(*given):
         time.sleep(2 * CLOSE_LIMIT_S / count)
@@ -281,7 +322,9 @@ def test_a_request_that_is_refused_during_close_is_logged_by_its_own_thread(capl
     endpoint.admit(1, "127.0.0.1:9")
     may_go_on.set()
     closer.join(LIMIT_S)
-    assert [each.thread for each in caplog.records if "endpoint_closed" in each.message] == [threading.get_ident()]
+    assert [each.thread for each in caplog.records if "endpoint_closed" in each.message] == [
+        threading.get_ident()
+    ]
 
 
 def test_a_closed_endpoint_keeps_nothing_of_the_requests_that_it_refuses():
@@ -292,7 +335,9 @@ def test_a_closed_endpoint_keeps_nothing_of_the_requests_that_it_refuses():
     assert len(endpoint.host.loop._posted) == before
 
 
-def test_pages_stay_quarantined_if_prefill_runs_out_of_time_to_abort_its_write(monkeypatch, short_limits):
+def test_pages_stay_quarantined_if_prefill_runs_out_of_time_to_abort_its_write(
+    monkeypatch, short_limits
+):
     with ManualClock() as clock, Stage(moving=False, numbers=SOON) as stage:
         stage.prefill.admit(99)  # its abort takes all the time
         source, target = stage.ready()
@@ -308,12 +353,15 @@ def test_pages_stay_quarantined_if_prefill_runs_out_of_time_to_abort_its_write(m
 
         stop_writing = stage.prefill.transport.close
         monkeypatch.setattr(stage.prefill.rank, "abort", slow)
-        monkeypatch.setattr(stage.prefill.transport, "close", lambda: None)  # a write that cannot be interrupted
+        # a write that cannot be interrupted
+        monkeypatch.setattr(stage.prefill.transport, "close", lambda: None)
         stage.prefill.close()
         assert aborted == [99] and source.failure == "endpoint_closed"
         clock.advance_until(lambda: target.poll() == KVPoll.Failed)
         clock.advance(0.5)
         assert stage.fabric.under_way and not source.pages_free and not target.pages_free
-        assert not has_ended(stage.prefill.node, stage.prefill.epoch), "decode would take that as proof of an exit"
+        assert not has_ended(stage.prefill.node, stage.prefill.epoch), (
+            "decode would take that as proof of an exit"
+        )
         stop_writing()
         clock.advance_until(lambda: target.pages_free)

@@ -1,4 +1,6 @@
-"""Between real endpoints, a request that has ended holds up no other request, and neither side waits for it in vain."""
+"""Between real endpoints, a request that has ended holds up no other request, and neither side
+waits for it in vain.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +12,14 @@ from support.waiting import until
 from kvpoll.runtime import KVPoll
 from kvpoll.statemachine.prefill import backlog
 
-SLOW_KEEP_ALIVES = dict.fromkeys(("bootstrap_timeout_s", "waiting_timeout_s"), 3000) | {"admission_timeout_s": 2900}
+SLOW_KEEP_ALIVES = dict.fromkeys(("bootstrap_timeout_s", "waiting_timeout_s"), 3000) | {
+    "admission_timeout_s": 2900
+}
 
 
-def test_aborts_of_rooms_that_prefill_never_got_leave_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_aborts_of_rooms_that_prefill_never_got_leave_room_for_the_next(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(backlog, "UNOPENED_MAX", 5)
     with Stage() as stage:
         for room in range(100, 121):
@@ -38,7 +44,9 @@ def test_a_decode_that_waits_for_memory_gets_the_cause_of_prefills_abort(is_know
         source, target = stage.prefill.admit(7), stage.decode.admit(7, stage.address)
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         if is_known:
-            clock.advance_until(lambda: stage.prefill.rank.decodes.waiters, "decode's first keep-alive")
+            clock.advance_until(
+                lambda: stage.prefill.rank.decodes.waiters, "decode's first keep-alive"
+            )
         source.abort("client_left")
         clock.advance_until(lambda: target.failure)
         assert (target.poll(), target.failure) == (KVPoll.Failed, "client_left")

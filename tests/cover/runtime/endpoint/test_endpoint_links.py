@@ -1,4 +1,6 @@
-"""What stands between two endpoints: a cut link, two names of one prefill, room numbers that each side counts for itself."""
+"""What stands between two endpoints: a cut link, two names of one prefill, room numbers that each
+side counts for itself.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ LOST = 12
 
 
 def test_prefill_hears_of_a_failure_that_came_while_the_link_was_cut() -> None:
-    """It has met no decode rank for the request, so nobody else would end it before its deadline, two minutes."""
+    """It has met no decode rank for the request, so nobody else would end it before its deadline,
+    two minutes.
+    """
     with ManualClock() as clock, Stage(transport="tcp", numbers=SOON) as stage:
         stage.served()
         ends, faults = (stage.prefill, stage.decode), Faults()
@@ -42,7 +46,10 @@ def test_prefill_hears_of_a_failure_that_came_while_the_link_was_cut() -> None:
         target.release()
         lost = stage.prefill.host.marks
         clock.advance_until(
-            lambda: lost.get("message_lost", 0) >= LOST or stage.prefill.node not in stage.decode.rank.peers.watched,
+            lambda: (
+                lost.get("message_lost", 0) >= LOST
+                or stage.prefill.node not in stage.decode.rank.peers.watched
+            ),
             "silence",
         )
         assert source.poll() == KVPoll.Bootstrapping
@@ -54,7 +61,9 @@ def test_prefill_hears_of_a_failure_that_came_while_the_link_was_cut() -> None:
 
 
 def test_a_request_that_waited_in_vain_leads_to_the_successor_of_a_prefill_that_lives_on() -> None:
-    """One that was paused and replaced answered again: decode published to it for as long as it lived."""
+    """One that was paused and replaced answered again: decode published to it for as long as it
+    lived.
+    """
     with ManualClock() as clock, Stage(transport="tcp", numbers={"waiting_timeout_s": 2}) as stage:
         stage.served()
         former, stage.prefill = stage.prefill, PrefillEndpoint(stage.prefill.settings)
@@ -70,7 +79,9 @@ def test_a_request_that_waited_in_vain_leads_to_the_successor_of_a_prefill_that_
 
 
 def test_a_prefill_that_is_known_by_two_names_is_alive_by_both() -> None:
-    """One client says 127.0.0.1, another one localhost: what is heard of either is heard of both."""
+    """One client says 127.0.0.1, another one localhost: what is heard of either is heard
+    of both.
+    """
     with ManualClock() as clock, Stage(numbers=SOON) as stage:
         host, answers = stage.decode.host, list[str]()
         take = host.take
@@ -82,10 +93,17 @@ def test_a_prefill_that_is_known_by_two_names_is_alive_by_both() -> None:
         host.take = heard  # type: ignore[method-assign]
         port, waiting = stage.address.rpartition(":")[2], []
         for number, name in enumerate(("127.0.0.1", "localhost"), 1):
-            source, target = stage.prefill.admit(number), stage.decode.admit(number, f"{name}:{port}")
-            assert target.wait(KVPoll.WaitingForInput, timeout_s=30) == KVPoll.WaitingForInput, target.failure
+            source, target = (
+                stage.prefill.admit(number),
+                stage.decode.admit(number, f"{name}:{port}"),
+            )
+            assert target.wait(KVPoll.WaitingForInput, timeout_s=30) == KVPoll.WaitingForInput, (
+                target.failure
+            )
             target.publish([2 * number, 2 * number + 1])
-            assert source.wait(KVPoll.WaitingForInput, timeout_s=30) == KVPoll.WaitingForInput, source.failure
+            assert source.wait(KVPoll.WaitingForInput, timeout_s=30) == KVPoll.WaitingForInput, (
+                source.failure
+            )
             waiting.append((source, target))
         silent_max = stage.decode.profile.number("heartbeat_max_silent")
         clock.advance((silent_max + 2) * SOON["heartbeat_interval_s"])
@@ -118,7 +136,9 @@ def test_pages_of_a_request_that_was_given_up_are_free_though_their_event_never_
 
 
 def test_a_room_number_comes_back_though_no_engine_counts_its_uses() -> None:
-    """SGLang has no attempt number, and uses rooms again: after a retraction, and when a router tries once more."""
+    """SGLang has no attempt number, and uses rooms again: after a retraction, and when a router
+    tries once more.
+    """
     with Stage(numbers=SOON) as stage:
         for _ in range(3):
             stage.served(room=7)
@@ -126,7 +146,10 @@ def test_a_room_number_comes_back_though_no_engine_counts_its_uses() -> None:
         assert hasty.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         hasty.abort("the client has left, and its request has not reached prefill")
         over(hasty)
-        until(lambda: stage.prefill.rank.rooms[7].local.poll == "Announced", "prefill having heard of it")
+        until(
+            lambda: stage.prefill.rank.rooms[7].local.poll == "Announced",
+            "prefill having heard of it",
+        )
         stage.served(room=7)
         alone = stage.prefill.admit(7)  # its decode engine is not there any more
         alone.abort("the router gives up")
@@ -147,7 +170,10 @@ def test_decode_begins_to_count_anew_and_is_quicker_than_prefill() -> None:
         early = stage.decode.admit(8, stage.address)
         assert early.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         early.publish([3])
-        until(lambda: stage.prefill.rank.rooms[8].local.poll == "Announced", "prefill having heard of it")
+        until(
+            lambda: stage.prefill.rank.rooms[8].local.poll == "Announced",
+            "prefill having heard of it",
+        )
         late = stage.prefill.admit(8)
         assert late.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         late.send([1], last=True)
@@ -156,11 +182,16 @@ def test_decode_begins_to_count_anew_and_is_quicker_than_prefill() -> None:
 
 
 def test_what_decode_publishes_twice_is_not_for_the_next_use_of_the_room() -> None:
-    """A restored link repeats what it may have lost. The next prompt was written over pages that decode had in use."""
+    """A restored link repeats what it may have lost. The next prompt was written over pages that
+    decode had in use.
+    """
     with Stage() as stage:
         source, target = stage.ready(room=9)
         source.send([0, 1], last=True)
-        assert (source.wait(timeout_s=LIMIT_S), target.wait(timeout_s=LIMIT_S)) == (KVPoll.Success, KVPoll.Success)
+        assert (source.wait(timeout_s=LIMIT_S), target.wait(timeout_s=LIMIT_S)) == (
+            KVPoll.Success,
+            KVPoll.Success,
+        )
         target.commit()
         over(source)
         again = stage.prefill.admit(9)
@@ -178,17 +209,23 @@ def test_what_decode_publishes_twice_is_not_for_the_next_use_of_the_room() -> No
 
 
 def test_an_abort_that_comes_late_is_not_for_the_next_use_of_the_room() -> None:
-    """Prefill had never had the request that decode gave up, and took the router's next try for it."""
+    """Prefill had never had the request that decode gave up, and took the router's next try
+    for it.
+    """
     with Stage() as stage:
         plane: Any = stage.decode.host.plane
         send, held = plane.send, []
-        plane.send = lambda *given: held.append(given) or True if isinstance(given[3], wire.Abort) else send(*given)
+        plane.send = lambda *given: (
+            held.append(given) or True if isinstance(given[3], wire.Abort) else send(*given)
+        )
         stage.decode.decline(7, stage.address)
         until(lambda: held, "the abort")
         source, target = stage.admit(room=7)
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         target.publish([2])
-        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, source.failure
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            source.failure
+        )
         stage.decode.do(send, *held[0])
         stage.served((4, 5))  # said after it, on the same channel
         source.send([3], last=True)
@@ -197,12 +234,16 @@ def test_an_abort_that_comes_late_is_not_for_the_next_use_of_the_room() -> None:
 
 
 def test_a_room_number_comes_back_while_its_last_use_is_being_given_up() -> None:
-    """The router's next try was refused (room_in_use) while the abort was on its way. It waits for the answer."""
+    """The router's next try was refused (room_in_use) while the abort was on its way. It waits for
+    the answer.
+    """
     with Stage(numbers={"reuse_wait_s": LIMIT_S}) as stage:
         plane: Any = stage.decode.host.plane
         send, held = plane.send, []
         source, target = stage.ready(room=7)
-        plane.send = lambda *given: held.append(given) or True if isinstance(given[3], wire.Abort) else send(*given)
+        plane.send = lambda *given: (
+            held.append(given) or True if isinstance(given[3], wire.Abort) else send(*given)
+        )
         target.abort("the router tries again")
         target.release()
         until(lambda: held, "the abort")
@@ -213,16 +254,22 @@ def test_a_room_number_comes_back_while_its_last_use_is_being_given_up() -> None
         assert (gone.failure, late.poll()) == ("room_in_use", KVPoll.Bootstrapping)
         plane.send = send
         stage.decode.do(send, *held[0])
-        assert late.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, late.failure
+        assert late.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput, (
+            late.failure
+        )
         over(source, target, late)
 
 
 def test_a_room_number_comes_back_to_a_busy_decode() -> None:
-    """It counted the uses of 65,536 rooms. That of one before them began at 0, and prefill repeated its old Success."""
+    """It counted the uses of 65,536 rooms. That of one before them began at 0, and prefill repeated
+    its old Success.
+    """
     with Stage(numbers={"decode_tombstone_timeout_s": 0.05}) as stage:
         stage.served(room=7)
         until(lambda: 7 not in stage.decode.rank.rooms, "decode having forgotten it")
-        stage.decode.do(lambda: [stage.decode.rank.pair_of(room, None) for room in range(1000, 70_000)])
+        stage.decode.do(
+            lambda: [stage.decode.rank.pair_of(room, None) for room in range(1000, 70_000)]
+        )
         early = stage.decode.admit(7, stage.address)
         assert early.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         early.publish([3])
@@ -236,7 +283,9 @@ def test_a_room_number_comes_back_to_a_busy_decode() -> None:
 
 
 def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that knows the secret had left 118,000 rooms with prefill, and a list of a million pages for each."""
+    """One that knows the secret had left 118,000 rooms with prefill, and a list of a million pages
+    for each.
+    """
     monkeypatch.setattr(backlog, "UNOPENED_MAX", 20)
     with Stage() as stage, closing(ControlPlane("odd", 1, secret=own_secret())) as odd:
         prefill = stage.prefill
@@ -245,18 +294,27 @@ def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
             own = Incarnation(room, 0, 1)
             about = (0, own, *more) if kind is wire.Abort else (0, 1, own, *more)
             assert odd.send(
-                prefill._plane.endpoint, prefill.node, None, kind(own._replace(epoch=prefill.epoch), *about)
+                prefill._plane.endpoint,
+                prefill.node,
+                None,
+                kind(own._replace(epoch=prefill.epoch), *about),
             )
 
         say(wire.Metadata, 1000, wire.pack_pages(range(1_000_000)), 0, b"", b"")
         for room in range(1001, 1050):
             say(wire.Metadata, room, wire.pack_pages([0]), 0, b"", b"")
-        until(lambda: prefill.host.plane.dropped["too_many_rooms"] == 30, "the others being refused")
+        until(
+            lambda: prefill.host.plane.dropped["too_many_rooms"] == 30, "the others being refused"
+        )
         (announced,) = prefill.rank.decodes.destinations[1000, 0].values()
         assert len(announced.pages) == LAYOUT.page_count + 1
         assert len(prefill.rank.rooms) == 20 and prefill.health()["used_up"] == ["too_many_rooms"]
-        say(wire.Abort, 1001, "at_the_limit")  # to refuse it would let prefill write to pages that decode has freed
-        until(lambda: prefill.rank.rooms[1001].local.cause == "at_the_limit", "the abort of a known room")
+        # to refuse it would let prefill write to pages that decode has freed
+        say(wire.Abort, 1001, "at_the_limit")
+        until(
+            lambda: prefill.rank.rooms[1001].local.cause == "at_the_limit",
+            "the abort of a known room",
+        )
         for room in range(2000, 2050):
             say(wire.Abort, room, "never asked for")
         until(lambda: 2049 in prefill.rank.rooms, "each aborted room making way for the next")
@@ -266,7 +324,9 @@ def test_what_a_peer_announces_is_bounded(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 def test_a_successor_at_another_port_hears_of_a_request_that_decode_took_to_the_dead() -> None:
-    """Only a further request made decode look for it. Where the router sent none, it waited for its deadline."""
+    """Only a further request made decode look for it. Where the router sent none, it waited for its
+    deadline.
+    """
     with Stage(transport="tcp", numbers=SOON | {"heartbeat_max_failure": 2}) as stage:
         _, target = stage.ready(room=5, attempt=0)
         stage.prefill.host.loop.stop()  # it crashes

@@ -1,4 +1,6 @@
-"""Real endpoints that lose one control message, and failure details across differing attempt numbers."""
+"""Real endpoints that lose one control message, and failure details across differing attempt
+numbers.
+"""
 
 import pytest
 from support.endpoint_stage import LIMIT_S, Stage, over
@@ -23,14 +25,17 @@ def test_the_first_frames_of_a_channel_are_lost(monkeypatch, kind):
         return envelope, messages
 
     monkeypatch.setattr(plane, "decode", decode)
-    # The gap shows with the next heartbeat. The test clock cannot be used, since it would wait for the lost frames.
+    # The gap shows with the next heartbeat. The test clock cannot be used, since it would wait for
+    # the lost frames.
     with Stage(transport="tcp", numbers={"heartbeat_interval_s": 0.2}) as stage:
         source, target = stage.admit()
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         target.publish([0, 1])
         assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         source.send([0, 1], last=True)
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success and any(isinstance(each, kind) for each in lost)
+        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success and any(
+            isinstance(each, kind) for each in lost
+        )
         over(source, target)
 
 
@@ -38,7 +43,9 @@ def test_keep_alives_do_not_renew_two_sides_that_wait_for_each_other():
     numbers = {"bootstrap_timeout_s": 1.5, "admission_timeout_s": 1.0, "waiting_timeout_s": 1.0}
     with ManualClock() as clock, Stage(transport="tcp", numbers=numbers) as stage:
         host, take = stage.prefill.host, stage.prefill.host.take
-        host.take = lambda envelope, message: isinstance(message, wire.Metadata) or take(envelope, message)
+        host.take = lambda envelope, message: (
+            isinstance(message, wire.Metadata) or take(envelope, message)
+        )
         source, target = stage.admit()
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         target.publish([0, 1])

@@ -9,7 +9,9 @@ from kvpoll.runtime import KVPoll
 
 @pytest.mark.parametrize("profile", ["reference", "reference+early-metadata-opens-the-room"])
 def test_a_transfer_sees_metadata_that_arrived_before_it_was_admitted(profile):
-    """Under the defect the room is WaitingForInput already, so opening it is no change of its poll."""
+    """Under the defect the room is WaitingForInput already, so opening it is no change of
+    its poll.
+    """
     with Stage(profile=profile) as stage:
         target = stage.decode.admit(7, stage.address)
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)

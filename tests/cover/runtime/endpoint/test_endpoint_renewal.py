@@ -1,4 +1,6 @@
-"""A healthy request outlasts every timeout, an unhealthy one does not, and the overall limit ends both."""
+"""A healthy request outlasts every timeout, an unhealthy one does not, and the overall limit ends
+both.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ def advance_to(clock, transfer, poll):
 
 
 def wait_in_every_state(clock, stage):
-    """Four requests wait, each for something else, and then go on. Returns their polls or failures on decode."""
+    """Four requests wait, each for something else, and then go on. Returns their polls or failures
+    on decode.
+    """
     first = stage.prefill.admit(1, computing=True)  # prefill first: decode has not been asked yet
     no_memory = stage.admit(2)
     queued = stage.ready((2,), room=3)
@@ -32,7 +36,12 @@ def wait_in_every_state(clock, stage):
     unread.publish([3])
     clock.advance(LONG_S)
     first.computed()
-    pairs = [(first, stage.decode.admit(1, stage.address)), no_memory, queued, (stage.prefill.admit(4), unread)]
+    pairs = [
+        (first, stage.decode.admit(1, stage.address)),
+        no_memory,
+        queued,
+        (stage.prefill.admit(4), unread),
+    ]
     for page, (source, target) in enumerate(pairs):
         if page < 2 and advance_to(clock, target, KVPoll.WaitingForInput) == KVPoll.WaitingForInput:
             target.publish([page])
@@ -51,7 +60,10 @@ def test_requests_that_wait_for_a_live_peer_do_not_time_out():
 
 
 def test_with_fixed_deadlines_they_all_do():
-    with ManualClock() as clock, Stage(numbers=SHORT, profile="reference+deadlines-are-fixed") as stage:
+    with (
+        ManualClock() as clock,
+        Stage(numbers=SHORT, profile="reference+deadlines-are-fixed") as stage,
+    ):
         assert wait_in_every_state(clock, stage) == [KVPoll.Failed] * 4
 
 
@@ -73,13 +85,18 @@ def test_a_write_that_makes_no_progress_times_out_although_both_sides_live():
     with ManualClock() as clock, Stage(moving=False, numbers=SHORT) as stage:
         source, target = stage.ready()
         source.send([0, 1], last=True)
-        assert clock.advance_until(lambda: source.failure and target.failure) == pytest.approx(TIMEOUT_S, abs=0.01)
+        assert clock.advance_until(lambda: source.failure and target.failure) == pytest.approx(
+            TIMEOUT_S, abs=0.01
+        )
         assert source.poll() == target.poll() == KVPoll.Failed
         assert source.failure == target.failure == "transfer_timeout"
 
 
 def test_the_overall_limit_ends_a_request_that_is_kept_alive():
-    with ManualClock() as clock, Stage(numbers=SHORT, decode={"numbers": SHORT | {"request_timeout_s": 5}}) as stage:
+    with (
+        ManualClock() as clock,
+        Stage(numbers=SHORT, decode={"numbers": SHORT | {"request_timeout_s": 5}}) as stage,
+    ):
         source, target = stage.ready()
         assert clock.advance_until(lambda: source.failure and target.failure) >= 5
         assert target.poll() == source.poll() == KVPoll.Failed
@@ -104,7 +121,11 @@ def test_a_request_is_renewed_only_while_both_schedulers_take_steps(paused):
                     seen_stalled.add(name)
             clock.advance(TIMEOUT_S / 5)
         assert seen_stalled == {paused} - {"neither"}
-        assert (source.poll() == KVPoll.Failed) == (target.poll() == KVPoll.Failed) == (paused != "neither")
+        assert (
+            (source.poll() == KVPoll.Failed)
+            == (target.poll() == KVPoll.Failed)
+            == (paused != "neither")
+        )
         if paused == "decode":
             assert "the scheduler of D is paused or hung" in target.failure
         over(source, target)

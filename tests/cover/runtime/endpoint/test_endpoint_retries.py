@@ -1,4 +1,6 @@
-"""Retries in one room, and requests that come during a drain, on real endpoints without attempt numbers."""
+"""Retries in one room, and requests that come during a drain, on real endpoints without attempt
+numbers.
+"""
 
 from __future__ import annotations
 
@@ -87,9 +89,19 @@ def test_another_decode_serves_a_leg_that_a_draining_one_has_rejected(attempt):
         pytest.param([(7, None), (8, None)], b"", False, id="new rooms"),
     ],
 )
-def test_each_side_warns_once_of_a_room_that_is_reused_without_a_number_or_a_digest(pairs, digest, is_hazard, caplog):
+def test_each_side_warns_once_of_a_room_that_is_reused_without_a_number_or_a_digest(
+    pairs, digest, is_hazard, caplog
+):
     with Stage() as stage:
         for room, attempt in pairs:
-            serve(stage.prefill.admit(room, attempt), stage.decode.admit(room, stage.address, attempt), digest)
-        warned = [record.kvpoll["node"] for record in caplog.records if "publish(expect=)" in record.getMessage()]
+            serve(
+                stage.prefill.admit(room, attempt),
+                stage.decode.admit(room, stage.address, attempt),
+                digest,
+            )
+        warned = [
+            record.kvpoll["node"]
+            for record in caplog.records
+            if "publish(expect=)" in record.getMessage()
+        ]
         assert warned == ([stage.decode.node, stage.prefill.node] if is_hazard else [])

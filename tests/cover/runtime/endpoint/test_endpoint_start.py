@@ -1,4 +1,6 @@
-"""How an endpoint starts and ends: bad input in one line, and nothing left behind, whatever happened."""
+"""How an endpoint starts and ends: bad input in one line, and nothing left behind, whatever
+happened.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +28,16 @@ from support.memory_transport import Fabric, MemoryTransport
 from support.raw_clients import has_ended
 from support.waiting import until
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, KVPool, Layout, PrefillEndpoint, Settings, Sizes
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    KVPool,
+    Layout,
+    PrefillEndpoint,
+    Settings,
+    Sizes,
+)
 from kvpoll.runtime.api.metrics import CONNECTIONS_MAX, serve
 from kvpoll.runtime.system.own_host import own_token
 from kvpoll.spec.source import BadInput
@@ -63,7 +74,9 @@ def nothing_left() -> Iterator[None]:
 
 
 def settings(**given: Any) -> Settings:
-    return Settings(**{"layout": LAYOUT, "transport": MemoryTransport, "options": {"fabric": Fabric()}, **given})
+    return Settings(
+        **{"layout": LAYOUT, "transport": MemoryTransport, "options": {"fabric": Fabric()}, **given}
+    )
 
 
 TWO = replace(LAYOUT, tp_rank=1, tp_size=2)
@@ -102,7 +115,9 @@ OTHER_POOL = KVPool.on_host(Layout((0,), pages=1, page_tokens=4, heads=2, head_d
     ],
 )  # fmt: skip
 @pytest.mark.parametrize("side", ["prefill", "decode"])
-def test_what_cannot_be_is_one_line_and_leaves_nothing(side: str, given: dict[str, Any], says: str) -> None:
+def test_what_cannot_be_is_one_line_and_leaves_nothing(
+    side: str, given: dict[str, Any], says: str
+) -> None:
     if given.get("transport") == "mooncake" and importlib.util.find_spec("mooncake") is not None:
         pytest.skip("mooncake is installed here, so it is not missing")
     if says.startswith("tcp: cannot listen") and side == "prefill":
@@ -124,7 +139,9 @@ def test_what_cannot_be_is_one_line_and_leaves_nothing(side: str, given: dict[st
         ({"bootstrap": "127.0.0.1:9", "name": "mine"}, "named by its bootstrap address"),
     ],
 )
-def test_a_prefill_endpoint_needs_the_address_of_its_server(given: dict[str, Any], says: str) -> None:
+def test_a_prefill_endpoint_needs_the_address_of_its_server(
+    given: dict[str, Any], says: str
+) -> None:
     with nothing_left(), pytest.raises(BadInput, match=says):
         PrefillEndpoint(settings(**given))
 
@@ -143,7 +160,10 @@ def test_a_decode_endpoint_has_a_name_of_its_own() -> None:
 def test_a_taken_port() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken, nothing_left():
         port = taken.getsockname()[1]
-        with pytest.raises(BadInput, match=f"{port}: cannot listen here: Address already in use; choose another port"):
+        with pytest.raises(
+            BadInput,
+            match=f"{port}: cannot listen here: Address already in use; choose another port",
+        ):
             DecodeEndpoint(settings(port=port))
         with DecodeEndpoint(settings()) as decode:
             with pytest.raises(BadInput, match=f"metrics: cannot listen on 127.0.0.1:{port}"):
@@ -155,7 +175,9 @@ def test_a_taken_port() -> None:
 def test_a_pool_that_is_too_small() -> None:
     from kvpoll.runtime.transports.shm import allocate
 
-    with pytest.raises(BadInput, match=r"bytes are too few for the layout, which takes \d+; give more memory"):
+    with pytest.raises(
+        BadInput, match=r"bytes are too few for the layout, which takes \d+; give more memory"
+    ):
         KVPool.on_host(LAYOUT, allocate(LAYOUT.total_bytes - 1))
 
 
@@ -164,11 +186,15 @@ def test_a_server_that_is_not_there() -> None:
         address = f"127.0.0.1:{free_port()}"
         with PrefillEndpoint(settings(bootstrap=address)) as prefill:
             with pytest.raises(
-                BadInput, match=f"{address}: this rank is not registered after 0.1 s .*start the server"
+                BadInput,
+                match=f"{address}: this rank is not registered after 0.1 s .*start the server",
             ):
                 prefill.wait_registered(0.1)
             assert not prefill.health()["ok"] and prefill.health()["state"] == "registering"
-        with DecodeEndpoint(settings()) as decode, pytest.raises(BadInput, match=f"{address}: no topology .refused"):
+        with (
+            DecodeEndpoint(settings()) as decode,
+            pytest.raises(BadInput, match=f"{address}: no topology .refused"),
+        ):
             decode.check(address)
 
 
@@ -180,7 +206,9 @@ def test_a_server_that_never_answers_delays_only_its_own_requests() -> None:
         assert stuck.poll() == KVPoll.Bootstrapping
         began = time.monotonic()
         stage.decode.close()
-        assert time.monotonic() - began < 15, "bounded; the silent server would have held it for http_timeout_s each"
+        assert time.monotonic() - began < 15, (
+            "bounded; the silent server would have held it for http_timeout_s each"
+        )
         assert stuck.poll() == KVPoll.Failed and stuck.failure == "endpoint_closed"
 
 
@@ -199,7 +227,10 @@ def test_another_secret_is_a_stranger() -> None:
     """Decode's metadata is dropped and counted; decode names the cause. No timer of a minute."""
     with Stage(numbers=SOON, prefill={"secret": b"one"}, decode={"secret": b"other"}) as stage:
         source, target = stage.admit()
-        assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed or target.poll() == KVPoll.WaitingForInput
+        assert (
+            target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+            or target.poll() == KVPoll.WaitingForInput
+        )
         if target.poll() == KVPoll.WaitingForInput:
             target.publish([1])
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
@@ -211,8 +242,14 @@ def test_another_secret_is_a_stranger() -> None:
 @pytest.mark.parametrize(
     ("decode", "says"),
     [
-        (replace(LAYOUT, page_tokens=8), "page size (tokens) differs: prefill has 4, decode has 8; start both"),
-        (replace(LAYOUT, dtype="float16"), "KV dtype differs: prefill has bfloat16, decode has float16; start both"),
+        (
+            replace(LAYOUT, page_tokens=8),
+            "page size (tokens) differs: prefill has 4, decode has 8; start both",
+        ),
+        (
+            replace(LAYOUT, dtype="float16"),
+            "KV dtype differs: prefill has bfloat16, decode has float16; start both",
+        ),
     ],
 )
 def test_sides_that_do_not_fit_are_told_before_and_at_run_time(decode: Layout, says: str) -> None:
@@ -233,11 +270,19 @@ def test_topologies_that_do_not_fit() -> None:
     ) as stage:
         until(lambda: stage.prefill.rank.can_serve(), "the one rank being registered")
         other = PrefillEndpoint(
-            settings(bootstrap=stage.address, layout=replace(two, tp_rank=1), sizes=Sizes(tp=2), tp=1, epoch=1)
+            settings(
+                bootstrap=stage.address,
+                layout=replace(two, tp_rank=1),
+                sizes=Sizes(tp=2),
+                tp=1,
+                epoch=1,
+            )
         )
         with other:
             other.wait_registered(LIMIT_S)
-            with pytest.raises(BadInput, match="TP size differs: prefill has 2, decode has 3; one must divide"):
+            with pytest.raises(
+                BadInput, match="TP size differs: prefill has 2, decode has 3; one must divide"
+            ):
                 stage.decode.check(stage.address)
             _, target = stage.admit()
             assert target.wait(timeout_s=LIMIT_S) == KVPoll.Failed
@@ -252,7 +297,9 @@ def test_topologies_that_do_not_fit() -> None:
         (replace(LAYOUT, layers=(0,)), "layers differ: decode lacks 1"),
     ],
 )
-def test_layouts_that_do_not_fit_fail_the_request_before_its_kv_is_computed(decode: Layout, says: str) -> None:
+def test_layouts_that_do_not_fit_fail_the_request_before_its_kv_is_computed(
+    decode: Layout, says: str
+) -> None:
     """No server knows these; prefill sees them in decode's metadata, and both sides say why."""
     with Stage(decode={"layout": decode}) as stage:
         source, target = stage.admit()
@@ -265,7 +312,9 @@ def test_layouts_that_do_not_fit_fail_the_request_before_its_kv_is_computed(deco
         early = stage.decode.admit(900, stage.address)
         assert early.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         early.publish([2])
-        until(lambda: 900 in stage.prefill.rank.rooms, "the metadata being there before its request")
+        until(
+            lambda: 900 in stage.prefill.rank.rooms, "the metadata being there before its request"
+        )
         late = stage.prefill.admit(900)
         assert late.wait(timeout_s=LIMIT_S) == KVPoll.Failed and says in (late.failure or "")
         over(late, early)
@@ -297,15 +346,21 @@ def test_what_was_used_and_closed_leaves_nothing(transport: str) -> None:
 
 
 def test_damaged_requests_for_metrics_write_no_traceback(capfd: pytest.CaptureFixture[str]) -> None:
-    """Twenty lines for each of them stood in the log of the engine. Connections that ask nothing make room."""
+    """Twenty lines for each of them stood in the log of the engine. Connections that ask nothing
+    make room.
+    """
     port, close = serve(CollectorRegistry(), 0, "127.0.0.1")
     with ExitStack() as stack:
         address = ("127.0.0.1", port)
-        idle = [stack.enter_context(socket.create_connection(address, LIMIT_S)) for _ in range(CONNECTIONS_MAX + 1)]
+        idle = [
+            stack.enter_context(socket.create_connection(address, LIMIT_S))
+            for _ in range(CONNECTIONS_MAX + 1)
+        ]
         until(lambda: sum(map(has_ended, idle)) == 1, "the one beyond the limit makes room")
     for damaged in (b"GET /metrics HTTP/1.0\r\n", b"\xff" * 70_000, b"GET"):
         with socket.create_connection(("127.0.0.1", port), timeout=LIMIT_S) as stranger:
-            stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # a reset
+            # a reset
+            stranger.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             stranger.sendall(damaged)
     with socket.create_connection(("127.0.0.1", port), timeout=LIMIT_S) as reader:
         reader.sendall(b"GET /metrics HTTP/1.0\r\n\r\n")
@@ -315,7 +370,9 @@ def test_damaged_requests_for_metrics_write_no_traceback(capfd: pytest.CaptureFi
 
 
 def test_close_tells_the_peers_and_ends_what_was_under_way() -> None:
-    """Decode hears at once that prefill is gone, each room with its cause; nobody waits for a timer."""
+    """Decode hears at once that prefill is gone, each room with its cause; nobody waits for a
+    timer.
+    """
     with Stage(moving=False) as stage:
         source, target = stage.ready()
         waiting = stage.prefill.admit(60)
@@ -338,8 +395,13 @@ def test_close_tells_the_peers_and_ends_what_was_under_way() -> None:
 
 
 def test_goodbye_frees_what_its_peer_kept_in_quarantine() -> None:
-    """The acknowledgement of an abort is lost, so decode keeps the pages; prefill drains, and says goodbye."""
-    with ManualClock() as clock, Stage(moving=False, numbers={**SOON, "heartbeat_interval_s": 30}) as stage:
+    """The acknowledgement of an abort is lost, so decode keeps the pages; prefill drains, and says
+    goodbye.
+    """
+    with (
+        ManualClock() as clock,
+        Stage(moving=False, numbers={**SOON, "heartbeat_interval_s": 30}) as stage,
+    ):
         source, target = stage.ready()
         source.send([0, 1], last=True)
         until(lambda: source.poll() == KVPoll.Transferring, "the write being posted")
@@ -380,7 +442,9 @@ def test_drain_lets_requests_finish_and_takes_no_more() -> None:
 
 
 def test_requests_of_the_successor_do_not_wait_for_a_prefill_that_drains() -> None:
-    """Decode went on asking the one that it knew, which kept what it was told until the deadline."""
+    """Decode went on asking the one that it knew, which kept what it was told until
+    the deadline.
+    """
     with Stage(numbers=SOON, transport="shm") as stage:
         source, target = stage.ready()
         early = stage.decode.admit(50, stage.address)
@@ -395,7 +459,10 @@ def test_requests_of_the_successor_do_not_wait_for_a_prefill_that_drains() -> No
             assert late.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
             late.publish([6])
             until(
-                lambda: late.poll() == KVPoll.Failed or (51, 0) in stage.prefill.rank.decodes.destinations,
+                lambda: (
+                    late.poll() == KVPoll.Failed
+                    or (51, 0) in stage.prefill.rank.decodes.destinations
+                ),
                 "its end, or its arrival at the successor",
             )
             for transfer in (early, late) if late.poll() == KVPoll.Failed else (early,):
@@ -441,13 +508,19 @@ def test_a_server_that_restarts_with_its_clock_behind_is_registered_with_again()
     with ManualClock() as clock, Stage(numbers=SOON) as stage:
         for epoch in (2000, 1500):
             stage.server.close()
-            stage.server = BootstrapServer(PROTOCOL, REFERENCE, port=stage.server.port, epoch=epoch).start()
-            clock.advance_until(stage.server.table.__len__, f"the rank being listed in epoch {epoch}")
+            stage.server = BootstrapServer(
+                PROTOCOL, REFERENCE, port=stage.server.port, epoch=epoch
+            ).start()
+            clock.advance_until(
+                stage.server.table.__len__, f"the rank being listed in epoch {epoch}"
+            )
         assert not _unlisted(stage)
 
 
 def test_a_server_that_forgot_everything_is_registered_with_again() -> None:
-    """It starts late, then is restarted with an empty table: the rank comes back by itself, requests go on."""
+    """It starts late, then is restarted with an empty table: the rank comes back by itself,
+    requests go on.
+    """
     port = free_port()
     fabric = Fabric()
     quick = {"numbers": {**SOON, "register_backoff_first_s": 0.05}, "options": {"fabric": fabric}}
@@ -455,16 +528,24 @@ def test_a_server_that_forgot_everything_is_registered_with_again() -> None:
         until(lambda: prefill.host.last_answer is not None, "a first refusal")
         assert not prefill.health()["ok"]
         for _ in range(2):
-            with BootstrapServer(PROTOCOL, REFERENCE, port=port), DecodeEndpoint(settings(**quick)) as decode:
+            with (
+                BootstrapServer(PROTOCOL, REFERENCE, port=port),
+                DecodeEndpoint(settings(**quick)) as decode,
+            ):
                 until(lambda: not _refused(decode, f"127.0.0.1:{port}"), "its being listed")
                 target = decode.admit(5, f"127.0.0.1:{port}")
-                assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+                assert (
+                    target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+                )
                 target.release()
 
 
 def test_ranks_that_were_refused_together_come_back_apart() -> None:
     with Stage() as stage:
-        delays_s = [each.host.jitter(each.host.rank, 8.0, 0.75, 1.0) for each in (stage.prefill, stage.decode)]
+        delays_s = [
+            each.host.jitter(each.host.rank, 8.0, 0.75, 1.0)
+            for each in (stage.prefill, stage.decode)
+        ]
         assert 6.0 <= min(delays_s) < max(delays_s) <= 8.0
 
 
@@ -476,19 +557,28 @@ def test_a_rank_that_was_taken_out_of_the_table_comes_back() -> None:
         operator = Client(stage.address, REFERENCE, own_token())
         assert operator.unregister(info.coordinate, info.process_epoch).status == 200
         missed = "kvpoll_bootstrap_refused_total", {"reason": "unknown_rank"}
-        clock.advance_until(lambda: stage.server.metrics.get_sample_value(*missed), "its hearing that it is not listed")
+        clock.advance_until(
+            lambda: stage.server.metrics.get_sample_value(*missed),
+            "its hearing that it is not listed",
+        )
         clock.advance_until(lambda: operator.health(info).status == 200, "its being listed again")
         stage.served()
 
 
 def test_a_stranger_takes_no_rank_out_and_registers_none() -> None:
-    """He took the place of a rank, was sent decode's metadata, and wrote to pages with what he read there."""
+    """He took the place of a rank, was sent decode's metadata, and wrote to pages with what he read
+    there.
+    """
     with Stage() as stage:
         info = stage.prefill.host.info
         assert info is not None and info.process_epoch is not None
         stranger = Client(stage.address, REFERENCE)
         next_life = msgspec.structs.replace(info, process_epoch=info.process_epoch + 1)
-        assert stranger.register(next_life).status == stranger.unregister(info.coordinate).status == 401
+        assert (
+            stranger.register(next_life).status
+            == stranger.unregister(info.coordinate).status
+            == 401
+        )
         assert stranger.health(info).status == 200
 
 
@@ -521,17 +611,30 @@ print(*sys.modules)
         "kvpoll.runtime.bootstrap.server",
         "kvpoll.runtime.hosting.live_watch",
     }
-    assert not loaded & {"aiohttp.web", "joblib", "matplotlib", "rich", "scipy", "simpy", "torch", "transitions"}
+    assert not loaded & {
+        "aiohttp.web",
+        "joblib",
+        "matplotlib",
+        "rich",
+        "scipy",
+        "simpy",
+        "torch",
+        "transitions",
+    }
 
 
-def test_a_prefill_that_others_will_look_for_in_vain_is_told_so(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_prefill_that_others_will_look_for_in_vain_is_told_so(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     """Its bootstrap server is for other hosts, and it listens on loopback."""
     with PrefillEndpoint(Settings(LAYOUT, bootstrap="localhost.localdomain:1")) as prefill:
         told = f"{prefill.node}: others will look for this rank at 127.0.0.1, where only this host finds it; "
     assert told + "give host, or advertise" in caplog.messages
 
 
-def test_prefill_is_not_drained_while_it_keeps_a_chunk_that_was_never_computed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefill_is_not_drained_while_it_keeps_a_chunk_that_was_never_computed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("kvpoll.statemachine.prefill.chunks.READY_PAUSE_S", 0.3)
     with Stage() as stage:
         source, _ = stage.ready()

@@ -4,22 +4,37 @@ import pytest
 from support.endpoint_stage import LAYOUT, LIMIT_S, SOON, Stage, over
 from support.waiting import until
 
-from kvpoll.runtime import BootstrapServer, DecodeEndpoint, KVPoll, PrefillEndpoint, Settings, TransferError
+from kvpoll.runtime import (
+    BootstrapServer,
+    DecodeEndpoint,
+    KVPoll,
+    PrefillEndpoint,
+    Settings,
+    TransferError,
+)
 from kvpoll.staging.harness.ports import free_port
 
 
 def test_decode_follows_a_bootstrap_server_that_is_missing_then_empty_and_then_ready():
     port = free_port()
     address = f"127.0.0.1:{port}"
-    with DecodeEndpoint(Settings(LAYOUT, numbers=SOON)) as decode, decode.admit(7, address) as target:
+    with (
+        DecodeEndpoint(Settings(LAYOUT, numbers=SOON)) as decode,
+        decode.admit(7, address) as target,
+    ):
         until(lambda: "refuses" in target.describe())
-        with pytest.raises(TransferError, match=f"the bootstrap server {address} refuses connections: start it"):
+        with pytest.raises(
+            TransferError, match=f"the bootstrap server {address} refuses connections: start it"
+        ):
             target.publish([1])
         with BootstrapServer(port=port):
             until(lambda: "has answered GET /route with 503" in target.describe())
             with PrefillEndpoint(Settings(LAYOUT, bootstrap=address)):
                 target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
-                assert target.describe() == "7/0 is WaitingForInput, and waits for this engine to call publish"
+                assert (
+                    target.describe()
+                    == "7/0 is WaitingForInput, and waits for this engine to call publish"
+                )
 
 
 def test_a_prefill_without_a_bootstrap_server_names_it_when_a_request_times_out():
@@ -29,13 +44,18 @@ def test_a_prefill_without_a_bootstrap_server_names_it_when_a_request_times_out(
         until(lambda: prefill.status().last_answer)
         with prefill.admit(7) as source:
             assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
-            assert source.failure.startswith(f"bootstrap_timeout: the bootstrap server {address} refuses connections")
+            assert source.failure.startswith(
+                f"bootstrap_timeout: the bootstrap server {address} refuses connections"
+            )
 
 
 def test_a_healthy_request_names_its_next_step_and_no_problem():
     with Stage() as stage:
         source = stage.prefill.admit(7)
-        assert source.describe() == "7/0 is Bootstrapping, and waits for decode to admit room 7 and publish its pages"
+        assert (
+            source.describe()
+            == "7/0 is Bootstrapping, and waits for decode to admit room 7 and publish its pages"
+        )
         target = stage.decode.admit(7, stage.address)
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
         target.publish([1])

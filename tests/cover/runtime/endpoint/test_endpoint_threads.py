@@ -1,7 +1,8 @@
-"""Two real endpoints and their engines' threads, with thread switches forced at lines that a seed chooses.
+"""Two real endpoints and their engines' threads, with thread switches forced at lines that a seed
+chooses.
 
-Only what a seed cannot control is replaced: messages go through a list instead of a socket, and the clock is stopped.
-`make threads` runs more seeds; THREAD_SEEDS=17:18 repeats one.
+Only what a seed cannot control is replaced: messages go through a list instead of a socket, and the
+clock is stopped. `make threads` runs more seeds; THREAD_SEEDS=17:18 repeats one.
 """
 
 from __future__ import annotations
@@ -48,7 +49,9 @@ if "THREAD_SEEDS" in os.environ:
     SEEDS = [*range(*map(int, os.environ["THREAD_SEEDS"].split(":")))]
 else:
     SEEDS = [*range(8), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(8, 20))]
-SWITCHED = {module.__file__ for module in (endpoint, health, loop, metrics, rank_client, transfer)} | {__file__}
+SWITCHED = {
+    module.__file__ for module in (endpoint, health, loop, metrics, rank_client, transfer)
+} | {__file__}
 RANKS = tuple(
     str(Path(rank_client.Sender.admit.__code__.co_filename).parents[1] / each)
     for each in ("ranks", "prefill", "decode")
@@ -72,10 +75,15 @@ class Wire:
         self.woken.set()
         wake()
 
-    def send(self, address: str, node: str, epoch: int | None, message: Any, may_wait: bool = False) -> bool:
+    def send(
+        self, address: str, node: str, epoch: int | None, message: Any, may_wait: bool = False
+    ) -> bool:
         plane, other = self.plane, self.wires[address]
         other.inbox.append(
-            (Envelope(plane.node, plane.epoch, plane.endpoint, next(self.serials), node, epoch), message)
+            (
+                Envelope(plane.node, plane.epoch, plane.endpoint, next(self.serials), node, epoch),
+                message,
+            )
         )
         other.woken.set()
         return True
@@ -89,14 +97,19 @@ class Wire:
 
 
 class Request:
-    """One request, which a thread of each engine serves: by polling, by waiting, or from its callbacks.
+    """One request, which a thread of each engine serves: by polling, by waiting, or from its
+    callbacks.
 
-    Decode's count of the room's uses may be ahead of prefill's, as after it has used the room with another prefill.
+    Decode's count of the room's uses may be ahead of prefill's, as after it has used the room with
+    another prefill.
     """
 
     def __init__(self, run: Run, number: int, rng: Random) -> None:
         self.run, self.room, self.pages = run, 100 + number, (2 * number, 2 * number + 1)
-        self.styles = {side: rng.choice(("polls", "polls", "waits", "callbacks")) for side in ("prefill", "decode")}
+        self.styles = {
+            side: rng.choice(("polls", "polls", "waits", "callbacks"))
+            for side in ("prefill", "decode")
+        }
         self.decodes_attempt = rng.choice((None, 1, 2))
         self.aborted_on = rng.choice((None, None, None, None, "prefill", "decode"))
         self.ends: dict[str, Any] = {}
@@ -107,7 +120,9 @@ class Request:
         if side == "prefill":
             end = self.ends[side] = run.prefill.admit(self.room, on_poll=on_poll)
         else:
-            end = self.ends[side] = run.decode.admit(self.room, run.address, self.decodes_attempt, on_poll=on_poll)
+            end = self.ends[side] = run.decode.admit(
+                self.room, run.address, self.decodes_attempt, on_poll=on_poll
+            )
         if style == "polls":
             run.switcher.until(lambda: self.is_ready(side, end) or end.poll() in ENDED)
             self.give(side, end)
@@ -124,7 +139,9 @@ class Request:
         run.switcher.until(lambda: end.is_over)
 
     def is_ready(self, side: str, end: Any) -> bool:
-        """As an engine may ask it: prefill takes a number of wanted pages as the sign that it can send."""
+        """As an engine may ask it: prefill takes a number of wanted pages as the sign that it can
+        send.
+        """
         return end.wanted is not None if side == "prefill" else end.poll() == KVPoll.WaitingForInput
 
     def called_back(self, side: str, end: Any, poll: KVPoll) -> None:
@@ -145,7 +162,9 @@ class Request:
         if end.poll() == KVPoll.Success and side == "prefill":
             assert end.pages_free, "it has succeeded, and its pages are not free"
         elif end.poll() == KVPoll.Success and not self.aborted_on:
-            assert end.aux().first_token == self.room and same_bytes(self.run, self.pages, self.pages)
+            assert end.aux().first_token == self.room and same_bytes(
+                self.run, self.pages, self.pages
+            )
             end.commit()
         end.release()
 
@@ -164,13 +183,17 @@ class Request:
             causes = ("client_left", "never_opened: this prefill drains") if self.aborted_on else ()
             if end.failure not in (None, *causes):
                 found.append(f"room {self.room} has failed on {side}: {end.failure}")
-            elif end.is_over and (polls[-1] != end.poll() or polls[:-1] != sorted(set(polls[:-1]) - set(ENDED))):
+            elif end.is_over and (
+                polls[-1] != end.poll() or polls[:-1] != sorted(set(polls[:-1]) - set(ENDED))
+            ):
                 found.append(f"room {self.room} was called back on {side} with {polls}")
         return found
 
 
 class Run:
-    """One seed. problems: what went wrong. trespasses: uses of a rank by a thread that is not its endpoint's."""
+    """One seed. problems: what went wrong. trespasses: uses of a rank by a thread that is not its
+    endpoint's.
+    """
 
     def __init__(self, seed: int) -> None:
         self.switcher = switcher = Switcher(seed, SWITCHED, self.note_call)
@@ -198,13 +221,20 @@ class Run:
             switcher.spawn("operator", self.operate)
             switcher.spawn("network", self.move_bytes)
             switcher.run()
-            self.problems = [each for request in self.requests for each in request.problems()] + switcher.problems
+            self.problems = [
+                each for request in self.requests for each in request.problems()
+            ] + switcher.problems
             for own in (self.prefill, self.decode):
-                self.problems += own.health()["defects"] + ["a callback has raised"] * own.callback_errors
-                own.do(own.host.loop.change_speed, time.monotonic(), 1000.0)  # ``close`` needs a clock
+                self.problems += (
+                    own.health()["defects"] + ["a callback has raised"] * own.callback_errors
+                )
+                # ``close`` needs a clock
+                own.do(own.host.loop.change_speed, time.monotonic(), 1000.0)
 
     def take_control(self, patch: pytest.MonkeyPatch) -> None:
-        """Let decode find prefill. Then end HTTP, stop the clocks, and make all waiting pass the turn on."""
+        """Let decode find prefill. Then end HTTP, stop the clocks, and make all waiting pass the
+        turn on.
+        """
         switcher, wires, both = self.switcher, {}, {"prefill": self.prefill, "decode": self.decode}
         for own in both.values():
             own.do(Wire, own, wires, switcher)
@@ -212,7 +242,9 @@ class Run:
         self.prefill.wait_registered(LIMIT_S)
         source, target = self.prefill.admit(1), self.decode.admit(1, self.address)
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) and target.publish([0])
-        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) and source.send([0], last=True)
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) and source.send(
+            [0], last=True
+        )
         self.prefill.do(self.fabric.run)
         for end in (source, target):
             assert end.wait(timeout_s=LIMIT_S) == KVPoll.Success
@@ -237,7 +269,9 @@ class Run:
         self.switcher.pause()
 
     def catch_up(self, own: Endpoint) -> None:
-        """Wait for the calls posted so far. ``status`` would do, but one mutant takes its wait away."""
+        """Wait for the calls posted so far. ``status`` would do, but one mutant takes its wait
+        away.
+        """
         done = threading.Event()
         own.do(done.set)
         assert done.wait(LIMIT_S)
@@ -278,7 +312,10 @@ class Run:
             self.trespasses.add(what)
 
     def is_served(self) -> bool:
-        return all(len(each.ends) == 2 and all(end.is_over for end in each.ends.values()) for each in self.requests)
+        return all(
+            len(each.ends) == 2 and all(end.is_over for end in each.ends.values())
+            for each in self.requests
+        )
 
     def move_bytes(self) -> None:
         while not self.is_served():
@@ -288,22 +325,32 @@ class Run:
             self.prefill.status()
 
     def operate(self) -> None:
-        """Watch the endpoints while they serve, and drain them as soon as all requests are admitted."""
+        """Watch the endpoints while they serve, and drain them as soon as all requests are
+        admitted.
+        """
         self.switcher.pause()
         self.prefill.wait_registered(LIMIT_S)
         for own in (self.prefill, self.decode):
             own.progressed()
-            assert own.health()["ok"] and list(own.metrics.collect()) and len(own.transfers) <= REQUESTS
+            assert (
+                own.health()["ok"]
+                and list(own.metrics.collect())
+                and len(own.transfers) <= REQUESTS
+            )
         self.switcher.until(lambda: all(len(each.ends) == 2 for each in self.requests))
         side = self.switcher.rng.choice(("prefill", "decode"))
         assert getattr(self, side).drain(LIMIT_S)
-        assert all(each.ends[side].is_over for each in self.requests), "drained, and a request is not over"
+        assert all(each.ends[side].is_over for each in self.requests), (
+            "drained, and a request is not over"
+        )
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_thread_switch_harms_a_request(seed: int) -> None:
     run = Run(seed)
-    assert (run.problems, run.trespasses) == ([], set()), f"repeat with THREAD_SEEDS={seed}:{seed + 1}"
+    assert (run.problems, run.trespasses) == ([], set()), (
+        f"repeat with THREAD_SEEDS={seed}:{seed + 1}"
+    )
     assert run.is_served() and run.switcher.history
 
 
@@ -312,19 +359,28 @@ def test_a_seed_repeats_its_switches_and_they_reach_the_calls_and_callbacks() ->
     histories = [[Run(seed).switcher.history for seed in range(8)] for _ in range(2)]
     assert histories[0] == histories[1] and histories[0][0] != histories[0][1]
     functions = {function for history in histories[0] for _, function, _ in history}
-    assert not {"admit", "contained", "polled", "show", "call_back", "called_back", "send", "status"} - functions
+    assert (
+        not {"admit", "contained", "polled", "show", "call_back", "called_back", "send", "status"}
+        - functions
+    )
 
 
 def first_run_with(symptom: str) -> Run:
     """The first seed that shows the symptom. It must show it again."""
-    seed, run = next((seed, run) for seed in range(100) if symptom in str((run := Run(seed)).problems))
+    seed, run = next(
+        (seed, run) for seed in range(100) if symptom in str((run := Run(seed)).problems)
+    )
     assert Run(seed).problems == run.problems
     return run
 
 
 @pytest.mark.slow
-def test_it_finds_an_attempt_that_is_chosen_in_the_engines_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Metadata that arrives between the choice and the opening of the room fails a healthy request."""
+def test_it_finds_an_attempt_that_is_chosen_in_the_engines_thread(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Metadata that arrives between the choice and the opening of the room fails a
+    healthy request.
+    """
     choose, post = RankClient._choose_pair, RankClient._open
 
     def choose_and_post(own: RankClient, end: Transfer, *rest: Any) -> Transfer:
@@ -336,13 +392,17 @@ def test_it_finds_an_attempt_that_is_chosen_in_the_engines_thread(monkeypatch: p
     assert "calls pair_of" in first_run_with("has failed on prefill: room_in_use").trespasses
 
 
-def test_it_finds_wanted_pages_that_are_visible_before_the_poll(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_finds_wanted_pages_that_are_visible_before_the_poll(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """An engine that sends as soon as it sees ``wanted`` gets an exception."""
     monkeypatch.setattr(PrefillTransfer, "wanted", property(lambda end: end.pending.wanted))
     assert first_run_with(f"{TransferError.__name__}: send: ").problems
 
 
-def test_it_finds_pages_that_are_free_before_the_poll_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_it_finds_pages_that_are_free_before_the_poll_has_ended(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(Transfer, "pages_free", property(lambda end: not end.pages_out))
     assert first_run_with("its pages are free, and it has not ended").problems
 

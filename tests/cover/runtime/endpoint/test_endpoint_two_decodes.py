@@ -1,4 +1,6 @@
-"""One room number, and two decode ranks that only their names tell apart: DP ranks of an engine have one epoch."""
+"""One room number, and two decode ranks that only their names tell apart: DP ranks of an engine
+have one epoch.
+"""
 
 from __future__ import annotations
 
@@ -36,8 +38,12 @@ def stage() -> Iterator[Two]:
 
 
 @pytest.mark.parametrize("sent", [0, 1, 2])
-def test_an_attempt_is_of_who_came_first_and_the_other_one_is_refused(stage: Two, sent: int) -> None:
-    """The second was taken for the first, and had Success for pages of which some or all had gone elsewhere."""
+def test_an_attempt_is_of_who_came_first_and_the_other_one_is_refused(
+    stage: Two, sent: int
+) -> None:
+    """The second was taken for the first, and had Success for pages of which some or all had gone
+    elsewhere.
+    """
     source, target = stage.ready(room=ROOM, attempt=0)
     fill(stage.prefill, (0, 1), 1)
     for page in range(sent):
@@ -53,12 +59,16 @@ def test_an_attempt_is_of_who_came_first_and_the_other_one_is_refused(stage: Two
 
 @pytest.mark.parametrize("is_prefill_first", [False, True])
 @pytest.mark.parametrize("was", ["served", "declined"])
-def test_a_number_that_comes_back_on_another_decode_is_served(stage: Two, was: str, is_prefill_first: bool) -> None:
+def test_a_number_that_comes_back_on_another_decode_is_served(
+    stage: Two, was: str, is_prefill_first: bool
+) -> None:
     """It had Success without a byte, or was refused, or both sides waited for their deadlines."""
     if was == "served":
         source = stage.prefill.admit(ROOM)
         target = stage.published(stage.other)
-        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) and source.send([0, 1], last=True)
+        assert source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) and source.send(
+            [0, 1], last=True
+        )
         assert target.wait(timeout_s=LIMIT_S) == KVPoll.Success
         over(source, target)
     else:

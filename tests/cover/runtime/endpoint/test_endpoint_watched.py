@@ -1,4 +1,6 @@
-"""What an operator sees of an endpoint: JSON logs, metrics, and the invariants that are judged live."""
+"""What an operator sees of an endpoint: JSON logs, metrics, and the invariants that are judged
+live.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +57,10 @@ def test_the_life_of_a_request_in_the_log(lines: Any) -> None:
     assert [line["server"] for line in said(told, "registered")] == [stage.address]
     who = {"node": prefill.node, "epoch": prefill.epoch}
     failed = {line["node"]: line for line in said(told, "failed") if line["room"] == 5}
-    assert failed[prefill.node].items() >= {**who, "level": "warning", "attempt": 0, "rid": "5/0"}.items()
+    assert (
+        failed[prefill.node].items()
+        >= {**who, "level": "warning", "attempt": 0, "rid": "5/0"}.items()
+    )
     assert failed[prefill.node]["cause"] == "client left"
     assert failed[decode.node]["cause"] == "client left"
     for event in ("quarantined", "released"):
@@ -121,7 +126,11 @@ def numbers(text: bytes) -> dict[str, float]:
 
 
 def _cause(name: str) -> str:
-    return " " + name.partition('cause="')[2].rstrip('"}').partition('"')[0] if 'cause="' in name else ""
+    return (
+        " " + name.partition('cause="')[2].rstrip('"}').partition('"')[0]
+        if 'cause="' in name
+        else ""
+    )
 
 
 def test_metrics_under_sglangs_names_and_over_http() -> None:
@@ -140,9 +149,15 @@ def test_metrics_under_sglangs_names_and_over_http() -> None:
         port = stage.prefill.serve_metrics(0)
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=LIMIT_S) as answer:
             seen = numbers(answer.read())
-        assert seen["sglang:kv_transfer_latency_ms_count"] == 1 == seen["sglang:kv_transfer_bootstrap_ms_count"] - 1
+        assert (
+            seen["sglang:kv_transfer_latency_ms_count"]
+            == 1
+            == seen["sglang:kv_transfer_bootstrap_ms_count"] - 1
+        )
         one = "sglang:kv_transfer_latency_ms_count"
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics?name[]={one}", timeout=LIMIT_S) as answer:
+        with urllib.request.urlopen(
+            f"http://127.0.0.1:{port}/metrics?name[]={one}", timeout=LIMIT_S
+        ) as answer:
             assert numbers(answer.read()) == {one: 1}
         assert seen["sglang:num_bootstrap_failed_reqs_total"] == 1
         assert seen["sglang:num_transfer_failed_reqs_total"] == 1
@@ -153,7 +168,10 @@ def test_metrics_under_sglangs_names_and_over_http() -> None:
         over(source, target, early)
         after = numbers(stage.prefill.metrics.text())
         assert (
-            after["kvpoll_pages_quarantined"] == after["kvpoll_writes_unsettled"] == after["kvpoll_transfers_live"] == 0
+            after["kvpoll_pages_quarantined"]
+            == after["kvpoll_writes_unsettled"]
+            == after["kvpoll_transfers_live"]
+            == 0
         )
         assert after["kvpoll_bytes_written"] > 0
 
@@ -163,12 +181,15 @@ def test_metrics_under_sglangs_names_and_over_http() -> None:
 
 @pytest.mark.slow
 def test_an_hour_of_trouble_raises_no_false_alarm(tmp_path: Path) -> None:
-    """2000 requests in a small pool: aborts on both sides at every moment, stalled writes, releases at any time, rooms
-    used again, and three new lives of prefill. Monitors of both ranks are silent, and in the end nothing is held.
+    """2000 requests in a small pool: aborts on both sides at every moment, stalled writes, releases
+    at any time, rooms used again, and three new lives of prefill. Monitors of both ranks are
+    silent, and in the end nothing is held.
     A tombstone outlasts the latest message, else S4 would be right to speak.
     """
     rng = random.Random(7)
-    with Stage(monitored=True, numbers={"decode_tombstone_timeout_s": 0.05, "tombstone_timeout_s": 3}) as stage:
+    with Stage(
+        monitored=True, numbers={"decode_tombstone_timeout_s": 0.05, "tombstone_timeout_s": 3}
+    ) as stage:
         window: list[Any] = []
         for number in range(2000):
             if number in (500, 1000, 1500):
@@ -191,13 +212,20 @@ def test_an_hour_of_trouble_raises_no_false_alarm(tmp_path: Path) -> None:
         assert stage.prefill.violations == stage.decode.violations == []
         assert stage.prefill.health()["defects"] == stage.decode.health()["defects"] == []
         for endpoint in (stage.prefill, stage.decode):
-            assert not endpoint.transfers and len(endpoint.rank.held) == endpoint.health()["quarantined_pages"] == 0
+            assert (
+                not endpoint.transfers
+                and len(endpoint.rank.held) == endpoint.health()["quarantined_pages"] == 0
+            )
         stage.served(room=5000)
 
 
 def _live(rng: random.Random, source: Any, target: Any, page: int) -> None:
-    """One request, given up by somebody at some moment or not at all. Memory may be refused: then it is given up."""
-    moment = rng.choice(["never", "never", "never", "opened", "found", "published", "sent", "success"])
+    """One request, given up by somebody at some moment or not at all. Memory may be refused: then
+    it is given up.
+    """
+    moment = rng.choice(
+        ["never", "never", "never", "opened", "found", "published", "sent", "success"]
+    )
     who = rng.choice([source, target])
     if moment == "opened":
         who.abort("opened")
@@ -220,10 +248,12 @@ def _live(rng: random.Random, source: Any, target: Any, page: int) -> None:
 
 
 def test_pages_that_are_let_go_under_a_running_write_are_seen_live(lines: Any) -> None:
-    """The oldest defect of all: decode gives pages to the next request
-    while the writer of the last one is paused. Nothing has landed yet; the monitor says so before it does.
+    """The oldest defect of all: decode gives pages to the next request while the writer of the last
+    one is paused. Nothing has landed yet; the monitor says so before it does.
     """
-    with Stage(moving=False, monitored=True, decode={"profile": "reference+pages-reused-at-once"}) as stage:
+    with Stage(
+        moving=False, monitored=True, decode={"profile": "reference+pages-reused-at-once"}
+    ) as stage:
         source, target = stage.ready((3, 4))
         source.send([3, 4], last=True)
         until(lambda: source.poll() == KVPoll.Transferring, "the write being posted")
@@ -239,7 +269,8 @@ def test_pages_that_are_let_go_under_a_running_write_are_seen_live(lines: Any) -
         assert (violated.invariant, violated.pair) == ("S1", heir.pair)
         assert "kv page 4 went to" in violated.text and "was not settled" in violated.text
         assert (
-            said(lines(), "violated")[0].items() >= {"invariant": "S1", "level": "error", "room": heir.pair[0]}.items()
+            said(lines(), "violated")[0].items()
+            >= {"invariant": "S1", "level": "error", "room": heir.pair[0]}.items()
         )
         assert numbers(stage.decode.metrics.text())["kvpoll_violations"] == 1
         assert stage.prefill.violations == []
@@ -256,7 +287,9 @@ def test_the_same_story_under_the_reference_rules_is_clean() -> None:
         _, heir = stage.admit()
         assert heir.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         heir.publish([4])
-        assert heir.wait(timeout_s=LIMIT_S) == KVPoll.Failed and "page 4 is still held" in (heir.failure or "")
+        assert heir.wait(timeout_s=LIMIT_S) == KVPoll.Failed and "page 4 is still held" in (
+            heir.failure or ""
+        )
         stage.moving = True
         assert target.wait_pages_free(LIMIT_S)
         over(heir, source, target)
@@ -265,7 +298,9 @@ def test_the_same_story_under_the_reference_rules_is_clean() -> None:
 
 
 def test_who_refuses_the_bytes_of_a_paused_writer_has_the_pages_back_and_no_alarm() -> None:
-    """The fence: decode's own process places what comes. The next request has the pages while the writer is paused."""
+    """The fence: decode's own process places what comes. The next request has the pages while the
+    writer is paused.
+    """
     with Stage(moving=False, monitored=True, one_sided=False) as stage:
         source, target = stage.ready((3, 4))
         source.send([3, 4], last=True)
@@ -279,17 +314,27 @@ def test_who_refuses_the_bytes_of_a_paused_writer_has_the_pages_back_and_no_alar
         _, heir = stage.admit()
         assert heir.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         heir.publish([3, 4])
-        before = [stage.decode.pool.get(*plane, page).tobytes() for plane in LAYOUT.planes for page in (3, 4)]
+        before = [
+            stage.decode.pool.get(*plane, page).tobytes()
+            for plane in LAYOUT.planes
+            for page in (3, 4)
+        ]
         stage.moving = True
         until(lambda: not stage.fabric.under_way, "the end of the write")
-        assert [stage.decode.pool.get(*plane, page).tobytes() for plane in LAYOUT.planes for page in (3, 4)] == before
+        assert [
+            stage.decode.pool.get(*plane, page).tobytes()
+            for plane in LAYOUT.planes
+            for page in (3, 4)
+        ] == before
         assert stage.decode.violations == []
         heir.abort("over")
         over(target, heir)
 
 
 def test_a_row_of_another_request_is_seen_at_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    """S5: something has overwritten the aux row; ``aux`` says None and the monitor whose row it is."""
+    """S5: something has overwritten the aux row; ``aux`` says None and the monitor whose row
+    it is.
+    """
     with Stage(monitored=True) as stage:
         source, target = stage.ready((0, 1))
         source.send([0, 1], last=True)
@@ -314,7 +359,9 @@ def test_a_trace_is_recorded(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("loses_timers", [False, True])
-def test_a_room_that_expires_late_because_the_process_was_blocked_is_no_leak(loses_timers: bool) -> None:
+def test_a_room_that_expires_late_because_the_process_was_blocked_is_no_leak(
+    loses_timers: bool,
+) -> None:
     with Stage(monitored=True) as stage:
         host, target = stage.prefill.host, stage.decode.admit(1, stage.address)
         target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)

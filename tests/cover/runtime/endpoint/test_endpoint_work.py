@@ -1,7 +1,8 @@
-"""An endpoint's work follows what has changed: each operation runs as many lines of kvpoll at ten times the load.
+"""An endpoint's work follows what has changed: each operation runs as many lines of kvpoll at ten
+times the load.
 
-The test turns the loops of two real endpoints itself, with a stopped clock and messages in lists. Further peers exist
-only as their messages.
+The test turns the loops of two real endpoints itself, with a stopped clock and messages in lists.
+Further peers exist only as their messages.
 """
 
 import itertools
@@ -29,10 +30,17 @@ BASE = 80
 
 
 class Loaded:
-    """count: how many there are of each: peers, tombstones, and requests that are new, ready, or quarantined."""
+    """count: how many there are of each: peers, tombstones, and requests that are new, ready, or
+    quarantined.
+    """
 
     def __init__(self, stage, count):
-        self.stage, self.count, self.prefill, self.decode = stage, count, stage.prefill, stage.decode
+        self.stage, self.count, self.prefill, self.decode = (
+            stage,
+            count,
+            stage.prefill,
+            stage.decode,
+        )
         self.inboxes, self.pages, self.lines, self.longest_turn = {}, itertools.count(2), 0, 0
         self.parked = threading.Event()
         stage.served()
@@ -62,13 +70,20 @@ class Loaded:
         self.decode.host.loop.soon(reply, 200, {engine: Listing(1, f"tcp://{engine}")})
 
     def tell(self, endpoint, peer, message):
-        self.inboxes[endpoint.host.plane.endpoint].append((wire.Envelope(peer, 1, f"tcp://{peer}", 0, "x"), message))
+        self.inboxes[endpoint.host.plane.endpoint].append(
+            (wire.Envelope(peer, 1, f"tcp://{peer}", 0, "x"), message)
+        )
 
     def settle(self):
         for _ in range(3):
             for host in (self.prefill.host, self.decode.host):
                 loop = host.loop
-                while loop._posted or loop._soon or self.inboxes[host.plane.endpoint] or self.is_due(loop):
+                while (
+                    loop._posted
+                    or loop._soon
+                    or self.inboxes[host.plane.endpoint]
+                    or self.is_due(loop)
+                ):
                     before = self.lines
                     loop.turn(host.receive, 0)
                     self.longest_turn = max(self.longest_turn, self.lines - before)
@@ -153,7 +168,10 @@ class Loaded:
         for each in (self.prefill, self.decode):
             self.tell(each, peer, wire.Goodbye())
         self.settle()
-        assert peer not in self.decode.rank.peers.watched and peer not in self.prefill.rank.peers.watched
+        assert (
+            peer not in self.decode.rank.peers.watched
+            and peer not in self.prefill.rank.peers.watched
+        )
 
     def read_health_and_metrics(self):
         for each in (self.prefill, self.decode):
@@ -167,7 +185,9 @@ class Loaded:
 
         self.lines = self.longest_turn = 0
         former = sys.gettrace()
-        sys.settrace(lambda frame, *_: count if frame.f_code.co_filename.startswith(SOURCE) else None)
+        sys.settrace(
+            lambda frame, *_: count if frame.f_code.co_filename.startswith(SOURCE) else None
+        )
         try:
             operation(*arguments)
             self.settle()
@@ -203,16 +223,27 @@ def loaded(count):
 def work_at(count):
     with loaded(count) as pair:
         pair.load()
-        found = {each.__name__: min(pair.lines_of(each, pair) for _ in range(2)) for each in OPERATIONS}
+        found = {
+            each.__name__: min(pair.lines_of(each, pair) for _ in range(2)) for each in OPERATIONS
+        }
         source, _ = pair.ready()
         pair.prefill.do(pair.prefill.rank.drain)
         pair.settle()
         found["fail during a drain"] = pair.lines_of(source.abort)
         for name, *event in (
             ("all are renewed", pair.decode.do, pair.decode.rank._renew),
-            ("a peer with quarantined pages ends", pair.tell, pair.decode, "silent:1", wire.Goodbye()),
+            (
+                "a peer with quarantined pages ends",
+                pair.tell,
+                pair.decode,
+                "silent:1",
+                wire.Goodbye(),
+            ),
             ("a peer is lost", pair.prefill.do, pair.prefill.rank.suspect, pair.decode.node),
-            ("all are released", lambda: [each.release() for each in pair.decode.transfers.values()]),
+            (
+                "all are released",
+                lambda: [each.release() for each in pair.decode.transfers.values()],
+            ),
         ):
             pair.lines_of(*event)
             found[f"longest turn when {name}"] = pair.longest_turn
@@ -223,8 +254,13 @@ def work_at(count):
 @pytest.mark.slow
 def test_ten_times_the_requests_tombstones_and_peers_add_no_work():
     small, large = work_at(BASE), work_at(10 * BASE)
-    factors = {name: 2 if name.startswith("longest") else 1.05 for name in small}  # where a slice begins varies
-    assert {name: (lines, large[name]) for name, lines in small.items() if large[name] > factors[name] * lines} == {}
+    # where a slice begins varies
+    factors = {name: 2 if name.startswith("longest") else 1.05 for name in small}
+    assert {
+        name: (lines, large[name])
+        for name, lines in small.items()
+        if large[name] > factors[name] * lines
+    } == {}
     assert all(small.values())
 
 

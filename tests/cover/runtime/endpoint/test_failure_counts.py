@@ -40,7 +40,8 @@ def test_a_cache_of_another_prompt_never_shows_success(sent, cause, caplog):
 
 
 @pytest.mark.parametrize(
-    ("given", "label"), [("declined", "declined"), ("client_left", "client_left"), ("Request 17 is gone", "aborted")]
+    ("given", "label"),
+    [("declined", "declined"), ("client_left", "client_left"), ("Request 17 is gone", "aborted")],
 )
 def test_the_side_that_aborts_counts_the_cause_that_it_gave(given, label):
     with Stage() as stage:
@@ -56,5 +57,7 @@ def test_a_transfer_that_cannot_begin_is_logged_and_counted(caplog):
         stage.decode.decline(4, "no address")
         stage.decode.admit(5, "no address")
         stage.decode.admit(0, stage.address)
-        until(lambda: counted(stage.decode) == {"bad_address": 1, "bad_room": 1}, "both being counted")
+        until(
+            lambda: counted(stage.decode) == {"bad_address": 1, "bad_room": 1}, "both being counted"
+        )
         assert "room=5 attempt=0 rid=5/0 cause=bad_address" in caplog.text

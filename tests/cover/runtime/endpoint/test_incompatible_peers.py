@@ -21,7 +21,9 @@ def doctor(capsys, stage, *options):
 
 def test_a_wrong_secret(capsys, tmp_path, monkeypatch):
     monkeypatch.setattr("kvpoll.staging.peer_check.LOOK_S", 0.2)
-    with Stage(transport="shm", numbers=SOON, prefill={"secret": b"one"}, decode={"secret": b"two"}) as stage:
+    with Stage(
+        transport="shm", numbers=SOON, prefill={"secret": b"one"}, decode={"secret": b"two"}
+    ) as stage:
         for _ in range(2):  # the second finds the rank known to be unusable
             transfer = stage.admit()[1]
             assert transfer.wait(timeout_s=LIMIT_S) is KVPoll.Failed
@@ -41,7 +43,8 @@ def test_another_wire_version(capsys, monkeypatch):
     def of_the_next_release(*given):
         info = rank_info(*given)
         return type(info)(
-            **{name: getattr(info, name) for name in info.__struct_fields__} | {"wire_version": VERSION + 1}
+            **{name: getattr(info, name) for name in info.__struct_fields__}
+            | {"wire_version": VERSION + 1}
         )
 
     monkeypatch.setattr(endpoint, "rank_info", of_the_next_release)
@@ -49,7 +52,10 @@ def test_another_wire_version(capsys, monkeypatch):
         transfer = stage.admit()[1]
         assert transfer.wait(timeout_s=LIMIT_S) is KVPoll.Failed
         told = f"{stage.address} has wire version {VERSION + 1}, this process version {VERSION}; run the same kvpoll on both sides"
-        assert transfer.failure == f"wrong_version: {told}" and doctor(capsys, stage) == ("wire version", told)
+        assert transfer.failure == f"wrong_version: {told}" and doctor(capsys, stage) == (
+            "wire version",
+            told,
+        )
 
 
 def test_both_sides_report_their_own_and_each_others_release():

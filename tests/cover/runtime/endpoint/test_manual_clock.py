@@ -28,7 +28,9 @@ def test_a_peer_that_is_slow_on_the_wall_misses_no_heartbeat(monkeypatch):
         missed = []
         monkeypatch.setattr(stage.prefill.rank, "missed", lambda *miss: missed.append(miss))
         receive = stage.decode.host.plane.receive
-        monkeypatch.setattr(stage.decode.host.plane, "receive", lambda: time.sleep(0.002) or receive())
+        monkeypatch.setattr(
+            stage.decode.host.plane, "receive", lambda: time.sleep(0.002) or receive()
+        )
         received = stage.prefill.host.plane.received
         clock.advance(5 * SOON["heartbeat_interval_s"])
         assert stage.prefill.host.plane.received >= received + 5

@@ -1,7 +1,9 @@
-"""The rules under "Page ownership" in docs/embedding.md, for generated orders of calls, cancellations and thread switches.
+"""The rules under "Page ownership" in docs/embedding.md, for generated orders of calls,
+cancellations and thread switches.
 
-The model is an engine that reuses pages as soon as ``on_pages_free`` allows it. A switch runs the endpoints at a line
-inside an engine's call, or an engine's call at a line inside an endpoint's turn.
+The model is an engine that reuses pages as soon as ``on_pages_free`` allows it. A switch runs the
+endpoints at a line inside an engine's call, or an engine's call at a line inside an endpoint's
+turn.
 """
 
 from __future__ import annotations
@@ -16,7 +18,13 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    rule,
+    run_state_machine_as_test,
+)
 from support.stepped_endpoints import SteppedStage, switching
 
 from kvpoll.runtime import KVPoll, Layout, Transfer, TransferError
@@ -33,10 +41,17 @@ def suspended():
 
 
 class Leg:
-    """One request on one engine, in an ``async with`` block. held: the pages that the transfer has taken."""
+    """One request on one engine, in an ``async with`` block. held: the pages that the transfer has
+    taken.
+    """
 
     def __init__(self, stage: SteppedStage, side: str, room: int, pages: list[int]) -> None:
-        self.side, self.pages, self.pool, self.mark = side, pages, stage.ends[side].pool, room % 200 + 1
+        self.side, self.pages, self.pool, self.mark = (
+            side,
+            pages,
+            stage.ends[side].pool,
+            room % 200 + 1,
+        )
         self.held: list[int] = []
         self.calls: list[tuple[KVPoll, bool]] = []
         self.is_released = self.is_aborted = self.is_committed = self.has_given_all = False
@@ -54,7 +69,12 @@ class Leg:
             self.pool.put(*plane, page, np.full(LAYOUT.page_bytes, value, np.uint8))
 
     def contents(self) -> set[int]:
-        return {int(each) for plane in LAYOUT.planes for page in self.pages for each in self.pool.get(*plane, page)}
+        return {
+            int(each)
+            for plane in LAYOUT.planes
+            for page in self.pages
+            for each in self.pool.get(*plane, page)
+        }
 
     def freed(self, transfer: Transfer) -> None:
         assert transfer is self.transfer
@@ -89,7 +109,8 @@ class Leg:
 
     def cancel(self) -> None:
         self.is_released = True
-        with pytest.raises((asyncio.CancelledError, RuntimeError)):  # the second: the task has ended before
+        # the second: the task has ended before
+        with pytest.raises((asyncio.CancelledError, RuntimeError)):
             self.task.throw(asyncio.CancelledError())
 
     def leave(self) -> None:
@@ -104,15 +125,29 @@ class Leg:
     def check(self) -> None:
         transfer, poll = self.transfer, self.transfer.poll()
         assert transfer.is_released == self.is_released
-        assert transfer.pages_held() <= len(self.held), "a call that returned False or raised has taken pages"
-        assert poll in ENDED or transfer.pages_held() == len(self.held), "pages came back before the end"
+        assert transfer.pages_held() <= len(self.held), (
+            "a call that returned False or raised has taken pages"
+        )
+        assert poll in ENDED or transfer.pages_held() == len(self.held), (
+            "pages came back before the end"
+        )
         assert len(self.calls) <= 1, "on_pages_free was called twice"
         if self.calls:
-            assert self.calls == [(poll, True)] and poll in ENDED and transfer.pages_free, "it was called too early"
-            assert self.held or self.has_given_all or self.is_released, "it was called while the engine may allocate"
+            assert self.calls == [(poll, True)] and poll in ENDED and transfer.pages_free, (
+                "it was called too early"
+            )
+            assert self.held or self.has_given_all or self.is_released, (
+                "it was called while the engine may allocate"
+            )
             assert self.contents() <= {FREE}, "a page was written after it came back"
-        if self.side == "decode" and poll == KVPoll.Success and not (self.is_released or self.is_aborted):
-            assert not transfer.pages_free and self.contents() <= {self.mark}, "the pages of a Success are not its KV"
+        if (
+            self.side == "decode"
+            and poll == KVPoll.Success
+            and not (self.is_released or self.is_aborted)
+        ):
+            assert not transfer.pages_free and self.contents() <= {self.mark}, (
+                "the pages of a Success are not its KV"
+            )
             assert transfer.aux().payload == bytes([self.mark])
         assert poll == KVPoll.Success or not self.is_committed
 
@@ -127,7 +162,10 @@ class Engines(RuleBasedStateMachine):
 
     @initialize(lengths=st.tuples(*[st.sampled_from([2, 3, 1, 0])] * 3))
     def begin(self, lengths) -> None:
-        self.requests = [(next(self.stage.rooms), [*range(4 * at, 4 * at + count)]) for at, count in enumerate(lengths)]
+        self.requests = [
+            (next(self.stage.rooms), [*range(4 * at, 4 * at + count)])
+            for at, count in enumerate(lengths)
+        ]
 
     def leg(self, request: int, side: str) -> Leg:
         """A request is admitted on a side when it is first used there."""
@@ -167,7 +205,12 @@ class Engines(RuleBasedStateMachine):
             leg.call("give")
         self.stage.settle(moves_bytes)
 
-    @rule(request=REQUESTS, side=SIDES, name=st.sampled_from(["abort", "cancel", "leave"]), calls=st.integers(1, 3))
+    @rule(
+        request=REQUESTS,
+        side=SIDES,
+        name=st.sampled_from(["abort", "cancel", "leave"]),
+        calls=st.integers(1, 3),
+    )
     def end_while_writing(self, request, side, name, calls) -> None:
         self.proceed(request, calls, moves_bytes=False)
         self.place_one_range()
@@ -178,7 +221,11 @@ class Engines(RuleBasedStateMachine):
     def publish_a_page_that_is_held(self, request) -> None:
         owner = self.leg(request, "decode")
         self.stage.settle()
-        holders = [leg for leg in self.legs.values() if leg.side == "decode" and not leg.transfer.pages_free]
+        holders = [
+            leg
+            for leg in self.legs.values()
+            if leg.side == "decode" and not leg.transfer.pages_free
+        ]
         if holders == [owner] and owner.held:  # a row is free, so the other request need not wait
             with self.stage.decode.admit(next(self.stage.rooms), self.stage.address) as other:
                 self.stage.settle()
@@ -201,7 +248,12 @@ class Engines(RuleBasedStateMachine):
             leg.check()
             assert leg.calls, "on_pages_free was never called"
         for own in self.stage.ends.values():
-            assert (own.transfers, own.callback_errors, dict(own.host.loop.failed), own.violations) == ({}, 0, {}, [])
+            assert (
+                own.transfers,
+                own.callback_errors,
+                dict(own.host.loop.failed),
+                own.violations,
+            ) == ({}, 0, {}, [])
 
 
 def search(examples: int) -> set[object]:
@@ -224,7 +276,12 @@ def search(examples: int) -> set[object]:
 def test_the_rules_hold_in_every_generated_order() -> None:
     reached = search(60)
     quarantined = {(side, "Failed", False) for side in ("prefill", "decode")}
-    assert reached >= {*quarantined, ("decode", "Success", False), ("decode", "Success", True), "held page"}
+    assert reached >= {
+        *quarantined,
+        ("decode", "Success", False),
+        ("decode", "Success", True),
+        "held page",
+    }
 
 
 @pytest.mark.slow
@@ -239,18 +296,25 @@ def test_the_rules_hold_in_a_longer_search() -> None:
         ("_is_let_go", property(lambda _: True, lambda *_: None), "while the engine may allocate"),
     ],
 )
-def test_the_search_finds_a_planted_mistake(name, mistake, symptom, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_search_finds_a_planted_mistake(
+    name, mistake, symptom, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(Transfer, name, mistake)
     with pytest.raises(AssertionError, match=symptom):
         search(100)
 
 
 def calls_at_each_switch(stage: SteppedStage) -> list[object]:
-    """A second chunk races with decode's abort. For a switch at each line: the number of callbacks, or "early"."""
+    """A second chunk races with decode's abort. For a switch at each line: the number of callbacks,
+    or "early".
+    """
     found = []
     for line in range(1000):
         room = next(stage.rooms)
-        source, target = Leg(stage, "prefill", room, [0, 1, 2]), Leg(stage, "decode", room, [0, 1, 2])
+        source, target = (
+            Leg(stage, "prefill", room, [0, 1, 2]),
+            Leg(stage, "decode", room, [0, 1, 2]),
+        )
         for leg in (target, source):
             stage.settle(True)
             leg.give()
@@ -267,7 +331,9 @@ def calls_at_each_switch(stage: SteppedStage) -> list[object]:
     return found
 
 
-def test_a_send_that_races_with_an_abort_at_any_line_gets_one_callback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_send_that_races_with_an_abort_at_any_line_gets_one_callback(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with SteppedStage(layout=LAYOUT) as stage:
         assert set(calls_at_each_switch(stage)) == {1}
         monkeypatch.setattr(Transfer, "_is_giving", property(lambda _: False, lambda *_: None))

@@ -40,7 +40,9 @@ def test_a_cancelled_prefill_keeps_its_pages_for_the_engine_and_the_device(stage
     over(target)
     assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed and source.wait_pages_free(LIMIT_S)
     assert not source.send([11], last=True, after=computed.is_set)
-    first, second = (computed.set, source.release) if last == "engine" else (source.release, computed.set)
+    first, second = (
+        (computed.set, source.release) if last == "engine" else (source.release, computed.set)
+    )
     first()
     stage.served()
     assert told == [target] and not source.wait_pages_reusable(0.01)
@@ -117,7 +119,9 @@ def test_a_coroutine_callback_runs_in_the_loop_that_admitted(stage):
 
     async def main():
         told = asyncio.Queue()
-        stage.decode.admit(0, stage.address, rid="r", on_poll=fail, on_pages_reusable=told.put).release()
+        stage.decode.admit(
+            0, stage.address, rid="r", on_poll=fail, on_pages_reusable=told.put
+        ).release()
         return await asyncio.wait_for(told.get(), LIMIT_S)
 
     assert asyncio.run(main()).rid == "r" and stage.decode.callback_errors == 1
@@ -134,5 +138,7 @@ def test_a_group_frees_the_pages_of_a_failed_request_after_the_device_if_it_is_a
         until(lambda: source.pages_free, "the end of the transfer")
         before = [each.kind for each in group.step()]
         done.append(True)
-        assert (before, [each.kind for each in group.step()]) == (([], ["free"]) if waits else (["free"], []))
+        assert (before, [each.kind for each in group.step()]) == (
+            ([], ["free"]) if waits else (["free"], [])
+        )
         target.release()

@@ -25,7 +25,10 @@ def found(stage: Stage) -> DecodeTransfer:
 
 
 def is_announced(stage: Stage) -> bool:
-    return ROOM in stage.prefill.rank.rooms and stage.prefill.rank.rooms[ROOM].local.poll == "Announced"
+    return (
+        ROOM in stage.prefill.rank.rooms
+        and stage.prefill.rank.rooms[ROOM].local.poll == "Announced"
+    )
 
 
 @pytest.mark.parametrize("decode", ["has published", "publishes later", "waits for memory"])
@@ -50,14 +53,19 @@ def test_decode_is_told_although_it_has_counted_more_uses_of_the_room(publishes:
     with ManualClock() as clock, Stage() as stage:
         decline(stage)
         target = stage.decode.admit(ROOM, stage.address, attempt=1)
-        if publishes and target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput:
+        if (
+            publishes
+            and target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
+        ):
             target.publish((0, 1))
         clock.advance_until(lambda: target.poll() == KVPoll.Failed)
         assert target.failure == "bad_request: too long"
 
 
 def test_a_request_that_both_sides_refuse_is_one_use_of_the_room() -> None:
-    """Counted as a retry, it would fail the next request whose pages arrive before prefill has it."""
+    """Counted as a retry, it would fail the next request whose pages arrive before prefill
+    has it.
+    """
     with Stage() as stage:
         refused = found(stage)
         refused.abort(f"{BAD_REQUEST}: too long")

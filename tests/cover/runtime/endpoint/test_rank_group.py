@@ -16,7 +16,9 @@ from .test_endpoint_groups import engines
 
 
 class Engine:
-    """The ranks of one side. Their collective runs each rank's step twice: to take its message, and to answer it."""
+    """The ranks of one side. Their collective runs each rank's step twice: to take its message, and
+    to answer it.
+    """
 
     def __init__(self, endpoints, *where: str) -> None:
         self.endpoints, self.where = endpoints, where
@@ -33,7 +35,10 @@ class Engine:
 
     def add(self, room: int, ranks=slice(None)):
         pairs = list(zip(self.groups, self.endpoints, strict=True))[ranks]
-        return [group.add(str(room), endpoint.admit(room, *self.where, attempt=0)) for group, endpoint in pairs]
+        return [
+            group.add(str(room), endpoint.admit(room, *self.where, attempt=0))
+            for group, endpoint in pairs
+        ]
 
     def step(self) -> None:
         self.messages = []
@@ -47,7 +52,10 @@ class Engine:
             self.last[events[0].rid] = events
 
     def reach(self, room: int, kind: str):
-        until(lambda: self.step() or self.kinds.get(str(room), [])[-1:] == [kind], f"{kind}, after {self.kinds}")
+        until(
+            lambda: self.step() or self.kinds.get(str(room), [])[-1:] == [kind],
+            f"{kind}, after {self.kinds}",
+        )
         return self.last[str(room)]
 
 
@@ -86,7 +94,9 @@ def test_decodes_pages_are_free_when_every_rank_has_released(sides, room, pages)
     assert decode.kinds[str(room)] == ["ready", "succeeded", "free"] and len(decode.groups[0]) == 0
 
 
-@pytest.mark.parametrize(("room", "call", "cause"), [(3, "abort", "aborted"), (4, "release", "released")])
+@pytest.mark.parametrize(
+    ("room", "call", "cause"), [(3, "abort", "aborted"), (4, "release", "released")]
+)
 def test_one_rank_gives_up_after_the_kv_has_arrived(sides, room, call, cause) -> None:
     prefill, decode = sides
     getattr(arrived(prefill, decode, room)[-1], call)()
@@ -98,7 +108,9 @@ def test_an_abort_during_the_collective_does_not_split_the_ranks(sides, monkeypa
     prefill, decode = sides
     targets = arrived(prefill, decode, 5)
     monkeypatch.setattr(
-        decode, "during_collective", lambda: (targets[-1].abort(), targets[-1].wait_pages_free(LIMIT_S))
+        decode,
+        "during_collective",
+        lambda: (targets[-1].abort(), targets[-1].wait_pages_free(LIMIT_S)),
     )
     assert {event.aux.first_token for event in decode.reach(5, "succeeded")} == {5}
     for target in targets:

@@ -1,4 +1,6 @@
-"""What a request costs in control bytes, in objects for the garbage collector, and in queries of a device event."""
+"""What a request costs in control bytes, in objects for the garbage collector, and in queries of a
+device event.
+"""
 
 import gc
 import weakref
@@ -22,7 +24,9 @@ WIDE = replace(LAYOUT, rows=64)
 def sent(monkeypatch):
     """The messages of all frames."""
     messages, encode = [], plane.encode
-    monkeypatch.setattr(plane, "encode", lambda envelope, batch: messages.extend(batch) or encode(envelope, batch))
+    monkeypatch.setattr(
+        plane, "encode", lambda envelope, batch: messages.extend(batch) or encode(envelope, batch)
+    )
     return messages
 
 
@@ -46,7 +50,9 @@ def test_an_older_prefill_gets_them_each_time_and_a_newer_one_keeps_one_copy(sen
     with Stage(transport="tcp") as stage:
         stage.served(), stage.served()
         assert are_whole(stage, sent) == [True, True]
-        first, second = (each[0].memory for each in stage.prefill.rank.decodes.destinations.values())
+        first, second = (
+            each[0].memory for each in stage.prefill.rank.decodes.destinations.values()
+        )
         assert first.layout is second.layout
 
 
@@ -55,7 +61,10 @@ def test_requests_succeed_although_prefill_has_forgotten_the_digests(sent):
         stage.served()
         stage.prefill.host._codec._drop((stage.decode.node, stage.decode.epoch))
         pairs = [stage.admit() for _ in range(6)]
-        until(lambda: all(target.poll() == KVPoll.WaitingForInput for _, target in pairs), "the lookups")
+        until(
+            lambda: all(target.poll() == KVPoll.WaitingForInput for _, target in pairs),
+            "the lookups",
+        )
         for page, (_, target) in enumerate(pairs):
             target.publish([page])
         for page, (source, target) in enumerate(pairs):
@@ -72,7 +81,10 @@ def test_requests_succeed_although_prefill_has_forgotten_the_digests(sent):
     [
         "success",
         "abort by decode",
-        *(pytest.param(each, marks=pytest.mark.slow) for each in ("abort by prefill", "decode first")),
+        *(
+            pytest.param(each, marks=pytest.mark.slow)
+            for each in ("abort by prefill", "decode first")
+        ),
     ],
 )
 def test_a_finished_request_leaves_nothing_for_the_garbage_collector(ending, small_heap):
@@ -107,7 +119,10 @@ def test_a_cycle_through_a_record_is_still_collected():
         pass
 
     memory = Memory()
-    memory.record, alive = {0: Destination("D", Incarnation(1, 0, 0), 0, (1,), 0, 1, memory)}, weakref.ref(memory)
+    memory.record, alive = (
+        {0: Destination("D", Incarnation(1, 0, 0), 0, (1,), 0, 1, memory)},
+        weakref.ref(memory),
+    )
     assert not tombstones.untrack([memory.record])
     del memory
     gc.collect()
@@ -130,12 +145,18 @@ def test_a_batch_queries_its_event_as_often_as_one_request(call):
             source.send([page], last=True, after=event)
         else:
             source, target = stage.admit()
-            target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S), target.publish([page], after=event)
+            (
+                target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S),
+                target.publish([page], after=event),
+            )
         return source, target
 
     with Stage(layout=WIDE) as stage:
         alone, batches = Event(), (Event(), Event())
-        single, (aborted, *pairs) = start(32, alone), [start(page, batches[page % 2]) for page in range(16)]
+        single, (aborted, *pairs) = (
+            start(32, alone),
+            [start(page, batches[page % 2]) for page in range(16)],
+        )
         alone.queries = batches[0].queries = 0
         until(lambda: alone.queries > 50, "queries")
         assert batches[0].queries < 2 * alone.queries

@@ -1,4 +1,6 @@
-"""A prefill rank that restarts on the same control port receives what decode meant for its predecessor."""
+"""A prefill rank that restarts on the same control port receives what decode meant for its
+predecessor.
+"""
 
 from msgspec.structs import replace
 from support.endpoint_stage import LIMIT_S, Stage
@@ -8,7 +10,9 @@ from kvpoll.runtime.control.messages import Metadata
 
 
 def test_pages_for_the_predecessor_do_not_blame_the_layout(monkeypatch) -> None:
-    """Decode sends only the digest of a layout that the predecessor knew, and that was read as a damaged layout."""
+    """Decode sends only the digest of a layout that the predecessor knew, and that was read as a
+    damaged layout.
+    """
     with Stage(transport="tcp") as stage:
         stage.served()
         plane = stage.decode.host.plane
@@ -16,7 +20,9 @@ def test_pages_for_the_predecessor_do_not_blame_the_layout(monkeypatch) -> None:
 
         def send_to_predecessor(endpoint, node, epoch, message, *more, **named):
             if isinstance(message, Metadata):
-                message = replace(message, incarnation=message.incarnation._replace(epoch=stage.prefill.epoch - 1))
+                message = replace(
+                    message, incarnation=message.incarnation._replace(epoch=stage.prefill.epoch - 1)
+                )
             return send(endpoint, node, epoch, message, *more, **named)
 
         monkeypatch.setattr(plane, "send", send_to_predecessor)

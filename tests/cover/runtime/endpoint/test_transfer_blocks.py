@@ -1,4 +1,6 @@
-"""A transfer in a ``with`` block is always released, and one that is dropped without release is reported."""
+"""A transfer in a ``with`` block is always released, and one that is dropped without release is
+reported.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +63,10 @@ def test_cancelled_tasks_leave_no_row_or_page_behind() -> None:
         async with asyncio.timeout(LIMIT_S), stage.prefill.admit(room) as source:
             await source.reached(KVPoll.WaitingForInput)
             task.cancel()
-            assert await source.reached() == KVPoll.Failed and source.failure == "aborted: CancelledError"
+            assert (
+                await source.reached() == KVPoll.Failed
+                and source.failure == "aborted: CancelledError"
+            )
 
     freed = []
     with Stage(layout=replace(LAYOUT, rows=2)) as stage:
@@ -71,7 +76,9 @@ def test_cancelled_tasks_leave_no_row_or_page_behind() -> None:
         stage.served((11, 12, 13))
 
 
-def test_dropped_transfers_warn_and_health_names_their_rows(stage: SteppedStage, warned, caplog) -> None:
+def test_dropped_transfers_warn_and_health_names_their_rows(
+    stage: SteppedStage, warned, caplog
+) -> None:
     def health():
         stage.decode.last_status()
         stage.settle()
@@ -85,7 +92,10 @@ def test_dropped_transfers_warn_and_health_names_their_rows(stage: SteppedStage,
     del kept[0]
     assert [each.category for each in warned] == [ResourceWarning] * 2
     assert "<DecodeTransfer 7/0 Success on D> was dropped without release()" in caplog.text
-    assert not health()["ok"] and "all 2 aux rows are held by transfers that were dropped" in health()["obstacles"][0]
+    assert (
+        not health()["ok"]
+        and "all 2 aux rows are held by transfers that were dropped" in health()["obstacles"][0]
+    )
     assert health()["used_up"] == ["aux_rows"]
     for transfer in stage.decode.transfers.values():
         transfer.release()
@@ -93,7 +103,9 @@ def test_dropped_transfers_warn_and_health_names_their_rows(stage: SteppedStage,
 
 
 @pytest.mark.parametrize("releases", [True, False])
-def test_a_transfer_that_lives_in_its_callbacks_warns_only_if_they_do_not_release_it(stage, warned, releases) -> None:
+def test_a_transfer_that_lives_in_its_callbacks_warns_only_if_they_do_not_release_it(
+    stage, warned, releases
+) -> None:
     def on_poll(transfer, poll) -> None:
         if poll == KVPoll.WaitingForInput:
             transfer.abort()
@@ -132,7 +144,8 @@ def test_on_pages_free_comes_once_for_a_refused_transfer_and_after_close() -> No
         assert freed == [refused]
         _, holding = stage.ready(on_pages_free=freed.append)
         idle = stage.decode.admit(99, stage.address, on_pages_free=freed.append)
-        stage.prefill.do(stage.prefill.host.loop.stop)  # no acknowledgement: the published pages stay held
+        # no acknowledgement: the published pages stay held
+        stage.prefill.do(stage.prefill.host.loop.stop)
         until(lambda: not stage.prefill.is_running(), "prefill's end")
     late = stage.decode.admit(100, stage.address, on_pages_free=freed.append)
     for transfer in (idle, late, holding) * 2:

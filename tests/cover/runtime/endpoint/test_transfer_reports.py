@@ -15,7 +15,11 @@ def test_a_declined_request_is_not_logged_as_a_warning(caplog: pytest.LogCapture
 
     def levels(room: int) -> list[str]:
         records = [(each.levelname, getattr(each, "kvpoll", {})) for each in caplog.records]
-        return [level for level, fields in records if (fields.get("event"), fields.get("room")) == ("failed", room)]
+        return [
+            level
+            for level, fields in records
+            if (fields.get("event"), fields.get("room")) == ("failed", room)
+        ]
 
     with Stage() as stage:
         source = stage.prefill.admit(100)
@@ -30,7 +34,9 @@ def test_wanted_is_not_visible_before_send_is_allowed(monkeypatch: pytest.Monkey
     """The endpoint's thread is held between preparing the poll and publishing it."""
     prepared, may_go_on = threading.Event(), threading.Event()
     with Stage() as stage:
-        monkeypatch.setattr(stage.prefill.metrics, "moved", lambda *about: (prepared.set(), may_go_on.wait(LIMIT_S)))
+        monkeypatch.setattr(
+            stage.prefill.metrics, "moved", lambda *about: (prepared.set(), may_go_on.wait(LIMIT_S))
+        )
         source, target = stage.admit()
         assert target.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) == KVPoll.WaitingForInput
         target.publish([0, 1])

@@ -1,4 +1,6 @@
-"""Ranks of one engine that were given different epochs are served, or get a failure that names both."""
+"""Ranks of one engine that were given different epochs are served, or get a failure that names
+both.
+"""
 
 from contextlib import ExitStack
 from dataclasses import replace
@@ -71,7 +73,10 @@ def test_prefill_ranks_with_unequal_epochs_serve(epochs):
         address = stack.enter_context(BootstrapServer(PROTOCOL, REFERENCE, port=0)).address
         prefills = ranks(stack, PrefillEndpoint, epochs, bootstrap=address)
         [decode] = ranks(stack, DecodeEndpoint, [1])
-        sources, target = [each.admit(1) for each in prefills], decode.admit(1, address, on_poll=publish)
+        sources, target = (
+            [each.admit(1) for each in prefills],
+            decode.admit(1, address, on_poll=publish),
+        )
         for source in sources:
             source.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S)
             source.send([1], last=True)
@@ -85,9 +90,14 @@ def test_the_same_room_is_served_once_decode_has_restarted_with_one_epoch():
         for epochs, wanted in (((100, 200), KVPoll.Failed), ((300, 300), KVPoll.Success)):
             with ExitStack() as running:
                 source = prefill.admit(
-                    1, on_poll=lambda each, poll: poll == KVPoll.WaitingForInput and each.send([1], last=True)
+                    1,
+                    on_poll=lambda each, poll: (
+                        poll == KVPoll.WaitingForInput and each.send([1], last=True)
+                    ),
                 )
                 decodes = ranks(running, DecodeEndpoint, epochs, name="d")
                 targets = [each.admit(1, address, on_poll=publish) for each in decodes]
-                assert {each.wait(timeout_s=LIMIT_S) for each in (source, *targets)} == {wanted}, source.failure
+                assert {each.wait(timeout_s=LIMIT_S) for each in (source, *targets)} == {wanted}, (
+                    source.failure
+                )
                 over(source, *targets)

@@ -1,4 +1,6 @@
-"""Timeouts also fire without a test clock. Each test starts its short timeout only once the peer is blocked."""
+"""Timeouts also fire without a test clock. Each test starts its short timeout only once the peer is
+blocked.
+"""
 
 import threading
 from contextlib import contextmanager
@@ -30,7 +32,10 @@ def published(stage):
 def test_the_deadline_of_a_request_passes():
     with Stage(decode={"numbers": {"waiting_timeout_s": 0.05}}) as stage, blocked(stage.prefill):
         target = published(stage)
-        assert (target.wait(timeout_s=LIMIT_S), target.failure) == (KVPoll.Failed, "waiting_timeout")
+        assert (target.wait(timeout_s=LIMIT_S), target.failure) == (
+            KVPoll.Failed,
+            "waiting_timeout",
+        )
 
 
 def test_a_silent_peer_is_lost():

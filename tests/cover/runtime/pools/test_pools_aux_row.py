@@ -9,7 +9,9 @@ from hypothesis import strategies as st
 from kvpoll.runtime.pools.aux_row import ROW_BYTES, AuxRow, pack, unpack
 from kvpoll.spec.source import BadInput
 
-ROW = AuxRow(room=2**63 - 1, attempt=3, first_token=128_009, prompt_tokens=4097, cached_tokens=512, pages=57)
+ROW = AuxRow(
+    room=2**63 - 1, attempt=3, first_token=128_009, prompt_tokens=4097, cached_tokens=512, pages=57
+)
 COUNTS = st.integers(0, 2**64 - 1)
 
 
@@ -51,7 +53,9 @@ def test_a_blank_a_short_and_a_torn_row_are_nobodys() -> None:
     assert unpack(pack(ROW)[:32] + older[32:]) is None
 
 
-@pytest.mark.parametrize("change", [{"room": -1}, {"pages": 2**64}, {"first_token": 2**63}, {"first_token": -1}])
+@pytest.mark.parametrize(
+    "change", [{"room": -1}, {"pages": 2**64}, {"first_token": 2**63}, {"first_token": -1}]
+)
 def test_a_number_that_does_not_fit_is_refused(change: dict[str, int]) -> None:
     with pytest.raises(BadInput, match="is negative"):
         pack(ROW._replace(**change))

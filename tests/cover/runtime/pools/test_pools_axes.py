@@ -1,4 +1,6 @@
-"""``KVPool.adopt`` reads an engine's tensors as NumPy does, or refuses them with the call that would."""
+"""``KVPool.adopt`` reads an engine's tensors as NumPy does, or refuses them with the call that
+would.
+"""
 
 from __future__ import annotations
 
@@ -43,9 +45,15 @@ def copy(source: KVPool, target: KVPool, ours: list[int], theirs: list[int]) -> 
         ctypes.memmove(address(target, end), address(source, begin), nbytes)
 
 
-def transferred(adopt, sizes: dict[str, int], tps: tuple[int, int], ours: list[int], theirs: list[int]):
-    """Decode's values and NumPy's, as arrays of CANONICAL. adopt(side, values, rank, tp): a pool and a view of it."""
-    whole = np.arange(1, 1 + math.prod(sizes.values()), dtype=np.float32).reshape([sizes[each] for each in CANONICAL])
+def transferred(
+    adopt, sizes: dict[str, int], tps: tuple[int, int], ours: list[int], theirs: list[int]
+):
+    """Decode's values and NumPy's, as arrays of CANONICAL. adopt(side, values, rank, tp): a pool
+    and a view of it.
+    """
+    whole = np.arange(1, 1 + math.prod(sizes.values()), dtype=np.float32).reshape(
+        [sizes[each] for each in CANONICAL]
+    )
     expected = np.zeros_like(whole)
     expected[:, :, theirs] = whole[:, :, ours]
 
@@ -64,9 +72,13 @@ def transferred(adopt, sizes: dict[str, int], tps: tuple[int, int], ours: list[i
 
 
 def stored(values: np.ndarray, order: list[str], padding: int = 0) -> np.ndarray:
-    """The values in new memory that has its axes in this order, as a view with the CANONICAL ones."""
+    """The values in new memory that has its axes in this order, as a view with the
+    CANONICAL ones.
+    """
     moved = values.transpose([CANONICAL.index(name) for name in order])
-    shape = [size + padding * (name == "pages") for name, size in zip(order, moved.shape, strict=True)]
+    shape = [
+        size + padding * (name == "pages") for name, size in zip(order, moved.shape, strict=True)
+    ]
     memory = np.zeros(shape, np.float32)[tuple(map(slice, moved.shape))]
     memory[...] = moved
     return memory.transpose([order.index(name) for name in CANONICAL])
@@ -80,7 +92,9 @@ def suggested(error: Exception) -> dict[str, object]:
 @st.composite
 def cases(draw):
     sizes = {"layers": draw(st.integers(1, 2)), "kv": 2, "pages": draw(st.integers(2, 5))}
-    sizes |= {name: draw(st.sampled_from([1, 2, 4])) for name in ("tokens", "heads")} | {"dim": draw(st.integers(1, 3))}
+    sizes |= {name: draw(st.sampled_from([1, 2, 4])) for name in ("tokens", "heads")} | {
+        "dim": draw(st.integers(1, 3))
+    }
     count = draw(st.integers(1, sizes["pages"]))
     ours, theirs = (draw(st.permutations(range(sizes["pages"])))[:count] for _ in range(2))
     return sizes, (draw(st.sampled_from([1, 2, 4])), draw(st.sampled_from([1, 2, 4]))), ours, theirs
@@ -108,9 +122,15 @@ def test_named_axes_in_any_order_give_numpys_values(case, inner, data) -> None:
 
 
 @given_quick_and_slow(
-    cases(), st.permutations(CANONICAL), st.sampled_from(["mha", "kv"]), st.integers(1, 3), examples=150
+    cases(),
+    st.permutations(CANONICAL),
+    st.sampled_from(["mha", "kv"]),
+    st.integers(1, 3),
+    examples=150,
 )
-def test_any_memory_order_is_read_right_or_refused_and_a_suggestion_is_accepted(case, order, kind, dim) -> None:
+def test_any_memory_order_is_read_right_or_refused_and_a_suggestion_is_accepted(
+    case, order, kind, dim
+) -> None:
     def adopt(side, values, rank, tp):
         view, layout = stored(values, order), layout_of(case[0], rank, tp, kind=kind, head_dim=dim)
         try:
@@ -118,7 +138,9 @@ def test_any_memory_order_is_read_right_or_refused_and_a_suggestion_is_accepted(
         except BadInput as error:
             if not suggested(error):
                 raise
-            return KVPool.adopt(replace(layout, **suggested(error)), torch.from_numpy(view), axes=CANONICAL), view
+            return KVPool.adopt(
+                replace(layout, **suggested(error)), torch.from_numpy(view), axes=CANONICAL
+            ), view
 
     try:
         found = transferred(adopt, *case)
@@ -130,15 +152,21 @@ def test_any_memory_order_is_read_right_or_refused_and_a_suggestion_is_accepted(
 
 @given_quick_and_slow(
     # [tokens, pages, ...] has the shape of [batch, tokens, ...], so only names tell them apart.
-    st.permutations(["kv", "pages", "tokens", "heads"]).filter(lambda each: each.index("pages") < each.index("tokens")),
+    st.permutations(["kv", "pages", "tokens", "heads"]).filter(
+        lambda each: each.index("pages") < each.index("tokens")
+    ),
     st.sampled_from(["NHD", "HND"]),
     st.sampled_from([(1, 1), (2, 2), (1, 2), (2, 1)]),
     st.booleans(),
     st.booleans(),
     examples=150,
 )
-def test_without_names_exactly_the_transfers_that_would_be_wrong_fail(outer, order, tps, is_joint, is_all) -> None:
-    """All sizes differ. The reference is the same memory adopted as flat bytes, which is how 0.3.0 read it."""
+def test_without_names_exactly_the_transfers_that_would_be_wrong_fail(
+    outer, order, tps, is_joint, is_all
+) -> None:
+    """All sizes differ. The reference is the same memory adopted as flat bytes, which is how 0.3.0
+    read it.
+    """
     sizes = {"layers": 1, "kv": 2, "pages": 5, "tokens": 7, "heads": 6, "dim": 11}
     inner = [name for name in outer if is_joint or name != "kv"]
     memory_order = ["layers", *["kv"] * (not is_joint), *inner, "dim"]
@@ -149,10 +177,13 @@ def test_without_names_exactly_the_transfers_that_would_be_wrong_fail(outer, ord
             view = stored(values, memory_order)
             more = {"kind": "kv", "head_dim": 2 * sizes["dim"]} if is_joint else {}
             layout = layout_of(sizes, rank, tp, order=order, **more)
-            memory = torch.from_numpy(view).permute([CANONICAL.index(each) for each in memory_order])
+            memory = torch.from_numpy(view).permute(
+                [CANONICAL.index(each) for each in memory_order]
+            )
             planes = [memory[0]] if is_joint else memory[0]
             tensors = {
-                plane: each.view(-1) if is_flat else each for plane, each in zip(layout.planes, planes, strict=True)
+                plane: each.view(-1) if is_flat else each
+                for plane, each in zip(layout.planes, planes, strict=True)
             }
             return KVPool.adopt(layout, tensors), view
 
@@ -173,23 +204,35 @@ ENGINES = {  # axes, shape of one rank, layout fields, whether keys and values a
     "FlashInfer HND": ("pages kv heads tokens dim", lambda h: (P, 2, h, T, D), {}, False),
     "FlashInfer HND, a pair": ("pages heads tokens dim", lambda h: (P, h, T, D), {}, True),
     "a row for each token": ("tokens heads dim", lambda h: (P * T + 1, h, D), {}, True),
-    "transformers' StaticCache": ("batch heads tokens dim", lambda h: (P, h, 40, D), {"page_tokens": 40}, True),
+    "transformers' StaticCache": (
+        "batch heads tokens dim",
+        lambda h: (P, h, 40, D),
+        {"page_tokens": 40},
+        True,
+    ),
 }
 
 
 @pytest.mark.parametrize("tps", [(1, 1), (1, 4), (2, 1)])
 @pytest.mark.parametrize("engine", ENGINES)
-def test_the_caches_of_known_engines_work_at_equal_and_unequal_tp(engine: str, tps: tuple[int, int]) -> None:
+def test_the_caches_of_known_engines_work_at_equal_and_unequal_tp(
+    engine: str, tps: tuple[int, int]
+) -> None:
     axes, shape, fields, is_pair = ENGINES[engine]
     at, whole = axes.split().index("heads"), [torch.rand(shape(H)) + 1 for _ in range(1 + is_pair)]
     sides = [
-        [[each.chunk(tp, at)[rank].contiguous() * (side == 0) for each in whole] for rank in range(tp)]
+        [
+            [each.chunk(tp, at)[rank].contiguous() * (side == 0) for each in whole]
+            for rank in range(tp)
+        ]
         for side, tp in enumerate(tps)
     ]
     sources, targets = (
         [
             KVPool.adopt(
-                replace(BASE, tp_rank=rank, tp_size=len(side), **fields), [own if is_pair else own[0]], axes=axes
+                replace(BASE, tp_rank=rank, tp_size=len(side), **fields),
+                [own if is_pair else own[0]],
+                axes=axes,
             )
             for rank, own in enumerate(side)
         ]
@@ -220,14 +263,34 @@ def pair(*shape: int, **more):
 @pytest.mark.parametrize(
     ("tensors", "axes", "says"),
     [
-        (pair(1, H, P * T, D), "batch heads tokens dim", "give the Layout page_tokens=96, pages=1$"),
+        (
+            pair(1, H, P * T, D),
+            "batch heads tokens dim",
+            "give the Layout page_tokens=96, pages=1$",
+        ),
         (pair(P, H, T, D), "pages tokens heads dim", "give the Layout heads=16, page_tokens=4$"),
         (pair(P - 1, T, H, D), "pages tokens heads dim", "give the Layout pages=5$"),
-        (pair(P, T, H, D, dtype=torch.half), "pages tokens heads dim", "give the Layout dtype='float16'"),
+        (
+            pair(P, T, H, D, dtype=torch.half),
+            "pages tokens heads dim",
+            "give the Layout dtype='float16'",
+        ),
         (pair(P, T, D, H), "pages tokens dim heads", "not contiguous; allocate it with"),
-        ([[torch.zeros(T, H, D).expand(P, T, H, D) for _ in "kv"]], "pages tokens heads dim", "pages overlap"),
-        ([[torch.zeros(P, T, H, D)] * 2], "pages tokens heads dim", "two planes are the same memory"),
-        ([[torch.zeros(P, T, H, D), torch.zeros(P, H, T, D).transpose(1, 2)]], "pages tokens heads dim", "one order"),
+        (
+            [[torch.zeros(T, H, D).expand(P, T, H, D) for _ in "kv"]],
+            "pages tokens heads dim",
+            "pages overlap",
+        ),
+        (
+            [[torch.zeros(P, T, H, D)] * 2],
+            "pages tokens heads dim",
+            "two planes are the same memory",
+        ),
+        (
+            [[torch.zeros(P, T, H, D), torch.zeros(P, H, T, D).transpose(1, 2)]],
+            "pages tokens heads dim",
+            "one order",
+        ),
         (pair(P, T, H, D), "pages tokens dim", "axes has 3 names"),
         (pair(P, T, H, D), "page tokens heads dim", "did you mean 'pages'"),
         (pair(P, T, H, D), "pages heads heads dim", "two axes are named 'heads'"),
@@ -251,13 +314,24 @@ def unnamed(*shape: int, **fields) -> KVPool:
 
 
 def test_tensors_without_names_that_order_a_page_differently_do_not_fit() -> None:
-    with pytest.raises(BadInput, match=r'prefill.s tensor is \[6, 4, 16, 8\].*axes="pages heads tokens dim"$'):
+    with pytest.raises(
+        BadInput, match=r'prefill.s tensor is \[6, 4, 16, 8\].*axes="pages heads tokens dim"$'
+    ):
         copy(unnamed(P, H, T, D), unnamed(P * T, H, D), [0], [0])
     copy(unnamed(P, H, T, D), unnamed(P, H * T * D), [0], [0])
 
 
-def test_only_a_tensor_whose_pages_are_scattered_gives_a_warning(caplog: pytest.LogCaptureFixture) -> None:
-    for shape in ((P, H, T, D), (1, P * T, H, D), (P * T, H * D), (2 * P, T // 2, H, D), (P * T * H, D), (3, 1024)):
+def test_only_a_tensor_whose_pages_are_scattered_gives_a_warning(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    for shape in (
+        (P, H, T, D),
+        (1, P * T, H, D),
+        (P * T, H * D),
+        (2 * P, T // 2, H, D),
+        (P * T * H, D),
+        (3, 1024),
+    ):
         unnamed(*shape)
     assert not caplog.records
     unnamed(1, H, P * T, D)

@@ -13,13 +13,24 @@ from kvpoll.runtime.pools.layout import MAGIC, Layout, Plane, mismatch
 from kvpoll.spec.source import BadInput
 
 STAGE = Layout(
-    (4, 5), pages=10, page_tokens=16, heads=8, head_dim=64, tp_size=4, tp_rank=2, rows=3, row_bytes=64, model="4 layers"
+    (4, 5),
+    pages=10,
+    page_tokens=16,
+    heads=8,
+    head_dim=64,
+    tp_size=4,
+    tp_rank=2,
+    rows=3,
+    row_bytes=64,
+    model="4 layers",
 )
 
 
 def test_offsets_of_a_rank_with_two_of_eight_heads() -> None:
     assert (STAGE.local_heads, STAGE.first_head) == (2, 4)
-    assert replace(STAGE, layers=range(4, 6)) == STAGE, "a list failed every transfer as internal_error"
+    assert replace(STAGE, layers=range(4, 6)) == STAGE, (
+        "a list failed every transfer as internal_error"
+    )
     assert STAGE.planes == (Plane(4, "k"), Plane(4, "v"), Plane(5, "k"), Plane(5, "v"))
     assert STAGE.head_bytes == 64 * 2
     assert STAGE.page_bytes == 16 * 2 * 128 == 4096
@@ -51,14 +62,19 @@ def test_with_more_ranks_than_heads_neighbours_hold_one_head() -> None:
         ({"layers": (3, 3)}, "KV layout: layer ids must be ascending, from 0"),
         ({"layers": (-1, 3)}, "KV layout: layer ids must be ascending, from 0"),
         ({"dtype": "bfloat"}, "KV layout: unknown dtype 'bfloat' (did you mean 'bfloat16'?)"),
-        ({"kind": "gqa"}, 'KV layout: kind \'gqa\', order \'NHD\'; valid are "mha", "kv" or "mla", "NHD" or "HND"'),
+        (
+            {"kind": "gqa"},
+            'KV layout: kind \'gqa\', order \'NHD\'; valid are "mha", "kv" or "mla", "NHD" or "HND"',
+        ),
         ({"tp_rank": 4}, "KV layout: tp_rank 4 of 4, 3 rows: out of range"),
         ({"kind": "mla"}, "KV layout: MLA has one latent head, not 8; give heads = 1"),
         ({"heads": 6}, "KV layout: 6 KV heads cannot be laid over TP 4; one must divide the other"),
         ({"pages": 2**31 - 1, "page_tokens": 2**31 - 1}, "that is no memory"),
     ],
 )
-def test_numbers_that_contradict_each_other_are_refused(change: dict[str, object], problem: str) -> None:
+def test_numbers_that_contradict_each_other_are_refused(
+    change: dict[str, object], problem: str
+) -> None:
     with pytest.raises(BadInput) as error:
         replace(STAGE, **change)  # type: ignore[arg-type]
     assert str(error.value).endswith(problem)
@@ -69,7 +85,7 @@ def test_a_row_that_does_not_exist_is_refused() -> None:
         STAGE.row_offset(3)
 
 
-# --- travelling -------------------------------------------------------------------------------------
+# --- travelling -----------------------------------------------------------------------------------
 
 
 @given(
@@ -112,7 +128,7 @@ def test_a_layout_cut_short_wrong_or_of_another_version_is_refused() -> None:
             Layout.from_bytes(data[:4] + msgspec.msgpack.encode({**fields, **wrong}))
 
 
-# --- fitting ----------------------------------------------------------------------------------------
+# --- fitting --------------------------------------------------------------------------------------
 
 DECODE = replace(STAGE, layers=tuple(range(8)), tp_size=2, tp_rank=1, pages=99, rows=50)
 
@@ -136,10 +152,15 @@ def test_ranks_of_different_sizes_stages_and_pools_fit() -> None:
         ({"layers": (7,)}, "layers differ: decode lacks 4, 5 of this prefill rank; give decode one stage, or prefill's split"),
     ],
 )  # fmt: skip
-def test_ranks_that_do_not_fit_are_told_apart_with_the_mend(change: dict[str, object], problem: str) -> None:
+def test_ranks_that_do_not_fit_are_told_apart_with_the_mend(
+    change: dict[str, object], problem: str
+) -> None:
     assert mismatch(STAGE, replace(DECODE, **change)) == problem  # type: ignore[arg-type]
 
 
 def test_tp_sizes_of_which_none_divides_the_other_do_not_fit() -> None:
     thirds, halves = (Layout((0,), 1, 1, heads=6, head_dim=8, tp_size=size) for size in (3, 2))
-    assert mismatch(thirds, halves) == "TP size differs: prefill has 3, decode has 2; one must divide the other"
+    assert (
+        mismatch(thirds, halves)
+        == "TP size differs: prefill has 3, decode has 2; one must divide the other"
+    )

@@ -1,4 +1,6 @@
-"""Whole pages through real transports: filled on two prefill ranks, sent by plan, read back on a decode rank."""
+"""Whole pages through real transports: filled on two prefill ranks, sent by plan, read back on a
+decode rank.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,8 @@ WHOLE = Layout((0, 1, 2), pages=6, page_tokens=16, heads=4, head_dim=64, rows=2)
 def transports(request: pytest.FixtureRequest) -> Iterator[list[Transport]]:
     """Two writers and an owner of one kind, closed at the end."""
     made = [
-        make(request.param, node, 0, lambda: None, lambda _node, _epoch: None) for node in ("P0/tp0", "P0/tp1", "D0")
+        make(request.param, node, 0, lambda: None, lambda _node, _epoch: None)
+        for node in ("P0/tp0", "P0/tp1", "D0")
     ]
     yield made
     for each in made:
@@ -51,7 +54,9 @@ def test_two_ranks_fill_a_prompt_and_its_aux_row(transports: list[Transport]) ->
     target = KVPool.on_host(replace(WHOLE, pages=9), allocate(replace(WHOLE, pages=9).total_bytes))
     descriptor = owner.register(target.regions())
     prompt = {0: (4, 7), 1: (1, 3)}
-    owner.accept(INCARNATION, Published(target.layout, [page for _, page in prompt.values()], row=0))
+    owner.accept(
+        INCARNATION, Published(target.layout, [page for _, page in prompt.values()], row=0)
+    )
     row = AuxRow(77, 2, first_token=5, prompt_tokens=30, cached_tokens=0, pages=2)
     sources = {}
     for rank, writer in enumerate(writers):
@@ -68,6 +73,8 @@ def test_two_ranks_fill_a_prompt_and_its_aux_row(transports: list[Transport]) ->
             pool.put_row(1, pack(row))
             settle(writer, peer, Copier(layout, target.layout).copies([], [], (1, 0)), write=2)
     for part, (_, page) in prompt.items():
-        assert read(target, page, sources) == {name: PageTag((77, 2), name, part, 0) for name in sources}
+        assert read(target, page, sources) == {
+            name: PageTag((77, 2), name, part, 0) for name in sources
+        }
     assert [read(target, page, sources) for page in (0, 1, 2, 4, 5, 6, 8)] == [{}] * 7
     assert [unpack(target.get_row(each)) for each in (0, 1)] == [row, None]

@@ -1,4 +1,6 @@
-"""Copy plans against a slow reference: small memories of real ranks, copied range by range, looked at byte by byte."""
+"""Copy plans against a slow reference: small memories of real ranks, copied range by range, looked
+at byte by byte.
+"""
 
 from __future__ import annotations
 
@@ -59,7 +61,11 @@ class Model:
     def decode(self, pages: int) -> list[Layout]:
         whole = tuple(layer for stage in self.stages for layer in stage)
         stages = self.stages if self.decode_staged else (whole,)
-        return [self.layout(layers, self.decode_tp, rank, pages) for layers in stages for rank in range(self.decode_tp)]
+        return [
+            self.layout(layers, self.decode_tp, rank, pages)
+            for layers in stages
+            for rank in range(self.decode_tp)
+        ]
 
 
 @st.composite
@@ -90,7 +96,9 @@ def models(draw: st.DrawFn) -> Model:
 
 
 def element(layer: int, part: str, part_of_prompt: int, head: Any, token: Any, dim: Any) -> Any:
-    """A number for each element of a prompt's KV, the same wherever it is kept. The last three may be arrays."""
+    """A number for each element of a prompt's KV, the same wherever it is kept. The last three may
+    be arrays.
+    """
     number = layer * 2 + (part == "v")
     for digit, base in ((part_of_prompt, 8), (head, 16), (token, 8), (dim, 4)):
         number = number * base + digit
@@ -110,22 +118,34 @@ def memory_of(layout: Layout, prompt: list[int]) -> NDArray[np.int32]:
     return memory
 
 
-def apply(plan: Copies, source: NDArray[np.int32], target: NDArray[np.int32], touched: NDArray[np.int64]) -> None:
+def apply(
+    plan: Copies, source: NDArray[np.int32], target: NDArray[np.int32], touched: NDArray[np.int64]
+) -> None:
     ours, theirs = source.view(np.uint8), target.view(np.uint8)
     for begin, end, nbytes in zip(*(column.tolist() for column in plan), strict=True):
-        assert nbytes > 0 and begin >= 0 and end >= 0 and begin + nbytes <= len(ours) and end + nbytes <= len(theirs)
+        assert (
+            nbytes > 0
+            and begin >= 0
+            and end >= 0
+            and begin + nbytes <= len(ours)
+            and end + nbytes <= len(theirs)
+        )
         theirs[end : end + nbytes] = ours[begin : begin + nbytes]
         touched[end : end + nbytes] += 1
 
 
 @given_quick_and_slow(
-    models(), st.integers(1, 4), st.randoms(use_true_random=True), st.sampled_from([0, FEW_RANGES]), examples=120
+    models(),
+    st.integers(1, 4),
+    st.randoms(use_true_random=True),
+    st.sampled_from([0, FEW_RANGES]),
+    examples=120,
 )
 def test_all_ranks_together_fill_exactly_the_pages_that_were_named(
     model: Model, length: int, random: object, few: int
 ) -> None:
-    """After every prefill rank's copies, by loop or by arrays, each decode rank holds the prompt, and each byte was
-    written once.
+    """After every prefill rank's copies, by loop or by arrays, each decode rank holds the prompt,
+    and each byte was written once.
     """
     pages = 6
     sources = model.prefill(pages)
@@ -146,7 +166,7 @@ def test_all_ranks_together_fill_exactly_the_pages_that_were_named(
         assert np.array_equal(touched, np.repeat(expected != UNTOUCHED, 4))
 
 
-# --- known cases ------------------------------------------------------------------------------------
+# --- known cases ----------------------------------------------------------------------------------
 
 ONE = Layout((0, 1), pages=16, page_tokens=4, heads=8, head_dim=2, dtype="float16", rows=4)
 
@@ -163,7 +183,9 @@ def test_a_slice_of_heads_is_a_piece_a_token_or_one_piece_where_heads_come_first
 
 
 def test_copies_of_one_head_share_the_tokens_of_a_page() -> None:
-    """Two KV heads over eight prefill ranks: the four ranks of a head write a quarter of the page each."""
+    """Two KV heads over eight prefill ranks: the four ranks of a head write a quarter of the page
+    each.
+    """
     ranks = [Layout((0,), 4, 8, heads=2, head_dim=2, tp_size=8, tp_rank=rank) for rank in range(8)]
     whole = Layout((0,), 4, 8, heads=2, head_dim=2)
     shares = [share(each, whole) for each in ranks]
@@ -189,7 +211,9 @@ def test_of_mla_ranks_the_first_writes_and_the_dummies_have_no_share() -> None:
 
 
 def test_an_aux_row_is_one_range_behind_the_pages() -> None:
-    assert [column.tolist() for column in Copier(ONE, replace(ONE, pages=3)).copies([], [], (1, 3))] == [
+    assert [
+        column.tolist() for column in Copier(ONE, replace(ONE, pages=3)).copies([], [], (1, 3))
+    ] == [
         [ONE.kv_bytes + 64],
         [replace(ONE, pages=3).kv_bytes + 3 * 64],
         [64],
@@ -211,12 +235,18 @@ def test_an_aux_row_is_one_range_behind_the_pages() -> None:
         ([0], [16], "pages: decode's page 16 is outside its pool of 16 pages"),
         ([-1], [0], "pages: prefill's page -1 is outside its pool of 16 pages"),
         ([0, 1], [0], "pages: 2 of prefill for 1 of decode; each page needs its destination"),
-        ([0, 1, 2], [7, 3, 7], "pages: decode's page 7 is named twice; each page holds one page of the prompt"),
+        (
+            [0, 1, 2],
+            [7, 3, 7],
+            "pages: decode's page 7 is named twice; each page holds one page of the prompt",
+        ),
         ([0.5], [1], "pages: prefill's page numbers must be a list of whole numbers"),
         ([[0]], [[1]], "pages: prefill's page numbers must be a list of whole numbers"),
     ],
 )
-def test_pages_that_cannot_be_copied_are_refused(sources: list[int], targets: list[int], problem: str) -> None:
+def test_pages_that_cannot_be_copied_are_refused(
+    sources: list[int], targets: list[int], problem: str
+) -> None:
     with pytest.raises(BadInput) as error:
         Copier(ONE, ONE).copies(sources, targets)
     assert str(error.value) == problem

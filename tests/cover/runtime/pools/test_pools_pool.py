@@ -1,4 +1,6 @@
-"""The memory behind a layout: made, given, or adopted; the same offsets whichever way, and one clear line when not."""
+"""The memory behind a layout: made, given, or adopted; the same offsets whichever way, and one
+clear line when not.
+"""
 
 from __future__ import annotations
 
@@ -81,7 +83,10 @@ def test_memory_lives_as_long_as_a_view_of_it() -> None:
     block = np.zeros(LAYOUT.total_bytes + ALIGNMENT, dtype=np.uint8).view(Watched)
     last = weakref.ref(block)
     pool = KVPool.on_host(
-        LAYOUT, Region(block.ctypes.data + -block.ctypes.data % ALIGNMENT, LAYOUT.total_bytes, "host", block)
+        LAYOUT,
+        Region(
+            block.ctypes.data + -block.ctypes.data % ALIGNMENT, LAYOUT.total_bytes, "host", block
+        ),
     )
     page = pool.get(2, "v", 1)
     del pool, block
@@ -123,7 +128,9 @@ def test_a_pool_in_given_memory_writes_through_to_the_file(shared: Region) -> No
         ({"kind": "cuda"}, "KV pool: a cuda region cannot be a pool in host memory; use adopt"),
     ],
 )
-def test_memory_that_cannot_hold_the_layout_is_refused(change: dict[str, object], problem: str) -> None:
+def test_memory_that_cannot_hold_the_layout_is_refused(
+    change: dict[str, object], problem: str
+) -> None:
     with pytest.raises(BadInput) as error:
         KVPool.on_host(LAYOUT, Region(4096, LAYOUT.total_bytes)._replace(**change))
     assert str(error.value) == problem
@@ -146,15 +153,19 @@ def test_places_and_rows_that_do_not_exist_are_refused() -> None:
         pool.put_row(0, bytes(65))
 
 
-def test_without_torch_the_host_pool_works_and_tensors_name_what_is_missing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_torch_the_host_pool_works_and_tensors_name_what_is_missing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setitem(sys.modules, "torch", None)
     pool = KVPool.on_host(LAYOUT)
     write_everywhere(pool)
-    with pytest.raises(BadInput, match=r"tensors need torch, which cannot be imported .*; pip install torch"):
+    with pytest.raises(
+        BadInput, match=r"tensors need torch, which cannot be imported .*; pip install torch"
+    ):
         pool.tensors()
 
 
-# --- torch ------------------------------------------------------------------------------------------
+# --- torch ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("dtype", ELEMENT_BYTES)
@@ -178,7 +189,10 @@ def engine_tensors(layout: Layout, **options: object) -> dict[tuple[int, str], o
     """KV buffers as SGLang allocates them: [tokens, heads, head_dim] a layer and part."""
     torch = pytest.importorskip("torch", reason="torch is not installed")
     shape = (layout.pages * layout.page_tokens, layout.local_heads, layout.head_dim)
-    return {plane: torch.zeros(shape, dtype=getattr(torch, layout.dtype), **options) for plane in layout.planes}
+    return {
+        plane: torch.zeros(shape, dtype=getattr(torch, layout.dtype), **options)
+        for plane in layout.planes
+    }
 
 
 def test_an_engines_own_tensors_are_adopted_where_they_are() -> None:
@@ -186,8 +200,12 @@ def test_an_engines_own_tensors_are_adopted_where_they_are() -> None:
     pool = KVPool.adopt(LAYOUT, tensors)  # type: ignore[arg-type]
     write_everywhere(pool)
     assert len(pool.regions()) == 5
-    assert [region.nbytes for region in pool.regions()] == [LAYOUT.plane_bytes] * 4 + [pool.layout.aux_bytes]
-    assert [region.address for region in pool.regions()[:4]] == [each.data_ptr() for each in tensors.values()]  # type: ignore[attr-defined]
+    assert [region.nbytes for region in pool.regions()] == [LAYOUT.plane_bytes] * 4 + [
+        pool.layout.aux_bytes
+    ]
+    assert [region.address for region in pool.regions()[:4]] == [
+        each.data_ptr() for each in tensors.values()
+    ]  # type: ignore[attr-defined]
     assert offset_space(pool) == expected_bytes(LAYOUT.with_payload_room())
     import torch
 
@@ -200,7 +218,9 @@ def test_tensors_that_do_not_fit_are_named() -> None:
     good = engine_tensors(LAYOUT)
     here = (3, "v")
     bad = {
-        "the tensor of layer 3, part 'v' is missing": {key: each for key, each in good.items() if key != here},
+        "the tensor of layer 3, part 'v' is missing": {
+            key: each for key, each in good.items() if key != here
+        },
         r"layer 3, part 'v': the tensor is torch.float32, the layout says torch.bfloat16": {
             **good,
             here: torch.zeros(20, 2, 4),
@@ -235,7 +255,9 @@ STATES = Layout((3,), pages=4, page_tokens=1, heads=4, head_dim=32, dtype="float
 
 
 def lies(layout: Layout, how: str) -> tuple[dict[tuple[int, str], Any], list[Region]]:
-    """Tensors of an engine: layers end to end, blocks outermost, or a tensor a layer; in memory that has a file or not."""
+    """Tensors of an engine: layers end to end, blocks outermost, or a tensor a layer; in memory
+    that has a file or not.
+    """
     torch = pytest.importorskip("torch")
 
     dtype, count = getattr(torch, layout.dtype), len(layout.planes)
@@ -245,7 +267,9 @@ def lies(layout: Layout, how: str) -> tuple[dict[tuple[int, str], Any], list[Reg
         table = whole.view(layout.pages, count, *layout.page_shape)
         return {plane: table[:, place] for place, plane in enumerate(layout.planes)}, [region]
     if how == "layers outermost":
-        return dict(zip(layout.planes, whole.view(count, layout.pages, *layout.page_shape), strict=True)), [region]
+        return dict(
+            zip(layout.planes, whole.view(count, layout.pages, *layout.page_shape), strict=True)
+        ), [region]
     shape = (layout.pages + 1, *layout.page_shape)  # SGLang has one page more than it uses
     return {plane: torch.zeros(shape, dtype=dtype) for plane in layout.planes}, []
 
@@ -253,12 +277,18 @@ def lies(layout: Layout, how: str) -> tuple[dict[tuple[int, str], Any], list[Reg
 @pytest.mark.parametrize("how", ["blocks outermost", "layers outermost", "a tensor a layer"])
 @pytest.mark.parametrize("tp", [1, 2])
 def test_memory_that_lies_in_any_way_is_copied_and_guarded(how: str, tp: int) -> None:
-    """Keys and values side by side, and a second group of caches; from ranks of another TP size, whose pool is ours."""
+    """Keys and values side by side, and a second group of caches; from ranks of another TP size,
+    whose pool is ours.
+    """
     target_tensors, regions = lies(KV, how)
     states, more = lies(STATES, how)
-    target = KVPool.adopt(replace(KV, more=(STATES,)), {**target_tensors, **states}, [*regions, *more])
+    target = KVPool.adopt(
+        replace(KV, more=(STATES,)), {**target_tensors, **states}, [*regions, *more]
+    )
     if regions:
-        assert all(region.file is not None for region in target.regions()), "another process can map all of it"
+        assert all(region.file is not None for region in target.regions()), (
+            "another process can map all of it"
+        )
     memory = np.frombuffer(bytearray(offset_space(target)), np.uint8)
     for rank in range(tp):
         part = [replace(each, tp_size=tp, tp_rank=rank) for each in (KV, STATES)]
@@ -283,13 +313,18 @@ def test_memory_that_lies_in_any_way_is_copied_and_guarded(how: str, tp: int) ->
     for number, tensor in enumerate(target_tensors.values()):
         found = [sorted(set(page.flatten().tolist())) for page in tensor[: KV.pages]]
         assert found == [[8 * number + 3], [0], [0], [8 * number + 5], [0], [8 * number + 2]]
-    assert [sorted(set(page.flatten().tolist())) for page in states[3, "k"][:4]] == [[0], [28], [0], [0]]
+    assert [sorted(set(page.flatten().tolist())) for page in states[3, "k"][:4]] == [
+        [0],
+        [28],
+        [0],
+        [0],
+    ]
 
 
 @pytest.mark.parametrize("rows", [0, 1])
 def test_a_request_that_fills_the_pool_is_let_in(rows: int) -> None:
-    """The last page of a plane lies beside the first one of the next, the last of all beside the aux row, and a write makes
-    one range of what lies side by side. Such a request failed over tcp.
+    """The last page of a plane lies beside the first one of the next, the last of all beside the
+    aux row, and a write makes one range of what lies side by side. Such a request failed over tcp.
     """
     layout = replace(KV, rows=rows, more=(STATES,))
     count = KV.pages + STATES.pages
@@ -299,7 +334,9 @@ def test_a_request_that_fills_the_pool_is_let_in(rows: int) -> None:
     assert len(plan.nbytes) == 1
     assert Published(layout, range(count), 0)(plan.target, plan.nbytes)
     for page in range(count):
-        assert not Published(layout, [each for each in range(count) if each != page], 0)(plan.target, plan.nbytes)
+        assert not Published(layout, [each for each in range(count) if each != page], 0)(
+            plan.target, plan.nbytes
+        )
 
 
 def test_a_pool_without_aux_rows_has_planes_only() -> None:
@@ -317,15 +354,21 @@ def test_a_cuda_pool_holds_the_same_bytes() -> None:
     pool = KVPool.adopt(LAYOUT, engine_tensors(LAYOUT, device="cuda"))  # type: ignore[arg-type]
     write_everywhere(pool)
     assert [region.kind for region in pool.regions()] == ["cuda"] * 4 + ["host"]
-    assert b"".join(bytes(to_host(bytes_of(region))) for region in pool.regions()) == expected_bytes(pool.layout)
+    assert b"".join(
+        bytes(to_host(bytes_of(region))) for region in pool.regions()
+    ) == expected_bytes(pool.layout)
     assert pool.get(3, "k", 4).tolist() == [15] * LAYOUT.page_bytes
     assert pool.tensors()[Plane(3, "k")].device.type == "cuda"
 
 
 def test_a_page_beyond_2_gib_is_published_whichever_type_numpy_appends_in(monkeypatch):
-    """NumPy 2.6 announces that a Python integer will no longer widen the result of ``np.append``."""
+    """NumPy 2.6 announces that a Python integer will no longer widen the result
+    of ``np.append``.
+    """
     append = np.append
-    monkeypatch.setattr(np, "append", lambda head, tail: append(head, tail).astype(np.result_type(head, tail)))
+    monkeypatch.setattr(
+        np, "append", lambda head, tail: append(head, tail).astype(np.result_type(head, tail))
+    )
     layout = Layout((0,), pages=1 << 18, page_tokens=16, heads=4, head_dim=128, rows=1)
     last = layout.pages - 1
     allows = Published(layout, pages=[last], row=0)

@@ -23,7 +23,9 @@ LONG = (TUPLE_PAGES_MAX, FEW_PAGES, 2048)
 
 @contextmanager
 def counted_lines():
-    """Count how often each line of kvpoll runs, in this thread and in those that start meanwhile."""
+    """Count how often each line of kvpoll runs, in this thread and in those that
+    start meanwhile.
+    """
     counts = Counter()
 
     def trace(frame, event, argument):
@@ -45,7 +47,9 @@ def counted_lines():
 
 
 def lines_of_request(stage, counts, length):
-    """Return each line's least count in several requests, which leaves out heartbeats and most polls."""
+    """Return each line's least count in several requests, which leaves out heartbeats and most
+    polls.
+    """
     first, _ = stage.prefill.pool.layout.groups[-1]
     least = None
     for _ in range(4):
@@ -64,7 +68,10 @@ def lines_of_request(stage, counts, length):
 def test_no_line_runs_once_for_each_page(monkeypatch, transport, layout):
     Library(monkeypatch)
     options = OPTIONS if transport == "nixl" else {}
-    with counted_lines() as counts, Stage(transport=transport, options=options, layout=layout) as stage:
+    with (
+        counted_lines() as counts,
+        Stage(transport=transport, options=options, layout=layout) as stage,
+    ):
         short = lines_of_request(stage, counts, SHORT)
         assert "kvpoll.runtime.pools.plan" in {module for module, _ in short}
         for length in LONG:

@@ -1,4 +1,6 @@
-"""Ranks with one KV head: their pages have no order, and other ranks may hold copies of the head."""
+"""Ranks with one KV head: their pages have no order, and other ranks may hold copies of
+the head.
+"""
 
 from dataclasses import replace
 
@@ -25,7 +27,8 @@ def ranks(layout):
 
 @pytest.mark.parametrize("orders", [("NHD", "HND"), ("HND", "NHD")])
 @pytest.mark.parametrize(
-    "single", [replace(WHOLE, tp_size=2), replace(WHOLE, tp_size=4), COPIES, replace(COPIES, heads=1)]
+    "single",
+    [replace(WHOLE, tp_size=2), replace(WHOLE, tp_size=4), COPIES, replace(COPIES, heads=1)],
 )
 def test_each_head_arrives_in_both_directions(single, orders):
     sides = replace(WHOLE, order=orders[0]), replace(single, order=orders[1])
@@ -33,7 +36,9 @@ def test_each_head_arrives_in_both_directions(single, orders):
         for target in ranks(decode):
             arrived = np.zeros(target.page_bytes, np.uint8)
             for source in ranks(prefill):
-                for start, end, nbytes in zip(*Copier(source, target).copies([0], [0]), strict=True):
+                for start, end, nbytes in zip(
+                    *Copier(source, target).copies([0], [0]), strict=True
+                ):
                     arrived[end : end + nbytes] += page(source)[start : start + nbytes]
             assert arrived.tolist() == page(target).tolist()
 
@@ -51,4 +56,6 @@ def test_a_peer_that_does_not_count_distinct_heads_still_fits(tp_size):
 
 @pytest.mark.parametrize("count", ["0", "3", "8", "-2", "two", ""])
 def test_an_impossible_count_is_ignored(count):
-    assert "number of KV heads differs" in mismatch(WHOLE, replace(COPIES, traits=((DISTINCT_HEADS, count),)))
+    assert "number of KV heads differs" in mismatch(
+        WHOLE, replace(COPIES, traits=((DISTINCT_HEADS, count),))
+    )

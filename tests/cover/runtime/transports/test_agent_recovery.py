@@ -1,4 +1,6 @@
-"""Transports over doubles of their libraries: prefill replaces its own agent, and agents keep their NICs."""
+"""Transports over doubles of their libraries: prefill replaces its own agent, and agents keep their
+NICs.
+"""
 
 import sys
 import time
@@ -46,14 +48,18 @@ def test_prefill_gets_its_pages_back_and_never_claims_that_the_write_has_ended(l
         stage.served((2, 3))
         stage.prefill.drain(LIMIT_S)
         stage.prefill.close()
-        assert not target.wait_pages_free(0.5), "neither an acknowledgement nor a Goodbye may free them"
+        assert not target.wait_pages_free(0.5), (
+            "neither an acknowledgement nor a Goodbye may free them"
+        )
 
 
 def test_the_old_agent_lasts_until_its_other_writes_have_ended(library):
     with stage_of(fence=False) as stage:
         transport = stage.prefill.transport
         first, (_, slow) = transport.agent.name, written(stage, library, "PROC", (4, 5))
-        until(lambda: any(peer._flying for peer in transport.peers), "the slow write being in flight")
+        until(
+            lambda: any(peer._flying for peer in transport.peers), "the slow write being in flight"
+        )
         broken, _ = written(stage, library, "ERR")
         assert broken.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         broken.release()
@@ -67,7 +73,10 @@ def test_a_stuck_write_that_has_failed_keeps_no_other_pages(library):
     """The old agent waited for it for a minute, and with it the pages of the broken write."""
     with stage_of(fence=False) as stage:
         stuck, _ = written(stage, library, "PROC", (4, 5))
-        until(lambda: any(peer._flying for peer in stage.prefill.transport.peers), "the stuck write being in flight")
+        until(
+            lambda: any(peer._flying for peer in stage.prefill.transport.peers),
+            "the stuck write being in flight",
+        )
         broken, _ = written(stage, library, "ERR")
         assert broken.wait(timeout_s=LIMIT_S) == KVPoll.Failed
         library.outcome = "PROC"
@@ -80,7 +89,10 @@ def test_a_write_that_nixl_never_ends_gives_its_pages_back(library, monkeypatch)
     monkeypatch.setattr(agent_peer, "LOST_AFTER_S", 0.2)
     with stage_of(fence=False) as stage:
         first, (source, _) = stage.prefill.transport.agent.name, written(stage, library, "PROC")
-        assert source.wait(timeout_s=LIMIT_S) == KVPoll.Failed and "has not answered for 0.2 s" in source.failure
+        assert (
+            source.wait(timeout_s=LIMIT_S) == KVPoll.Failed
+            and "has not answered for 0.2 s" in source.failure
+        )
         source.release()
         assert source.wait_pages_free(LIMIT_S) and first not in library.agents
 
@@ -109,7 +121,9 @@ def link(monkeypatch, tmp_path):
     return state
 
 
-def test_no_agent_is_accepted_while_the_link_is_down_and_both_sides_replace_theirs_afterwards(library, link, caplog):
+def test_no_agent_is_accepted_while_the_link_is_down_and_both_sides_replace_theirs_afterwards(
+    library, link, caplog
+):
     with stage_of() as stage:
         first = set(library.agents)
         link.write_text("1: DOWN\n")
@@ -141,7 +155,9 @@ def test_a_link_that_comes_back_gets_new_agents_although_nothing_has_failed(libr
 
 
 class FlakyMooncake:
-    """Its first submission fails while ranges of it still run. The synchronous call hides that by submitting again."""
+    """Its first submission fails while ranges of it still run. The synchronous call hides that by
+    submitting again.
+    """
 
     def initialize(self, *settings):
         return 0
@@ -160,7 +176,12 @@ class FlakyMooncake:
 
 
 def test_mooncake_reports_a_batch_whose_first_submission_has_failed(monkeypatch):
-    monkeypatch.setitem(sys.modules, "mooncake.engine", SimpleNamespace(TransferEngine=FlakyMooncake))
-    agent, part = mooncake.MooncakeAgent("127.0.0.1", "tcp", ""), Part.single((8, False), (8, False), 8)
+    monkeypatch.setitem(
+        sys.modules, "mooncake.engine", SimpleNamespace(TransferEngine=FlakyMooncake)
+    )
+    agent, part = (
+        mooncake.MooncakeAgent("127.0.0.1", "tcp", ""),
+        Part.single((8, False), (8, False), 8),
+    )
     with pytest.raises(Broken):
         agent.start(mooncake.Descriptor("D", 0, "127.0.0.1:2", []), part, is_read=False)

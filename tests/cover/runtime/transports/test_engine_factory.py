@@ -22,7 +22,9 @@ def made(name: str, **options: object) -> object:
 
 
 def test_an_unknown_transport_is_named_with_the_nearest() -> None:
-    with pytest.raises(BadInput, match=r"unknown transport 'mooncakes' \(did you mean 'mooncake'\?\)"):
+    with pytest.raises(
+        BadInput, match=r"unknown transport 'mooncakes' \(did you mean 'mooncake'\?\)"
+    ):
         made("mooncakes")
 
 
@@ -41,7 +43,7 @@ def test_the_factory_imports_no_engine() -> None:
     assert set(NAMES) == {"shm", "tcp", "mooncake", "nixl", "cuda_ipc"}
 
 
-# --- engines that are not there ---------------------------------------------------------------------
+# --- engines that are not there -------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("name", "module"), [("nixl", "nixl"), ("mooncake", "mooncake")])
@@ -71,7 +73,8 @@ def test_a_missing_shared_library_is_told_with_its_debian_package() -> None:
         assert told(missing.format(library)) == f"the shared library {library} is missing; {mend}"
     other = told("undefined symbol:\n foo")
     assert (
-        other == "mooncake.engine cannot be imported: undefined symbol: foo; reinstall the package that it comes with"
+        other
+        == "mooncake.engine cannot be imported: undefined symbol: foo; reinstall the package that it comes with"
     )
     assert load_engine("json", "nixl").__name__ == "json"
 
@@ -84,7 +87,7 @@ def test_without_a_gpu_cuda_ipc_says_so() -> None:
         made("cuda_ipc")
 
 
-# --- where Mooncake may listen ----------------------------------------------------------------------
+# --- where Mooncake may listen --------------------------------------------------------------------
 
 
 def test_mooncake_is_refused_where_other_machines_could_reach_it() -> None:
@@ -93,7 +96,11 @@ def test_mooncake_is_refused_where_other_machines_could_reach_it() -> None:
     with pytest.raises(TransportError) as caught:
         refuse_open_interfaces()
     said = str(caught.value)
-    assert open_interfaces()[0] in said and "unshare -rn" in said and "allow_all_interfaces=True" in said
+    assert (
+        open_interfaces()[0] in said
+        and "unshare -rn" in said
+        and "allow_all_interfaces=True" in said
+    )
     with pytest.raises(TransportError, match="listens on every interface"):
         made("mooncake")
 
@@ -108,7 +115,7 @@ def test_a_namespace_with_only_loopback_is_recognised() -> None:
     assert told.stdout == "[]\n", told.stderr
 
 
-# --- descriptors ------------------------------------------------------------------------------------
+# --- descriptors ----------------------------------------------------------------------------------
 
 BODY = Descriptor("decode0", 2, "127.0.0.1:12345", [(4096, 100), (8192, 7)])
 

@@ -29,9 +29,15 @@ def test_torch_copies_what_the_plan_says(copies: Copies) -> None:
     assert (copied(source, copies) == expected(source.bytes, copies)).all()
 
 
-def test_pages_are_copied_at_once_however_many_follow_one_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run of pages is one range: they are of several lengths, and begin at no multiple of their own."""
+def test_pages_are_copied_at_once_however_many_follow_one_another(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A run of pages is one range: they are of several lengths, and begin at no multiple of their
+    own.
+    """
     copies, source = copies_of([(64, 128, 64), (192, 320, 192), (512, 0, 128)]), Memory(seed=1)
     monkeypatch.setattr(cuda_device, "GATHERED_BYTES", 256)
-    monkeypatch.setattr(torch.Tensor, "copy_", lambda *given, **named: pytest.fail("range by range"))
+    monkeypatch.setattr(
+        torch.Tensor, "copy_", lambda *given, **named: pytest.fail("range by range")
+    )
     assert (copied(source, copies) == expected(source.bytes, copies)).all()

@@ -1,7 +1,7 @@
 """What counts as done, failed and drained, whatever an engine says or does not say.
 
-The engine here is a script: each test decides when a part lands, is refused or breaks off, which a real engine would
-decide by itself (``tests/integration/test_engine_stories.py`` has those).
+The engine here is a script: each test decides when a part lands, is refused or breaks off, which a
+real engine would decide by itself (``tests/integration/test_engine_stories.py`` has those).
 """
 
 from __future__ import annotations
@@ -25,7 +25,9 @@ TAG = Tag(ROOM, 1)
 
 
 class Engine:
-    """An engine whose parts are words: "lands", "stays" (until told), "refused", "broken", "breaks" (later), "stuck"."""
+    """An engine whose parts are words: "lands", "stays" (until told), "refused", "broken", "breaks"
+    (later), "stuck".
+    """
 
     def __init__(self) -> None:
         self.begun: list[str] = []
@@ -135,7 +137,9 @@ def test_a_write_is_done_when_its_last_part_has_landed(scenes: Callable[..., Sce
     assert scene.peer.holds == 0
 
 
-def test_an_aborted_write_is_drained_when_what_was_begun_has_landed(scenes: Callable[..., Scene]) -> None:
+def test_an_aborted_write_is_drained_when_what_was_begun_has_landed(
+    scenes: Callable[..., Scene],
+) -> None:
     scene = scenes()
     handle = scene.put("stays 1", "lands 2")
     until(lambda: scene.engine.begun == ["stays 1"])
@@ -175,20 +179,25 @@ def test_a_part_at_rest_by_proof_is_drained_though_not_placed(scenes: Callable[.
     becomes(scene, handle, Progress("failed", True, "its process has ended"))
 
 
-def test_an_abort_counts_even_while_the_engine_holds_the_thread(scenes: Callable[..., Scene]) -> None:
+def test_an_abort_counts_even_while_the_engine_holds_the_thread(
+    scenes: Callable[..., Scene],
+) -> None:
     scene = scenes()
     held, queued = scene.put("stuck 1"), scene.put("lands 2")
     until(lambda: scene.engine.begun == ["stuck 1"])
     for handle in (held, queued):
         scene.transport.abort(handle)
     assert scene.transport.poll(held) == Progress("failed", False, "aborted by its user")
-    assert scene.transport.poll(queued) == Progress("failed", True, "aborted by its user")  # nothing of it was begun
+    # nothing of it was begun
+    assert scene.transport.poll(queued) == Progress("failed", True, "aborted by its user")
     scene.engine.free.set()
     becomes(scene, held, Progress("failed", True, "aborted by its user"))
     assert scene.engine.begun == ["stuck 1"]
 
 
-def test_a_failed_part_in_flight_does_not_hold_up_the_next_write(scenes: Callable[..., Scene]) -> None:
+def test_a_failed_part_in_flight_does_not_hold_up_the_next_write(
+    scenes: Callable[..., Scene],
+) -> None:
     scene = scenes()
     first, second = scene.put("stays 1"), scene.put("lands 2")
     until(lambda: scene.engine.begun == ["stays 1"])
@@ -197,7 +206,9 @@ def test_a_failed_part_in_flight_does_not_hold_up_the_next_write(scenes: Callabl
     assert scene.transport.poll(first) == Progress("failed", False, "aborted by its user")
 
 
-def test_a_retired_peer_fails_what_waits_and_watches_what_flies(scenes: Callable[..., Scene]) -> None:
+def test_a_retired_peer_fails_what_waits_and_watches_what_flies(
+    scenes: Callable[..., Scene],
+) -> None:
     scene = scenes()
     flying, waiting = scene.put("stays 1"), scene.put("lands 2")
     until(lambda: scene.engine.begun == ["stays 1"])
@@ -212,7 +223,9 @@ def test_a_retired_peer_fails_what_waits_and_watches_what_flies(scenes: Callable
     assert scene.engine.begun == ["stays 1"]
 
 
-def test_close_fails_what_is_pending_within_two_seconds_though_a_thread_is_held(scenes: Callable[..., Scene]) -> None:
+def test_close_fails_what_is_pending_within_two_seconds_though_a_thread_is_held(
+    scenes: Callable[..., Scene],
+) -> None:
     scene = scenes()
     held, queued = scene.put("stuck 1"), scene.put("lands 2")
     until(lambda: scene.engine.begun == ["stuck 1"])
@@ -222,7 +235,9 @@ def test_close_fails_what_is_pending_within_two_seconds_though_a_thread_is_held(
     assert scene.transport.poll(held) == Progress("failed", False, "the transport is closed")
     assert scene.transport.poll(queued) == Progress("failed", True, "the transport is closed")
     assert scene.peer.holds == 1
-    assert scene.transport.poll(scene.put("lands 3")) == Progress("failed", True, "the transport is closed")
+    assert scene.transport.poll(scene.put("lands 3")) == Progress(
+        "failed", True, "the transport is closed"
+    )
 
 
 def test_a_forgotten_write_is_unknown_and_still_settles(scenes: Callable[..., Scene]) -> None:

@@ -14,7 +14,9 @@ PAGES = tuple(range(32))
 
 
 def test_a_proxy_that_ends_prefill_s_connection_delivers_nothing_into_freed_pages() -> None:
-    """Prefill said that its write was quiet, decode gave the pages back, and a service mesh delivered what it held."""
+    """Prefill said that its write was quiet, decode gave the pages back, and a service mesh
+    delivered what it held.
+    """
     delivered = threading.Event()
     go_on = threading.Event()
 

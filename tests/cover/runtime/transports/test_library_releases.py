@@ -1,4 +1,6 @@
-"""The table of supported releases: how a release is found, what is refused, and that the manual has the same table."""
+"""The table of supported releases: how a release is found, what is refused, and that the manual has
+the same table.
+"""
 
 import os
 import re
@@ -36,10 +38,14 @@ def start(monkeypatch):
         monkeypatch.setattr(transport, "load_engine", lambda *_: module)
         monkeypatch.setattr(transport, "index_of", lambda regions: 0)
         monkeypatch.setattr(mooncake, "open_interfaces", list)
-        monkeypatch.setattr(TwoPathTransport, "start_agent", lambda self: setattr(self, "_nics", set(nics)))
+        monkeypatch.setattr(
+            TwoPathTransport, "start_agent", lambda self: setattr(self, "_nics", set(nics))
+        )
         monkeypatch.setattr(TwoPathTransport, "_export", lambda self, *_: self)
         with mock.patch.dict(os.environ, {variable: "1", "UCX_CUDA_IPC_CACHE": "n"}, clear=True):
-            return make(name, "D", 0, lambda: None, lambda *_: None, **options)._export([SimpleNamespace(kind=memory)])
+            return make(name, "D", 0, lambda: None, lambda *_: None, **options)._export(
+                [SimpleNamespace(kind=memory)]
+            )
 
     return started
 
@@ -58,15 +64,21 @@ def start(monkeypatch):
 def test_only_an_old_mooncake_over_tcp_is_refused(start, tmp_path, version, memory, given, is_tcp):
     module = installed(tmp_path, "mooncake_transfer_engine", version)
     if is_tcp and version in ("0.3.9", "0.3.11.post1"):
-        with pytest.raises(TransportError, match=rf"Mooncake {version} reports .* Install 0\.3\.12 or later"):
+        with pytest.raises(
+            TransportError, match=rf"Mooncake {version} reports .* Install 0\.3\.12 or later"
+        ):
             start("mooncake", module, memory, **given)
     else:
         assert start("mooncake", module, memory, **given).library.version == version
 
 
-@pytest.mark.parametrize(("version", "keeps"), [("0.10.1", True), ("1.3.2", True), ("1.4.0", False), ("1.10.0", False)])
+@pytest.mark.parametrize(
+    ("version", "keeps"), [("0.10.1", True), ("1.3.2", True), ("1.4.0", False), ("1.10.0", False)]
+)
 def test_an_old_nixl_still_reads_but_its_mappings_count_as_kept(start, tmp_path, version, keeps):
-    transport = start("nixl", installed(tmp_path, "nixl_cu12", version, "nixl_cu12/_api.py"), "cuda")
+    transport = start(
+        "nixl", installed(tmp_path, "nixl_cu12", version, "nixl_cu12/_api.py"), "cuda"
+    )
     assert (transport.keeps_mappings, transport.leak) == (keeps, "")
 
 

@@ -25,13 +25,26 @@ from kvpoll.runtime.transports.plans.ranges import BadRange, Space, cut
 def layouts(draw):
     """A layout whose planes lie end to end, or interleaved in blocks with or without gaps."""
     order, tp = draw(st.sampled_from(["NHD", "HND"])), draw(st.sampled_from([1, 2]))
-    layout = Layout((0, 1), pages=6, page_tokens=2, heads=2, head_dim=1, order=order, tp_size=tp, rows=2, row_bytes=4)
+    layout = Layout(
+        (0, 1),
+        pages=6,
+        page_tokens=2,
+        heads=2,
+        head_dim=1,
+        order=order,
+        tp_size=tp,
+        rows=2,
+        row_bytes=4,
+    )
     if draw(st.booleans()):
         return layout
     step = layout.page_bytes + draw(st.sampled_from([0, 2]))
     stride = 4 * step + draw(st.sampled_from([0, 2]))
     return replace(
-        layout, offsets=tuple(draw(st.permutations(range(0, 4 * step, step)))), stride=stride, rows_at=6 * stride
+        layout,
+        offsets=tuple(draw(st.permutations(range(0, 4 * step, step)))),
+        stride=stride,
+        rows_at=6 * stride,
     )
 
 
@@ -40,15 +53,24 @@ def size(layout):
 
 
 def byte_pairs(source, target, nbytes):
-    return sorted((s + n, t + n) for s, t, length in zip(source, target, nbytes, strict=True) for n in range(length))
+    return sorted(
+        (s + n, t + n)
+        for s, t, length in zip(source, target, nbytes, strict=True)
+        for n in range(length)
+    )
 
 
 PAGES = st.permutations(range(6)) | st.just(list(range(6)))
 
 
 @given(layouts(), layouts(), PAGES, PAGES, st.integers(1, 6), st.integers(1, 9))
-def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(source, target, ours, theirs, count, piece):
-    copier, given = Copier(replace(source, order=target.order), target), (ours[:count], theirs[:count], (0, 1))
+def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(
+    source, target, ours, theirs, count, piece
+):
+    copier, given = (
+        Copier(replace(source, order=target.order), target),
+        (ours[:count], theirs[:count], (0, 1)),
+    )
     listed = copier.copies(*given)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(plan, "FEW_RANGES", 0)
@@ -56,7 +78,9 @@ def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(source, target
         patch.setattr(compact, "PIECE_RANGES", piece)
         copies = copier.plan(*given)
         pieces = list(cut(CompactPlan(copies, Space([size(source)]), Space([size(target)])), 5, 7))
-    assert byte_pairs(*map(np.concatenate, list(zip(*pieces, strict=True))[:3])) == byte_pairs(*listed)
+    assert byte_pairs(*map(np.concatenate, list(zip(*pieces, strict=True))[:3])) == byte_pairs(
+        *listed
+    )
     assert copies.total == listed.total
     pages_only, too_small = (
         copies._replace(rest=listed._make(column[:0] for column in listed)),
@@ -68,21 +92,31 @@ def test_a_compact_plan_moves_the_same_bytes_as_the_listed_ranges(source, target
 
 def moved(part, is_read):
     """(own, theirs) of each byte that a part moves to or from the pool."""
-    pairs = byte_pairs(part.own.addresses(), part.theirs.addresses(), np.tile(part.nbytes, len(part.own.rows)))
+    pairs = byte_pairs(
+        part.own.addresses(), part.theirs.addresses(), np.tile(part.nbytes, len(part.own.rows))
+    )
     if paged := part.paged:
         own, theirs = (each.pick(paged.planes).starts() for each in paged[:2])
         assert byte_pairs(own, theirs, [paged.nbytes] * len(own)) == pairs
     if part.staging is None:
         return pairs
     pool, buffer, theirs = part.staging.pool.starts(), part.staging.buffer.starts(), dict(pairs)
-    found = [(own, theirs[at]) for own, at in byte_pairs(pool, buffer, [part.staging.nbytes] * len(pool))]
-    assert max(theirs) < parts.STAGING_BYTES and len(theirs) == len(pairs) and (is_read or len(found) == len(pairs))
+    found = [
+        (own, theirs[at]) for own, at in byte_pairs(pool, buffer, [part.staging.nbytes] * len(pool))
+    ]
+    assert (
+        max(theirs) < parts.STAGING_BYTES
+        and len(theirs) == len(pairs)
+        and (is_read or len(found) == len(pairs))
+    )
     assert found == sorted(pair for each in part.unstaged for pair in moved(each, is_read))
     return found
 
 
 @given(layouts(), layouts(), PAGES, PAGES, st.booleans(), st.integers(1, 30), st.integers(1, 200))
-def test_parts_move_the_same_bytes_as_the_listed_ranges(source, target, ours, theirs, is_read, ranges_max, bytes_max):
+def test_parts_move_the_same_bytes_as_the_listed_ranges(
+    source, target, ours, theirs, is_read, ranges_max, bytes_max
+):
     copier, on_host = Copier(replace(source, order=target.order), target), np.array([False])
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(plan, "FEW_RANGES", 0)
@@ -93,7 +127,10 @@ def test_parts_move_the_same_bytes_as_the_listed_ranges(source, target, ours, th
         found = [pair[::-1] if is_read else pair for part in made for pair in moved(part, is_read)]
     assert sorted(found) == byte_pairs(*copies.expanded())
     [grid] = copies.grids
-    covers = [Published(target, pages, 0).covers(grid.target, grid.nbytes) for pages in (theirs[:5], theirs[1:])]
+    covers = [
+        Published(target, pages, 0).covers(grid.target, grid.nbytes)
+        for pages in (theirs[:5], theirs[1:])
+    ]
     assert covers == [True, False]
 
 
@@ -150,7 +187,14 @@ def test_millions_of_ranges_arrive_in_little_memory(transport, is_compiled, monk
 def test_a_burst_of_long_prompts_may_be_published_before_prefill_has_admitted_any():
     pages, count = 1 << 19, 8
     layout = Layout(
-        (0,), pages=pages * count, page_tokens=1, heads=1, head_dim=1, dtype="uint8", kind="mla", rows=count
+        (0,),
+        pages=pages * count,
+        page_tokens=1,
+        heads=1,
+        head_dim=1,
+        dtype="uint8",
+        kind="mla",
+        rows=count,
     )
     with Stage(transport="tcp", layout=layout) as stage:
         readers = [stage.decode.admit(room, stage.address) for room in range(1, count + 1)]
@@ -160,6 +204,8 @@ def test_a_burst_of_long_prompts_may_be_published_before_prefill_has_admitted_an
         until(lambda: len(stage.prefill.rank.rooms) == count, "prefill keeping all of them")
         for reader in readers:
             writer = stage.prefill.admit(reader.pair[0])
-            assert writer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) is KVPoll.WaitingForInput, reader.failure
+            assert (
+                writer.wait(KVPoll.WaitingForInput, timeout_s=LIMIT_S) is KVPoll.WaitingForInput
+            ), reader.failure
             writer.send(np.arange(pages), last=True)
             assert reader.wait(timeout_s=LIMIT_S) is KVPoll.Success, reader.failure

@@ -1,4 +1,6 @@
-"""The short way of cutting whole pages gives the bytes of the general one, and parts fit the speed of the link."""
+"""The short way of cutting whole pages gives the bytes of the general one, and parts fit the speed
+of the link.
+"""
 
 from dataclasses import replace
 
@@ -26,38 +28,60 @@ def words(parts):
     """(source, target, kinds of memory) of every 8 bytes."""
     found = []
     for part in parts:
-        sides = [memcpy.sums(each.rows, each.columns, as_list=True) for each in (part.own, part.theirs)]
+        sides = [
+            memcpy.sums(each.rows, each.columns, as_list=True) for each in (part.own, part.theirs)
+        ]
         assert sides == [part.own.addresses().tolist(), part.theirs.addresses().tolist()]
         ranges = zip(*sides, part.nbytes.tolist() * len(part.own.rows), strict=True)
-        own = sorted((here + at, there + at) for here, there, size in ranges for at in range(0, size, 8))
+        own = sorted(
+            (here + at, there + at) for here, there, size in ranges for at in range(0, size, 8)
+        )
         if paged := part.paged:
-            starts = zip(*(each.pick(paged.planes).starts().tolist() for each in paged[:2]), strict=True)
-            assert own == sorted((here + at, there + at) for here, there in starts for at in range(0, paged.nbytes, 8))
+            starts = zip(
+                *(each.pick(paged.planes).starts().tolist() for each in paged[:2]), strict=True
+            )
+            assert own == sorted(
+                (here + at, there + at)
+                for here, there in starts
+                for at in range(0, paged.nbytes, 8)
+            )
         found += [(*each, part.own.on_device, part.theirs.on_device) for each in own]
     return sorted(found)
 
 
 @pytest.mark.skipif(memcpy.compiled is None, reason="needs the C extension")
-@given(PAGES, PAGES, st.integers(3, 12), st.sampled_from([(1, 1), (1, 2), (2, 1)]), st.integers(12, 300))
+@given(
+    PAGES,
+    PAGES,
+    st.integers(3, 12),
+    st.sampled_from([(1, 1), (1, 2), (2, 1)]),
+    st.integers(12, 300),
+)
 def test_both_ways_move_the_same_bytes(sent, published, count, sizes, ranges_max):
     layouts = [replace(LAYOUT, tp_size=size, tp_rank=size - 1) for size in sizes]
     regions = [[each.plane_bytes] * 24 + [each.aux_bytes] for each in layouts]
     spaces = [
-        Space(each, [(99 - at) << shift for at in range(25)]) for each, shift in zip(regions, (20, 33), strict=True)
+        Space(each, [(99 - at) << shift for at in range(25)])
+        for each, shift in zip(regions, (20, 33), strict=True)
     ]
     kinds = np.arange(25) < 24
-    plan = planned(Copier(*layouts).plan(sent[:count], published[:count], (0, 1), may_list=False), *spaces)
+    plan = planned(
+        Copier(*layouts).plan(sent[:count], published[:count], (0, 1), may_list=False), *spaces
+    )
     parts = page_parts(plan, *(Memory(each, kinds) for each in spaces), ranges_max, 4096)
     assert words(parts) == words(Cutter(kinds, kinds, False, False, ranges_max, 4096).parts(plan))
     assert all(
-        len(each.own.addresses()) <= ranges_max and each.nbytes.sum() * len(each.own.rows) <= 4096 for each in parts
+        len(each.own.addresses()) <= ranges_max and each.nbytes.sum() * len(each.own.rows) <= 4096
+        for each in parts
     )
 
 
 def test_parts_grow_on_a_fast_link_and_shrink_on_a_slow_one(monkeypatch):
     Library(monkeypatch)
     calls = []
-    monkeypatch.setattr(Agent, "transfer", lambda agent, handle: calls.append(len(handle.ranges)) or "PROC")
+    monkeypatch.setattr(
+        Agent, "transfer", lambda agent, handle: calls.append(len(handle.ranges)) or "PROC"
+    )
     with Stage(transport="nixl", options=OPTIONS, layout=LAYOUT) as stage:
         stage.prefill.transport.part_ranges = 4
         for part_s, longest in ((1e9, 25), (0, 4)):

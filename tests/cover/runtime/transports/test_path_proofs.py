@@ -31,7 +31,9 @@ def reading(**options):
 def way_of_a_request(stage):
     stage.served()
     [path] = stage.decode.health()["paths"].values()
-    [counts] = [values for _, name, *_, values in stage.decode.metrics.own() if name == "kvpoll_peer_paths"]
+    [counts] = [
+        values for _, name, *_, values in stage.decode.metrics.own() if name == "kvpoll_peer_paths"
+    ]
     assert counts[path["way"]] == sum(counts.values()) == 1
     return path["way"]
 
@@ -46,11 +48,15 @@ def test_a_path_that_has_failed_is_read_again_once_it_works(library, monkeypatch
 
 
 @pytest.mark.parametrize(("differences", "way"), [(0, "reads"), (1, "reads"), (2, "tcp")])
-def test_samples_are_compared_once_and_a_difference_must_repeat(library, monkeypatch, differences, way):
+def test_samples_are_compared_once_and_a_difference_must_repeat(
+    library, monkeypatch, differences, way
+):
     peek, compared = proving_peer.peek, []
     monkeypatch.setattr(proofs, "RETRY_S", 600)
     monkeypatch.setattr(
-        proving_peer, "peek", lambda *given: compared.append(1) or peek(*given)[len(compared) <= differences :]
+        proving_peer,
+        "peek",
+        lambda *given: compared.append(1) or peek(*given)[len(compared) <= differences :],
     )
     with reading() as stage:
         assert [way_of_a_request(stage) for _ in range(3)] == [way] * 3
@@ -82,14 +88,18 @@ def test_aborts_during_the_proof_do_not_count_against_the_path(library, monkeypa
 def test_a_burst_at_first_contact_is_sampled_once(library, monkeypatch):
     take, taken, connect, gate = samples.take, [], Agent.add_remote_agent, threading.Event()
     monkeypatch.setattr(samples, "take", lambda *given: taken.append(1) or take(*given))
-    monkeypatch.setattr(Agent, "add_remote_agent", lambda *given: gate.wait(LIMIT_S) and connect(*given))
+    monkeypatch.setattr(
+        Agent, "add_remote_agent", lambda *given: gate.wait(LIMIT_S) and connect(*given)
+    )
     with reading() as stage:
         pairs = [stage.ready((page,)) for page in range(4)]
         for page, (source, _) in enumerate(pairs):
             source.send((page,), last=True)
         until(lambda: len(stage.decode.transport.reader._reads) >= 4, "the offers")
         gate.set()
-        assert {target.wait(timeout_s=LIMIT_S) for _, target in pairs} == {KVPoll.Success} and len(taken) == 1
+        assert {target.wait(timeout_s=LIMIT_S) for _, target in pairs} == {KVPoll.Success} and len(
+            taken
+        ) == 1
 
 
 def test_without_the_fallback_only_an_unreadable_path_fails_requests(library, monkeypatch):
@@ -99,7 +109,10 @@ def test_without_the_fallback_only_an_unreadable_path_fails_requests(library, mo
     with reading(tcp_fallback=False) as stage:
         source, target = stage.ready()
         source.send((0, 1), last=True)
-        assert target.wait(timeout_s=LIMIT_S) is KVPoll.Failed and "tcp_fallback is false" in target.failure
+        assert (
+            target.wait(timeout_s=LIMIT_S) is KVPoll.Failed
+            and "tcp_fallback is false" in target.failure
+        )
         assert [each["way"] for each in stage.decode.health()["paths"].values()] == ["refused"]
         over(source, target)
 
@@ -110,11 +123,15 @@ def test_ranges_too_short_for_the_nic_are_sent(library):
         assert way_of_a_request(stage) == "tcp" and not library.operations
 
 
-def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails(library, monkeypatch):
+def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails(
+    library, monkeypatch
+):
     reach = nixl.NixlTransport._reach
     monkeypatch.setattr(nixl_agent, "process_id", lambda pid: "")
     monkeypatch.setattr(
-        nixl.NixlTransport, "_reach", lambda self, body: reach(self, msgspec.structs.replace(body, proves=False))
+        nixl.NixlTransport,
+        "_reach",
+        lambda self, body: reach(self, msgspec.structs.replace(body, proves=False)),
     )
     monkeypatch.setattr(proving_peer, "peek", None)
     with reading() as stage:
@@ -130,7 +147,12 @@ def test_an_older_prefill_is_read_without_samples_and_told_to_send_if_that_fails
 
 @pytest.mark.parametrize(
     ("change", "collides"),
-    [({}, True), ({"key": "pid 8"}, False), ({"process": "first"}, False), ({"regions": ((200, 9),)}, False)],
+    [
+        ({}, True),
+        ({"key": "pid 8"}, False),
+        ({"process": "first"}, False),
+        ({"regions": ((200, 9),)}, False),
+    ],
 )
 def test_only_another_process_with_the_same_key_and_addresses_collides(change, collides):
     claims, first = Claims(), Claim("pid 7", "first", ((0, 10), (100, 100)), "P0")

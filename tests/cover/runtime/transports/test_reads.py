@@ -35,7 +35,9 @@ def library(monkeypatch):
 
 @contextmanager
 def connected():
-    """Decode's transport and bytes, and a function that offers it a head of each token and waits for the answer."""
+    """Decode's transport and bytes, and a function that offers it a head of each token and waits
+    for the answer.
+    """
     pools = [KVPool.on_host(layout) for layout in (HALF, LAYOUT)]
     bytes_of(pools[0].regions()[0])[:] = 1
     prefill, decode = (make("nixl", node, 0, int, print, reads=True, **OPTIONS) for node in "PD")
@@ -46,8 +48,12 @@ def connected():
         if published:
             decode.invite_offers(invited, own, max(decode.agents))
             decode.accept(own, Published(LAYOUT, published, 0))
-        copies = Copier(HALF, LAYOUT).plan(PROMPT, PROMPT, (0, row) if row else None, may_list=False)
-        handle = prefill.post(peer, copies._replace(grids=[*filter(None, map(change, copies.grids))]), Tag(own, room))
+        copies = Copier(HALF, LAYOUT).plan(
+            PROMPT, PROMPT, (0, row) if row else None, may_list=False
+        )
+        handle = prefill.post(
+            peer, copies._replace(grids=[*filter(None, map(change, copies.grids))]), Tag(own, room)
+        )
         until(lambda: prefill.poll(handle).drained, "the answer")
         return prefill.poll(handle)
 
@@ -57,7 +63,9 @@ def connected():
 
 
 def shifted(field, by):
-    return lambda grid: grid._replace(target=grid.target._replace(**{field: getattr(grid.target, field) + by}))
+    return lambda grid: grid._replace(
+        target=grid.target._replace(**{field: getattr(grid.target, field) + by})
+    )
 
 
 @pytest.mark.parametrize(
@@ -79,7 +87,9 @@ def test_decode_reads_only_into_what_it_has_published_to_that_rank(library, mist
         assert offer(2) == DONE and memory.any()
 
 
-def test_a_broken_read_keeps_its_room_and_its_buffer_until_its_agent_is_destroyed(library, monkeypatch):
+def test_a_broken_read_keeps_its_room_and_its_buffer_until_its_agent_is_destroyed(
+    library, monkeypatch
+):
     monkeypatch.setattr(bounce, "BUFFERS_MAX", 1)
     monkeypatch.setattr(bounce, "STUCK_S", 600)
     monkeypatch.setattr(agent_peer, "BUFFER_WAIT_S", 0.01)
@@ -140,7 +150,11 @@ def a_fence_waits_for_a_thread_inside_the_library(library, patch):
     patch.setattr(paths, "STOP_LIMIT_S", 0.05)
     with connected() as (decode, _, offer), ThreadPoolExecutor() as pool:
         assert offer(1) == DONE
-        patch.setattr(decode.reading_agent(0), "start", lambda *given: (entered.set(), returns.wait(LIMIT_S), 1 / 0))
+        patch.setattr(
+            decode.reading_agent(0),
+            "start",
+            lambda *given: (entered.set(), returns.wait(LIMIT_S), 1 / 0),
+        )
         pool.submit(offer, 2)
         entered.wait(LIMIT_S)
         decode.open_generation(1)
@@ -164,9 +178,24 @@ GUARDS = [
     (the_answer_follows_the_last_copy, agent_peer._copy, "while not", "while not scatters and not"),
     (a_failed_read_fails_its_offer, reads.Reader.read, "peer.submit(write)", "read.answer(None)"),
     (a_failed_read_fails_its_offer, reads.Reader._report, "progress.reason", "None"),
-    (a_stopped_room_takes_neither_offers_nor_bytes, reads.Reader.stop, "self.receiver.revoke(incarnation)", ""),
-    (a_closing_generation_starts_no_read, reads.Reader.end_peers, "self._table.close(generation)", ""),
-    (a_closing_generation_starts_no_read, reads.Reader.read, "read.answer(refusal)", "read.answer(None)"),
+    (
+        a_stopped_room_takes_neither_offers_nor_bytes,
+        reads.Reader.stop,
+        "self.receiver.revoke(incarnation)",
+        "",
+    ),
+    (
+        a_closing_generation_starts_no_read,
+        reads.Reader.end_peers,
+        "self._table.close(generation)",
+        "",
+    ),
+    (
+        a_closing_generation_starts_no_read,
+        reads.Reader.read,
+        "read.answer(refusal)",
+        "read.answer(None)",
+    ),
     (a_fence_waits_for_a_thread_inside_the_library, CLOSE, "if not all(", "if False and all("),
     (queued_copies_end_before_and_after_the_unmapping, CLOSE, "if has_copies:", "if False:"),
     (queued_copies_end_before_and_after_the_unmapping, CLOSE, "if has_copies or", "if"),
@@ -177,5 +206,9 @@ GUARDS = [
 def test_a_guard_holds_and_its_mutant_is_caught(library, check, function, old, new):
     with pytest.MonkeyPatch.context() as patch:
         check(library, patch)
-    with pytest.MonkeyPatch.context() as patch, mutated(function, old, new), pytest.raises(AssertionError):
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        mutated(function, old, new),
+        pytest.raises(AssertionError),
+    ):
         check(library, patch)

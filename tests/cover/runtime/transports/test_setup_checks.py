@@ -48,7 +48,9 @@ def host(monkeypatch, tmp_path):
             (tmp_path / name).write_text(given.pop(name))
         monkeypatch.chdir(tmp_path)
         monkeypatch.setattr(setup_checks, "os", SimpleNamespace(environ=given))
-        monkeypatch.setattr(setup_checks, "metadata", SimpleNamespace(distributions=lambda name: []))
+        monkeypatch.setattr(
+            setup_checks, "metadata", SimpleNamespace(distributions=lambda name: [])
+        )
         monkeypatch.setattr(setup_checks, "ROOT", tmp_path)
         monkeypatch.setattr(nics, "CLASSES", tmp_path / "sys/class")
         monkeypatch.setattr(resource, "getrlimit", lambda limit: (given[limit],) * 2)
@@ -76,12 +78,17 @@ def test_advice_names_what_the_error_or_the_host_shows_and_else_all_usual_causes
     host({})
     assert not setup_checks.observed()
     assert all(
-        each in setup_checks.advice("register_gpu") for each in ("peermem", "expandable", "CUDA build", "memlock")
+        each in setup_checks.advice("register_gpu")
+        for each in ("peermem", "expandable", "CUDA build", "memlock")
     )
 
 
-@pytest.mark.parametrize(("logged", "is_known"), [("no usable transports/devices", True), ("something new", False)])
-def test_doctor_quotes_the_library_and_lists_the_usual_remedies_only_for_an_unknown_error(host, logged, is_known):
+@pytest.mark.parametrize(
+    ("logged", "is_known"), [("no usable transports/devices", True), ("something new", False)]
+)
+def test_doctor_quotes_the_library_and_lists_the_usual_remedies_only_for_an_unknown_error(
+    host, logged, is_known
+):
     host({})
     note = explained(setup_checks.advice("start"), f"a.c:1 UCX  ERROR {logged}")
     assert logged in note and "log above" not in note and "/dev/infiniband" in note

@@ -1,6 +1,7 @@
 """Copy plans: what is refused, what is merged, and that parts copy the same bytes as the whole.
 
-The reference is a loop over bytes of ordinary arrays; whatever a plan says is carried out by memmove and compared.
+The reference is a loop over bytes of ordinary arrays; whatever a plan says is carried out by
+memmove and compared.
 """
 
 from __future__ import annotations
@@ -15,7 +16,14 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from support.copied_memory import WHOLE, Memory, copies_of, copy_by_memmove, disjoint_copies, expected
+from support.copied_memory import (
+    WHOLE,
+    Memory,
+    copies_of,
+    copy_by_memmove,
+    disjoint_copies,
+    expected,
+)
 
 from kvpoll.runtime.transports.interface import Copies
 from kvpoll.runtime.transports.plans import memcpy
@@ -57,23 +65,33 @@ def test_one_call_copies_the_same_bytes(copies: Copies, dtype: type) -> None:
     source = Memory(seed=1)
     for way in WAYS:
         target = Memory(seed=None)
-        assert copy_in_way(way, Copies(*(column.astype(dtype) for column in copies)), source.space, target.space)
+        assert copy_in_way(
+            way, Copies(*(column.astype(dtype) for column in copies)), source.space, target.space
+        )
         assert (target.bytes == expected(source.bytes, copies)).all(), way
 
 
-def test_a_long_range_arrives_whole_and_alone_however_it_is_aligned(copy: Callable[..., bool]) -> None:
+def test_a_long_range_arrives_whole_and_alone_however_it_is_aligned(
+    copy: Callable[..., bool],
+) -> None:
     source = np.random.default_rng(0).integers(1, 256, 1 << 16, np.uint8)
     for at, nbytes in product(range(65), (16_383, 16_384, 16_385, 16_447, 49_152, 50_001)):
         target, copies = np.zeros_like(source), copies_of([(3, at, nbytes)])
         assert copy(copies, *(Space([each.size], [each.ctypes.data]) for each in (source, target)))
-        assert (target[at : at + nbytes] == source[3 : 3 + nbytes]).all() and np.count_nonzero(target) == nbytes
+        assert (target[at : at + nbytes] == source[3 : 3 + nbytes]).all() and np.count_nonzero(
+            target
+        ) == nbytes
 
 
 def test_neighbours_become_one_range_unless_a_border_lies_between() -> None:
     source, target = Memory(seed=1), Memory(seed=None)
     neighbours = copies_of([(100, 600, 50), (0, 500, 100), (150, 650, 10)])
     assert plan_of(neighbours, source.space, target.space).nbytes.tolist() == [160]
-    assert plan_of(neighbours, source.space, target.space, merged=False).nbytes.tolist() == [50, 100, 10]
+    assert plan_of(neighbours, source.space, target.space, merged=False).nbytes.tolist() == [
+        50,
+        100,
+        10,
+    ]
     apart_in_target = copies_of([(0, 500, 100), (100, 601, 50)])
     assert plan_of(apart_in_target, source.space, target.space).nbytes.tolist() == [100, 50]
 
@@ -95,7 +113,10 @@ def test_an_empty_plan_is_a_plan() -> None:
 @pytest.mark.parametrize(
     ("ranges", "complaint"),
     [
-        ([(0, 0, 10), (WHOLE, 0, 1)], "range 1 of the source (1 bytes at offset 8120) is in no registered region"),
+        (
+            [(0, 0, 10), (WHOLE, 0, 1)],
+            "range 1 of the source (1 bytes at offset 8120) is in no registered region",
+        ),
         ([(0, WHOLE - 9, 10)], "range 0 of the target (10 bytes at offset 8111)"),
         ([(-1, 0, 10)], "range 0 of the source (10 bytes at offset -1)"),
         ([(4090, 0, 10)], "range 0 of the source (10 bytes at offset 4090)"),  # crosses a border
@@ -124,16 +145,23 @@ def test_arrays_of_another_form_are_refused(copy: Callable[..., bool]) -> None:
         plan_of(Copies(one, one, one.astype(np.float64)), space, space)
     with pytest.raises(BadRange, match="the target has registered no memory"):
         plan_of(Copies(one, one, one + 1), space, Space([]))
-    assert not copy(Copies(one, two, one + 1), space, space) and not copy(Copies(one, one, one + 1), space, Space([]))
+    assert not copy(Copies(one, two, one + 1), space, space) and not copy(
+        Copies(one, one, one + 1), space, Space([])
+    )
 
 
 def test_without_addresses_offsets_stand_for_them_and_the_order_posted_is_kept() -> None:
-    """Where an owner's memory lies is not known before a connection is made; ranges that do not join stay in order."""
+    """Where an owner's memory lies is not known before a connection is made; ranges that do not
+    join stay in order.
+    """
     target = Space([40, 40])
     made = plan_of(copies_of([(30, 50, 10), (0, 0, 10)]), Space([100], [1000]), target)
     assert made.source.tolist() == [1030, 1000]
     assert made.target.tolist() == [50, 0] and made.target_region.tolist() == [1, 0]
-    assert Space([40, 40], [500, 900]).addresses_of(made.target, made.target_region).tolist() == [910, 500]
+    assert Space([40, 40], [500, 900]).addresses_of(made.target, made.target_region).tolist() == [
+        910,
+        500,
+    ]
 
 
 def test_a_range_longer_than_a_part_is_divided() -> None:

@@ -28,13 +28,18 @@ def read(data: bytes, form: type[Body] = Memory) -> Body:
 def test_a_descriptor_is_one_line_of_text_and_is_read_back() -> None:
     data = descriptor.encode("shm", GOOD)
     assert read(data) == GOOD
-    assert data == (b'kvpoll-transport/3 shm {"node":"decode0","epoch":3,"secret":"AAECAwQFBgc=","sizes":[4096]}')
+    assert data == (
+        b'kvpoll-transport/3 shm {"node":"decode0","epoch":3,"secret":"AAECAwQFBgc=","sizes":[4096]}'
+    )
 
 
 @pytest.mark.parametrize(
     ("data", "words"),
     [
-        (descriptor.encode("tcp", GOOD), "shm: the peer's descriptor begins b'kvpoll-transport/3 tcp"),
+        (
+            descriptor.encode("tcp", GOOD),
+            "shm: the peer's descriptor begins b'kvpoll-transport/3 tcp",
+        ),
         (b"garbage", "begins b'garbage', not b'kvpoll-transport/3 shm"),
         (b"", "begins b''"),
         (b"kvpoll-transport/3 shm {", "damaged"),
@@ -56,7 +61,9 @@ def test_another_life_is_named() -> None:
         descriptor.decode("shm", descriptor.encode("shm", GOOD), Memory, "decode0", 4)
 
 
-@pytest.mark.parametrize("sizes", ["null", "[]", "[0]", "[-1]", '["x"]', "[true]", str([1 << 62]), '{"0": 1}'])
+@pytest.mark.parametrize(
+    "sizes", ["null", "[]", "[0]", "[-1]", '["x"]', "[true]", str([1 << 62]), '{"0": 1}']
+)
 def test_sizes_must_be_sizes(sizes: str) -> None:
     data = descriptor.encode("shm", GOOD).replace(b"[4096]", sizes.encode())
     with pytest.raises(TransportError, match="sizes"):

@@ -1,4 +1,6 @@
-"""The memory transport: every fault strikes exactly where it was told to, and late bytes really overwrite."""
+"""The memory transport: every fault strikes exactly where it was told to, and late bytes really
+overwrite.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +11,15 @@ import pytest
 from numpy.typing import NDArray
 from support.memory_transport import Fabric, Fault, MemoryTransport
 
-from kvpoll.runtime.transports.interface import DONE, PENDING, Copies, Progress, Region, Tag, TransportError
+from kvpoll.runtime.transports.interface import (
+    DONE,
+    PENDING,
+    Copies,
+    Progress,
+    Region,
+    Tag,
+    TransportError,
+)
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.spec.vocabulary import Incarnation
 
@@ -25,13 +35,24 @@ class Pair:
         self.rings: list[str] = []
         self.deaths: list[tuple[str, int]] = []
         self.owner = MemoryTransport(
-            "decode0", 1, lambda: None, lambda *life: self.deaths.append(life), fabric=self.fabric, one_sided=one_sided
+            "decode0",
+            1,
+            lambda: None,
+            lambda *life: self.deaths.append(life),
+            fabric=self.fabric,
+            one_sided=one_sided,
         )
         self.writer = MemoryTransport(
-            "prefill0", 1, lambda: self.rings.append("writer"), lambda *life: None, fabric=self.fabric
+            "prefill0",
+            1,
+            lambda: self.rings.append("writer"),
+            lambda *life: None,
+            fabric=self.fabric,
         )
         self.target, self.source = allocate(PAGE * PAGES), allocate(PAGE * PAGES)
-        as_array(self.source).reshape(PAGES, PAGE)[:] = np.arange(1, PAGES + 1, dtype=np.uint8)[:, None]
+        as_array(self.source).reshape(PAGES, PAGE)[:] = np.arange(1, PAGES + 1, dtype=np.uint8)[
+            :, None
+        ]
         self.descriptor = self.owner.register([self.target])
         self.writer.register([self.source])
         self.peer = self.writer.connect(self.descriptor, "decode0", 1)
@@ -102,7 +123,11 @@ def test_a_one_sided_revoke_proves_nothing_and_ends_the_write_at_its_next_step()
 @pytest.mark.parametrize(
     ("fault", "progress", "pages"),
     [
-        (Fault("partial", ranges=2), Progress("failed", True, "failed after 2 ranges"), [0, 2, 3, 0, 0, 0, 0, 0]),
+        (
+            Fault("partial", ranges=2),
+            Progress("failed", True, "failed after 2 ranges"),
+            [0, 2, 3, 0, 0, 0, 0, 0],
+        ),
         (Fault("drop_completion"), PENDING, [1, 2, 3, 0, 0, 0, 0, 0]),
         (Fault("delay", steps=4), DONE, [1, 2, 3, 0, 0, 0, 0, 0]),
         (Fault("duplicate_completion", steps=2), DONE, [1, 2, 3, 0, 0, 0, 0, 0]),
@@ -118,7 +143,9 @@ def test_each_fault_leaves_its_trace(fault: Fault, progress: Progress, pages: li
     pair.fabric.inject(fault)
     handle = pair.post([0, 1, 2])
     pair.fabric.run()
-    assert pair.writer.poll(handle) == progress and pair.pages == pages and not pair.fabric.under_way
+    assert (
+        pair.writer.poll(handle) == progress and pair.pages == pages and not pair.fabric.under_way
+    )
     assert len(pair.rings) == {"drop_completion": 0, "duplicate_completion": 2}.get(fault.kind, 1)
 
 

@@ -39,7 +39,10 @@ def test_a_write_under_way_fails_with_its_abort_and_drains_by_the_thread_s_word(
 def test_what_ended_as_it_was_posted_wakes_whoever_waits_for_it() -> None:
     writes, rings = table()
     assert writes.poll(writes.add_ended(TAG)) == DONE and len(rings) == 1
-    assert writes.poll(writes.add_ended(TAG, "refused")) == Progress("failed", True, "refused") and len(rings) == 2
+    assert (
+        writes.poll(writes.add_ended(TAG, "refused")) == Progress("failed", True, "refused")
+        and len(rings) == 2
+    )
 
 
 def test_the_first_reason_stays_and_drained_is_never_taken_back() -> None:
@@ -88,7 +91,10 @@ def test_a_write_of_several_parts_has_drained_when_the_last_of_them_is_let_go() 
     assert not writes.poll(write.handle).drained and len(rings) == 1
     write.holds = 0
     writes.fail(write, "late")
-    assert writes.poll(write.handle) == Progress("failed", True, "not placed in time") and len(rings) == 2
+    assert (
+        writes.poll(write.handle) == Progress("failed", True, "not placed in time")
+        and len(rings) == 2
+    )
 
 
 def test_the_end_of_a_transport_fails_what_is_pending_and_proves_nothing_of_what_is_held() -> None:
@@ -98,7 +104,11 @@ def test_the_end_of_a_transport_fails_what_is_pending_and_proves_nothing_of_what
     writes.begin(done)
     writes.release(done)
     writes.fail_all("the transport is closed")
-    assert [writes.poll(write.handle).drained for write in (waiting, held, done)] == [True, False, True]
+    assert [writes.poll(write.handle).drained for write in (waiting, held, done)] == [
+        True,
+        False,
+        True,
+    ]
     assert writes.poll(done.handle) == DONE and len(rings) == 2
     writes.fail_all("the transport is closed", drained=True)
     assert writes.poll(held.handle) == Progress("failed", True, "the transport is closed")

@@ -44,7 +44,9 @@ class Owner:
 
     def __init__(self) -> None:
         self.deaths: list[tuple[str, int]] = []
-        self.transport = ShmTransport("decode0", 1, lambda: None, lambda *life: self.deaths.append(life))
+        self.transport = ShmTransport(
+            "decode0", 1, lambda: None, lambda *life: self.deaths.append(life)
+        )
         self.pool = allocate(NBYTES)
         self.descriptor = self.transport.register([self.pool])
         self.body = descriptors.decode("shm", self.descriptor, wire.Descriptor, "decode0", 1)
@@ -107,7 +109,9 @@ def test_a_wrong_secret_gets_no_file(owner: Owner) -> None:
 
 
 def test_an_owner_s_thread_may_see_the_end_before_it_is_woken(owner: Owner) -> None:
-    """It closed the file that wakes it, which had another owner when it was written to a moment later."""
+    """It closed the file that wakes it, which had another owner when it was written to a moment
+    later.
+    """
     keeper = owner.transport._listener
     assert keeper is not None
     with owner.knock():
@@ -118,7 +122,9 @@ def test_an_owner_s_thread_may_see_the_end_before_it_is_woken(owner: Owner) -> N
 
 
 def test_a_forked_child_that_closes_its_copy_leaves_the_owner_s_thread_asleep(owner: Owner) -> None:
-    """They share the file that wakes it, which nobody read: the thread turned for ever, at the cost of a core."""
+    """They share the file that wakes it, which nobody read: the thread turned for ever, at the cost
+    of a core.
+    """
     keeper = owner.transport._listener
     assert keeper is not None
     os.eventfd_write(keeper._wake, 1)
@@ -161,7 +167,9 @@ def test_a_former_life_that_was_fenced_while_it_wrote_is_over_with_its_bye(owner
 def test_a_writer_that_cannot_take_the_files_is_not_taken_for_dead(
     owner: Owner, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At its limit of open files it closed without a word, and the pages that it was about to write to were reused."""
+    """At its limit of open files it closed without a word, and the pages that it was about to write
+    to were reused.
+    """
 
     def refuse(*given: object) -> None:
         raise OSError(errno.EMFILE, "Too many open files")
@@ -205,10 +213,18 @@ def test_a_pool_keeps_itself_alive_in_every_view() -> None:
         allocate(1 << 60)
 
 
-def test_a_pool_that_the_machine_has_no_memory_for_is_not_begun(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It can be mapped, and was then filled until the kernel killed this process, and others before it."""
-    monkeypatch.setattr(os, "posix_fallocate", lambda *given: pytest.fail("the kernel is asked for the pages"))
-    with pytest.raises(TransportError, match=r"are not free: this machine has \d+: use a smaller pool"):
+def test_a_pool_that_the_machine_has_no_memory_for_is_not_begun(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """It can be mapped, and was then filled until the kernel killed this process, and others before
+    it.
+    """
+    monkeypatch.setattr(
+        os, "posix_fallocate", lambda *given: pytest.fail("the kernel is asked for the pages")
+    )
+    with pytest.raises(
+        TransportError, match=r"are not free: this machine has \d+: use a smaller pool"
+    ):
         allocate(1 << 42)
 
 
@@ -267,7 +283,9 @@ def test_disconnecting_an_instance_does_not_feign_a_death(owner: Owner) -> None:
     assert write(made, owner, one(0, 8)).state == "done"
     older = made.connect(owner.descriptor, "decode0", 1)
     assert made.connect(owner.descriptor, "decode0", 1) is older
-    made.connect(descriptors.encode("shm", msgspec.structs.replace(owner.body, epoch=2)), "decode0", 2)
+    made.connect(
+        descriptors.encode("shm", msgspec.structs.replace(owner.body, epoch=2)), "decode0", 2
+    )
     assert write(made, owner, one(0, 8)).state == "done", "a predecessor may still be draining"
     made.disconnect("decode0", 1)
     assert until(lambda: sockets() <= before), "both ends have closed the connection"
@@ -279,7 +297,9 @@ def test_disconnecting_an_instance_does_not_feign_a_death(owner: Owner) -> None:
 
 def test_close_leaves_no_thread_and_no_file() -> None:
     def mine() -> list[str]:
-        return [thread.name for thread in threading.enumerate() if thread.name.startswith("kvpoll-shm")]
+        return [
+            thread.name for thread in threading.enumerate() if thread.name.startswith("kvpoll-shm")
+        ]
 
     gc.collect()
     before = len(list(Path("/proc/self/fd").iterdir())), mine()

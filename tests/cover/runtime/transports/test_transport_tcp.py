@@ -1,4 +1,6 @@
-"""tcp against peers that are hostile, silent or slow: what is refused changes nothing, and nobody waits for ever."""
+"""tcp against peers that are hostile, silent or slow: what is refused changes nothing, and nobody
+waits for ever.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +53,9 @@ class Owner:
         assert self.transport._receiver is not None
         self.cookie = self.transport._receiver.cookie
         for room in (ROOM, ROOM._replace(attempt=1), Incarnation(9, 0, 1)):
-            self.transport.accept(room, lambda target, nbytes: bool((target + nbytes <= NBYTES).all()))
+            self.transport.accept(
+                room, lambda target, nbytes: bool((target + nbytes <= NBYTES).all())
+            )
 
     @property
     def changed(self) -> int:
@@ -77,7 +81,9 @@ def owner() -> Iterator[Owner]:
 
 
 def test_a_peer_cannot_write_to_the_pages_of_another(owner: Owner) -> None:
-    """With the one secret of the descriptor every peer could write into the pages of every request."""
+    """With the one secret of the descriptor every peer could write into the pages of
+    every request.
+    """
 
     def secret(node: str, room: Incarnation) -> bytes:
         invited = owner.transport.invite(node, room)
@@ -122,8 +128,13 @@ def serves(owner: Owner) -> bool:
     writer, source = transport("prefill9"), allocate(NBYTES)
     as_array(source)[:] = 5
     writer.register([source])
-    handle = writer.post(writer.connect(owner.descriptor, "decode0", 1), one(0, 100), Tag(Incarnation(9, 0, 1), 1))
-    done = until(lambda: writer.poll(handle).state != "pending") and writer.poll(handle).state == "done"
+    handle = writer.post(
+        writer.connect(owner.descriptor, "decode0", 1), one(0, 100), Tag(Incarnation(9, 0, 1), 1)
+    )
+    done = (
+        until(lambda: writer.poll(handle).state != "pending")
+        and writer.poll(handle).state == "done"
+    )
     writer.close()
     return done and owner.changed == 100
 
@@ -136,7 +147,8 @@ def one(at: int, nbytes: int) -> Copies:
 
 
 @pytest.mark.parametrize(
-    "hello", [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 8, b"\0" * 200, b"\0\0\0\5\x95" + b"\xff" * 200]
+    "hello",
+    [b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 8, b"\0" * 200, b"\0\0\0\5\x95" + b"\xff" * 200],
 )
 def test_a_stranger_is_turned_away(owner: Owner, hello: bytes) -> None:
     with owner.knock() as raw:
@@ -146,7 +158,9 @@ def test_a_stranger_is_turned_away(owner: Owner, hello: bytes) -> None:
 
 
 def test_connections_that_say_nothing_keep_no_writer_out(owner: Owner) -> None:
-    """256 of them, without any credential, took all places that an owner had for its prefill ranks."""
+    """256 of them, without any credential, took all places that an owner had for its
+    prefill ranks.
+    """
     silent = [owner.knock() for _ in range(TCP.connections + 8)]
     until(lambda: sum(map(has_ended, silent)) == 8, "those beyond the limit make room")
     assert serves(owner)
@@ -172,7 +186,9 @@ def test_a_long_or_deeply_nested_hello_is_refused(owner: Owner) -> None:
             assert answer(clients.connect(hello)).refusal is not None
 
 
-def test_a_trickle_does_not_extend_the_time_for_a_hello(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_trickle_does_not_extend_the_time_for_a_hello(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(wire, "TCP", TCP._replace(request_s=0.1))
     with owner.greeted() as writer, RawClients(owner.body.port) as clients:
         trickle_until_ended(clients.connect(TCP.request_bytes.to_bytes(4, "little")))
@@ -188,8 +204,14 @@ def test_a_wrong_cookie_is_refused(owner: Owner) -> None:
 
 
 def test_epochs_of_a_writer_do_not_exclude_each_other(owner: Owner) -> None:
-    """A draining predecessor lost its connection, and a successor with an earlier clock was refused."""
-    with owner.greeted(epoch=2) as first, owner.greeted(epoch=3) as second, owner.greeted(epoch=1) as third:
+    """A draining predecessor lost its connection, and a successor with an earlier clock was
+    refused.
+    """
+    with (
+        owner.greeted(epoch=2) as first,
+        owner.greeted(epoch=3) as second,
+        owner.greeted(epoch=1) as third,
+    ):
         assert select.select([first, second, third], [], [], 0)[0] == [], "none is closed"
 
 
@@ -208,16 +230,32 @@ def test_epochs_of_a_writer_do_not_exclude_each_other(owner: Owner) -> None:
         b"\xff" * 200,
         b"\0" * 200,
     ],
-    ids=["behind", "across", "before", "second", "empty", "huge", "overflow", "hello", "length", "ones", "zeros"],
+    ids=[
+        "behind",
+        "across",
+        "before",
+        "second",
+        "empty",
+        "huge",
+        "overflow",
+        "hello",
+        "length",
+        "ones",
+        "zeros",
+    ],
 )
-def test_a_malformed_frame_closes_its_connection_and_changes_nothing(owner: Owner, bad: bytes) -> None:
+def test_a_malformed_frame_closes_its_connection_and_changes_nothing(
+    owner: Owner, bad: bytes
+) -> None:
     raw = owner.greeted()
     raw.sendall(bad + b"\xee" * 64)
     assert is_closed(raw)
     assert owner.changed == 0 and serves(owner)
 
 
-def test_a_writer_that_vanishes_in_the_middle_of_a_frame_leaves_only_what_it_sent(owner: Owner) -> None:
+def test_a_writer_that_vanishes_in_the_middle_of_a_frame_leaves_only_what_it_sent(
+    owner: Owner,
+) -> None:
     raw = owner.greeted()
     raw.sendall(frame((0, 100)) + b"\xee" * 60)
     assert until(lambda: owner.changed == 60)
@@ -231,7 +269,9 @@ def test_a_writer_that_vanishes_in_the_middle_of_a_frame_leaves_only_what_it_sen
 def test_no_bytes_make_the_reader_of_answers_raise_anything_but_a_value_error(data: bytes) -> None:
     for start in (b"", b"\5\0\0\0", b"\3\0\0\0\x92\xc0"):
         with contextlib.suppress(ValueError):
-            assert all(isinstance(each, wire.Answer) for each in wire.answers(bytearray(start + data)))
+            assert all(
+                isinstance(each, wire.Answer) for each in wire.answers(bytearray(start + data))
+            )
 
 
 @pytest.mark.parametrize(
@@ -245,8 +285,8 @@ def test_no_bytes_make_the_reader_of_answers_raise_anything_but_a_value_error(da
 def test_without_a_file_or_a_thread_a_write_fails_and_drains_and_the_next_one_is_done(
     owner: Owner, monkeypatch: pytest.MonkeyPatch, missing: str, error: Exception
 ) -> None:
-    """It stayed queued, though nobody knew of it, and was done later; or it never drained, or all that came after it
-    waited for a thread that had not begun.
+    """It stayed queued, though nobody knew of it, and was done later; or it never drained, or all
+    that came after it waited for a thread that had not begun.
     """
 
     def refuse(*given: object, **named: object) -> None:
@@ -269,7 +309,9 @@ def test_a_write_to_an_owner_that_advertises_no_host_name_drains(owner: Owner) -
     """Prefill's pages never came back, and decode waited for its word."""
     writer, body = transport("prefill0"), msgspec.structs.replace(owner.body, host="\u00e9" * 70)
     writer.register([allocate(NBYTES)])
-    handle = writer.post(writer.connect(descriptors.encode("tcp", body), "decode0", 1), one(0, 8), Tag(ROOM, 1))
+    handle = writer.post(
+        writer.connect(descriptors.encode("tcp", body), "decode0", 1), one(0, 8), Tag(ROOM, 1)
+    )
     assert until(lambda: writer.poll(handle).drained) and writer.poll(handle).state == "failed"
     writer.close()
 
@@ -297,7 +339,12 @@ def test_a_writer_reaches_the_pages_that_were_published_to_it_and_no_others(owne
     layout = Layout((0, 1), pages=8, page_tokens=1, heads=2, head_dim=16, rows=4)
     owner.transport.accept(ROOM, Published(layout, (5, 2, 3), row=1))
     plane, page = layout.plane_bytes, layout.page_bytes
-    good = [(2 * page, page), (plane + 2 * page, 2 * page), (3 * plane + 5 * page + 8, 8), (layout.row_offset(1), 64)]
+    good = [
+        (2 * page, page),
+        (plane + 2 * page, 2 * page),
+        (3 * plane + 5 * page + 8, 8),
+        (layout.row_offset(1), 64),
+    ]
     raw = owner.greeted()
     raw.sendall(frame(*good) + b"\xee" * sum(nbytes for _, nbytes in good))
     assert answer(raw) == wire.Answer(None, 7)
@@ -323,7 +370,9 @@ def test_a_writer_reaches_the_pages_that_were_published_to_it_and_no_others(owne
 
 
 def test_revoke_fences_a_frame_that_is_half_received(owner: Owner) -> None:
-    """The bytes that are still on their way go into the bin, the connection and its other writes go on."""
+    """The bytes that are still on their way go into the bin, the connection and its other writes go
+    on.
+    """
     raw = owner.greeted()
     raw.sendall(frame((0, 1000)) + b"\xee" * 400)
     assert until(lambda: owner.changed == 400)
@@ -339,8 +388,12 @@ def test_revoke_fences_a_frame_that_is_half_received(owner: Owner) -> None:
     raw.close()
 
 
-def test_what_a_proxy_still_holds_when_it_ends_the_connection_never_enters_revoked_pages(owner: Owner) -> None:
-    """A service mesh resets the writer's connection and delivers a moment later what it had taken from it."""
+def test_what_a_proxy_still_holds_when_it_ends_the_connection_never_enters_revoked_pages(
+    owner: Owner,
+) -> None:
+    """A service mesh resets the writer's connection and delivers a moment later what it had taken
+    from it.
+    """
     listener = socket.create_server(("127.0.0.1", 0))
     body = msgspec.structs.replace(owner.body, port=listener.getsockname()[1])
     writer, source = transport("prefill0"), allocate(NBYTES)
@@ -365,7 +418,9 @@ def test_what_a_proxy_still_holds_when_it_ends_the_connection_never_enters_revok
     writer.close()
 
 
-def test_a_newer_connection_of_a_writer_is_welcomed_only_after_the_older_one_has_ended(owner: Owner) -> None:
+def test_a_newer_connection_of_a_writer_is_welcomed_only_after_the_older_one_has_ended(
+    owner: Owner,
+) -> None:
     """Else two threads would place for one writer, in no order."""
     older = owner.greeted()
     older.sendall(frame((0, 1000)) + b"\xee" * 400)
@@ -379,12 +434,18 @@ def test_a_newer_connection_of_a_writer_is_welcomed_only_after_the_older_one_has
     newer.close()
 
 
-def test_two_writers_of_one_name_and_epoch_do_not_end_each_other_s_connections(owner: Owner) -> None:
-    """Each was taken for the other one that had come again, so that neither finished a long write."""
+def test_two_writers_of_one_name_and_epoch_do_not_end_each_other_s_connections(
+    owner: Owner,
+) -> None:
+    """Each was taken for the other one that had come again, so that neither finished a
+    long write.
+    """
     writers = [transport("prefill0") for _ in range(2)]
 
     def write(writer: TcpTransport) -> Progress:
-        handle = writer.post(writer.connect(owner.descriptor, "decode0", 1), one(0, 8), Tag(ROOM, 1))
+        handle = writer.post(
+            writer.connect(owner.descriptor, "decode0", 1), one(0, 8), Tag(ROOM, 1)
+        )
         assert until(lambda: writer.poll(handle).drained)
         return writer.poll(handle)
 
@@ -402,7 +463,9 @@ def test_two_writers_of_one_name_and_epoch_do_not_end_each_other_s_connections(o
 def test_a_long_write_ends_when_both_of_its_connections_are_through(
     owner: Owner, monkeypatch: pytest.MonkeyPatch, is_cut: bool
 ) -> None:
-    """The second connection is held with one frame of sixteen, while the first carries the others or is cut."""
+    """The second connection is held with one frame of sixteen, while the first carries the others
+    or is cut.
+    """
     monkeypatch.setattr(memcpy, "compiled", None)  # native code cannot be held between two frames
     monkeypatch.setattr(tcp, "FRAME_BYTES", NBYTES // 16)
     monkeypatch.setattr(tcp, "LONG_FRAME_BYTES", NBYTES // 16)
@@ -427,9 +490,17 @@ def test_a_long_write_ends_when_both_of_its_connections_are_through(
     assert writer.poll(handle)[:2] == ("failed" if is_cut else "pending", False)
     may_send.set()
     assert until(lambda: writer.poll(handle).drained)
-    assert (writer.poll(handle) == DONE) == np.array_equal(as_array(source), as_array(owner.pool)) == (not is_cut)
+    assert (
+        (writer.poll(handle) == DONE)
+        == np.array_equal(as_array(source), as_array(owner.pool))
+        == (not is_cut)
+    )
     writer.close()
-    assert not [thread for thread in threading.enumerate() if thread.name.startswith("kvpoll-tcp-to-decode0")]
+    assert not [
+        thread
+        for thread in threading.enumerate()
+        if thread.name.startswith("kvpoll-tcp-to-decode0")
+    ]
 
 
 # --- silence --------------------------------------------------------------------------------------
@@ -442,7 +513,10 @@ class SilentOwner:
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.connections: list[socket.socket] = []
         self.descriptor = descriptors.encode(
-            "tcp", wire.Descriptor("decode0", 1, "127.0.0.1", self.listener.getsockname()[1], b"A" * 32, [NBYTES])
+            "tcp",
+            wire.Descriptor(
+                "decode0", 1, "127.0.0.1", self.listener.getsockname()[1], b"A" * 32, [NBYTES]
+            ),
         )
         self.welcomes = threading.Semaphore(0)
         self.greeted = 0
@@ -482,7 +556,9 @@ def writer_to(silent: SilentOwner) -> tuple[TcpTransport, int]:
     """A writer whose whole memory is posted, and taken up by its thread."""
     writer = transport("prefill0")
     writer.register([allocate(NBYTES)])
-    handle = writer.post(writer.connect(silent.descriptor, "decode0", 1), one(0, NBYTES), Tag(ROOM, 1))
+    handle = writer.post(
+        writer.connect(silent.descriptor, "decode0", 1), one(0, NBYTES), Tag(ROOM, 1)
+    )
     assert until(lambda: len(silent.connections) == 1)
     silent.welcomes.release()
     assert until(lambda: silent.greeted == 1)
@@ -504,14 +580,18 @@ def test_silence_ends_the_connection_and_who_is_let_go_has_no_thread(
     assert until(lambda: writer.poll(handle).drained)
     assert "no progress" in str(writer.poll(handle).reason)
     writer.let_go("decode0")
-    assert until(lambda: "kvpoll-tcp-to-decode0" not in {thread.name for thread in threading.enumerate()})
+    assert until(
+        lambda: "kvpoll-tcp-to-decode0" not in {thread.name for thread in threading.enumerate()}
+    )
     writer.close()
 
 
 def test_an_owner_that_stands_still_keeps_an_aborted_write_for_a_moment_only(
     silent: SilentOwner, short_waits: None
 ) -> None:
-    """Its source pages and aux row are wanted by others, who would wait for as long as a connection may stall."""
+    """Its source pages and aux row are wanted by others, who would wait for as long as a connection
+    may stall.
+    """
     writer, handle = writer_to(silent)
     assert until(silent.has_frame)
     writer.abort(handle)
@@ -524,7 +604,8 @@ def test_an_abort_fails_at_once_and_waits_for_the_owner_s_word(silent: SilentOwn
     assert until(silent.has_frame)
     writer.abort(handle)
     assert writer.poll(handle) == Progress("failed", False, "aborted by its user")
-    silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle + 1)))  # of a write that nobody waits for
+    # of a write that nobody waits for
+    silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle + 1)))
     silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle)))
     assert until(lambda: writer.poll(handle).drained)
     assert writer.peers[0]._answers == {}, "an owner could fill the writer's memory with them"
@@ -543,7 +624,9 @@ def test_an_answer_that_is_none_ends_the_connection(silent: SilentOwner) -> None
     writer, handle = writer_to(silent)
     assert until(silent.has_frame)
     silent.connections[0].sendall(b"HTTP/1.1 400 Bad Request")
-    assert until(lambda: writer.poll(handle).drained) and "malformed response" in str(writer.poll(handle).reason)
+    assert until(lambda: writer.poll(handle).drained) and "malformed response" in str(
+        writer.poll(handle).reason
+    )
     writer.close()
 
 
@@ -553,7 +636,9 @@ def test_close_does_not_wait_for_the_silent(silent: SilentOwner, short_waits: No
     writer.close()
     progress = writer.poll(handle)
     assert progress.state == "failed" and progress.drained, "its thread has ended"
-    assert not [thread for thread in threading.enumerate() if thread.name == "kvpoll-tcp-to-decode0"]
+    assert not [
+        thread for thread in threading.enumerate() if thread.name == "kvpoll-tcp-to-decode0"
+    ]
 
 
 def test_nobody_at_the_address_fails_the_write_with_nothing_sent() -> None:
@@ -578,7 +663,10 @@ def test_it_listens_on_loopback_only_unless_told_otherwise(owner: Owner) -> None
 
 
 def test_a_taken_port_and_a_strange_address_are_one_line(owner: Owner) -> None:
-    for options, words in (({"port": owner.body.port}, "in use"), ({"host": "192.0.2.1"}, "cannot listen")):
+    for options, words in (
+        ({"port": owner.body.port}, "in use"),
+        ({"host": "192.0.2.1"}, "cannot listen"),
+    ):
         late = transport("decode1", **options)
         with pytest.raises(TransportError, match=words) as error:
             late.register([allocate(8)])
@@ -604,17 +692,25 @@ def test_one_descriptor_is_one_peer_until_its_instance_is_disconnected(owner: Ow
     assert writer.connect(owner.descriptor, "decode0", 1) is peer
     writer.disconnect("decode0", 1)
     progress = writer.poll(writer.post(peer, one(0, 8), Tag(ROOM, 1)))
-    assert progress.state == "failed" and progress.drained and "was disconnected" in str(progress.reason)
+    assert (
+        progress.state == "failed"
+        and progress.drained
+        and "was disconnected" in str(progress.reason)
+    )
     assert writer.peers == [successor]
     writer.close()
 
 
-def test_a_full_queue_fails_the_write_and_blocks_nobody(silent: SilentOwner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_queue_fails_the_write_and_blocks_nobody(
+    silent: SilentOwner, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("kvpoll.runtime.transports.writing.writer_thread.QUEUE_MAX", 3)
     writer = transport("prefill0")
     writer.register([allocate(NBYTES)])
-    peer = writer.connect(silent.descriptor, "decode0", 1)  # it is not welcomed, so nothing leaves the queue
-    handles = [writer.post(peer, one(0, 8), Tag(ROOM, n)) for n in range(5)]  # of which the thread may have one
+    # it is not welcomed, so nothing leaves the queue
+    peer = writer.connect(silent.descriptor, "decode0", 1)
+    # of which the thread may have one
+    handles = [writer.post(peer, one(0, 8), Tag(ROOM, n)) for n in range(5)]
     assert [writer.poll(handle).state for handle in handles[:3]] == ["pending"] * 3
     assert writer.poll(handles[-1]).state == "failed"
     assert "queued" in str(writer.poll(handles[-1]).reason) and writer.poll(handles[-1]).drained

@@ -1,4 +1,6 @@
-"""Plans that native code checks, expands and moves in one call, beside the Python plans that they replace."""
+"""Plans that native code checks, expands and moves in one call, beside the Python plans that they
+replace.
+"""
 
 import socket
 import threading
@@ -19,7 +21,9 @@ from kvpoll.runtime.transports.plans.whole import WholePlan, planned
 from kvpoll.runtime.transports.tcp import owner as tcp_owner
 from kvpoll.spec.vocabulary import Incarnation
 
-pytestmark = pytest.mark.skipif(memcpy.compiled is None, reason="install gcc and python3-dev, then kvpoll again")
+pytestmark = pytest.mark.skipif(
+    memcpy.compiled is None, reason="install gcc and python3-dev, then kvpoll again"
+)
 ROOM = Incarnation(2**64 - 1, 3, 5)
 NOTHING = copies_of([])
 
@@ -33,7 +37,9 @@ def connected() -> Iterator[tuple[socket.socket, socket.socket]]:
 
 
 def send(plan: WholePlan, connection: socket.socket, limits: tuple[int, int], stop: bool = False):
-    return plan.send(connection, msgspec.msgpack.encode(ROOM), 1, limits, b"", 0, False, bytearray([stop]))
+    return plan.send(
+        connection, msgspec.msgpack.encode(ROOM), 1, limits, b"", 0, False, bytearray([stop])
+    )
 
 
 @st.composite
@@ -52,7 +58,9 @@ def grids(draw) -> CompactCopies:
 
 
 @given(
-    grids() | disjoint_copies().map(lambda copies: CompactCopies([], copies)), st.integers(1, 5), st.integers(40, 700)
+    grids() | disjoint_copies().map(lambda copies: CompactCopies([], copies)),
+    st.integers(1, 5),
+    st.integers(40, 700),
 )
 def test_it_refuses_copies_and_sends_the_same_bytes_as_python(copies, ranges_max, bytes_max):
     source, copied, received = Memory(seed=1), Memory(seed=None), np.zeros(WHOLE, np.uint8)
@@ -69,8 +77,12 @@ def test_it_refuses_copies_and_sends_the_same_bytes_as_python(copies, ranges_max
         sent = send(plan, ours, (ranges_max, bytes_max))
         assert not list(plan.until_taken()) and not len(sent.nbytes) and sent.error is None
         for number in range(1, sent.frames + 1):
-            frame = msgspec.msgpack.decode(theirs.recv(int.from_bytes(theirs.recv(4), "little")), type=tcp_owner.Frame)
-            targets, lengths = (np.frombuffer(each, np.int64) for each in (frame.target, frame.nbytes))
+            frame = msgspec.msgpack.decode(
+                theirs.recv(int.from_bytes(theirs.recv(4), "little")), type=tcp_owner.Frame
+            )
+            targets, lengths = (
+                np.frombuffer(each, np.int64) for each in (frame.target, frame.nbytes)
+            )
             assert (frame.number, frame.room) == (number, ROOM)
             assert len(lengths) <= ranges_max and lengths.sum() <= bytes_max
             spaces[1].regions_of("target", targets, lengths)
@@ -89,7 +101,9 @@ def test_numbers_that_overflow_are_not_accepted(field):
 
 
 def endless() -> tuple[WholePlan, Space, np.ndarray]:
-    """A plan of 64 TiB, which copies one half of 2 MiB to the other again and again; its space and memory."""
+    """A plan of 64 TiB, which copies one half of 2 MiB to the other again and again; its space and
+    memory.
+    """
     memory, zeros = np.zeros(2 << 20, np.uint8), np.zeros(1 << 13, np.int64)
     memory[: 1 << 20] = 1
     space = Space([len(memory)], [memory.ctypes.data])
@@ -101,7 +115,9 @@ def endless() -> tuple[WholePlan, Space, np.ndarray]:
 def test_a_copy_can_be_ended_from_another_thread(how):
     (plan, space, memory), stop, found = endless(), bytearray(1), []
     with connected() as (ours, theirs):
-        thread = threading.Thread(target=lambda: found.append(plan.copy(space, ours, stop)), daemon=True)
+        thread = threading.Thread(
+            target=lambda: found.append(plan.copy(space, ours, stop)), daemon=True
+        )
         thread.start()
         while not memory[-1]:
             thread.join(0.001)
@@ -114,7 +130,9 @@ def test_sending_ends_at_a_stop_a_refusal_a_stall_or_an_error():
     plan, _, _memory = endless()
     with connected() as (ours, theirs):
         assert send(plan, ours, (1, 100), stop=True).frames == 0
-        answers = tcp_owner.pack(tcp_owner.Answer(None, 7)) + tcp_owner.pack(tcp_owner.Answer("revoked", 8))
+        answers = tcp_owner.pack(tcp_owner.Answer(None, 7)) + tcp_owner.pack(
+            tcp_owner.Answer("revoked", 8)
+        )
         theirs.sendall(answers)
         assert send(plan, ours, (1, 100))[:2] == (1, answers)
         stalled = send(plan, ours, (64, 64 << 20))

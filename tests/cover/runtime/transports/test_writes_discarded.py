@@ -44,7 +44,9 @@ def send(decode: Any, node: str, data: bytes, secret: bytes | None = None) -> No
 
 
 def counted(endpoint: Any) -> dict[str, float]:
-    [family] = [each for each in endpoint.metrics.collect() if each.name == "kvpoll_writes_discarded"]
+    [family] = [
+        each for each in endpoint.metrics.collect() if each.name == "kvpoll_writes_discarded"
+    ]
     return {sample.labels["reason"]: sample.value for sample in family.samples if sample.value}
 
 
@@ -66,13 +68,21 @@ def logged(caplog: pytest.LogCaptureFixture, event: str, *fields: str) -> list[t
     ],
 )
 def test_each_is_counted_and_the_first_is_logged(
-    decode: Any, caplog: pytest.LogCaptureFixture, reason: str, level: str, node: str, room: int | None, data: bytes
+    decode: Any,
+    caplog: pytest.LogCaptureFixture,
+    reason: str,
+    level: str,
+    node: str,
+    room: int | None,
+    data: bytes,
 ) -> None:
     caplog.set_level(logging.INFO, "kvpoll.runtime")
     for _ in range(3):
         send(decode, node, data, bytes(32) if reason == "not_admitted" else None)
     assert counted(decode) == {reason: 3}
-    assert logged(caplog, "write_discarded", "reason", "peer", "room") == [(level, reason, node, room)]
+    assert logged(caplog, "write_discarded", "reason", "peer", "room") == [
+        (level, reason, node, room)
+    ]
     assert decode.health()["defects"] == []
 
 

@@ -10,12 +10,26 @@ import pytest
 from kvpoll.sim.campaigns.seed_store import FORMAT_VERSION, read_store
 from kvpoll.spec.source import BadInput
 
-OLD = {"spec": "a", "simulator": "a", "scenario": "my run a", "profile": "reference", "hostile_s": 4, "faults": "all"}
+OLD = {
+    "spec": "a",
+    "simulator": "a",
+    "scenario": "my run a",
+    "profile": "reference",
+    "hostile_s": 4,
+    "faults": "all",
+}
 NEW = OLD | {"simulator": "b"}
 
 
 def result(seed: int) -> dict[str, Any]:
-    return {"seed": seed, "verdict": "holds", "violations": [], "faults": [], "failed_by_first_cause": {}, "repeat": ""}
+    return {
+        "seed": seed,
+        "verdict": "holds",
+        "violations": [],
+        "faults": [],
+        "failed_by_first_cause": {},
+        "repeat": "",
+    }
 
 
 def lines(*records: dict[str, Any]) -> bytes:
@@ -31,13 +45,26 @@ def test_the_simulator_that_wrote_a_store_continues_it() -> None:
 
 
 @pytest.mark.parametrize(
-    "change", [{"simulator": "b"}, {"spec": "b"}, {"scenario": "my run b"}, {"scenario": "my run b", "hostile_s": 5}]
+    "change",
+    [
+        {"simulator": "b"},
+        {"spec": "b"},
+        {"scenario": "my run b"},
+        {"scenario": "my run b", "hostile_s": 5},
+    ],
 )
 def test_another_version_starts_a_section_and_keeps_the_old_one(change: dict[str, Any]) -> None:
     store = read_store(FORMAT_1, "s", OLD | change)
     [earlier] = store.earlier
-    assert (earlier.identity, earlier.results, earlier.differences(OLD | change)) == (OLD, {0: result(0)}, [*change])
-    assert (store.current.results, store.header) == ({}, {"kvpoll_seeds": FORMAT_VERSION, **OLD, **change})
+    assert (earlier.identity, earlier.results, earlier.differences(OLD | change)) == (
+        OLD,
+        {0: result(0)},
+        [*change],
+    )
+    assert (store.current.results, store.header) == (
+        {},
+        {"kvpoll_seeds": FORMAT_VERSION, **OLD, **change},
+    )
 
 
 def test_returning_to_an_earlier_simulator_continues_its_section() -> None:
@@ -45,7 +72,11 @@ def test_returning_to_an_earlier_simulator_continues_its_section() -> None:
     header = read_store(text, "s", OLD).header
     assert header is not None
     store = read_store(text + lines(header, result(2)), "s", OLD)
-    assert ([*store.current.results], [[*each.results] for each in store.earlier], store.header) == (
+    assert (
+        [*store.current.results],
+        [[*each.results] for each in store.earlier],
+        store.header,
+    ) == (
         [0, 2],
         [[1]],
         None,
@@ -53,7 +84,13 @@ def test_returning_to_an_earlier_simulator_continues_its_section() -> None:
 
 
 @pytest.mark.parametrize(
-    "identity", [NEW | {"profile": "x"}, NEW | {"faults": "none"}, NEW | {"scenario": "my a"}, OLD | {"hostile_s": 5}]
+    "identity",
+    [
+        NEW | {"profile": "x"},
+        NEW | {"faults": "none"},
+        NEW | {"scenario": "my a"},
+        OLD | {"hostile_s": 5},
+    ],
 )
 def test_another_command_line_is_refused(identity: dict[str, Any]) -> None:
     with pytest.raises(BadInput, match=r"^s:1: .*--store"):

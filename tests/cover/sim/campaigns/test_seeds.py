@@ -1,4 +1,6 @@
-"""Many seeds: in several processes, into a store that outlives Ctrl-C, summed by what broke, why, and with which faults."""
+"""Many seeds: in several processes, into a store that outlives Ctrl-C, summed by what broke, why,
+and with which faults.
+"""
 
 from __future__ import annotations
 
@@ -68,7 +70,9 @@ def without_wall(found: dict[str, Any]) -> dict[str, Any]:
 def test_each_seed_has_a_line_and_is_run_once(tell: Any) -> None:
     status, lines, err = tell(*STORED, "--seeds", "3", "--jobs", "2", "--verbose")
     assert (status, err) == (0, "")
-    assert sorted(line.split()[:3] for line in lines[:3]) == [["seed", str(seed), "holds"] for seed in range(3)]
+    assert sorted(line.split()[:3] for line in lines[:3]) == [
+        ["seed", str(seed), "holds"] for seed in range(3)
+    ]
     line = "kvpoll run small.toml --profile reference --seed 0 --seeds 3 --store new/seeds.jsonl"
     assert lines[-3:] == ["every invariant holds in 3 of 3 seeds", "to repeat:", line]
     before = stored()
@@ -81,7 +85,19 @@ def test_each_seed_has_a_line_and_is_run_once(tell: Any) -> None:
 
 
 def test_what_is_kept_of_a_seed_is_what_its_line_prints(tell: Any) -> None:
-    tell("run", "small.toml", "--profile", "sglang-0.5.23", "--swarm", "--seed", "5", "--seeds", "3", "--store", "s")
+    tell(
+        "run",
+        "small.toml",
+        "--profile",
+        "sglang-0.5.23",
+        "--swarm",
+        "--seed",
+        "5",
+        "--seeds",
+        "3",
+        "--store",
+        "s",
+    )
     assert len(stored("s")) == 3
     for record in stored("s"):
         _, [line], _ = tell(*shlex.split(record["repeat"])[1:], "--json")
@@ -89,7 +105,18 @@ def test_what_is_kept_of_a_seed_is_what_its_line_prints(tell: Any) -> None:
 
 
 def test_what_breaks_is_told_with_its_draw_and_summed(tell: Any) -> None:
-    words = ("run", "--minutes", "0.2", "--swarm", "--profile", "sglang-0.5.23", "--seeds", "4", "--store", "s")
+    words = (
+        "run",
+        "--minutes",
+        "0.2",
+        "--swarm",
+        "--profile",
+        "sglang-0.5.23",
+        "--seeds",
+        "4",
+        "--store",
+        "s",
+    )
     status, lines, _ = tell(*words)
     _, [line], _ = tell(*words, "--json")
     found = json.loads(line)
@@ -98,10 +125,14 @@ def test_what_breaks_is_told_with_its_draw_and_summed(tell: Any) -> None:
     assert status == 1 and found["broken"] == sum(map(bool, broken)) >= 2
     for entry in found["by_invariant"]:
         having = [seed for seed, each in enumerate(broken) if entry["invariant"] in each]
-        assert entry["seeds"] == len(having) and entry["repeat"] in [runs[seed]["repeat"] for seed in having]
+        assert entry["seeds"] == len(having) and entry["repeat"] in [
+            runs[seed]["repeat"] for seed in having
+        ]
         assert entry["times"] == sum(broken[seed][entry["invariant"]] for seed in having)
     first = next(run for run in runs if run["violations"])
-    assert f"  {draw_swarm(first['seed'], prepare(Plan()).scenario).line}".partition(":")[0] in "\n".join(lines)
+    assert f"  {draw_swarm(first['seed'], prepare(Plan()).scenario).line}".partition(":")[
+        0
+    ] in "\n".join(lines)
     assert f"  {first['repeat']}" in lines and lines[-1] == first["repeat"]
 
 
@@ -124,17 +155,27 @@ def run_of(seed: int, drawn: dict[str, bool], broken: tuple[str, ...] = ()) -> d
 
 def test_a_kind_of_fault_is_judged_by_the_seeds_with_and_without_it() -> None:
     both, one = {"partition": True, "slow_link": False}, {"slow_link": False}
-    found = summary([run_of(1, both, ("S2", "L1")), run_of(2, one, ("L1",)), run_of(0, {"partition": True})])
+    found = summary(
+        [run_of(1, both, ("S2", "L1")), run_of(2, one, ("L1",)), run_of(0, {"partition": True})]
+    )
     assert found["by_fault"] == [
         {"kind": "partition", "drawn": 2, "fired": 2, "broken_with": 1, "broken_without": 1},
         {"kind": "slow_link", "drawn": 2, "fired": 0, "broken_with": 2, "broken_without": 0},
     ]
-    assert found["by_invariant"][0] == {"invariant": "L1", "seeds": 2, "first_in": 1, "times": 4, "repeat": "line 1"}
+    assert found["by_invariant"][0] == {
+        "invariant": "L1",
+        "seeds": 2,
+        "first_in": 1,
+        "times": 4,
+        "repeat": "line 1",
+    }
     assert found["by_first_cause"] == [{"cause": "left", "requests": 3, "seeds": 3}]
 
 
 def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
-    words = processes.kvpoll("run", "-v", "--minutes", "0.05", "--store", "s.jsonl", "--jobs", "2", "--seeds")
+    words = processes.kvpoll(
+        "run", "-v", "--minutes", "0.05", "--store", "s.jsonl", "--jobs", "2", "--seeds"
+    )
     with processes.Process([*words, "300"], forked=True) as process:
         seen = [process.read_line() for _ in range(3)]
         os.killpg(process.pid, signal.SIGINT)  # as a terminal does: to the workers too
@@ -143,11 +184,18 @@ def test_ctrl_c_keeps_what_is_done_and_the_same_command_goes_on() -> None:
     assert ended.stderr == ""
     done = stored("s.jsonl")
     assert 3 <= len(done) < 300
-    told = {" ".join(line.split()[:2]) for line in [*seen, *out.splitlines()] if line.startswith("seed ")}
+    told = {
+        " ".join(line.split()[:2])
+        for line in [*seen, *out.splitlines()]
+        if line.startswith("seed ")
+    }
     untold = {f"seed {record['seed']}" for record in done} ^ told
     assert len(untold) <= 1, "the signal may come between storing a seed and telling of it"
     line = "kvpoll run main --profile reference --minutes 0.05 --seed 0 --seeds 300 --store s.jsonl"
-    assert out.splitlines()[-2:] == [f"interrupted after {len(done)} of 300 seeds; to resume:", line]
+    assert out.splitlines()[-2:] == [
+        f"interrupted after {len(done)} of 300 seeds; to resume:",
+        line,
+    ]
 
     wanted = max(record["seed"] for record in done) + 2
     again = processes.run([*words, wanted], forked=True)
@@ -168,10 +216,14 @@ def test_without_a_store_an_interrupt_says_that_the_next_call_starts_anew(
     monkeypatch.setattr(Prepared, "run", interrupted)
     status, lines, _ = tell("run", "small.toml", "--seeds", "99", "--jobs", "1", "--verbose")
     assert status == 130 and lines[0].startswith("seed 0 ")
-    assert lines[-2].endswith("of 99 seeds; to start again (add --store FILE to be able to resume):")
+    assert lines[-2].endswith(
+        "of 99 seeds; to start again (add --store FILE to be able to resume):"
+    )
 
 
-def test_an_interrupt_inside_the_process_pool_ends_with_130(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupt_inside_the_process_pool_ends_with_130(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def submit(self: ProcessPoolExecutor, function: Any, seed: int) -> Any:
         with threading.Condition(
             lock := threading.Lock()
@@ -189,7 +241,9 @@ def test_an_interrupt_inside_the_process_pool_ends_with_130(tell: Any, monkeypat
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
 
 
-def test_a_seed_that_crashes_the_simulator_is_told_and_tried_again(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_seed_that_crashes_the_simulator_is_told_and_tried_again(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def broken(self: Prepared, seed: int, **more: Any) -> Any:
         if seed == 1:
             raise KeyError("two\nlines")
@@ -209,14 +263,24 @@ def test_a_seed_that_crashes_the_simulator_is_told_and_tried_again(tell: Any, mo
     assert (status, lines[0]) == (0, "2 seeds already in new/seeds.jsonl")
 
 
-def test_a_process_that_is_killed_is_told_in_one_line(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Prepared, "run", lambda self, seed, **more: os.kill(os.getpid(), signal.SIGKILL))
+def test_a_process_that_is_killed_is_told_in_one_line(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        Prepared, "run", lambda self, seed, **more: os.kill(os.getpid(), signal.SIGKILL)
+    )
     status, lines, err = tell("run", "small.toml", "--seeds", "4")
     cause = "a process was killed from outside (out of memory?)"
-    assert (status, lines, err) == (2, [], f"kvpoll: {cause}: use fewer --jobs; what is in the --store is kept\n")
+    assert (status, lines, err) == (
+        2,
+        [],
+        f"kvpoll: {cause}: use fewer --jobs; what is in the --store is kept\n",
+    )
 
 
-def test_workers_do_not_finalize_the_callers_garbage(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_workers_do_not_finalize_the_callers_garbage(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A closed Ray connection is such garbage, and its destructor crashes in a forked process."""
 
     def garbage() -> None: ...
@@ -267,7 +331,10 @@ def test_seeds_of_another_run_are_refused_and_left_alone(tell: Any) -> None:
 def test_a_file_that_is_no_store_is_refused_and_left_alone(tell: Any, text: str) -> None:
     Path("notes").write_text(text)
     status, _, err = tell("run", "small.toml", "--seeds", "1", "--store", "notes")
-    assert (status, err) == (2, "kvpoll: notes:1: it was not written by `kvpoll run --seeds`; choose another --store\n")
+    assert (status, err) == (
+        2,
+        "kvpoll: notes:1: it was not written by `kvpoll run --seeds`; choose another --store\n",
+    )
     assert Path("notes").read_text() == text
 
 
@@ -276,7 +343,9 @@ def test_a_damaged_line_of_a_store_is_named_and_left_alone(tell: Any) -> None:
     tell(*STORED, "--seeds", "2")
     store = Path("new/seeds.jsonl")
     store.write_bytes(
-        damaged := store.read_bytes().replace(b'{"', b"", 3).replace(b"kvpoll_seeds", b'{"kvpoll_seeds', 1)
+        damaged := store.read_bytes()
+        .replace(b'{"', b"", 3)
+        .replace(b"kvpoll_seeds", b'{"kvpoll_seeds', 1)
     )
     status, _, err = tell(*STORED, "--seeds", "2")
     told = "this line is damaged; remove only this line, and its seed is run again"
@@ -291,7 +360,10 @@ def test_a_full_disk_and_a_device_are_one_line(tell: Any) -> None:
         "kvpoll: /dev/full: cannot be used as a store: it is not a regular file; choose another --store\n",
     )
     status, _, err = tell("run", "small.toml", "--record", "/dev/full")
-    assert (status, err) == (2, "kvpoll: cannot write: No space left on device; free some disk space and retry\n")
+    assert (status, err) == (
+        2,
+        "kvpoll: cannot write: No space left on device; free some disk space and retry\n",
+    )
 
 
 def test_two_commands_cannot_write_into_one_store(tell: Any) -> None:
@@ -299,11 +371,16 @@ def test_two_commands_cannot_write_into_one_store(tell: Any) -> None:
 
     with Path("s.jsonl").open("a") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
-        assert "another kvpoll is writing to it" in tell("run", "small.toml", "--seeds", "1", "--store", "s.jsonl")[2]
+        assert (
+            "another kvpoll is writing to it"
+            in tell("run", "small.toml", "--seeds", "1", "--store", "s.jsonl")[2]
+        )
 
 
 def test_the_code_of_a_rank_belongs_to_the_simulator(tmp_path: Path) -> None:
-    """It did not: results from before a change of statemachine/ranks were summed with those from after it."""
+    """It did not: results from before a change of statemachine/ranks were summed with those from
+    after it.
+    """
     for room in ("spec", "statemachine", "sim"):
         shutil.copytree(HOUSE / room, tmp_path / "house" / room)
     before = simulator_digest(tmp_path / "house")

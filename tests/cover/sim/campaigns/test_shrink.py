@@ -35,7 +35,7 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.engine import EngineShape
 
-# ------------------------------------------------------------------------------------------------- the search
+# --------------------------------------------------------------------------------------- the search
 
 
 class Question:
@@ -61,7 +61,9 @@ READ: dict[str, Scenario] = {}
 
 
 def read_once(document: Document, protocol: Protocol) -> Scenario:
-    """Most of a search without runs is spent on reading candidates, and the examples of a property share many."""
+    """Most of a search without runs is spent on reading candidates, and the examples of a property
+    share many.
+    """
     if (key := repr(document)) not in READ:
         READ[key] = read(document, protocol)
     return READ[key]
@@ -69,7 +71,9 @@ def read_once(document: Document, protocol: Protocol) -> Scenario:
 
 def shrunk(numbers: Iterable[int], fails: Callable[[set[str]], bool]) -> set[str]:
     """The lines of an order that are left of those with these numbers."""
-    question = Question({"order": lines(numbers)}, lambda document: fails({*document.get("order", ())}))
+    question = Question(
+        {"order": lines(numbers)}, lambda document: fails({*document.get("order", ())})
+    )
     with mock.patch("kvpoll.sim.campaigns.shrink.read", read_once):
         found = shrink(cast(Judge, question))
     assert (found.ended, found.crashed, found.tried) == (DONE, 0, len(question.asked))
@@ -89,7 +93,9 @@ def test_what_is_needed_is_found_exactly(parts: set[int], data: st.DataObject) -
 @settings(deadline=None)
 @given(st.sets(st.integers(0, 30), min_size=1), st.integers(1, 7))
 def test_without_any_one_part_it_does_not_fail_any_more(parts: set[int], modulus: int) -> None:
-    """Also where more is not worse: a question that is not monotone still leaves a 1-minimal answer."""
+    """Also where more is not worse: a question that is not monotone still leaves a 1-minimal
+    answer.
+    """
 
     def fails(kept: set[str]) -> bool:
         return sum(int(line[15:]) for line in kept) % modulus == sum(parts) % modulus and bool(kept)
@@ -101,12 +107,21 @@ def test_without_any_one_part_it_does_not_fail_any_more(parts: set[int], modulus
 
 def test_a_fault_less_is_worth_more_requests() -> None:
     """Either a fault or two requests make it fail. The fault goes, whatever else that leaves."""
-    requests = [{"at_s": float(number), "input_tokens": 9000, "output_tokens": 70} for number in range(5)]
-    document = {"workload": {"kind": "requests", "requests": requests}, "fault": [{"kind": "dp_override", "at_s": 2.5}]}
-    question = Question(document, lambda each: bool(each.get("fault")) or len(each["workload"]["requests"]) > 1)
+    requests = [
+        {"at_s": float(number), "input_tokens": 9000, "output_tokens": 70} for number in range(5)
+    ]
+    document = {
+        "workload": {"kind": "requests", "requests": requests},
+        "fault": [{"kind": "dp_override", "at_s": 2.5}],
+    }
+    question = Question(
+        document, lambda each: bool(each.get("fault")) or len(each["workload"]["requests"]) > 1
+    )
     found = shrink(cast(Judge, question)).document
     assert not found.get("fault")
-    assert found["workload"]["requests"] == [{"at_s": 0.0, "input_tokens": 1, "output_tokens": 1}] * 2
+    assert (
+        found["workload"]["requests"] == [{"at_s": 0.0, "input_tokens": 1, "output_tokens": 1}] * 2
+    )
 
 
 def test_one_that_crashes_does_not_count() -> None:
@@ -130,7 +145,7 @@ def test_whatever_ends_it_the_best_so_far_is_kept(budget_s: float, ended: str) -
     assert len(found.document["order"]) == (64 if ended == BUDGET else 32)
 
 
-# ------------------------------------------------------------------------------------------- runs and their text
+# ------------------------------------------------------------------------------ runs and their text
 
 SHAPES = st.builds(
     EngineShape,
@@ -149,7 +164,10 @@ TOPOLOGIES = st.builds(
     load_balance=st.sampled_from(["follow_bootstrap_room", "total_tokens"]),
 ).filter(lambda topology: topology.check() is None)
 REQUESTS = st.lists(
-    st.tuples(st.floats(0, 20), st.integers(1, 9000), st.integers(1, 99), st.none() | st.floats(0, 9)), max_size=9
+    st.tuples(
+        st.floats(0, 20), st.integers(1, 9000), st.integers(1, 99), st.none() | st.floats(0, 9)
+    ),
+    max_size=9,
 )
 TIMINGS = st.builds(Timing, hostile_s=st.floats(0.1, 99), probes=st.integers(0, 9))
 
@@ -161,15 +179,24 @@ def runs(draw: st.DrawFn) -> Run:
     seed = draw(st.integers(0, 99))
     names = draw(st.lists(st.sampled_from(sorted(kinds())), max_size=5))
     faults = tuple(
-        dataclasses.replace(draw_fault(random.Random(f"{seed}/{n}"), kinds()[name], topology, 20.0), id=f"{name}-{n}")
+        dataclasses.replace(
+            draw_fault(random.Random(f"{seed}/{n}"), kinds()[name], topology, 20.0),
+            id=f"{name}-{n}",
+        )
         for n, name in enumerate(names)
     )
     arrivals = [
         Arrival(t, i, o, None, None if stay is None else t + stay)
         for t, i, o, stay in sorted(draw(REQUESTS), key=lambda each: each[0])
     ]
-    changes = draw(st.sampled_from(["", "+dp_lookup=query", "+set-up-overwrites-failed,register_attempts=3"]))
-    story = "".join(letter for letter in draw(st.text(max_size=300)) if letter.isprintable() or letter in " \n\t")
+    changes = draw(
+        st.sampled_from(["", "+dp_lookup=query", "+set-up-overwrites-failed,register_attempts=3"])
+    )
+    story = "".join(
+        letter
+        for letter in draw(st.text(max_size=300))
+        if letter.isprintable() or letter in " \n\t"
+    )
     scenario = Scenario(
         draw(st.text(min_size=1, max_size=40)),
         lambda rng, until_s: arrivals,
@@ -191,10 +218,16 @@ def test_the_text_of_a_run_read_again_is_the_run(run: Run) -> None:
         run.scenario.timing,
         run.scenario.faults,
     )
-    assert (again.title, again.story.split(), again.seed) == (run.scenario.title, run.scenario.story.split(), run.seed)
+    assert (again.title, again.story.split(), again.seed) == (
+        run.scenario.title,
+        run.scenario.story.split(),
+        run.seed,
+    )
     assert again.requests == tuple(run.scenario.workload(random.Random(), 0.0))
     assert again.profile == run.profile.name
-    assert document_of(Run(PROTOCOL, again, run.profile)) | {"story": ""} == document | {"story": ""}
+    assert document_of(Run(PROTOCOL, again, run.profile)) | {"story": ""} == document | {
+        "story": ""
+    }
 
 
 def test_a_document_runs_as_the_scenario_that_it_was_made_from() -> None:
@@ -202,7 +235,10 @@ def test_a_document_runs_as_the_scenario_that_it_was_made_from() -> None:
     profile = scenario.expectations[0].profile
     run = Run(PROTOCOL, scenario, profile, 3)
     written = read(document_of(run) | {"expect": [expected_of(run(), "S7")]}, PROTOCOL)
-    again = [Run(PROTOCOL, written, profile), Run(PROTOCOL, dataclasses.replace(written, seed=1), profile, 2)]
+    again = [
+        Run(PROTOCOL, written, profile),
+        Run(PROTOCOL, dataclasses.replace(written, seed=1), profile, 2),
+    ]
     first, *others = map(_shown, [run, *again])
     assert others == [first] * 2
     [expectation] = written.expectations
@@ -231,7 +267,9 @@ hostile_s = 60
 
 def test_the_client_that_the_file_names_leaves_and_no_other() -> None:
     scenario = parse_scenario(Source("case.toml", LEAVING), PROTOCOL, "case")
-    assert scenario.requests is not None and [request.leaves_at_s for request in scenario.requests] == [None, 1.05, 400]
+    assert scenario.requests is not None and [
+        request.leaves_at_s for request in scenario.requests
+    ] == [None, 1.05, 400]
     outcome = Run(PROTOCOL, scenario, PROTOCOL.profile("reference"))()
     assert (outcome.causes, outcome.succeeded, outcome.violations) == ({"client_left": 1}, 6, {})
 
@@ -239,14 +277,26 @@ def test_the_client_that_the_file_names_leaves_and_no_other() -> None:
 @pytest.mark.parametrize(
     "old, new, told",
     [
-        ("leaves_at_s = 1.05", "leaves_at_s = 0.5", "case.toml:5: leaves_at_s must not be before at_s"),
+        (
+            "leaves_at_s = 1.05",
+            "leaves_at_s = 0.5",
+            "case.toml:5: leaves_at_s must not be before at_s",
+        ),
         (
             "leaves_at_s = 1.05",
             'leaves_at_s = "x"',
             "case.toml:5: `leaves_at_s` must be a non-negative number, got 'x'",
         ),
-        ("[workload]", "seed = 1.5\n[workload]", "case.toml:2: `seed` must be a non-negative integer, got 1.5"),
-        ("[workload]", "seed = -1\n[workload]", "case.toml:2: `seed` must be a non-negative integer, got -1"),
+        (
+            "[workload]",
+            "seed = 1.5\n[workload]",
+            "case.toml:2: `seed` must be a non-negative integer, got 1.5",
+        ),
+        (
+            "[workload]",
+            "seed = -1\n[workload]",
+            "case.toml:2: `seed` must be a non-negative integer, got -1",
+        ),
     ],
 )
 def test_what_is_wrong_with_the_new_keys_is_said(old: str, new: str, told: str) -> None:
@@ -255,11 +305,13 @@ def test_what_is_wrong_with_the_new_keys_is_said(old: str, new: str, told: str) 
     assert str(error.value) == told
 
 
-# ------------------------------------------------------------------------------------------- order on a channel
+# ------------------------------------------------------------------------------- order on a channel
 
 
 def test_a_message_never_overtakes_another_of_its_channel_not_even_by_the_last_bit() -> None:
-    """A stateful test found it: messages that wait for one moment were ordered by how their delays were rounded."""
+    """A stateful test found it: messages that wait for one moment were ordered by how their delays
+    were rounded.
+    """
     stage = Stage()
     network, world = stage.world.network, stage.world
     world.env.run(until=0.1)
@@ -278,7 +330,7 @@ def test_a_message_never_overtakes_another_of_its_channel_not_even_by_the_last_b
     assert sent == list(range(400))
 
 
-# ------------------------------------------------------------------------------------------------ runs made small
+# ---------------------------------------------------------------------------------- runs made small
 
 
 RACES = [
@@ -290,17 +342,22 @@ RACES = [
     ("sglang-26912", "before-sglang-27028", "R1", 10),
     ("sglang-29725", "sglang-0.5.23", "L1", 10),
 ]
-"""Race, profile, invariant, and how many facts of the violating request are enough to tell it; of both requests, where
-they are queued in another order on each decode rank (sglang#21299).
+"""Race, profile, invariant, and how many facts of the violating request are enough to tell it; of
+both requests, where they are queued in another order on each decode rank (sglang#21299).
 """
 
 
 @pytest.mark.parametrize(
     "name, label, invariant, story",
-    [pytest.param(*race, marks=[pytest.mark.slow] * (race[2] not in ("S3", "L4"))) for race in RACES],
+    [
+        pytest.param(*race, marks=[pytest.mark.slow] * (race[2] not in ("S3", "L4")))
+        for race in RACES
+    ],
     ids=[f"{race[0]} {race[2]}" for race in RACES],
 )
-def test_a_known_race_is_told_in_few_steps(name: str, label: str, invariant: str, story: int) -> None:
+def test_a_known_race_is_told_in_few_steps(
+    name: str, label: str, invariant: str, story: int
+) -> None:
     scenario = load_scenario(find(name), PROTOCOL)
     said = scenario.expectation(label)
     assert said is not None
@@ -309,17 +366,20 @@ def test_a_known_race_is_told_in_few_steps(name: str, label: str, invariant: str
     assert (found.ended, found.crashed) == (DONE, 0)
     size = size_of(found.document, judge)
     assert size.story <= story
-    if name == "sglang-26912":  # it needs a request that fills decode, an abort, and messages out of order
+    # it needs a request that fills decode, an abort, and messages out of order
+    if name == "sglang-26912":
         assert (size.faults, size.departures <= 3, size.requests <= 3) == (2, True, True)
     else:
         assert (size.faults <= 1, size.departures, size.requests <= 2) == (True, 0, True)
 
 
-# ---------------------------------------------------------------------------------------------------- the command
+# -------------------------------------------------------------------------------------- the command
 
 
 @pytest.fixture
-def tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Any:
+def tell(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Any:
     monkeypatch.chdir(tmp_path)
 
     def told(*words: str) -> tuple[int, str, str]:
@@ -340,8 +400,12 @@ def test_the_written_scenario_replays_as_it_expects(tell: Any) -> None:
     assert lines[0].startswith("a request moved backwards or out of a final state (S3), at 1.00")
     assert lines[1] == "shrunk to 1 fault, 0 reordered messages, 1 request, 2 ranks"
     assert lines[-1] == f"kvpoll run ./{path} --profile before-sglang-24772 --seed 0"
-    assert path.read_text().startswith("# Written by `kvpoll shrink`, from\n#   kvpoll run sglang-24772 --profile")
-    assert "\nformat = 3\n" in path.read_text(), "without it the file is read as one of an earlier release"
+    assert path.read_text().startswith(
+        "# Written by `kvpoll shrink`, from\n#   kvpoll run sglang-24772 --profile"
+    )
+    assert "\nformat = 3\n" in path.read_text(), (
+        "without it the file is read as one of an earlier release"
+    )
     status, out, _ = tell(*shlex.split(lines[-1])[1:])
     assert (status, f"exactly as {path.stem} expects" in out) == (1, True)
     status, out, _ = tell("reproduce", str(path))
@@ -367,20 +431,30 @@ def test_what_was_set_is_kept_in_the_label(tell: Any) -> None:
     run = ("sglang-29725", "--profile", "sglang-0.5.23", "--set", "dp_lookup=query")
     status, out, _ = tell("shrink", *run, "--out", "x.toml")
     line = out.splitlines()[-1]
-    assert (status, line) == (0, "kvpoll run ./x.toml --profile sglang-0.5.23+dp_lookup=query --seed 0")
+    assert (status, line) == (
+        0,
+        "kvpoll run ./x.toml --profile sglang-0.5.23+dp_lookup=query --seed 0",
+    )
     assert tell(*shlex.split(line)[1:])[0] == 1
 
 
 @pytest.mark.slow
-def test_faults_that_a_seed_drew_become_faults_of_the_file(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = mock.Mock(monotonic=itertools.count(0, 0.5).__next__)  # the budget counts runs, whatever the machine's load
+def test_faults_that_a_seed_drew_become_faults_of_the_file(
+    tell: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # the budget counts runs, whatever the machine's load
+    clock = mock.Mock(monotonic=itertools.count(0, 0.5).__next__)
     monkeypatch.setattr("kvpoll.sim.campaigns.shrink.time", clock)
-    status, out, _ = tell("shrink", "--minutes", "0.3", "--profile", "sglang-0.5.23", "--budget", "9", "--json")
+    status, out, _ = tell(
+        "shrink", "--minutes", "0.3", "--profile", "sglang-0.5.23", "--budget", "9", "--json"
+    )
     said = json.loads(out)
     assert status == 0
     assert said["before"]["faults"] == 36
     assert said["after"]["faults"] < 26
-    assert len(tomllib.loads(Path(said["scenario"]).read_text())["fault"]) == said["after"]["faults"]
+    assert (
+        len(tomllib.loads(Path(said["scenario"]).read_text())["fault"]) == said["after"]["faults"]
+    )
     assert tell(*shlex.split(said["repeat"])[1:])[0] == 1
 
 
@@ -406,7 +480,10 @@ WRONG = [
     (["happy"], f"nothing to shrink: every invariant holds in {HOLDS}"),
     (["happy", "--invariant", "S3"], f"nothing to shrink: S3 holds in {HOLDS}"),
     (["happy", "--invariant", "s3"], "--invariant: unknown invariant 's3' (did you mean 'S3'?)"),
-    (["kvpoll run happy", "--seed", "3"], "--seed cannot be combined with a quoted command or a trace"),
+    (
+        ["kvpoll run happy", "--seed", "3"],
+        "--seed cannot be combined with a quoted command or a trace",
+    ),
     (["kvpoll run happy --sed 3"], "shrink: cannot repeat 'kvpoll run happy --sed 3'"),
     (
         ["t.jsonl"],
@@ -420,7 +497,9 @@ WRONG = [
 
 
 @pytest.mark.parametrize("words, told", WRONG, ids=[" ".join(words) for words, _ in WRONG])
-def test_what_cannot_be_shrunk_is_one_line_and_status_2(tell: Any, words: list[str], told: str) -> None:
+def test_what_cannot_be_shrunk_is_one_line_and_status_2(
+    tell: Any, words: list[str], told: str
+) -> None:
     Path("t.jsonl").write_text('{"kvpoll_trace": 1}\n')
     Path("u.jsonl").write_text("{}\n")
     status, out, err = tell("shrink", *words)

@@ -1,4 +1,6 @@
-"""Swarm draws: which kinds of fault exist, how many, how strong; always the same for a seed, always in range."""
+"""Swarm draws: which kinds of fault exist, how many, how strong; always the same for a seed, always
+in range.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +48,7 @@ def of_kind(draw: Swarm, kind: str) -> list[Fault]:
     return [fault for fault in draw.faults if fault.kind.name == kind]
 
 
-# ---------------------------------------------------------------------------------------------- which kinds
+# -------------------------------------------------------------------------------------- which kinds
 
 
 def test_a_seed_always_draws_the_same_and_another_seed_something_else() -> None:
@@ -70,30 +72,43 @@ def test_every_kind_is_in_about_as_often_as_it_is_out() -> None:
 def test_two_kinds_are_often_seen_without_each_other() -> None:
     """The point of it: what one kind hides shows where it is missing."""
     for one, other in (("rank_crash", "write_late"), ("partition", "room_reuse")):
-        seen = Counter(tuple(bool(of_kind(draw, kind)) for kind in (one, other)) for draw in draws())
-        assert min(seen[pair] for pair in ((True, False), (False, True), (True, True), (False, False))) > 20
+        seen = Counter(
+            tuple(bool(of_kind(draw, kind)) for kind in (one, other)) for draw in draws()
+        )
+        assert (
+            min(seen[pair] for pair in ((True, False), (False, True), (True, True), (False, False)))
+            > 20
+        )
 
 
-def test_a_kind_that_leaves_the_vocabulary_changes_no_draw_of_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_kind_that_leaves_the_vocabulary_changes_no_draw_of_the_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     rest = {name: kind for name, kind in kinds().items() if name != "abort_storm"}
     monkeypatch.setattr("kvpoll.sim.inputs.faults.kinds", lambda: rest)
     for seed in range(50):
         if len(draws()[seed].picks) > 1:
-            faults = tuple(fault for fault in draws()[seed].faults if fault.kind.name != "abort_storm")
+            faults = tuple(
+                fault for fault in draws()[seed].faults if fault.kind.name != "abort_storm"
+            )
             assert draw_swarm(seed, SCENARIO).faults == faults
 
 
-# ------------------------------------------------------------------------------------- how many, how strong
+# ----------------------------------------------------------------------------- how many, how strong
 
 
 def test_each_pick_is_that_many_faults_with_names_of_their_own() -> None:
     for draw in draws():
-        assert Counter(fault.kind.name for fault in draw.faults) == {pick.kind: pick.number for pick in draw.picks}
+        assert Counter(fault.kind.name for fault in draw.faults) == {
+            pick.kind: pick.number for pick in draw.picks
+        }
         assert len({fault.id for fault in draw.faults}) == len(draw.faults)
         assert all(fault.kind is kinds()[fault.kind.name] for fault in draw.faults)
     numbers = Counter(pick.number for draw in draws() for pick in draw.picks)
     assert numbers.keys() == set(NUMBERS) and numbers[1] > numbers[2] > numbers[3] > 100
-    assert {pick.number for draw in draws() for pick in draw.picks if pick.kind == "bootstrap_late"} == {1}
+    assert {
+        pick.number for draw in draws() for pick in draw.picks if pick.kind == "bootstrap_late"
+    } == {1}
 
 
 @given(st.integers())
@@ -113,7 +128,11 @@ def test_a_strength_is_a_third_of_each_range() -> None:
     for draw in draws():
         for pick in draw.picks:
             faults = of_kind(draw, pick.kind)
-            values = {"abort_storm": "share", "allocation_failure": "count", "clock_offset": "offset_s"}
+            values = {
+                "abort_storm": "share",
+                "allocation_failure": "count",
+                "clock_offset": "offset_s",
+            }
             if pick.kind in values:
                 named = [fault.parameters[values[pick.kind]] for fault in faults]
                 seen.setdefault((pick.kind, pick.strength), []).extend(named)
@@ -136,7 +155,11 @@ def test_a_strength_is_a_third_of_each_range() -> None:
 
 
 def test_moments_are_drawn_from_their_whole_range() -> None:
-    weak = [of_kind(draw, "client_abort") for draw in draws() if Pick("client_abort", 1, "weak") in draw.picks]
+    weak = [
+        of_kind(draw, "client_abort")
+        for draw in draws()
+        if Pick("client_abort", 1, "weak") in draw.picks
+    ]
     after = [fault.parameters["after_s"] for faults in weak for fault in faults]
     assert min(after) < 0.2 and max(after) > 0.8 and "after_s" in MOMENTS
 
@@ -146,7 +169,7 @@ def test_the_line_says_what_was_drawn() -> None:
     assert Swarm(picks, (), 26).line == "kinds 2 of 26: abort_storm x2 strong, slow_link weak"
 
 
-# ------------------------------------------------------------------------ several faults of one kind at a time
+# ------------------------------------------------------------- several faults of one kind at a time
 
 
 def overlapping(injector: Injector, kind: str, **parameters: Any) -> list[Fault]:
@@ -164,7 +187,9 @@ def test_two_of_a_kind_may_end_in_any_order(order: tuple[int, int]) -> None:
     request = router.submit("r", 600, 4)
     kept = {
         "room_reuse": lambda: router.reuse_room is not None and router.reuse_room() is not None,
-        "dp_override": lambda: router.override is not None and router.override(request) != request.prefill_dp,
+        "dp_override": lambda: (
+            router.override is not None and router.override(request) != request.prefill_dp
+        ),
         "bootstrap_error": lambda: server.error_share == 1.0,
     }
     for kind, acts in kept.items():
@@ -185,6 +210,9 @@ def test_a_run_with_swarm_shows_the_draw(capsys: pytest.CaptureFixture[str]) -> 
     lines = capsys.readouterr().out.splitlines()
     happy = scenario('[workload]\nkind = "synthetic"\n[timing]\nhostile_s = 30\n')
     drawn = draw_swarm(3, happy).line.partition(":")[0]
-    assert lines[2].startswith(drawn) and lines[-1] == "kvpoll run happy --profile reference --swarm --seed 3"
+    assert (
+        lines[2].startswith(drawn)
+        and lines[-1] == "kvpoll run happy --profile reference --swarm --seed 3"
+    )
     assert main([*words, "--faults", "none"]) == 2
     assert "argument --faults: not allowed with argument --swarm" in capsys.readouterr().err

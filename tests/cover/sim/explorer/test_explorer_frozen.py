@@ -23,12 +23,16 @@ from kvpoll.statemachine.machine import Machine, RoomMachine
 PROTOCOL = load()
 SCENARIOS = ("happy", "sglang-24772", "sglang-25125", "sglang-22901", "bootstrap-double-put")
 """Their faults do not hold on to anything inside a process."""
-PUSH_PROFILES = sorted(name for name, each in PROTOCOL.profiles.items() if each["transfer"] != "pull")
+PUSH_PROFILES = sorted(
+    name for name, each in PROTOCOL.profiles.items() if each["transfer"] != "pull"
+)
 """The ranks of the pull protocol are not frozen: the explorer has its own model of them."""
 
 
 def renew(thing: Any) -> None:
-    """Freeze a thing and thaw it in its place: each object in it gets all that it holds anew, from the value."""
+    """Freeze a thing and thaw it in its place: each object in it gets all that it holds anew, from
+    the value.
+    """
     walk = _Freezing(())
     root = walk.text(thing)
     for each in walk.met:
@@ -44,7 +48,11 @@ class Renewed(sim_cluster.Cluster):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        worldly = {type(each) for each in vars(world).values() if type(each).__module__.startswith("kvpoll.sim.")}
+        worldly = {
+            type(each)
+            for each in vars(world).values()
+            if type(each).__module__.startswith("kvpoll.sim.")
+        }
         share([Machine, RoomMachine, World, Environment, *worldly])
         for t in self.moments:
             world.env.process(self._renew(t))
@@ -67,12 +75,19 @@ def test_a_run_whose_processes_are_frozen_and_thawed_at_random_points_is_the_sam
     def trace() -> list[Any]:
         events: list[Any] = []
         Run(PROTOCOL, scenario, PROTOCOL.profile(profile), collect=events)()
-        return [event._replace(sequence=0) if type(event) is CollectiveEntered else event for event in events]
+        return [
+            event._replace(sequence=0) if type(event) is CollectiveEntered else event
+            for event in events
+        ]
 
     plain = trace()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sys.modules["kvpoll.sim.simulator.run"], "Cluster", Renewed)
-        patch.setattr(Renewed, "moments", tuple(1 + rng.random() * rng.choice((0.05, 1, 30)) for _ in range(20)))
+        patch.setattr(
+            Renewed,
+            "moments",
+            tuple(1 + rng.random() * rng.choice((0.05, 1, 30)) for _ in range(20)),
+        )
         before = Renewed.counted
         assert trace() == plain
         assert Renewed.counted >= before + 60
@@ -96,9 +111,13 @@ def test_what_is_forgotten_is_not_compared() -> None:
 
 
 def test_who_waits_keeps_his_place_however_often_he_is_put_away() -> None:
-    """Two requests that waited for one answer went on in the order of their addresses in memory, which differs by run."""
+    """Two requests that waited for one answer went on in the order of their addresses in memory,
+    which differs by run.
+    """
     things = [Thing({number: None}, {}) for number in range(12)]
     for order in (things, things[::-1]):
         frozen = Frozen([things, dict.fromkeys(order)])
         for _ in range(2):
-            assert [[*thing.rooms] for thing in frozen.thaw()[1]] == [[*thing.rooms] for thing in order]
+            assert [[*thing.rooms] for thing in frozen.thaw()[1]] == [
+                [*thing.rooms] for thing in order
+            ]

@@ -1,4 +1,6 @@
-"""Liveness under weak fairness: small stories, and every small graph against a judge that tries all sets of states."""
+"""Liveness under weak fairness: small stories, and every small graph against a judge that tries all
+sets of states.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ Edge = tuple[int, int, int]
 """State before, move, state after."""
 
 
-def leads_to(graph: Graph, premise: Flags, goal: Flags, allowed: Flags | None = None) -> Lasso | None:
+def leads_to(
+    graph: Graph, premise: Flags, goal: Flags, allowed: Flags | None = None
+) -> Lasso | None:
     """``FairGraph.leads_to`` for a single property; for several, build the ``FairGraph`` once."""
     return FairGraph(graph).leads_to(premise, goal, allowed)
 
@@ -33,20 +37,29 @@ class NotALasso(Exception):
 
 
 def fair_check(
-    graph: Graph, lasso: Lasso, premise: Flags | None = None, goal: Flags | None = None, allowed: Flags | None = None
+    graph: Graph,
+    lasso: Lasso,
+    premise: Flags | None = None,
+    goal: Flags | None = None,
+    allowed: Flags | None = None,
 ) -> bool:
     """True if a lasso is real; otherwise ``NotALasso`` says what is wrong with it.
 
-    Shares nothing with the search above, so that a mistake there cannot excuse itself here. Slow: it reads all edges
-    once for each state of the lasso. What is not given is not checked.
+    Shares nothing with the search above, so that a mistake there cannot excuse itself here. Slow:
+    it reads all edges once for each state of the lasso. What is not given is not checked.
     """
     end = _follow(graph, [lasso.start, *_states_after(lasso.prefix)], lasso.prefix)
     _demand(lasso.start in graph.initial.tolist(), f"state {lasso.start} is not initial")
-    _demand(_follow(graph, [end, *_states_after(lasso.cycle)], lasso.cycle) == end, "the cycle does not close")
+    _demand(
+        _follow(graph, [end, *_states_after(lasso.cycle)], lasso.cycle) == end,
+        "the cycle does not close",
+    )
     _demand(0 <= lasso.since <= len(lasso.prefix), f"the prefix has no step {lasso.since}")
     later = lasso.prefix[lasso.since :] + lasso.cycle
     opened = [lasso.start, *_states_after(lasso.prefix)][lasso.since]
-    _demand(premise is None or bool(premise[opened]), f"the premise does not hold in state {opened}")
+    _demand(
+        premise is None or bool(premise[opened]), f"the premise does not hold in state {opened}"
+    )
     for state in [opened, *_states_after(later)]:
         _demand(goal is None or not goal[state], f"state {state} is a goal")
     for _, move, _ in later:
@@ -73,18 +86,32 @@ def _follow(graph: Graph, states: list[int], steps: list[Step]) -> int:
     return states[-1]
 
 
-def _check_fairness(graph: Graph, states: list[int], cycle: list[Step], allowed: Flags | None) -> None:
-    """Every class that obliges is disabled in one of the cycle's states, or one of its steps is in the cycle."""
+def _check_fairness(
+    graph: Graph, states: list[int], cycle: list[Step], allowed: Flags | None
+) -> None:
+    """Every class that obliges is disabled in one of the cycle's states, or one of its steps is in
+    the cycle.
+    """
     excused = {-1}
     if allowed is not None:
-        excused |= {int(graph.fair_class[move]) for move in range(len(graph.fair_class)) if not allowed[move]}
-    due = set(graph.fair_class.tolist()) - excused - {int(graph.fair_class[move]) for _, move, _ in cycle}
+        excused |= {
+            int(graph.fair_class[move])
+            for move in range(len(graph.fair_class))
+            if not allowed[move]
+        }
+    due = (
+        set(graph.fair_class.tolist())
+        - excused
+        - {int(graph.fair_class[move]) for _, move, _ in cycle}
+    )
     for state in set(states) - set(graph.hasty.tolist()):
         due &= set(graph.fair_class[graph.move[graph.source == state]].tolist())
     _demand(not due, f"classes {sorted(due)} stay enabled and are never taken")
 
 
-def graph_of(states: int, edges: list[Edge], fair_class: list[int], initial: tuple[int, ...] = (0,)) -> Graph:
+def graph_of(
+    states: int, edges: list[Edge], fair_class: list[int], initial: tuple[int, ...] = (0,)
+) -> Graph:
     """A graph from a list of edges."""
     columns = np.array(edges, np.int32).reshape(-1, 3)
     return Graph(
@@ -139,7 +166,9 @@ class TestStories:
         assert lasso.cycle == [(0, 0, 1), (1, 1, 0)]
 
     def test_two_processes_that_must_both_get_their_turn(self) -> None:
-        """Process 0 circles on its own; process 1 would go to the goal, and cannot be starved in 0 or 1."""
+        """Process 0 circles on its own; process 1 would go to the goal, and cannot be starved in 0
+        or 1.
+        """
         circle = [(0, 0, 1), (1, 0, 0)]
         starved = graph_of(3, [*circle, (0, 1, 2), (1, 1, 2)], [0, -1])
         assert leads_to(starved, flags(3, 0), flags(3, 2)) is not None
@@ -153,7 +182,9 @@ class TestStories:
         assert len(lasso.cycle) == 2
 
     def test_the_cycle_calls_on_every_class(self) -> None:
-        """Three petals: each has a class of its own that is enabled in all states, so all must be flown."""
+        """Three petals: each has a class of its own that is enabled in all states, so all must be
+        flown.
+        """
         petals = [(0, 0, 1), (0, 1, 2), (0, 2, 3)]
         home = [(state, move, 0) for state in (1, 2, 3) for move in (0, 1, 2)]
         graph = graph_of(5, petals + home, [0, 1, 2])
@@ -163,7 +194,9 @@ class TestStories:
         assert fair_check(graph, lasso)
 
     def test_a_retry_that_goes_on_for_ever_is_no_excuse_for_a_timer(self) -> None:
-        """Move 0 retries, move 1 answers it, and move 2 is a timer, which waits for the answer but keeps running."""
+        """Move 0 retries, move 1 answers it, and move 2 is a timer, which waits for the answer but
+        keeps running.
+        """
         graph = graph_of(3, [(0, 0, 1), (1, 1, 0), (0, 2, 2)], [0, 1, 2])
 
         def lasso(*patience: int) -> Lasso | None:
@@ -174,7 +207,9 @@ class TestStories:
         assert lasso(0, 0, 0) is not None, "a step that is disabled again and again is not owed"
 
     def test_a_cycle_that_never_lets_a_timer_ring_breaks_a_promise(self) -> None:
-        """Steps 0 and 1 can go round between states 1 and 3; only in state 0 the timer, move 2, gets its turn."""
+        """Steps 0 and 1 can go round between states 1 and 3; only in state 0 the timer, move 2,
+        gets its turn.
+        """
         graph = graph_of(4, [(0, 3, 1), (1, 0, 3), (3, 1, 1), (3, 1, 0), (0, 2, 2)], [0, 1, 2, 3])
         timed = graph._replace(patience=np.array([0, 0, 1, 1]), hurries=np.ones(4, np.bool_))
         lasso = FairGraph(timed).leads_to(flags(4, 0), flags(4, 2))
@@ -202,7 +237,9 @@ class TestStories:
 
     def test_the_shortest_prefix_is_chosen_over_all_premise_states(self) -> None:
         """Premise states 1 (near, then a long way) and 3 (farther, and stuck there at once)."""
-        graph = graph_of(7, [(0, 0, 1), (1, 0, 4), (4, 0, 5), (5, 0, 6), (0, 1, 2), (2, 1, 3)], [0, 1])
+        graph = graph_of(
+            7, [(0, 0, 1), (1, 0, 4), (4, 0, 5), (5, 0, 6), (0, 1, 2), (2, 1, 3)], [0, 1]
+        )
         lasso = leads_to(graph, flags(7, 1, 3), flags(7))
         assert lasso is not None
         assert lasso.prefix == [(0, 1, 2), (2, 1, 3)]
@@ -228,7 +265,9 @@ class TestAllowed:
         assert everything is not None
         assert everything.prefix == [(0, 0, 1), (1, 1, 2)]
         kept = leads_to(graph, flags(4, 1), flags(4, 2), all_but(2, 0))
-        assert kept is None, "move 0 leads to 1 before the premise; from 1 only the fair move 1 is left"
+        assert kept is None, (
+            "move 0 leads to 1 before the premise; from 1 only the fair move 1 is left"
+        )
 
     def test_a_fault_that_may_not_happen_closes_a_way_out(self) -> None:
         graph = graph_of(3, [(0, 0, 1), (0, 1, 2)], [0, -1])
@@ -323,9 +362,13 @@ def questions(draw: st.DrawFn) -> Question:
     states = draw(st.integers(1, 7))
     moves = draw(st.integers(1, 5))
     numbers = st.integers(0, states - 1)
-    ends = st.tuples(numbers, st.integers(0, moves - 1), numbers).filter(lambda edge: edge[0] != edge[2])
+    ends = st.tuples(numbers, st.integers(0, moves - 1), numbers).filter(
+        lambda edge: edge[0] != edge[2]
+    )
     edges = draw(st.lists(ends, max_size=18)) if states > 1 else []
-    fair_class = draw(st.lists(st.sampled_from([-1, 0, 1, 2, 63, 64, 130]), min_size=moves, max_size=moves))
+    fair_class = draw(
+        st.lists(st.sampled_from([-1, 0, 1, 2, 63, 64, 130]), min_size=moves, max_size=moves)
+    )
     initial = draw(st.frozensets(numbers, min_size=1, max_size=2))
     return Question(
         graph_of(states, edges, fair_class, tuple(sorted(initial))),
@@ -337,7 +380,9 @@ def questions(draw: st.DrawFn) -> Question:
 
 
 def distances(starts: dict[int, int], edges: list[Edge]) -> dict[int, int]:
-    """Steps to each state, from states that are so far away already. Slow: settles one state at a time."""
+    """Steps to each state, from states that are so far away already. Slow: settles one state at a
+    time.
+    """
     known, open_ends = dict(starts), deque(starts)
     while open_ends:
         state = open_ends.popleft()
@@ -349,15 +394,21 @@ def distances(starts: dict[int, int], edges: list[Edge]) -> dict[int, int]:
 
 
 def judge(question: Question) -> int | None:
-    """Length of the shortest prefix to a set of states that a fair behaviour can visit for ever; None without one.
+    """Length of the shortest prefix to a set of states that a fair behaviour can visit for ever;
+    None without one.
 
-    Tries every set of states. One serves if each of its states reaches each other one without leaving it.
+    Tries every set of states. One serves if each of its states reaches each other one without
+    leaving it.
     """
     classes = question.graph.fair_class.tolist()
     forbidden = {classes[move] for move in range(len(classes)) if move not in question.allowed}
     from_start = distances(dict.fromkeys(question.graph.initial.tolist(), 0), question.edges)
-    free = [e for e in question.edges if e[1] in question.allowed and not {e[0], e[2]} & question.goal]
-    opened = {state: from_start[state] for state in (question.premise - question.goal) & from_start.keys()}
+    free = [
+        e for e in question.edges if e[1] in question.allowed and not {e[0], e[2]} & question.goal
+    ]
+    opened = {
+        state: from_start[state] for state in (question.premise - question.goal) & from_start.keys()
+    }
     near = distances(opened, free)
     enabled = {s: {classes[m] for a, m, _ in question.edges if a == s} for s in near}
     best: list[int] = []

@@ -1,4 +1,6 @@
-"""Faults as data: every kind begins, really does something, ends, and leaves a cluster that works."""
+"""Faults as data: every kind begins, really does something, ends, and leaves a cluster
+that works.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +44,14 @@ hostile_s = 12
 
 DIRECT = '[topology]\nscheduler = "direct"\n' + TRAFFIC[TRAFFIC.index("[workload]") :]
 
-TARGETS = {"server": "B0", "any_engine": "P0", "link": "P0", "router": "R", "prefill_engine": "P0", "everyone": "*"}
+TARGETS = {
+    "server": "B0",
+    "any_engine": "P0",
+    "link": "P0",
+    "router": "R",
+    "prefill_engine": "P0",
+    "everyone": "*",
+}
 """What a kind is aimed at below, by what a seed would aim it at; all others at a prefill rank."""
 
 STRENGTHS = {
@@ -54,13 +63,22 @@ BEGINS_S, LASTS_S = 0.5, 4.0
 
 def fault_text(kind: faults.Kind, **more: Any) -> str:
     target = TARGETS.get(kind.draw["target"], "P0/dp0/pp0/tp0")
-    lines = [f'kind = "{kind.name}"', f'target = "{target}"', f"at_s = {BEGINS_S}", f"for_s = {LASTS_S}"]
-    lines += [f"{name} = {STRENGTHS[name]}" for name, value in kind.parameters.items() if value == "required"]
+    lines = [
+        f'kind = "{kind.name}"',
+        f'target = "{target}"',
+        f"at_s = {BEGINS_S}",
+        f"for_s = {LASTS_S}",
+    ]
+    lines += [
+        f"{name} = {STRENGTHS[name]}"
+        for name, value in kind.parameters.items()
+        if value == "required"
+    ]
     lines += [f"{name} = {value}" for name, value in more.items()]
     return "[[fault]]\n" + "\n".join(lines) + "\n"
 
 
-# -------------------------------------------------------------------------------------------- the vocabulary
+# ----------------------------------------------------------------------------------- the vocabulary
 
 
 def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
@@ -75,16 +93,25 @@ def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
 
 
 def test_the_table_says_what_each_tool_implements() -> None:
-    listed = {tool: {name for name, kind in faults.table().items() if tool in kind.tools} for tool in faults.TOOLS}
+    listed = {
+        tool: {name for name, kind in faults.table().items() if tool in kind.tools}
+        for tool in faults.TOOLS
+    }
     assert listed["explore"] == {*moves.FAULTS, *moves.ALWAYS_TRIED}
-    steps = [case.Fault(kind, target, 0) for kind in EngineCluster.faults for target in EngineCluster.targets]
+    steps = [
+        case.Fault(kind, target, 0)
+        for kind in EngineCluster.faults
+        for target in EngineCluster.targets
+    ]
     assert listed["fuzz"] == {step.name for step in steps}
     assert case.Fault("message_loss", "decode", 1) == case.Fault("message_drop", "decode", 1)
     with pytest.raises(ValueError, match="the fuzzer has no fault 'partition'"):
         case.Fault("partition", "decode", 1)
 
 
-def test_a_vocabulary_that_names_no_effect_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_vocabulary_that_names_no_effect_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     text = FAULTS_PATH.read_text().replace('effect = "sever"', 'effect = "server"')
     path = tmp_path / "faults.toml"
     path.write_text(text)
@@ -99,9 +126,16 @@ def test_a_vocabulary_that_names_no_effect_is_refused(tmp_path: Path, monkeypatc
 def test_each_kind_begins_acts_ends_and_breaks_nothing(name: str) -> None:
     """Under the reference; one kind at a time, so that a violation names its culprit."""
     kind = kinds()[name]
-    run = Played(TRAFFIC + fault_text(kind) if kind in drawable(Topology()) else DIRECT + fault_text(kind))
+    run = Played(
+        TRAFFIC + fault_text(kind) if kind in drawable(Topology()) else DIRECT + fault_text(kind)
+    )
     (began,), (ended,) = run.of(trace.FaultBegan), run.of(trace.FaultEnded)
-    assert (began.kind, ended.kind, began.fault, ended.fault) == (name, name, f"{name}-0", f"{name}-0")
+    assert (began.kind, ended.kind, began.fault, ended.fault) == (
+        name,
+        name,
+        f"{name}-0",
+        f"{name}-0",
+    )
     assert (began.t, ended.t) == (BEGINS_S, BEGINS_S + LASTS_S)
     assert bool(began.severs) == kind.severs
     assert run.outcome.unfired == []
@@ -113,9 +147,15 @@ def test_each_kind_begins_acts_ends_and_breaks_nothing(name: str) -> None:
 
 
 def test_what_a_fault_severs_is_what_it_cuts_off() -> None:
-    """L2 is suspended for these: the whole engine of a dead rank, a server for those who need it."""
+    """L2 is suspended for these: the whole engine of a dead rank, a server for those who
+    need it.
+    """
     severs = {}
-    for name, target in (("bootstrap_crash", "B0"), ("rank_crash", "P0/dp1/pp0/tp1"), ("partition", "P0")):
+    for name, target in (
+        ("bootstrap_crash", "B0"),
+        ("rank_crash", "P0/dp1/pp0/tp1"),
+        ("partition", "P0"),
+    ):
         text = fault_text(kinds()[name]).replace(
             f'target = "{TARGETS[kinds()[name].draw["target"]]}"', f'target = "{target}"'
         )
@@ -149,7 +189,7 @@ slow_s = 1
     assert "L2" in run.outcome.violations
 
 
-# ------------------------------------------------------------------------------------------ when a fault begins
+# ------------------------------------------------------------------------------ when a fault begins
 
 
 TRIGGERED = """
@@ -226,7 +266,9 @@ def test_the_end_of_one_allocation_failure_is_not_that_of_another() -> None:
 
 @pytest.mark.parametrize("fact", ["RoutesResolved", "SetupFinished", "WritePosted"])
 def test_a_trigger_hears_the_same_whether_a_run_is_recorded_or_not(fact: str) -> None:
-    """Steps that concern no invariant are left out of a run that nobody records, but not out of a trigger's."""
+    """Steps that concern no invariant are left out of a run that nobody records, but not out of a
+    trigger's.
+    """
     trigger = f'{{ event = "Stepped", fact = "{fact}" }}'
     times, run = began_after(trigger)
     assert len(times) == 1
@@ -235,7 +277,7 @@ def test_a_trigger_hears_the_same_whether_a_run_is_recorded_or_not(fact: str) ->
     assert alone.events == run.outcome.events
 
 
-# ----------------------------------------------------------------------------------------------- when it ends
+# ------------------------------------------------------------------------------------- when it ends
 
 
 def test_a_fault_without_an_end_ends_with_the_hostile_phase() -> None:
@@ -291,7 +333,9 @@ def hands() -> Hands:
         ("bootstrap_amnesia", "B0", {"B0"}),
     ],
 )
-def test_a_process_is_down_and_back_in_its_next_life(hands: Hands, name: str, target: str, down: set[str]) -> None:
+def test_a_process_is_down_and_back_in_its_next_life(
+    hands: Hands, name: str, target: str, down: set[str]
+) -> None:
     """The bootstrap server lives in its prefill engine and dies with it."""
     fault = hands.begin(name, target)
     assert hands.down() == down
@@ -324,7 +368,8 @@ def test_an_engine_comes_back_without_a_server_that_is_still_held_down(hands: Ha
 
 
 @pytest.mark.parametrize(
-    "first, second, target", [("rank_crash", "quick_restart", "P0"), ("bootstrap_late", "bootstrap_amnesia", "B0")]
+    "first, second, target",
+    [("rank_crash", "quick_restart", "P0"), ("bootstrap_late", "bootstrap_amnesia", "B0")],
 )
 def test_of_two_faults_that_hold_a_process_down_the_last_to_end_lets_it_up(
     hands: Hands, first: str, second: str, target: str
@@ -365,7 +410,9 @@ def fields_of(hands: Hands) -> dict[str, Any]:
         "slow": list(hands.cluster.transport.slow),
         "slowdowns": [list(engine.slowdowns) for engine in hands.cluster.engines()],
         "fail_next": [
-            list(each.kv.fail_next) for engine in hands.cluster.engines() for each in engine.workers.values()
+            list(each.kv.fail_next)
+            for engine in hands.cluster.engines()
+            for each in engine.workers.values()
         ],
         "override": hands.cluster.router.override,
         "hooks": list(hands.cluster.router.before_dispatch),
@@ -373,7 +420,9 @@ def fields_of(hands: Hands) -> dict[str, Any]:
         "survivors": dict(world.survivors),
         "losing": list(world.network.losing),
         "refusing": list(world.network.refusing),
-        "pauses": [each.pauses for engine in hands.cluster.engines() for each in engine.workers.values()],
+        "pauses": [
+            each.pauses for engine in hands.cluster.engines() for each in engine.workers.values()
+        ],
     }
 
 
@@ -388,8 +437,12 @@ def test_a_fault_that_has_ended_has_left_nothing_behind(hands: Hands, name: str)
     kind = kinds()[name]
     target = TARGETS.get(kind.draw["target"], "P0")
     before = fields_of(hands)
-    strengths = {key: STRENGTHS[key] for key, value in kind.parameters.items() if value == "required"}
-    fault = hands.begin(name, target, **(strengths | ({"peer": "D0"} if "peer" in strengths else {})))
+    strengths = {
+        key: STRENGTHS[key] for key, value in kind.parameters.items() if value == "required"
+    }
+    fault = hands.begin(
+        name, target, **(strengths | ({"peer": "D0"} if "peer" in strengths else {}))
+    )
     changed = fields_of(hands)
     assert changed != before
     hands.end(fault)
@@ -397,7 +450,10 @@ def test_a_fault_that_has_ended_has_left_nothing_behind(hands: Hands, name: str)
 
 
 def test_two_faults_that_slow_a_server_add_up_and_go_one_by_one(hands: Hands) -> None:
-    one, two = hands.begin("bootstrap_slow", "B0", slow_s=1.0), hands.begin("bootstrap_slow", "B0", slow_s=2.0)
+    one, two = (
+        hands.begin("bootstrap_slow", "B0", slow_s=1.0),
+        hands.begin("bootstrap_slow", "B0", slow_s=2.0),
+    )
     slow = [hands.cluster.servers[0].slow_s]
     for fault in (one, two):
         hands.end(fault)
@@ -405,7 +461,7 @@ def test_two_faults_that_slow_a_server_add_up_and_go_one_by_one(hands: Hands) ->
     assert slow == [3.0, 2.0, 0.0]
 
 
-# -------------------------------------------------------------------------------------- what some of them do
+# ----------------------------------------------------------------------------- what some of them do
 
 
 def share_ok(run: Played) -> float:
@@ -417,9 +473,13 @@ def ttft_s(run: Played) -> float:
 
 
 def free_write_s(run: Played) -> float:
-    """How long the largest writes took that waited for no other, of those that were posted from second 3 to 8."""
+    """How long the largest writes took that waited for no other, of those that were posted from
+    second 3 to 8.
+    """
     posted = {
-        e.write: e for e in run.of(trace.WritePosted, node="P0/dp0/pp0/tp0") if BEGINS_S <= e.t < BEGINS_S + LASTS_S
+        e.write: e
+        for e in run.of(trace.WritePosted, node="P0/dp0/pp0/tp0")
+        if BEGINS_S <= e.t < BEGINS_S + LASTS_S
     }
     largest = max(len(event.target_pages) for event in posted.values())
     return float(
@@ -455,7 +515,9 @@ SEEN: dict[str, Callable[[Played], bool]] = {
     "rank_crash": lambda run: "engine_crashed" in run.outcome.causes,
     "pause": lambda run: (
         not [
-            event for event in run.of(trace.Delivered, node="P0/dp0/pp0/tp0") if BEGINS_S < event.t < BEGINS_S + LASTS_S
+            event
+            for event in run.of(trace.Delivered, node="P0/dp0/pp0/tp0")
+            if BEGINS_S < event.t < BEGINS_S + LASTS_S
         ]
     ),
 }
@@ -516,7 +578,7 @@ for_s = 8
     assert run.outcome.violations == {}
 
 
-# ------------------------------------------------------------------------------------------- drawn by a seed
+# ---------------------------------------------------------------------------------- drawn by a seed
 
 WIDE = Topology(prefill=shape(count=2, dp=2, pp=3, tp=2), decode=shape(count=2, tp=4))
 
@@ -527,9 +589,13 @@ def drawn(seed: int) -> list[Fault]:
 
 def test_a_seed_draws_one_fault_of_every_kind_and_always_the_same() -> None:
     assert drawn(1) == drawn(1) != drawn(2)
-    assert [fault.kind.name for fault in drawn(1)] == [name for name in kinds() if name != "engine_call"]
+    assert [fault.kind.name for fault in drawn(1)] == [
+        name for name in kinds() if name != "engine_call"
+    ]
     direct = draw_faults(random.Random(1), Topology(scheduler="direct"), 100.0)
-    assert [fault.kind.name for fault in direct] == [name for name in kinds() if name != "scheduler_pause"]
+    assert [fault.kind.name for fault in direct] == [
+        name for name in kinds() if name != "scheduler_pause"
+    ]
 
 
 def test_drawn_faults_lie_in_their_ranges_and_name_nodes_that_exist() -> None:
@@ -551,18 +617,32 @@ def test_drawn_faults_lie_in_their_ranges_and_name_nodes_that_exist() -> None:
 
 
 def test_every_target_and_every_moment_can_be_drawn() -> None:
-    crashes = [fault for seed in range(80) for fault in drawn(seed) if fault.kind.name == "rank_crash"]
+    crashes = [
+        fault for seed in range(80) for fault in drawn(seed) if fault.kind.name == "rank_crash"
+    ]
     assert {fault.target for fault in crashes} == {"P0", "P1", "D0", "D1"}
     assert min(fault.at_s for fault in crashes) < 10 and max(fault.at_s for fault in crashes) > 85
-    late = [fault for seed in range(20) for fault in drawn(seed) if fault.kind.name == "bootstrap_late"]
+    late = [
+        fault for seed in range(20) for fault in drawn(seed) if fault.kind.name == "bootstrap_late"
+    ]
     assert {fault.at_s for fault in late} == {0.0}
 
 
 def test_drawn_faults_are_what_a_scenario_could_say() -> None:
-    """A drawn schedule can be written down and read back: that is how a shrunk one becomes a scenario."""
+    """A drawn schedule can be written down and read back: that is how a shrunk one becomes a
+    scenario.
+    """
     for fault in drawn(5):
-        lines = [f'kind = "{fault.kind.name}"', f'target = "{fault.target}"', f"for_s = {fault.for_s}"]
-        lines += [f"{name} = {_toml(value)}" for name, value in fault.parameters.items() if name in _writable(fault)]
+        lines = [
+            f'kind = "{fault.kind.name}"',
+            f'target = "{fault.target}"',
+            f"for_s = {fault.for_s}",
+        ]
+        lines += [
+            f"{name} = {_toml(value)}"
+            for name, value in fault.parameters.items()
+            if name in _writable(fault)
+        ]
         text = "[topology.prefill]\ncount = 2\ndp = 2\npp = 3\ntp = 2\n[topology.decode]\ncount = 2\ntp = 4\n"
         text += '[workload]\nkind = "synthetic"\n[[fault]]\n' + "\n".join(lines) + "\n"
         (read,) = scenario(text).faults
@@ -579,7 +659,13 @@ def _writable(fault: Fault) -> set[str]:
 
 
 def _toml(value: Any) -> str:
-    return str(value).lower() if isinstance(value, bool) else f'"{value}"' if isinstance(value, str) else str(value)
+    return (
+        str(value).lower()
+        if isinstance(value, bool)
+        else f'"{value}"'
+        if isinstance(value, str)
+        else str(value)
+    )
 
 
 ALONE = """
@@ -619,6 +705,8 @@ factor = 264
 
 @pytest.mark.parametrize("text", [ALONE, CROWD], ids=["a pause ends", "a link is quick again"])
 def test_what_a_fault_leaves_behind_ends_with_it(text: str) -> None:
-    """A paused engine was blamed for what it had said before (O2); a write kept the pace that its link had had (L4)."""
+    """A paused engine was blamed for what it had said before (O2); a write kept the pace that its
+    link had had (L4).
+    """
     read = scenario(text)
     assert Run(PROTOCOL, read, PROTOCOL.profile("reference"), faults=read.faults)().violations == {}

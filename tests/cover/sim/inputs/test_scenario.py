@@ -1,4 +1,6 @@
-"""A scenario file is checked completely before it runs: one clear line for every mistake, and never a traceback."""
+"""A scenario file is checked completely before it runs: one clear line for every mistake, and never
+a traceback.
+"""
 
 from __future__ import annotations
 
@@ -133,17 +135,29 @@ def refused(text: str) -> str:
     return str(error.value)
 
 
-# ----------------------------------------------------------------------------------------- what a file may say
+# ------------------------------------------------------------------------------ what a file may say
 
 
 def test_everything_that_a_file_says_is_in_the_scenario() -> None:
     read = parse(TEXT)
-    assert (read.name, read.source.name, read.title) == ("here", "here.toml", "everything that a scenario can say")
-    assert (read.story, read.upstream, read.race) == ("It was a dark night.", "sgl-project/sglang#1", "sglang#1")
+    assert (read.name, read.source.name, read.title) == (
+        "here",
+        "here.toml",
+        "everything that a scenario can say",
+    )
+    assert (read.story, read.upstream, read.race) == (
+        "It was a dark night.",
+        "sgl-project/sglang#1",
+        "sglang#1",
+    )
     assert read.topology.prefill.sizes == Sizes(dp=2, pp=2, tp=4, cp=1)
     assert (read.topology.prefill.count, read.topology.prefill.tokens_per_s) == (2, 60000)
     assert (read.topology.decode.sizes.tp, read.topology.decode.kv_pages) == (2, 512)
-    assert (read.topology.page_tokens, read.topology.follows_room, read.topology.mla) == (512, False, False)
+    assert (read.topology.page_tokens, read.topology.follows_room, read.topology.mla) == (
+        512,
+        False,
+        False,
+    )
     assert read.timing == Timing(hostile_s=20, probes=2)
     delay, abort, partition, client = read.faults
     assert (delay.id, delay.kind.name, delay.target, delay.at_s, delay.for_s) == (
@@ -172,7 +186,9 @@ def test_everything_that_a_file_says_is_in_the_scenario() -> None:
 def test_an_expectation_is_found_by_its_profile() -> None:
     read = parse(TEXT)
     (reference, query) = read.expectations
-    assert read.expectation("reference") is reference and reference.profile is PROTOCOL.profile("reference")
+    assert read.expectation("reference") is reference and reference.profile is PROTOCOL.profile(
+        "reference"
+    )
     assert read.expectation("sglang-0.5.23+dp_lookup=query,register_attempts=3") is query
     assert read.expectation("sglang-0.5.23") is None
 
@@ -220,24 +236,32 @@ def test_scenarios_are_found_by_name_or_path(tmp_path: Path) -> None:
     assert str(error.value) == "unknown scenario 'hapy' (did you mean 'happy'?)"
     with pytest.raises(BadInput) as error:
         load_scenario(tmp_path / "none.toml", PROTOCOL)
-    assert str(error.value) == f"{tmp_path / 'none.toml'}: cannot be read: No such file or directory; check the path"
+    assert (
+        str(error.value)
+        == f"{tmp_path / 'none.toml'}: cannot be read: No such file or directory; check the path"
+    )
 
 
-@pytest.mark.parametrize("name", names_available() + names_available("engines") + names_available("up"))
+@pytest.mark.parametrize(
+    "name", names_available() + names_available("engines") + names_available("up")
+)
 def test_every_scenario_that_comes_with_kvpoll_is_sound(name: str) -> None:
     read = load_scenario(find(name), PROTOCOL)
     assert read.title and read.story and read.expectations
-    assert {invariant for said in read.expectations for invariant in said.violates} <= {*INVARIANTS, ANY}
+    assert {invariant for said in read.expectations for invariant in said.violates} <= {
+        *INVARIANTS,
+        ANY,
+    }
     assert len({said.profile.name for said in read.expectations}) == len(read.expectations)
     fired = {f"fault:{fault.kind.name}" for fault in read.faults}
     for said in read.expectations:
         assert {mark for mark in said.marks if mark.startswith("fault:")} <= fired
 
 
-# --------------------------------------------------------------------------------- one mistake, one line
+# ---------------------------------------------------------------------------- one mistake, one line
 
-# name, what stands there, what is written instead, behind which text, the message behind "here.toml:LINE: ";
-# the line is that of what is written
+# name, what stands there, what is written instead, behind which text, the message behind
+# "here.toml:LINE: "; the line is that of what is written
 ON_THE_LINE = [
     ("key", "story =", "stroy =", "", "unknown key 'stroy' (did you mean 'story'?)"),
     ("title", '"everything that a scenario can say"', "7", "", "`title` must be text, got 7"),
@@ -315,8 +339,12 @@ ON_THE_LINE = [
 ]  # fmt: skip
 
 
-@pytest.mark.parametrize("name, old, new, behind, message", ON_THE_LINE, ids=[case[0] for case in ON_THE_LINE])
-def test_a_mistake_is_named_where_it_stands(name: str, old: str, new: str, behind: str, message: str) -> None:
+@pytest.mark.parametrize(
+    "name, old, new, behind, message", ON_THE_LINE, ids=[case[0] for case in ON_THE_LINE]
+)
+def test_a_mistake_is_named_where_it_stands(
+    name: str, old: str, new: str, behind: str, message: str
+) -> None:
     line = TEXT[: TEXT.index(old, TEXT.index(behind))].count("\n") + 1
     said = refused(changed(old, new, behind))
     assert said == f"here.toml:{line}: {message}"
@@ -332,16 +360,25 @@ def test_what_is_missing_is_named_where_it_should_stand() -> None:
     assert refused("") == "here.toml:1: a scenario is missing `title`"
     assert refused('title = "x"') == "here.toml:1: a scenario is missing `workload`"
     many = "prefill has 32768 ranks; at most 1024 are simulated"
-    assert refused(changed("tp = 4", "tp = 4096")) == f"here.toml:{whole(TEXT, '[topology.prefill]')}: {many}"
+    assert (
+        refused(changed("tp = 4", "tp = 4096"))
+        == f"here.toml:{whole(TEXT, '[topology.prefill]')}: {many}"
+    )
     text = changed("delay_s = 0.5\n", "")
     line = whole(text, "[[fault]]")
     assert refused(text) == f"here.toml:{line}: fault 'message_delay' is missing `delay_s`"
     text = changed("rate_per_s = 4\n", "")
-    assert refused(text) == f"here.toml:{whole(text, '[workload]')}: workload 'poisson' is missing `rate_per_s`"
+    assert (
+        refused(text)
+        == f"here.toml:{whole(text, '[workload]')}: workload 'poisson' is missing `rate_per_s`"
+    )
     text = changed('kind = "poisson"\n', "")
     assert refused(text) == f"here.toml:{whole(text, '[workload]')}: a workload is missing `kind`"
     text = changed('profile = "reference"\n', "")
-    assert refused(text) == f"here.toml:{whole(text, '[[expect]]')}: an expectation is missing `profile`"
+    assert (
+        refused(text)
+        == f"here.toml:{whole(text, '[[expect]]')}: an expectation is missing `profile`"
+    )
     text = changed('kind = "message_delay"\n', "")
     assert refused(text) == f"here.toml:{whole(text, '[[fault]]')}: a fault is missing `kind`"
     text = changed('event = "Answered", ', "")
@@ -365,7 +402,9 @@ def test_requests_are_checked_one_by_one() -> None:
     half = "`input_tokens` must be a non-negative integer, got 8.5"
     assert told("input_tokens = 8000", "input_tokens = 8.5") == half
     assert told("output_tokens = 2 ", "output_tokens = 0 ") == "output_tokens must be above 0"
-    assert told("at_s = 0.5", "room = 18446744073709551616, at_s = 0.5") == "room must be below 2**64"
+    assert (
+        told("at_s = 0.5", "room = 18446744073709551616, at_s = 0.5") == "room must be below 2**64"
+    )
     assert told("at_s = 0.1", "at = 0.1") == "unknown key 'at' (did you mean 'at_s'?)"
     requests = REQUESTS[REQUESTS.index("requests = [") :]
     text = TEXT.replace(POISSON, REQUESTS.replace(requests, "requests = 3\n"))
@@ -377,7 +416,10 @@ def test_requests_are_checked_one_by_one() -> None:
 def test_a_workload_that_cannot_be_drawn_is_refused_before_it_runs() -> None:
     text = TEXT.replace(POISSON, 'kind = "mooncake"\npath = "no/such/trace"\n')
     line = whole(text, 'path = "no/such/trace"')
-    assert refused(text) == f"here.toml:{line}: path 'no/such/trace' is not a file; give a workload file"
+    assert (
+        refused(text)
+        == f"here.toml:{line}: path 'no/such/trace' is not a file; give a workload file"
+    )
     text = TEXT.replace(POISSON, 'kind = "mooncake"\npath = 3\n')
     assert refused(text) == f"here.toml:{whole(text, 'path = 3')}: `path` must be text, got 3"
 
@@ -390,7 +432,11 @@ TOPOLOGIES = [
         "[topology.decode]\npp = 4\n",
         "prefill PP 2 and decode PP 4: decode's must be 1 or equal to prefill's",
     ),
-    ("page_tokens = 512\n", "chunk_tokens = 1000\n", "chunk_tokens 1000 is not a multiple of page_tokens 512"),
+    (
+        "page_tokens = 512\n",
+        "chunk_tokens = 1000\n",
+        "chunk_tokens 1000 is not a multiple of page_tokens 512",
+    ),
 ]
 
 
@@ -413,23 +459,40 @@ def test_a_cluster_of_too_many_ranks_is_refused() -> None:
 
 
 TARGETS = [
-    ("bootstrap_slow", "slow_s = 1", "a bootstrap server (B0)", ("R", "*", "P0", "D0"), ("B0", "B1")),
+    (
+        "bootstrap_slow",
+        "slow_s = 1",
+        "a bootstrap server (B0)",
+        ("R", "*", "P0", "D0"),
+        ("B0", "B1"),
+    ),
     ("bootstrap_error", "share = 1", "a bootstrap server (B0)", ("R",), ("B0",)),
     ("bootstrap_late", "", "a bootstrap server (B0)", ("P0",), ("B1",)),
-    ("rank_crash", "", "an engine or rank (P0, D0)", ("R", "*", "B0"), ("P0", "P0/dp1/pp0/tp3", "D0")),
+    (
+        "rank_crash",
+        "",
+        "an engine or rank (P0, D0)",
+        ("R", "*", "B0"),
+        ("P0", "P0/dp1/pp0/tp3", "D0"),
+    ),
     ("quick_restart", "", "an engine or rank (P0, D0)", ("R",), ("D0/tp1",)),
     ("write_fail", "share = 1", "a prefill node (P0)", ("D0", "R"), ("P1/dp0", "*")),
 ]
 
 
-@pytest.mark.parametrize("kind, parameters, needs, wrong, right", TARGETS, ids=[case[0] for case in TARGETS])
+@pytest.mark.parametrize(
+    "kind, parameters, needs, wrong, right", TARGETS, ids=[case[0] for case in TARGETS]
+)
 def test_a_fault_needs_a_target_that_it_can_act_on(
     kind: str, parameters: str, needs: str, wrong: tuple[str, ...], right: tuple[str, ...]
 ) -> None:
     for target in wrong:
         text = TEXT + f'[[fault]]\nkind = "{kind}"\ntarget = "{target}"\n{parameters}\n'
         line = whole(text, f'kind = "{kind}"') + 1
-        assert refused(text) == f"here.toml:{line}: fault {kind!r} needs {needs} as its target, got {target!r}"
+        assert (
+            refused(text)
+            == f"here.toml:{line}: fault {kind!r} needs {needs} as its target, got {target!r}"
+        )
     for target in right:
         text = TEXT + f'[[fault]]\nkind = "{kind}"\ntarget = "{target}"\n{parameters}\n'
         assert parse(text).faults[-1].target == target
@@ -451,7 +514,7 @@ def test_what_is_not_toml_is_said_to_be_so() -> None:
     assert refused("x = " + "[" * 5000 + "]" * 5000) == "here.toml:1: nested too deeply to be read"
 
 
-# ---------------------------------------------------------------- whatever is written, one line or a scenario
+# ------------------------------------------------------ whatever is written, one line or a scenario
 
 ODD_VALUES: list[Any] = [
     0, -1, 1, 2.5, 10**30, math.inf, -math.inf, math.nan, "", "reference", "P0", "*", "é\n", True, False,
@@ -503,7 +566,9 @@ def test_a_trigger_that_can_never_match_is_refused(pattern: str, told: str | Non
 
 def test_a_table_below_an_entry_of_an_array_has_lines_of_its_own() -> None:
     """The first line of all such entries was named instead."""
-    text = TEXT.replace('peer = "D0"\n', 'peer = "D0"\n[fault.trigger]\nevent = "Sent"\nmessage = "Status"\n')
+    text = TEXT.replace(
+        'peer = "D0"\n', 'peer = "D0"\n[fault.trigger]\nevent = "Sent"\nmessage = "Status"\n'
+    )
     line = whole(text, 'message = "Status"')
     assert refused(text).startswith(f"here.toml:{line}: no event has the message 'Status'")
 
@@ -533,7 +598,10 @@ def test_an_order_that_cannot_be_kept_to_is_refused_at_its_line(line: str, told:
 @pytest.mark.parametrize(
     ("more", "told"),
     [
-        ("[faults]\nrank_crash = 1\ntotal = 2", "total = 2 needs at least that many faults, but the kinds add up to 1"),
+        (
+            "[faults]\nrank_crash = 1\ntotal = 2",
+            "total = 2 needs at least that many faults, but the kinds add up to 1",
+        ),
         ("[faults]\ndp_override = 1", "dp_override = 1 needs a prefill engine with dp = 2 or more"),
         ("[faults]\nroom_reuse = 1", "room_reuse = 1 needs two requests or more"),
     ],
@@ -560,14 +628,22 @@ def test_whatever_has_happened_can_be_waited_for(name: str) -> None:
     assert len(seen) > 100
     for event, node, field, value in seen:
         check_trigger(
-            Source("here.toml", ""), (), {"event": event, "node": node, field: value}, PROTOCOL, read.topology
+            Source("here.toml", ""),
+            (),
+            {"event": event, "node": node, field: value},
+            PROTOCOL,
+            read.topology,
         )
 
 
 def toml(value: Any) -> str:
     """A value as inline TOML, for whatever ``tomllib`` can give back."""
     if isinstance(value, dict):
-        return "{ " + ", ".join(f"{json.dumps(key)} = {toml(item)}" for key, item in value.items()) + " }"
+        return (
+            "{ "
+            + ", ".join(f"{json.dumps(key)} = {toml(item)}" for key, item in value.items())
+            + " }"
+        )
     if isinstance(value, list):
         return "[" + ", ".join(map(toml, value)) + "]"
     if isinstance(value, float) and not math.isfinite(value):
@@ -642,7 +718,10 @@ def test_the_page_about_scenarios_has_every_key_and_its_default() -> None:
     page = Path(__file__).parents[4].joinpath("docs", "scenarios.md").read_text(encoding="utf-8")
     small, whole, budget = re.findall(r"```toml\n(.*?)```", page, re.DOTALL)
     plain, read, said = parse(small), parse(whole), Source("here.toml", whole).data
-    assert (read.topology, read.timing) == (replace(plain.topology, groups=(CacheGroup("window"),)), plain.timing)
+    assert (read.topology, read.timing) == (
+        replace(plain.topology, groups=(CacheGroup("window"),)),
+        plain.timing,
+    )
     assert (read.profile, read.seed, read.order) == (plain.profile, plain.seed, plain.order)
     assert parse(small + budget).budget["total"] == 1
     shape = {*vars(read.topology.prefill), *Sizes._fields} - {"sizes"}
@@ -656,7 +735,9 @@ def test_the_page_about_scenarios_has_every_key_and_its_default() -> None:
         (said["expect"][0], scenario.EXPECTATION),
     ):
         assert told.keys() == set(known)
-    assert all(f"`{key}`" in page for kind, keys in scenario.WORKLOADS.items() for key in (kind, *keys))
+    assert all(
+        f"`{key}`" in page for kind, keys in scenario.WORKLOADS.items() for key in (kind, *keys)
+    )
 
 
 def test_the_scenario_of_this_page_runs() -> None:

@@ -29,7 +29,9 @@ def read(folder: Path, data: bytes) -> Scenario:
         (codecs.BOM_UTF16_BE, "utf-16-be"),
     ],
 )
-def test_encoding_and_line_ending_do_not_change_it(tmp_path: Path, mark: bytes, encoding: str, newline: str) -> None:
+def test_encoding_and_line_ending_do_not_change_it(
+    tmp_path: Path, mark: bytes, encoding: str, newline: str
+) -> None:
     saved = read(tmp_path, mark + TEXT.replace("\n", newline).encode(encoding))
     assert saved.source.text == TEXT and saved.timing.hostile_s == 20
 
@@ -44,11 +46,18 @@ def test_encoding_and_line_ending_do_not_change_it(tmp_path: Path, mark: bytes, 
         ('"requests"', '"REQUESTS"', ":16: unknown workload 'REQUESTS' .did you mean 'requests'"),
     ],
 )
-def test_a_paste_error_names_its_line_and_fix(tmp_path: Path, old: str, new: str, message: str) -> None:
+def test_a_paste_error_names_its_line_and_fix(
+    tmp_path: Path, old: str, new: str, message: str
+) -> None:
     with pytest.raises(BadInput, match=message):
         read(tmp_path, TEXT.replace(old, new, 1).encode())
 
 
 def test_a_unicode_line_separator_in_a_title_does_not_shift_line_numbers(tmp_path: Path) -> None:
     with pytest.raises(BadInput, match=":20: unknown key"):
-        read(tmp_path, TEXT.replace("prefill dies", "prefill\u2028dies").replace("hostile_s", "hostil_s").encode())
+        read(
+            tmp_path,
+            TEXT.replace("prefill dies", "prefill\u2028dies")
+            .replace("hostile_s", "hostil_s")
+            .encode(),
+        )

@@ -15,7 +15,9 @@ from kvpoll.sim.inputs.workload import Arrival, Lengths, Table
 
 PROJECT = Path(__file__).resolve().parents[4]
 TRACE = Path(__file__).with_name("mooncake_conversation.csv.gz")
-"""The times and lengths of FAST25-release/traces/conversation_trace.jsonl in kvcache-ai/Mooncake (Apache-2.0)."""
+"""The times and lengths of FAST25-release/traces/conversation_trace.jsonl in kvcache-ai/Mooncake
+(Apache-2.0).
+"""
 
 
 def row(timestamp: int = 0, **changes: int) -> str:
@@ -23,7 +25,7 @@ def row(timestamp: int = 0, **changes: int) -> str:
     return json.dumps({"timestamp": timestamp, "input_length": 600, "output_length": 5, **changes})
 
 
-# ------------------------------------------------------------------------------------- random arrivals
+# ---------------------------------------------------------------------------------- random arrivals
 
 
 def test_poisson_keeps_rate_order_and_end() -> None:
@@ -63,7 +65,7 @@ def test_a_seed_says_everything_and_a_longer_run_begins_with_the_shorter(name: s
     assert long[len(short)].t >= 100.0
 
 
-# ------------------------------------------------------------------------------------ the fitted model
+# --------------------------------------------------------------------------------- the fitted model
 
 MODEL = """# a small model
 [arrivals]
@@ -125,7 +127,7 @@ def test_synthetic_load_rises_as_its_file_says() -> None:
     assert early == pytest.approx(600 * model.mean_rate_per_s(300.0), rel=0.05)
 
 
-# ------------------------------------------------------------------------------------------- the fit
+# ------------------------------------------------------------------------------------------ the fit
 
 
 def test_the_fit_finds_the_model_that_made_the_arrivals() -> None:
@@ -144,7 +146,18 @@ def test_a_recorder_that_stamps_every_three_seconds_is_noticed() -> None:
     stamps = [0.0, 0.0, 0.0, 3.0, 3.0, 5.999, 5.999, 5.999, 9.0, 9.0]
     assert workload_fit.tick_s([Arrival(t, 1, 1) for t in stamps]) == 3.0
     assert workload_fit.tick_s([Arrival(t, 1, 1) for t in (0.0, 1.0, 1.5, 1.5)]) == 0.001
-    assert workload_fit.recorded([Arrival(t, 1, 1) for t in stamps]).ticks == [0, 0, 0, 1, 1, 2, 2, 2, 3, 3]
+    assert workload_fit.recorded([Arrival(t, 1, 1) for t in stamps]).ticks == [
+        0,
+        0,
+        0,
+        1,
+        1,
+        2,
+        2,
+        2,
+        3,
+        3,
+    ]
     assert workload_fit.drawn([Arrival(t, 1, 1) for t in (0.1, 2.9, 3.1)], 3.0).ticks == [0, 0, 1]
 
 
@@ -160,7 +173,9 @@ def test_ks_distance_is_the_largest_gap_between_distributions() -> None:
     assert workload_fit.ks_distance([1, 2], [3, 4]) == 1.0
 
 
-def test_a_trace_too_short_to_fit_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_trace_too_short_to_fit_is_refused(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = tmp_path / "trace.jsonl"
     path.write_text("\n".join(row(second * 1000) for second in range(60)))
     assert workload_fit.main([str(path), "--model", str(tmp_path / "model.toml")]) == 2
@@ -168,14 +183,22 @@ def test_a_trace_too_short_to_fit_is_refused(tmp_path: Path, capsys: pytest.Capt
     assert not (tmp_path / "model.toml").exists()
 
 
-def test_the_report_writes_a_model_a_figure_and_a_table(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_report_writes_a_model_a_figure_and_a_table(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     pytest.importorskip("matplotlib")
     rng = random.Random(9)
     times_ms = sorted(rng.randrange(600_000) for _ in range(600))
-    path, model, figure = tmp_path / "trace.jsonl", tmp_path / "model.toml", tmp_path / "figures" / "fit.png"
+    path, model, figure = (
+        tmp_path / "trace.jsonl",
+        tmp_path / "model.toml",
+        tmp_path / "figures" / "fit.png",
+    )
     path.write_text("\n".join(row(ms, output_length=rng.randrange(1, 99)) for ms in times_ms))
     assert workload_fit.main([str(path), "--model", str(model), "--figure", str(figure)]) == 0
-    assert workload.read_model(model).lengths.input == Table(workload_fit.PROBABILITIES, (600,) * 33)
+    assert workload.read_model(model).lengths.input == Table(
+        workload_fit.PROBABILITIES, (600,) * 33
+    )
     assert figure.read_bytes().startswith(b"\x89PNG")
     table = capsys.readouterr().out
     assert table.startswith("| | requests | requests/s | dispersion 1 s | dispersion 60 s |")
@@ -203,7 +226,9 @@ def test_the_committed_model_is_the_fit_to_the_recorded_hour(hour: list[Arrival]
     assert workload_fit.to_toml(workload_fit.fit(hour), len(hour)) == committed
 
 
-def test_the_drawn_hour_resembles_the_recorded_one_and_the_page_shows_it(hour: list[Arrival]) -> None:
+def test_the_drawn_hour_resembles_the_recorded_one_and_the_page_shows_it(
+    hour: list[Arrival],
+) -> None:
     real = workload_fit.recorded(hour)
     synthetic = workload_fit.drawn(workload.synthetic(random.Random(1), 3540.0), real.tick_s)
     assert real.tick_s == 3.0

@@ -12,8 +12,17 @@ from kvpoll.sim.logs import exports, reading
 from kvpoll.sim.logs.diagnosis import Diagnosis
 
 SERVED = 'INFO:     127.0.0.1:1 - "POST /v1/completions HTTP/1.1" 200 OK'
-CRASHED = gzip.decompress(Path(__file__).with_name("sglang-decode.log.gz").read_bytes()).decode().split("\n")
-SURVIVED = ["Application startup complete.", "KeyError: 'é'", SERVED, SERVED.replace("v1/completions", "flush_cache")]
+CRASHED = (
+    gzip.decompress(Path(__file__).with_name("sglang-decode.log.gz").read_bytes())
+    .decode()
+    .split("\n")
+)
+SURVIVED = [
+    "Application startup complete.",
+    "KeyError: 'é'",
+    SERVED,
+    SERVED.replace("v1/completions", "flush_cache"),
+]
 LABELS = {"annotations": {"note": "failed to pull once"}, "path": "/var/log/error.log"}
 
 
@@ -28,7 +37,10 @@ def answer(tmp_path):
 
 
 def records(lines, key="message", **more):
-    return [{key: line, "timestamp": 1_700_000_000_000 + number, **more} for number, line in enumerate(lines)]
+    return [
+        {key: line, "timestamp": 1_700_000_000_000 + number, **more}
+        for number, line in enumerate(lines)
+    ]
 
 
 def series(values, **options):
@@ -76,18 +88,38 @@ def test_the_wrapper_changes_no_answer(answer, monkeypatch, form, is_large):
         f'[{{"n": {"9" * 5000}}}]',
         json.dumps({"warmup": [{"message": "hello"}]}, indent=2) + "\nloading" * 9,
     ],
-    ids=["settings", "broken", "arguments", "unordered", "deep", "a huge number", "a message in the settings"],
+    ids=[
+        "settings",
+        "broken",
+        "arguments",
+        "unordered",
+        "deep",
+        "a huge number",
+        "a message in the settings",
+    ],
 )
 def test_a_log_that_only_begins_like_an_export_keeps_its_lines(answer, start):
     (first,) = answer(f"{start}\n\n[10:00:00] KeyError: 3\nOSError: later")["first_errors"]
-    assert first["text"] == "KeyError: 3" and first["place"].endswith(f":{len(start.splitlines()) + 2}")
+    assert first["text"] == "KeyError: 3" and first["place"].endswith(
+        f":{len(start.splitlines()) + 2}"
+    )
 
 
 @pytest.mark.parametrize(
-    "wrap", ["{}  | {}".format, lambda pod, line: json.dumps({"log": line, "kubernetes": {"pod_name": pod}})]
+    "wrap",
+    [
+        "{}  | {}".format,
+        lambda pod, line: json.dumps({"log": line, "kubernetes": {"pod_name": pod}}),
+    ],
 )
 def test_only_a_pods_own_success_shows_that_it_has_survived(answer, wrap):
-    lines = [("a", "KeyError: 1"), ("b", "KeyError: 2"), ("a", SERVED), ("c", SERVED), ("c", SERVED)]
+    lines = [
+        ("a", "KeyError: 1"),
+        ("b", "KeyError: 2"),
+        ("a", SERVED),
+        ("c", SERVED),
+        ("c", SERVED),
+    ]
     found = answer("\n".join(wrap(*each) for each in lines))
     assert [each["text"] for each in found["first_errors"]] == ["KeyError: 2"]
 
@@ -104,7 +136,9 @@ def test_only_a_pods_own_success_shows_that_it_has_survived(answer, wrap):
     ],
 )
 def test_an_error_under_an_unknown_key_is_found(answer, record, indent):
-    assert [each["text"] for each in answer(json.dumps(record, indent=indent))["first_errors"]] == ["KeyError: 3"]
+    assert [each["text"] for each in answer(json.dumps(record, indent=indent))["first_errors"]] == [
+        "KeyError: 3"
+    ]
 
 
 @pytest.mark.parametrize("level", [{"severity": "ERROR"}, {"level": "error"}, {"status": "Error"}])
@@ -119,7 +153,9 @@ def test_a_long_export_is_streamed(tmp_path, monkeypatch):
     monkeypatch.setattr(reading, "BLOCK_BYTES", 1 << 13)
     monkeypatch.setattr(exports, "VALUE_CHARACTERS_MAX", 1 << 13)
     monkeypatch.setattr(exports, "BATCH", 10)
-    size = (path := tmp_path / "log").write_text(FORMS["gcloud"](["Aborted by AbortReq.", *["x" * 900] * 99] * 30))
+    size = (path := tmp_path / "log").write_text(
+        FORMS["gcloud"](["Aborted by AbortReq.", *["x" * 900] * 99] * 30)
+    )
     Diagnosis().paste("loads the tables")
     tracemalloc.start()
     try:

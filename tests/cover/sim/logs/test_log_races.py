@@ -1,8 +1,9 @@
 """``kvpoll list races`` on logs.
 
-Stock engines wrote the logs beside this file; only paths are shortened. sglang-NUMBER: the case of ``make upstream`` in
-the release with that race (``kvpoll fuzz --replay --log``). The others: servers of ``make incidents``, in which SGLang's
-decode had an abort, a paused prefill and a reused room, and vLLM's decode was killed.
+Stock engines wrote the logs beside this file; only paths are shortened. sglang-NUMBER: the case of
+``make upstream`` in the release with that race (``kvpoll fuzz --replay --log``). The others:
+servers of ``make incidents``, in which SGLang's decode had an abort, a paused prefill and a reused
+room, and vLLM's decode was killed.
 """
 
 import functools
@@ -45,16 +46,27 @@ def listed(capsys):
 
 
 @pytest.mark.parametrize(
-    ("log", "race", "place"), [("sglang-25125", "sglang-25125", 1), ("sglang-decode", "sglang-40125", 2)]
+    ("log", "race", "place"),
+    [("sglang-25125", "sglang-25125", 1), ("sglang-decode", "sglang-40125", 2)],
 )
 def test_the_race_that_wrote_a_log_is_a_candidate(listed, log, race, place):
-    assert race in [each["name"] for each in listed(HERE / f"{log}.log.gz", "--json")["races"][:place]]
+    assert race in [
+        each["name"] for each in listed(HERE / f"{log}.log.gz", "--json")["races"][:place]
+    ]
 
 
 def test_the_report_has_the_meaning_the_side_the_fix_and_the_command(listed):
     printed = listed(HERE / "sglang-25125.log.gz", HERE / "vllm-prefill.log.gz")
-    wanted = ["gave up registering", "Look at prefill", "lease-expired", "Candidates", "Fixed in: SGLang 0.5.12"]
-    assert [each for each in (*wanted, "kvpoll reproduce sglang-25125") if each not in printed] == []
+    wanted = [
+        "gave up registering",
+        "Look at prefill",
+        "lease-expired",
+        "Candidates",
+        "Fixed in: SGLang 0.5.12",
+    ]
+    assert [
+        each for each in (*wanted, "kvpoll reproduce sglang-25125") if each not in printed
+    ] == []
 
 
 def test_healthy_logs_and_unknown_errors_match_nothing(listed):
@@ -68,7 +80,10 @@ def test_healthy_logs_and_unknown_errors_match_nothing(listed):
 @pytest.mark.parametrize("log", ["sglang-22901", "sglang-27028"])
 def test_bare_timeouts_name_no_race_and_ask_for_the_other_log(listed, log):
     printed = listed(HERE / f"{log}.log.gz")
-    assert all(each in printed for each in ("Look at decode", "Add the other side's log", "No known race matches"))
+    assert all(
+        each in printed
+        for each in ("Look at decode", "Add the other side's log", "No known race matches")
+    )
     assert "First error" not in printed
 
 
@@ -91,7 +106,11 @@ INFO:     Application startup complete.
 @pytest.mark.parametrize(
     ("lines", "first", "cause"),
     [
-        (["Fatal Python error: Segmentation fault"], "Fatal Python error: Segmentation fault", None),
+        (
+            ["Fatal Python error: Segmentation fault"],
+            "Fatal Python error: Segmentation fault",
+            None,
+        ),
         (
             ["Exception in thread T (bootstrap_thread):", "ValueError: Page size mismatch"],
             "ValueError",
@@ -100,13 +119,29 @@ INFO:     Application startup complete.
         ([WORKER + "KeyError('a')"], "KeyError('a')", None),
         (["[host:7 :0:7] Caught signal 11 (Segmentation fault)"], "Caught signal 11", None),
         ([WORKER + each for each in TRACEBACK], "AssertionError: assert a == b", None),
-        (["[TP0] Scheduler hit an exception: Traceback (most recent call last):", "KeyError: 3"], "KeyError: 3", None),
-        ([WORKER + "zmq.error.ZMQError: Address already in use"], "zmq.error.ZMQError", "port-in-use"),
-        (["E0102 10:00:00.1 7 r.cpp:2] Failed to register memory 0x1: Bad address [14]"], "E0102 10", "no-gpudirect"),
+        (
+            ["[TP0] Scheduler hit an exception: Traceback (most recent call last):", "KeyError: 3"],
+            "KeyError: 3",
+            None,
+        ),
+        (
+            [WORKER + "zmq.error.ZMQError: Address already in use"],
+            "zmq.error.ZMQError",
+            "port-in-use",
+        ),
+        (
+            ["E0102 10:00:00.1 7 r.cpp:2] Failed to register memory 0x1: Bad address [14]"],
+            "E0102 10",
+            "no-gpudirect",
+        ),
     ],
 )
-def test_the_first_real_error_is_shown_and_what_follows_is_its_consequence(listed, lines, first, cause):
-    Path("a").write_text(NOISE + "\n".join([*lines, "Aborted by AbortReq.", "ValueError: later", TIMEOUT]))
+def test_the_first_real_error_is_shown_and_what_follows_is_its_consequence(
+    listed, lines, first, cause
+):
+    Path("a").write_text(
+        NOISE + "\n".join([*lines, "Aborted by AbortReq.", "ValueError: later", TIMEOUT])
+    )
     found = listed("a", "--json")
     assert found["first_errors"][0]["text"].startswith(first) and not found["races"]
     kinds = {each["name"]: each["consequence"] for each in found["errors"] if not each["hint"]}
@@ -123,7 +158,11 @@ def test_a_crash_explains_what_follows_it_and_nothing_before_it(listed):
     for text, is_explained in ((crash + symptoms, True), (symptoms + crash, False)):
         Path("a").write_text(text)
         found = listed("a", "--json")
-        assert any(each["consequence"] for each in found["errors"]) == is_explained != bool(found["races"])
+        assert (
+            any(each["consequence"] for each in found["errors"])
+            == is_explained
+            != bool(found["races"])
+        )
 
 
 def test_the_logs_are_ordered_by_the_time_of_their_first_errors(listed):
@@ -131,7 +170,9 @@ def test_the_logs_are_ordered_by_the_time_of_their_first_errors(listed):
     found = listed("a", HERE / "vllm-decode.log.gz", "--json")
     Path("b").write_text(WORKER + "OSError: first")
     assert [each["place"] for each in listed("a", "b", "--json")["first_errors"]] == ["b:1", "a:2"]
-    assert not any(each["kind"] for each in found["errors"]), "vLLM's warning about ulimit is routine"
+    assert not any(each["kind"] for each in found["errors"]), (
+        "vLLM's warning about ulimit is routine"
+    )
 
 
 @pytest.mark.parametrize("words", [["prefill"], ["log"], ["abort", "decode"]])
@@ -151,13 +192,19 @@ def serving(time):
 
 
 HEADER = "Traceback (most recent call last):"
-DEATH = (f"Scheduler hit an exception: {HEADER}", '  File "/x/a.py", line 1, in step', "KeyError: 3")
+DEATH = (
+    f"Scheduler hit an exception: {HEADER}",
+    '  File "/x/a.py", line 1, in step',
+    "KeyError: 3",
+)
 SERVED = 'INFO:     127.0.0.1:1 - "POST /v1/completions HTTP/1.1" 200 OK\n'
 REFUSED = "Error fetching prefill server info from bootstrap: Connection refused"
 
 
 def leads(found):
-    return [each["name"] for each in found["errors"] if not each["consequence"] and not each["hint"]]
+    return [
+        each["name"] for each in found["errors"] if not each["consequence"] and not each["hint"]
+    ]
 
 
 HARMLESS = {
@@ -179,7 +226,9 @@ HARMLESS = {
 
 @pytest.mark.parametrize("before", HARMLESS)
 def test_what_a_server_has_survived_is_not_its_first_error(listed, before):
-    Path("a").write_text(HARMLESS[before] + at("10:01", *DEATH, "asyncio.exceptions.CancelledError"))
+    Path("a").write_text(
+        HARMLESS[before] + at("10:01", *DEATH, "asyncio.exceptions.CancelledError")
+    )
     found = listed("a", "--json")
     assert [each["text"] for each in found["first_errors"]] == ["KeyError: 3"]
     assert not any(each["kind"] for each in found["errors"])
@@ -191,13 +240,24 @@ def test_what_a_server_has_survived_is_not_its_first_error(listed, before):
     [
         at("08:00", "OSError: first, Address already in use") + serving("08:00"),
         at("08:00", "Exception in thread T:", "OSError: first") + serving("08:00"),
-        at("08:00", "OSError: first") + serving("08:00") + at("09:59", "OSError: first") + serving("09:59"),
+        at("08:00", "OSError: first")
+        + serving("08:00")
+        + at("09:59", "OSError: first")
+        + serving("09:59"),
         at("08:00", "OSError: first") + at("08:05", "Session a:1 failed.") + serving("08:05"),
         at("08:00", "idle", "UCX  ERROR first") + serving("10:00"),
         json.dumps({"levelname": "ERROR", "exc_info": f"{HEADER}\nOSError: first"}) + "\n",
         f"syslog: {HEADER}#012  raise e#012socket.gaierror: first\n",
     ],
-    ids=["a set-up fault", "a dead thread", "recurring", "followed by a failure", "undated", "JSON", "one line"],
+    ids=[
+        "a set-up fault",
+        "a dead thread",
+        "recurring",
+        "followed by a failure",
+        "undated",
+        "JSON",
+        "one line",
+    ],
 )
 def test_an_error_that_can_still_matter_stays_first(listed, before):
     Path("a").write_text(before + at("10:01", *DEATH))
@@ -209,7 +269,11 @@ def test_an_error_that_can_still_matter_stays_first(listed, before):
 def test_a_peers_death_explains_only_what_happened_after_it(listed, time, is_merged):
     logs = {"decode": at("10:01", REFUSED, CONFLICT), "prefill": at(time, *DEATH)}
     if is_merged:
-        logs = {"all": "".join(re.sub(r"(?m)^(?=.)", f"[pod/{name}/main] ", text) for name, text in logs.items())}
+        logs = {
+            "all": "".join(
+                re.sub(r"(?m)^(?=.)", f"[pod/{name}/main] ", text) for name, text in logs.items()
+            )
+        }
     for name, text in logs.items():
         Path(name).write_text(text)
     found, is_explained = listed(*logs, "--json"), time == "10:00"
@@ -219,15 +283,23 @@ def test_a_peers_death_explains_only_what_happened_after_it(listed, time, is_mer
 
 @pytest.mark.parametrize("end", ["", "Application startup complete."])
 def test_a_warning_is_shown_if_the_server_hangs_after_it(listed, end):
-    Path("a").write_text(f"[W102 10:00:00.1 socket.cpp:1] gai error: Name or service not known\n{end}")
+    Path("a").write_text(
+        f"[W102 10:00:00.1 socket.cpp:1] gai error: Name or service not known\n{end}"
+    )
     assert ("unresolved-name" in listed("a")) == (not end)
 
 
 @pytest.mark.parametrize(
     ("text", "proof"),
     [
-        ("{}\nERROR 01-02 10:00:00 EngineDeadError: ended", "INFO [shutdown] EngineCore: exiting busy loop"),
-        (SERVED + "{}\nSIGQUIT received. It usually means one child failed.\nKilled", "SIGTERM received."),
+        (
+            "{}\nERROR 01-02 10:00:00 EngineDeadError: ended",
+            "INFO [shutdown] EngineCore: exiting busy loop",
+        ),
+        (
+            SERVED + "{}\nSIGQUIT received. It usually means one child failed.\nKilled",
+            "SIGTERM received.",
+        ),
         ("ERROR:    Exception in ASGI application\nKeyError: 3\n{}", SERVED),
         (
             "I0102 10:00:00.1 1 a.cpp:1] Failed to load plugin 'A' from any directory\n{}",
@@ -246,14 +318,20 @@ def test_a_success_after_a_restart_does_not_excuse_the_last_exception_before_it(
     optional = (HEADER, DEATH[1], "ImportError: no plugin")
     life = at("10:00", *optional, "server_args=()", "Application startup complete.") + SERVED
     Path("a").write_text(life + at("10:00", HEADER, *DEATH[1:]) + between + life)
-    assert [each["text"] for each in listed("a", "--json")["first_errors"]] == ["KeyError: 3"] * (not between)
+    assert [each["text"] for each in listed("a", "--json")["first_errors"]] == ["KeyError: 3"] * (
+        not between
+    )
 
 
 def test_a_fault_that_the_server_has_outlived_counts_if_a_transfer_fails_in_any_log(listed):
     fault = "E0102 10:00:00.1 7 r.cpp:2] Failed to register memory 0x1: Bad address [14]\n"
     Path("a").write_text(f"{fault}Application startup complete.\n{SERVED}")
     Path("b").write_text(TIMEOUT)
-    assert [leads(listed(*logs, "--json")) for logs in ("a", "ab", "ba")] == [[], ["no-gpudirect"], ["no-gpudirect"]]
+    assert [leads(listed(*logs, "--json")) for logs in ("a", "ab", "ba")] == [
+        [],
+        ["no-gpudirect"],
+        ["no-gpudirect"],
+    ]
 
 
 @pytest.mark.parametrize("level", ["info", "warning", "error"])
@@ -261,31 +339,41 @@ def test_a_collectors_level_changes_no_answer(listed, level):
     text = NOISE + at("10:01", *DEATH, "zmq.error.ZMQError: Too many open files")
     Path("a").write_text(text)
     plain = listed("a")
-    Path("a").write_bytes(each_line(lambda line: json.dumps({"level": level, "message": line}))(text.strip()))
+    Path("a").write_bytes(
+        each_line(lambda line: json.dumps({"level": level, "message": line}))(text.strip())
+    )
     assert listed("a") == plain
 
 
 def test_routine_lines_are_not_examined_one_by_one(monkeypatch):
     examined = []
     monkeypatch.setattr(Diagnosis, "_add", lambda self, line, *rest: examined.append(line))
-    Path("a").write_text("".join(f"INFO request {number:x}: failed=0\n{SERVED}" for number in range(1000)))
+    Path("a").write_text(
+        "".join(f"INFO request {number:x}: failed=0\n{SERVED}" for number in range(1000))
+    )
     Diagnosis().read("a")
     assert examined == [SERVED.strip()]
 
 
 def test_a_fault_of_the_restart_is_not_the_cause_of_the_crash(listed):
-    Path("a").write_text(at("10:00", *DEATH) + serving("10:00") + at("10:05", "OSError: Address already in use"))
+    Path("a").write_text(
+        at("10:00", *DEATH) + serving("10:00") + at("10:05", "OSError: Address already in use")
+    )
     assert leads(listed("a", "--json")) == [] and "Address already in use" in listed("a")
 
 
-def test_a_bare_status_is_named_by_the_call_of_its_own_rank_unless_the_library_has_said_more(listed):
+def test_a_bare_status_is_named_by_the_call_of_its_own_rank_unless_the_library_has_said_more(
+    listed,
+):
     text = """\
 (Worker pid=1)   File "/x/nixl/_api.py", line 1, in register_memory
 (Worker pid=2)   File "/x/nixl/_api.py", line 2, in create_backend
 (Worker pid=1) nixl._bindings.nixlBackendError: NIXL_ERR_BACKEND
 """
     assert leads(listed(text, "--json")) == ["registration-failed"]
-    assert leads(listed("UCX  ERROR Please set max locked memory\n" + text, "--json")) == ["locked-memory"]
+    assert leads(listed("UCX  ERROR Please set max locked memory\n" + text, "--json")) == [
+        "locked-memory"
+    ]
 
 
 WORDINGS = {
@@ -311,7 +399,9 @@ WORDINGS = {
 @pytest.mark.parametrize("family", families())
 def test_an_unknown_error_gets_its_kind_from_its_wording(listed, family):
     Path("a").write_text(WORDINGS[family])
-    assert listed("a", "--json")["errors"][0]["name"] == family and "Likely cause" not in listed("a")
+    assert listed("a", "--json")["errors"][0]["name"] == family and "Likely cause" not in listed(
+        "a"
+    )
     assert ("Add the other side's log" in listed("a")) == known_messages()[family].is_symptom
 
 
@@ -347,10 +437,17 @@ def test_a_message_that_several_races_share_names_none_until_another_error_tells
 def test_a_folder_may_hold_other_files_and_stand_beside_a_message(listed):
     Path("logs").mkdir()
     assert "no text or gzip file" in listed("logs", status=2)
-    for name, data in {"a.zip": b"PK\x03\x04", "core": b"ELF\0\0\0\0 Bus error", "z": TIMEOUT.encode()}.items():
+    for name, data in {
+        "a.zip": b"PK\x03\x04",
+        "core": b"ELF\0\0\0\0 Bus error",
+        "z": TIMEOUT.encode(),
+    }.items():
         Path("logs", name).write_bytes(data)
     printed = listed("KV checksum mismatch", "-", "logs")
-    assert all(each in printed for each in ("wrong-kv", "waiting-timeout", "1 binary file", "unpack this archive"))
+    assert all(
+        each in printed
+        for each in ("wrong-kv", "waiting-timeout", "1 binary file", "unpack this archive")
+    )
     assert "Bus error" not in printed
 
 
@@ -359,12 +456,18 @@ def each_line(change):
 
 
 FORMS = {
-    "kubectl": each_line(lambda line: f"[pod/decode-0/sglang] 2026-01-01T00:00:00.1Z stderr F {line}"),
+    "kubectl": each_line(
+        lambda line: f"[pod/decode-0/sglang] 2026-01-01T00:00:00.1Z stderr F {line}"
+    ),
     "compose": each_line(lambda line: f"\x1b[36mdecode-1  |\x1b[0m {line}\r"),
     "ray": each_line(lambda line: f"\x1b[2m(Worker pid=7, ip=10.0.0.1)\x1b[0m {line}"),
     "highlighted": each_line(lambda line: re.sub(r"\w+", "\x1b[01;31m\x1b[K\\g<0>\x1b[m", line)),
-    "docker": each_line(lambda line: json.dumps({"log": f"\x1b[31m{line}\x1b[0m\n"}).replace("=", "\\u003d")),
-    "nested json": each_line(lambda line: "pod " + json.dumps({"log": json.dumps({"message": f"{line}\x1b[0m"})})),
+    "docker": each_line(
+        lambda line: json.dumps({"log": f"\x1b[31m{line}\x1b[0m\n"}).replace("=", "\\u003d")
+    ),
+    "nested json": each_line(
+        lambda line: "pod " + json.dumps({"log": json.dumps({"message": f"{line}\x1b[0m"})})
+    ),
     "gzip": lambda text: gzip.compress(text[:9000].encode()) + gzip.compress(text[9000:].encode()),
     "copied from a page": lambda text: text.replace(" ", "\xa0").encode(),
     "utf-16": lambda text: text.encode("utf-16"),
@@ -387,14 +490,22 @@ def test_every_message_is_recognized_when_pasted_and_every_race_names_known_ones
     for name, message in known_messages().items():
         for text in message.texts:
             (found := Diagnosis()).paste("[TP0] " + text.replace(GAP, "7") + "x")
-            assert list(found.groups) == [name] or (message.cause and found.known()[0].message is message)
+            assert list(found.groups) == [name] or (
+                message.cause and found.known()[0].message is message
+            )
     assert {name for race in races() for name in race.logs} <= known_messages().keys()
 
 
 def test_a_message_may_be_unquoted_wrapped_partial_or_repeated_by_ray(listed):
-    for words in (["Lost", "connection", "with", "prefill"], ["Lost connection with\n  prefill instance"]):
+    for words in (
+        ["Lost", "connection", "with", "prefill"],
+        ["Lost connection with\n  prefill instance"],
+    ):
         assert "prefill-lost" in listed(*words)
-    assert listed("KV checksum mismatch [repeated 7x across cluster]", "--json")["errors"][0]["count"] == 7
+    assert (
+        listed("KV checksum mismatch [repeated 7x across cluster]", "--json")["errors"][0]["count"]
+        == 7
+    )
 
 
 def test_a_truncated_file_is_read_with_a_warning_and_an_unreadable_one_is_refused(listed):
@@ -420,7 +531,8 @@ def test_a_long_log_is_streamed_with_progress(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    "start", ["INFO Received request cmpl-7: prompt: '", "[TP0] Receive: obj=GenerateReqInput(text='"]
+    "start",
+    ["INFO Received request cmpl-7: prompt: '", "[TP0] Receive: obj=GenerateReqInput(text='"],
 )
 def test_logged_prompts_are_not_searched_one_by_one(start):
     searched = []

@@ -1,4 +1,6 @@
-"""Ranks in lockstep: collectives that really block, turns taken together, and schedulers that sleep for nothing."""
+"""Ranks in lockstep: collectives that really block, turns taken together, and schedulers that sleep
+for nothing.
+"""
 
 from __future__ import annotations
 
@@ -35,9 +37,13 @@ class Ranks:
 
     def _enter(self, index: int, calls: tuple[tuple[str, Any, Any], ...]) -> None:
         if calls:
-            self.collectives.enter(index, f"G/tp{index}", *calls[0], partial(self._entered, index, calls[1:]))
+            self.collectives.enter(
+                index, f"G/tp{index}", *calls[0], partial(self._entered, index, calls[1:])
+            )
 
-    def _entered(self, index: int, calls: tuple[tuple[str, Any, Any], ...], result: list[Any]) -> None:
+    def _entered(
+        self, index: int, calls: tuple[tuple[str, Any, Any], ...], result: list[Any]
+    ) -> None:
         self.returned.append((self.stage.world.now, index, result))
         self._enter(index, calls)
 
@@ -63,7 +69,11 @@ def test_the_kth_entry_of_a_rank_meets_the_kth_of_every_other() -> None:
     ranks.enter(0, 0.0, ("step", 1, "a0"), ("step", 2, "a1"), ("poll", 3, "a2"))
     ranks.enter(1, 5.0, ("step", 1, "b0"), ("step", 2, "b1"), ("poll", 3, "b2"))
     ranks.stage.until(10)
-    assert [result for _, index, result in ranks.returned if index == 0] == [["a0", "b0"], ["a1", "b1"], ["a2", "b2"]]
+    assert [result for _, index, result in ranks.returned if index == 0] == [
+        ["a0", "b0"],
+        ["a1", "b1"],
+        ["a2", "b2"],
+    ]
 
 
 @pytest.mark.parametrize("other", [("poll", 4, None), ("poll", 2, None), ("requests", 3, None)])
@@ -88,7 +98,7 @@ def test_a_rank_that_never_comes_holds_the_others_up_without_a_mismatch() -> Non
     assert not ranks.collectives.blocked
 
 
-# ------------------------------------------------------------------------------------------------------- turns
+# -------------------------------------------------------------------------------------------- turns
 
 
 class Takers:
@@ -160,7 +170,7 @@ def test_ranks_take_equal_numbers_of_turns_whatever_their_pace() -> None:
     assert 40 < counts.pop() <= 200
 
 
-# -------------------------------------------------------------------------------------- in a running cluster
+# ----------------------------------------------------------------------------- in a running cluster
 
 
 @pytest.mark.parametrize("profile", ["reference", "sglang-0.5.23"])
@@ -178,7 +188,9 @@ def test_an_idle_cluster_costs_no_events(profile: str) -> None:
 
 
 def test_tensor_ranks_drift_apart_and_meet_in_their_collectives() -> None:
-    """Their loop boundaries differ, which is what lets queues differ; the collective makes them wait."""
+    """Their loop boundaries differ, which is what lets queues differ; the collective makes them
+    wait.
+    """
     run = Played("""
 [topology.prefill]
 tp = 2
@@ -194,7 +206,10 @@ output_tokens = 16
 hostile_s = 10
 """)
     for group, left, right in (("P0/dp0/pp0", "P0/tp0", "P0/tp1"), ("D0/dp0", "D0/tp0", "D0/tp1")):
-        times = {node: [e.t for e in run.of(CollectiveEntered, group=group, node=node)] for node in (left, right)}
+        times = {
+            node: [e.t for e in run.of(CollectiveEntered, group=group, node=node)]
+            for node in (left, right)
+        }
         assert len(times[left]) == len(times[right]) > 50
         apart = [abs(one - other) for one, other in zip(times[left], times[right], strict=True)]
         assert max(apart) > 1e-4

@@ -1,4 +1,6 @@
-"""Page pools run out, hand the newest free page out first, and remember what was written to each page."""
+"""Page pools run out, hand the newest free page out first, and remember what was written to each
+page.
+"""
 
 from __future__ import annotations
 
@@ -23,11 +25,16 @@ def test_a_pool_runs_out_and_then_hands_out_nothing() -> None:
     assert (pages.free, pages.held) == ([0, 1], {A.pair: (2, 3, 4)})
     assert pages.reserve(B, 2) == (0, 1)
     assert pages.free == []
-    assert [(event.incarnation, event.pages) for event in stage.of(Reserved)] == [(A, (2, 3, 4)), (B, (0, 1))]
+    assert [(event.incarnation, event.pages) for event in stage.of(Reserved)] == [
+        (A, (2, 3, 4)),
+        (B, (0, 1)),
+    ]
 
 
 def test_what_is_freed_last_is_handed_out_first() -> None:
-    """LIFO, so that a page is soon someone else's: reuse bugs show within a request, not within an hour."""
+    """LIFO, so that a page is soon someone else's: reuse bugs show within a request, not within an
+    hour.
+    """
     stage, pages = pool(6)
     pages.reserve(A, 2)
     pages.reserve(B, 2)
@@ -70,16 +77,23 @@ def test_a_fault_makes_the_next_reservations_fail_and_says_so() -> None:
 
 
 def test_contents_outlive_their_owner() -> None:
-    """That is how a stale page is seen as data: what the last owner's writers placed is still there."""
+    """That is how a stale page is seen as data: what the last owner's writers placed is still
+    there.
+    """
     _, pages = pool(2)
     (page,) = pages.reserve(A, 1) or ()
     pages.place("P0", A.pair, 0, 0, (page,))
     pages.release(A)
     assert pages.reserve(B, 1) == (page,)
-    assert pages.read((page,), ("P0", "P1")) == {"P0": (PageTag(A.pair, "P0", 0, 0),), "P1": (None,)}
+    assert pages.read((page,), ("P0", "P1")) == {
+        "P0": (PageTag(A.pair, "P0", 0, 0),),
+        "P1": (None,),
+    }
 
 
-WRITES = st.lists(st.tuples(st.integers(0, 3), st.lists(st.integers(0, 9), min_size=1, unique=True)), max_size=8)
+WRITES = st.lists(
+    st.tuples(st.integers(0, 3), st.lists(st.integers(0, 9), min_size=1, unique=True)), max_size=8
+)
 
 
 @given(WRITES, st.permutations(range(10)))
@@ -93,5 +107,9 @@ def test_what_pages_hold_is_what_was_written_last_however_writes_overlap(
         last |= {page: (chunk, first + number) for number, page in enumerate(places)}
     told: list[tuple[int, int] | None] = []
     for tag in pages.read(tuple(wanted), ("P0",))["P0"]:
-        told += [None] if tag is None else [(tag.chunk, tag.part + number) for number in range(tag.length)]
+        told += (
+            [None]
+            if tag is None
+            else [(tag.chunk, tag.part + number) for number in range(tag.length)]
+        )
     assert told == [last.get(page) for page in wanted]

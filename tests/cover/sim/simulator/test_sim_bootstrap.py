@@ -78,12 +78,16 @@ def test_a_rank_that_leaves_is_not_listed(client: Client) -> None:
     client.put("P0/tp1", epoch=1)
     assert client.ask("DELETE /route", ("P0/tp1", 0)) == (409, None)
     assert client.ask("DELETE /route", ("P0/tp1", 1)) == (200, None)
-    assert client.ask("GET /route") == (200, {"P0/tp0": 0}), "its sibling may still have admitted requests"
+    assert client.ask("GET /route") == (200, {"P0/tp0": 0}), (
+        "its sibling may still have admitted requests"
+    )
     assert client.ask("DELETE /route", ("P0/tp0", 0)) == (200, None)
     assert client.ask("GET /route") == (503, None)
 
 
-def test_a_rank_that_registers_again_counts_once_and_the_newest_life_is_listed(client: Client) -> None:
+def test_a_rank_that_registers_again_counts_once_and_the_newest_life_is_listed(
+    client: Client,
+) -> None:
     client.put("P0/tp0")
     client.put("P0/tp0", epoch=1)
     assert client.ask("GET /route") == (503, None)
@@ -109,7 +113,12 @@ def test_an_answer_takes_a_round_trip(client: Client) -> None:
     assert HTTP_S + latency_s <= client.answers[0][0] <= HTTP_S + 2 * latency_s
     (asked,), (answered,) = client.stage.of(Requested), client.stage.of(Answered)
     assert (asked.node, asked.server, asked.route, asked.repeat) == (NODE, "B0", "GET /route", 0)
-    assert (answered.node, answered.server, answered.route, answered.status) == (NODE, "B0", "GET /route", 503)
+    assert (answered.node, answered.server, answered.route, answered.status) == (
+        NODE,
+        "B0",
+        "GET /route",
+        503,
+    )
 
 
 def test_nobody_listens_before_it_is_started_and_after_it_is_stopped() -> None:
@@ -226,8 +235,12 @@ def test_entries_of_a_former_life_expire_nobody() -> None:
 
 
 @pytest.mark.parametrize("down_s", [10.0, 300.0])
-def test_entries_that_a_standby_takes_over_expire_in_their_own_time(client: Client, down_s: float) -> None:
-    """R1, swarm seed 13 of sglang-21299: a server that came back with its tables kept every entry of them for ever."""
+def test_entries_that_a_standby_takes_over_expire_in_their_own_time(
+    client: Client, down_s: float
+) -> None:
+    """R1, swarm seed 13 of sglang-21299: a server that came back with its tables kept every entry
+    of them for ever.
+    """
     client.ask("POST /register_dp_rank", (17, 3))
     client.server.stop()
     client.wait(down_s)
@@ -237,8 +250,12 @@ def test_entries_that_a_standby_takes_over_expire_in_their_own_time(client: Clie
     assert client.server.dp_table.filed == {}
 
 
-def test_a_room_that_runs_on_the_same_rank_again_and_again_is_known_from_the_last_time_on(client: Client) -> None:
-    """Entries were told apart as objects; equal steps give the same object, so an old timer took a new entry away."""
+def test_a_room_that_runs_on_the_same_rank_again_and_again_is_known_from_the_last_time_on(
+    client: Client,
+) -> None:
+    """Entries were told apart as objects; equal steps give the same object, so an old timer took a
+    new entry away.
+    """
     for _ in range(3):
         client.ask("POST /register_dp_rank", (17, 3))
         client.wait(100.0)
@@ -275,18 +292,28 @@ TOLD_ONCE = "reference+dp-rank-is-told-once"
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [1, 6])
 def test_rooms_that_nobody_knows_are_asked_for_together(count: int) -> None:
-    """R3, swarm seed 6 of sglang-21299: after seven seconds without a server 36 registrations were lost, and every
-    decode rank asked for each of the 36 rooms by itself, five times a second.
+    """R3, swarm seed 6 of sglang-21299: after seven seconds without a server 36 registrations were
+    lost, and every decode rank asked for each of the 36 rooms by itself, five times a second.
     """
-    late = "\n".join(f'[[fault]]\nkind = "bootstrap_late"\ntarget = "B{n}"\nfor_s = 7' for n in range(count))
-    arrivals = 'kind = "poisson"\nrate_per_s = 8\ninput_tokens = 4000\noutput_tokens = 16\nuntil_s = 5\n'
+    late = "\n".join(
+        f'[[fault]]\nkind = "bootstrap_late"\ntarget = "B{n}"\nfor_s = 7' for n in range(count)
+    )
+    arrivals = (
+        'kind = "poisson"\nrate_per_s = 8\ninput_tokens = 4000\noutput_tokens = 16\nuntil_s = 5\n'
+    )
     run = Played(BALANCED.format(count=count) + arrivals + late, TOLD_ONCE)
     assert set(run.outcome.violations) == {"L9"}, "the requests stall, but R3 holds"
     for node in ("D0/tp0", "D0/tp1"):
         asked = run.of(Requested, node=node, route="POST /query_dp_ranks")
         assert {event.server for event in asked if event.repeat} == {f"B{n}" for n in range(count)}
         for server in range(count):  # no server waits for the turn of another
-            assert 5 <= most_in_a_second([each.t for each in asked if each.repeat and each.server == f"B{server}"]) <= 6
+            assert (
+                5
+                <= most_in_a_second(
+                    [each.t for each in asked if each.repeat and each.server == f"B{server}"]
+                )
+                <= 6
+            )
         assert most_in_a_second([event.t for event in asked if not event.repeat]) <= 12
 
 
@@ -316,14 +343,19 @@ share = 1.0
 
 
 def test_a_reused_room_never_finds_the_dp_rank_of_the_request_before_it() -> None:
-    """S6, swarm seed 9 of sglang-21299: entries were filed under the room number, so when the registration of the
-    room's second request was lost, decode sent its pages to the rank of the first.
+    """S6, swarm seed 9 of sglang-21299: entries were filed under the room number, so when the
+    registration of the room's second request was lost, decode sent its pages to the rank of the
+    first.
     """
     run = Played(REUSED, TOLD_ONCE)
     first, second = (event for event in run.of(Admitted) if event.rid in ("r0", "r1"))
     assert first.pair[0] == second.pair[0] and first.prefill != second.prefill
-    assert {event.peer for event in run.of(Addressed) if event.incarnation.pair == first.pair} == {*first.prefill}
-    assert [event.peer for event in run.of(Addressed) if event.incarnation.pair == second.pair] == []
+    assert {event.peer for event in run.of(Addressed) if event.incarnation.pair == first.pair} == {
+        *first.prefill
+    }
+    assert [
+        event.peer for event in run.of(Addressed) if event.incarnation.pair == second.pair
+    ] == []
     assert "S6" not in run.outcome.violations
     assert run.of(Requested, node="D0/tp0", route="POST /query_dp_ranks", repeat=3) != []
 
@@ -335,7 +367,9 @@ def test_under_the_bare_room_number_two_requests_share_one_entry() -> None:
 
 
 def test_decode_asks_for_longer_than_the_slowest_rank_takes_to_register() -> None:
-    """L4, swarm seed 21 of sglang-21299: a rank out of attempts registered every 30 s, decode gave up after 14 s."""
+    """L4, swarm seed 21 of sglang-21299: a rank out of attempts registered every 30 s, decode gave
+    up after 14 s.
+    """
     reference = PROTOCOL.profile("reference")
     slowest_s = reference.number("register_slow_retry_s") + reference.number("http_timeout_s")
     patience_s = (reference.number("topology_attempts") - 1) * reference.number("topology_retry_s")
@@ -359,13 +393,15 @@ for_s = 16
 
 
 def test_a_request_that_comes_with_the_heal_is_served_by_ranks_that_had_given_up() -> None:
-    """L4, swarm seeds 0 and 21 of sglang-21299: whoever came after an outage was told topology_503 before the ranks
-    had registered; the longer patience did not help while a request from within the outage had used it up for all.
+    """L4, swarm seeds 0 and 21 of sglang-21299: whoever came after an outage was told topology_503
+    before the ranks had registered; the longer patience did not help while a request from within
+    the outage had used it up for all.
     """
     run = Played(OUTAGE)
     assert run.outcome.violations == {}
     answers = {event.rid: (event.ok, event.cause) for event in run.of(Resulted)}
-    assert answers.pop("r0") == (False, "topology_503")  # it came before the heal and asked 40 times
+    # it came before the heal and asked 40 times
+    assert answers.pop("r0") == (False, "topology_503")
     assert [ok for ok, _ in answers.values()] == [True] * 4
     assert len(run.of(HealthReported, node="P0", healthy=False)) >= 4
 
@@ -378,7 +414,9 @@ def test_with_less_patience_it_is_told_topology_503(values: dict[str, Any]) -> N
 
 
 def test_asking_again_for_a_route_that_was_refused_is_a_repeat() -> None:
-    """R3 could not see these: a route of a former life was asked for every second, each time as if for the first."""
+    """R3 could not see these: a route of a former life was asked for every second, each time as if
+    for the first.
+    """
     stage = Stage()
     cluster = stage.cluster()
     peers = cluster.rank("D0").peers
@@ -387,5 +425,8 @@ def test_asking_again_for_a_route_that_was_refused_is_a_repeat() -> None:
     cluster.router.submit("r0", 1000, 10)
     stage.until(4.5)
     assert stage.world.marks["stale_route_refused"] == 4
-    asked = [(round(event.t), event.repeat) for event in stage.of(Requested, node="D0", route="GET /route")]
+    asked = [
+        (round(event.t), event.repeat)
+        for event in stage.of(Requested, node="D0", route="GET /route")
+    ]
     assert asked == [(1, 0), (1, 0), (2, 1), (3, 2), (4, 3)]  # the topology, and then the route

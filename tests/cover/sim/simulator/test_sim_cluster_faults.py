@@ -1,4 +1,6 @@
-"""Slow requests, pauses, drains and delayed ranks fail nothing; a dead peer and the overall limit end a request."""
+"""Slow requests, pauses, drains and delayed ranks fail nothing; a dead peer and the overall limit
+end a request.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +20,9 @@ both_orders = pytest.mark.parametrize("dispatch", CHOICES["dispatch"])
 
 def bundled(name: str, topology: str = "") -> str:
     """The text of a bundled scenario without its title, with these keys in [topology]."""
-    return f"{find(name).read_text(encoding='utf-8').partition(chr(10))[2]}\n[topology]\n{topology}\n"
+    return (
+        f"{find(name).read_text(encoding='utf-8').partition(chr(10))[2]}\n[topology]\n{topology}\n"
+    )
 
 
 def result(run: Played, rid: str = "r0") -> Resulted:
@@ -62,7 +66,11 @@ def test_the_overall_limit_ends_a_request_that_is_still_renewed(dispatch: str) -
 
 def test_the_bound_of_l1_follows_raised_timeouts() -> None:
     """Without renewal, only the settings can tell L1 that 600 s are allowed."""
-    text = bundled("long-prompt").replace("800_000", "1_200_000").replace("hostile_s = 450", "hostile_s = 700")
+    text = (
+        bundled("long-prompt")
+        .replace("800_000", "1_200_000")
+        .replace("hostile_s = 450", "hostile_s = 700")
+    )
     run = Played(text, "reference+deadlines-are-fixed", waiting_timeout_s=900)
     assert result(run).ok and result(run).t > 600 and run.outcome.violations == {}
 
@@ -95,12 +103,18 @@ def test_a_pause_of_20_s_fails_nothing(target: str) -> None:
     text = struck("pause", target, 2.0, 20.0)
     run = Played(text)
     assert result(run).ok and result(run).t > 22 and run.outcome.violations == {}
-    assert not result(Played(text, heartbeat_max_silent=2)).ok, "silence must count for less than a closed connection"
+    assert not result(Played(text, heartbeat_max_silent=2)).ok, (
+        "silence must count for less than a closed connection"
+    )
 
 
-@pytest.mark.parametrize(("target", "peer", "cause"), [("P0", "D0", "prefill_lost"), ("D0", "P0", "decode_lost")])
+@pytest.mark.parametrize(
+    ("target", "peer", "cause"), [("P0", "D0", "prefill_lost"), ("D0", "P0", "decode_lost")]
+)
 def test_a_killed_peer_is_reported_within_5_s(target: str, peer: str, cause: str) -> None:
-    """The router is cut off and no write is posted for 10 s, so the rank has only its heartbeats to go by."""
+    """The router is cut off and no write is posted for 10 s, so the rank has only its heartbeats to
+    go by.
+    """
     late = '[[fault]]\nkind = "partition"\ntarget = "R"\npeer = "*"\nat_s = 1.5\nfor_s = 40\n'
     text = struck("rank_crash", target, 2.0, 40.0, "chunk_tokens = 20480") + late
 
@@ -116,7 +130,9 @@ def test_a_killed_peer_is_reported_within_5_s(target: str, peer: str, cause: str
 @pytest.mark.parametrize("target", ["P0", "D0"])
 @pytest.mark.parametrize("at_s", [1.0001, 1.002, 1.005, 1.01, 5.0])
 def test_a_drain_fails_no_admitted_request(dispatch: str, target: str, at_s: float) -> None:
-    """The moments are: before the request reaches a rank, during the lookup, after it, and during the transfer."""
+    """The moments are: before the request reaches a rank, during the lookup, after it, and during
+    the transfer.
+    """
     run = Played(struck("drain", target, at_s, 20.0, f'dispatch = "{dispatch}"'))
     assert result(run).ok and run.outcome.violations == {}
     assert run.of(NodeStopped, node=target)[0].t > 11.0
@@ -127,10 +143,15 @@ def test_a_drain_fails_no_admitted_request(dispatch: str, target: str, at_s: flo
 
 def test_the_presets_state_what_the_shipped_transports_can_prove() -> None:
     caps = {name: transports._class(name).caps for name in transports.NAMES if name != "cuda_ipc"}
-    cuda_ipc = transports.make("cuda_ipc", "P0", 0, lambda: None, print, device=SimpleNamespace(kind="cuda"))
+    cuda_ipc = transports.make(
+        "cuda_ipc", "P0", 0, lambda: None, print, device=SimpleNamespace(kind="cuda")
+    )
     caps["cuda_ipc"] = cuda_ipc.caps
     cuda_ipc.close()
-    assert {name: (preset["refuses_writes"], preset["proves_exit"]) for name, preset in TRANSPORTS.items()} == {
+    assert {
+        name: (preset["refuses_writes"], preset["proves_exit"])
+        for name, preset in TRANSPORTS.items()
+    } == {
         name: (not each.one_sided, each.proves_death)
         for name, each in (caps | dict.fromkeys(("unfenced", "nvlink"), caps["nixl"])).items()
     }
@@ -145,7 +166,9 @@ def test_a_room_has_64_bits() -> None:
 
 
 def test_a_paused_rank_is_not_blamed_for_the_health_of_its_engine() -> None:
-    """It cannot register again or answer a health check, and O2 took its last answer for a false one."""
+    """It cannot register again or answer a health check, and O2 took its last answer for a false
+    one.
+    """
     run = Played("""
 [topology.prefill]
 tp = 2

@@ -1,4 +1,6 @@
-"""Failure detectors: silent while all is well, suspicious after enough misses, sure after a new process epoch."""
+"""Failure detectors: silent while all is well, suspicious after enough misses, sure after a new
+process epoch.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,9 @@ class Watched:
     """Decode rank D0 with a request on P0, its detector, and what its peer table concluded."""
 
     def __init__(self, **values: Any) -> None:
-        self.stage = Stage(heartbeat_interval_s=2, heartbeat_max_failure=3, heartbeat_max_silent=8, **values)
+        self.stage = Stage(
+            heartbeat_interval_s=2, heartbeat_max_failure=3, heartbeat_max_silent=8, **values
+        )
         self.cluster = self.stage.cluster()
         self.said: list[tuple[str, int | None]] = []
         rank = self.rank = self.cluster.rank("D0")
@@ -78,7 +82,9 @@ def test_a_peer_that_comes_back_in_the_same_life_is_alive_again(watched: Watched
     watched.stage.world.network.severed.append(("P0", "D0"))
     watched.cluster.disturb("P0")
     watched.after(14.0)
-    assert (watched.said, watched.peer.state.state) == ([], "Suspect"), "silence gets more misses than a refusal"
+    assert (watched.said, watched.peer.state.state) == ([], "Suspect"), (
+        "silence gets more misses than a refusal"
+    )
     watched.after(2.0)
     assert watched.said == [("suspected", 0)]
     watched.stage.world.network.severed.clear()
@@ -92,7 +98,9 @@ def test_a_new_epoch_declares_the_former_life_dead(watched: Watched) -> None:
     watched.cluster.prefill[0].start()
     watched.after(2.0)
     assert watched.said == [("suspected", 0), ("dead", 0)]
-    assert [(peer.state.state, peer.epoch) for peer in watched.rank.peers.instances()] == [("Alive", 1)]
+    assert [(peer.state.state, peer.epoch) for peer in watched.rank.peers.instances()] == [
+        ("Alive", 1)
+    ]
 
 
 def test_a_restart_between_two_probes_is_seen_by_its_epoch(watched: Watched) -> None:
@@ -104,12 +112,17 @@ def test_a_restart_between_two_probes_is_seen_by_its_epoch(watched: Watched) -> 
 
 
 def test_probes_of_the_bootstrap_server_see_neither() -> None:
-    """sglang-0.5.23 probes the server's thread: a quick restart of the ranks changes nothing that it sees."""
+    """sglang-0.5.23 probes the server's thread: a quick restart of the ranks changes nothing that
+    it sees.
+    """
     watched = Watched(profile="reference+only-the-server-is-probed")
     watched.cluster.prefill[0].crash()
     watched.cluster.prefill[0].start()
     watched.after(10.0)
-    assert watched.said == [] and not {"peer_suspected", "peer_died"} & watched.stage.world.marks.keys()
+    assert (
+        watched.said == []
+        and not {"peer_suspected", "peer_died"} & watched.stage.world.marks.keys()
+    )
 
 
 def test_a_dead_watcher_asks_nobody(watched: Watched) -> None:
@@ -120,14 +133,18 @@ def test_a_dead_watcher_asks_nobody(watched: Watched) -> None:
 
 
 def test_detectors_of_a_rank_probe_at_their_own_phase() -> None:
-    """Otherwise twelve ranks would fail their rooms in the same microsecond, which no cluster does."""
+    """Otherwise twelve ranks would fail their rooms in the same microsecond, which no
+    cluster does.
+    """
     stage = Stage(Topology(prefill=shape(), decode=shape(tp=4)))
     cluster = stage.cluster()
     for rank in cluster.decode[0].ranks.values():
         rank.peers.meet("P0", Listing(0))
     cluster.prefill[0].crash()
     stage.until(30)
-    suspected = [event.t for event in stage.events if getattr(event, "mark", "") == "peer_suspected"]
+    suspected = [
+        event.t for event in stage.events if getattr(event, "mark", "") == "peer_suspected"
+    ]
     assert len(suspected) == len(set(suspected)) >= 4
     assert max(suspected) - min(suspected) > 0.1
 
@@ -173,6 +190,10 @@ def test_without_epochs_decode_waits_for_its_own_timeout() -> None:
     """The ranks are new, the server says OK, and decode never learns that its writers are gone."""
     run = Played(LATE_WRITE, profile="sglang-0.5.23")
     assert run.of(Stepped, fact="PeerDied") == []
-    failed = [event for event in run.of(Stepped, node="D0") if event.poll_after == "Failed" != event.poll_before]
+    failed = [
+        event
+        for event in run.of(Stepped, node="D0")
+        if event.poll_after == "Failed" != event.poll_before
+    ]
     assert [(event.fact, event.detail) for event in failed] == [("DeadlineReached", "waiting")]
     assert failed[0].t > 300

@@ -1,4 +1,6 @@
-"""How decode finds its prefill ranks when the server errs in between, and whom it tells when it fails meanwhile."""
+"""How decode finds its prefill ranks when the server errs in between, and whom it tells when it
+fails meanwhile.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +17,9 @@ ROUTE = "GET /route"
 
 
 class Story(Stage):
-    """1P1D, up and registered at 1 s; the server answers 500 from the moment at which decode knows its topology."""
+    """1P1D, up and registered at 1 s; the server answers 500 from the moment at which decode knows
+    its topology.
+    """
 
     def __init__(self, **values: Any) -> None:
         super().__init__(**values)
@@ -24,16 +28,24 @@ class Story(Stage):
         self.world.stream.subscribe(Answered, self._answered)
 
     def _answered(self, event: Answered) -> None:
-        if event.node == "D0" and event.status == 200 and not self.of(Answered, node="D0", status=500):
+        if (
+            event.node == "D0"
+            and event.status == 200
+            and not self.of(Answered, node="D0", status=500)
+        ):
             self.server.error_share = 1.0
 
     def asked(self) -> list[tuple[int, int]]:
         """Seconds and repeats of what decode asked the server."""
-        return [(round(event.t), event.repeat) for event in self.of(Requested, node="D0", route=ROUTE)]
+        return [
+            (round(event.t), event.repeat) for event in self.of(Requested, node="D0", route=ROUTE)
+        ]
 
     def polls(self, node: str) -> list[tuple[int, str, str | None]]:
         """Seconds, polls and causes, as one node's only room went through them."""
-        changes = [event for event in self.of(Stepped, node=node) if event.poll_before != event.poll_after]
+        changes = [
+            event for event in self.of(Stepped, node=node) if event.poll_before != event.poll_after
+        ]
         return [(round(event.t), event.poll_after, event.cause) for event in changes]
 
 
@@ -41,14 +53,17 @@ class Story(Stage):
 
 
 def test_an_endpoint_that_is_not_answered_is_asked_for_again_and_the_request_succeeds() -> None:
-    """One 500 between the topology and the endpoint failed the request, although 40 of the topology would not have."""
+    """One 500 between the topology and the endpoint failed the request, although 40 of the topology
+    would not have.
+    """
     story = Story()
     story.plant.router.submit("r0", 1000, 4)
     story.until(3.5)
     assert [poll for _, poll, _ in story.polls("D0")] == ["Bootstrapping"]
     story.server.error_share = 0.0
     story.until(10.0)
-    assert story.asked() == [(1, 0), (1, 0), (2, 1), (3, 2), (4, 3)]  # the topology, and then the endpoint
+    # the topology, and then the endpoint
+    assert story.asked() == [(1, 0), (1, 0), (2, 1), (3, 2), (4, 3)]
     assert [event.ok for event in story.of(Resulted)] == [True]
 
 
@@ -72,7 +87,9 @@ def test_its_patience_is_that_with_the_topology() -> None:
 
 
 def test_requests_that_need_the_same_endpoint_ask_for_it_together() -> None:
-    """R3: each by itself, fifty requests would ask fifty times a second for as long as the server errs."""
+    """R3: each by itself, fifty requests would ask fifty times a second for as long as the server
+    errs.
+    """
     story = Story()
     for number in range(50):
         story.plant.router.submit(f"r{number}", 1000, 4)
@@ -80,7 +97,8 @@ def test_requests_that_need_the_same_endpoint_ask_for_it_together() -> None:
     story.plant.router.submit("late", 1000, 4)
     story.until(4.5)
     repeats = [t for t, repeat in story.asked() if repeat]
-    assert max(repeats.count(t) for t in repeats) == 2  # of the endpoint, and of the topology, which the late one needs
+    # of the endpoint, and of the topology, which the late one needs
+    assert max(repeats.count(t) for t in repeats) == 2
     story.server.error_share = 0.0
     story.until(20.0)
     assert [event.ok for event in story.of(Resulted)] == [True] * 51
@@ -105,7 +123,9 @@ UNTOLD = f"{ALONE},prefill-found-late-is-not-told"
 
 
 def decode_gives_up(profile: str = ALONE) -> Story:
-    """Decode alone gives its only request up at 3 s, while the server errs, and the router leaves prefill alone."""
+    """Decode alone gives its only request up at 3 s, while the server errs, and the router leaves
+    prefill alone.
+    """
     story = Story(profile=profile)
     story.request = story.plant.router.submit("r0", 1000, 4)
     story.until(3.0)
@@ -115,9 +135,15 @@ def decode_gives_up(profile: str = ALONE) -> Story:
 
 
 def test_prefill_is_told_as_soon_as_it_is_found() -> None:
-    """L2: prefill waited for its own deadline, 120 s, because decode had nobody to tell and looked no further."""
+    """L2: prefill waited for its own deadline, 120 s, because decode had nobody to tell and looked
+    no further.
+    """
     story = decode_gives_up()
-    assert story.polls("D0") == [(1, "Bootstrapping", None), (3, "Failed", "test"), (3, "Retired", "test")]
+    assert story.polls("D0") == [
+        (1, "Bootstrapping", None),
+        (3, "Failed", "test"),
+        (3, "Retired", "test"),
+    ]
     assert [poll for _, poll, _ in story.polls("P0")] == ["Bootstrapping"]
     story.server.error_share = 0.0
     story.until(7.0)
@@ -155,11 +181,17 @@ def decode_rooms(story: Story) -> list[Any]:
     return list(rank.rooms.values())
 
 
-@pytest.mark.parametrize(("cause", "asks"), [("engine_crashed", False), ("client_left", True), ("test", True)])
-def test_a_failed_request_looks_for_prefill_unless_the_router_saw_an_engine_die(cause: str, asks: bool) -> None:
-    """That search would end at a restarted prefill, which would keep an abort of a request that never comes (R2).
+@pytest.mark.parametrize(
+    ("cause", "asks"), [("engine_crashed", False), ("client_left", True), ("test", True)]
+)
+def test_a_failed_request_looks_for_prefill_unless_the_router_saw_an_engine_die(
+    cause: str, asks: bool
+) -> None:
+    """That search would end at a restarted prefill, which would keep an abort of a request that
+    never comes (R2).
 
-    If the client has left, only decode can tell prefill: with prefill first, the router has closed that leg.
+    If the client has left, only decode can tell prefill: with prefill first, the router has closed
+    that leg.
     """
     story = Story(profile=ALONE)
     request = story.plant.router.submit("r0", 1000, 4)
@@ -191,7 +223,9 @@ def test_a_new_attempt_at_the_room_ends_the_search_for_the_old_one() -> None:
     story.server.error_share = 0.0
     story.until(20.0)
     assert "S2" not in story.world.watch.counts and "S12" not in story.world.watch.counts
-    told = {event.incarnation.attempt for event in story.of(Sent, node="D0", to="P0", message="Abort")}
+    told = {
+        event.incarnation.attempt for event in story.of(Sent, node="D0", to="P0", message="Abort")
+    }
     assert told <= {1}
 
 
@@ -221,7 +255,10 @@ def test_an_outage_delays_the_notice_and_no_longer(profile: str) -> None:
     """L2 is suspended while the server is away, and due two seconds after it is back."""
     run = Played(OUTAGE, profile)
     first, second = run.of(Admitted)[:2]
-    ended = {event.incarnation.pair: event.cause for event in run.of(Stepped, node="P0", poll_after="Failed")}
+    ended = {
+        event.incarnation.pair: event.cause
+        for event in run.of(Stepped, node="P0", poll_after="Failed")
+    }
     assert ended == {first.pair: "decode_abort" if profile == ALONE else "bootstrap_timeout"}
     assert [event.ok for event in run.of(Resulted) if event.pair == second.pair] == [True]
     assert ("L2" in run.outcome.violations) == (profile == UNTOLD)
@@ -231,7 +268,9 @@ def test_a_prefill_dp_rank_that_is_found_after_the_tombstone_is_told_of_the_abor
     story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=ALONE)
     plant = story.cluster()
     server, answer = plant.servers[0], plant.servers[0].request
-    server.request = lambda *call: story.world.after(26.0 * (call[1] == "POST /register_dp_rank"), answer, *call)
+    server.request = lambda *call: story.world.after(
+        26.0 * (call[1] == "POST /register_dp_rank"), answer, *call
+    )
     request = plant.router.submit("r", 1000, 4)
     story.until(3.0)
     plant.router.cancel(request, "decode", "test")
@@ -244,17 +283,24 @@ def test_a_prefill_dp_rank_that_is_found_after_the_tombstone_is_told_of_the_abor
 
 @pytest.mark.parametrize("dp", [1, 2])
 @pytest.mark.parametrize("late_s", [60.0, 125.0])
-def test_a_leg_that_reaches_prefill_after_decodes_timeout_is_told_of_the_abort(dp: int, late_s: float) -> None:
+def test_a_leg_that_reaches_prefill_after_decodes_timeout_is_told_of_the_abort(
+    dp: int, late_s: float
+) -> None:
     """With DP ranks, decode stopped asking after 120 s, and the leg waited for its own timeout."""
     story = Stage(Topology(prefill=shape(dp=dp), load_balance="total_requests"), profile=ALONE)
     plant = story.cluster()
     send = plant.router._send
-    plant.router._send = lambda *call: story.world.after(late_s * (call[::2] == ("prefill", "Request")), send, *call)
+    plant.router._send = lambda *call: story.world.after(
+        late_s * (call[::2] == ("prefill", "Request")), send, *call
+    )
     request = plant.router.submit("r", 1000, 4)
     story.until(2.0)
     plant.router.cancel(request, "decode", "test")
     story.until(late_s + 3.0)
-    assert [(each.node[0], each.cause) for each in story.of(Stepped, poll_before="Failed", fact="Cleared")] == [
+    assert [
+        (each.node[0], each.cause)
+        for each in story.of(Stepped, poll_before="Failed", fact="Cleared")
+    ] == [
         ("D", "test"),
         ("P", "test"),
     ]
@@ -265,7 +311,9 @@ def test_a_request_that_prefill_has_failed_is_registered_until_decode_finds_it()
     story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=ALONE)
     plant = story.cluster()
     server, serve = plant.servers[0], plant.servers[0].serve
-    server.serve = lambda route, detail: (500, None) if route == "POST /register_dp_rank" else serve(route, detail)
+    server.serve = lambda route, detail: (
+        (500, None) if route == "POST /register_dp_rank" else serve(route, detail)
+    )
     request = plant.router.submit("r", 1000, 4)
     story.until(1.5)
     plant.router.cancel(request, "prefill", "test")
@@ -278,10 +326,13 @@ def test_a_request_that_prefill_has_failed_is_registered_until_decode_finds_it()
 
 
 @pytest.mark.parametrize(("patient", "limit_s"), [(29, 20.0), (30, 130.0 + 150.0)])
-def test_a_dp_rank_that_the_server_never_learns_is_asked_for_a_limited_time(monkeypatch, patient, limit_s) -> None:
+def test_a_dp_rank_that_the_server_never_learns_is_asked_for_a_limited_time(
+    monkeypatch, patient, limit_s
+) -> None:
     """Five times a second for all such requests of a rank together, as while they are set up (R3).
 
-    The limit is how long a prefill rank would remember the abort, or decode's tombstone if there are many.
+    The limit is how long a prefill rank would remember the abort, or decode's tombstone if there
+    are many.
     """
     monkeypatch.setattr("kvpoll.statemachine.decode.finder.PATIENT_ROOMS", patient)
     story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=ALONE)
@@ -306,7 +357,9 @@ def test_a_dp_rank_that_the_server_never_learns_is_asked_for_a_limited_time(monk
     assert not rank.finder._unanswered
 
 
-@pytest.mark.parametrize(("profile", "ok"), [("reference", True), ("reference+dp-rank-is-told-once", False)])
+@pytest.mark.parametrize(
+    ("profile", "ok"), [("reference", True), ("reference+dp-rank-is-told-once", False)]
+)
 def test_a_dp_rank_that_the_server_did_not_take_in_is_told_again(profile: str, ok: bool) -> None:
     """One lost call left decode asking until its deadline, though both sides were well."""
     story = Stage(Topology(prefill=shape(dp=2), load_balance="total_requests"), profile=profile)

@@ -1,4 +1,6 @@
-"""Channels keep order, nothing orders two channels, and what a severed channel carried is lost and noticed."""
+"""Channels keep order, nothing orders two channels, and what a severed channel carried is lost and
+noticed.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +27,9 @@ class Mail:
             stage.world.epochs[engine] = 0
 
     def send(self, node: str, to: str, number: int) -> None:
-        self.stage.world.network.send(node, to, f"Letter {number}", A, self._arrive, node, to, number)
+        self.stage.world.network.send(
+            node, to, f"Letter {number}", A, self._arrive, node, to, number
+        )
 
     def _arrive(self, node: str, to: str, number: int) -> None:
         self.arrived.append((node, to, number))
@@ -52,7 +56,10 @@ def test_a_channel_keeps_its_order_whatever_the_latencies(stage: Stage, mail: Ma
         stage.world.after(rng.random(), mail.send, "D0", "P0", number)
         stage.world.after(rng.random(), mail.send, "D0", "P1", number)
     stage.until(5)
-    sent = {to: [int(event.message.split()[1]) for event in stage.of(Sent, to=to)] for to in ("P0", "P1")}
+    sent = {
+        to: [int(event.message.split()[1]) for event in stage.of(Sent, to=to)]
+        for to in ("P0", "P1")
+    }
     assert mail.numbers("D0", "P0") == sent["P0"] != sorted(sent["P0"])
     assert mail.numbers("D0", "P1") == sent["P1"]
 
@@ -83,7 +90,12 @@ def test_every_message_has_one_fate(stage: Stage, mail: Mail) -> None:
     (first, second) = stage.of(Sent)
     (lost,) = stage.of(Lost)
     (delivered,) = stage.of(Delivered)
-    assert (lost.serial, lost.node, lost.sender, lost.message) == (first.serial, "D0", "P0", "Letter 1")
+    assert (lost.serial, lost.node, lost.sender, lost.message) == (
+        first.serial,
+        "D0",
+        "P0",
+        "Letter 1",
+    )
     assert (delivered.serial, delivered.node, delivered.sender) == (second.serial, "D0", "P1")
     assert first.serial != second.serial
 
@@ -133,7 +145,9 @@ def test_a_link_is_back_when_the_last_partition_of_it_ends(stage: Stage, mail: M
 
 
 def test_links_inside_an_engine_are_reliable(stage: Stage, mail: Mail) -> None:
-    """A broken link between two ranks of one engine is a crash of the engine, not a lost message."""
+    """A broken link between two ranks of one engine is a crash of the engine, not a
+    lost message.
+    """
     network = stage.world.network
     network.severed += [("*", "*"), ("P0/tp0", "*")]
     network.duplicating.append(("*", 1.0))
@@ -181,7 +195,9 @@ def test_mail_for_a_process_that_is_gone_is_lost(stage: Stage, mail: Mail, fate:
         ("P0/tp0", "P0", False),
     ],
 )
-def test_a_target_covers_its_node_and_what_is_below_it(prefix: str, node: str, answer: bool) -> None:
+def test_a_target_covers_its_node_and_what_is_below_it(
+    prefix: str, node: str, answer: bool
+) -> None:
     assert covers(prefix, node) is answer
 
 
@@ -205,7 +221,9 @@ def test_chance_is_named_and_seeded() -> None:
 def test_each_rank_is_late_in_its_own_way() -> None:
     """Ranks that were refused at the same moment do not all come back at the same moment."""
     stage = Stage(Topology(prefill=EngineShape(sizes=Sizes(tp=4))))
-    delays_s = [stage.world.jitter(node, 8.0, 0.75, 1.0) for node in stage.cluster().prefill[0].ranks]
+    delays_s = [
+        stage.world.jitter(node, 8.0, 0.75, 1.0) for node in stage.cluster().prefill[0].ranks
+    ]
     assert len(set(delays_s)) == 4 and all(6.0 <= delay_s <= 8.0 for delay_s in delays_s)
 
 
@@ -224,18 +242,21 @@ def test_a_mark_is_counted_each_time(stage: Stage) -> None:
     assert marks == {"seen": 2}
 
 
-# ----------------------------------------------------------------------------------- the router's connections
+# ------------------------------------------------------------------------- the router's connections
 
 
 def test_what_router_and_engines_could_not_tell_each_other_is_told_when_the_link_is_back(
     stage: Stage, mail: Mail
 ) -> None:
-    """A cancel that was lost for good left a decode rank waiting for a request that had long been answered."""
+    """A cancel that was lost for good left a decode rank waiting for a request that had long been
+    answered.
+    """
     network = stage.world.network
     network.severed.append(("P0", "*"))
     mail.send("R", "P0/tp0", 1)
     mail.send("P0/tp0", "R", 2)
-    mail.send("P0/tp0", "D0", 3)  # ranks resend by themselves, when they are told that the link is back
+    # ranks resend by themselves, when they are told that the link is back
+    mail.send("P0/tp0", "D0", 3)
     stage.until(1)
     assert mail.arrived == []
     network.restore("P0", "*")

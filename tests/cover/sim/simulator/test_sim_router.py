@@ -16,7 +16,9 @@ LEGS = ("prefill", "decode")
 
 
 class Desk:
-    """A router in front of engines that do nothing: their controllers only note what reaches them."""
+    """A router in front of engines that do nothing: their controllers only note what
+    reaches them.
+    """
 
     def __init__(self, topology: Topology | None = None, **values: Any) -> None:
         self.stage = Stage(topology, **values)
@@ -46,7 +48,11 @@ class Desk:
         self.wait(0.1)
 
     def _rank(self, request: Request, side: str) -> Any:
-        engine = self.cluster.prefill[request.prefill] if side == "prefill" else self.cluster.decode[request.decode]
+        engine = (
+            self.cluster.prefill[request.prefill]
+            if side == "prefill"
+            else self.cluster.decode[request.decode]
+        )
         return next(iter(engine.ranks.values()))
 
     @property
@@ -57,7 +63,9 @@ class Desk:
 
 
 def test_every_use_of_a_room_number_is_counted_whoever_brings_it() -> None:
-    """A file counted its own and the router those of a fault: two live requests had one identity (S10)."""
+    """A file counted its own and the router those of a fault: two live requests had one identity
+    (S10).
+    """
     router = Desk().router
     used = [router.submit(f"r{number}", 1000, 10, 7).pair for number in range(2)]
     router.reuse_room = lambda: 7
@@ -73,7 +81,12 @@ def test_a_request_goes_to_both_sides_at_once_and_is_answered_by_the_first_token
     assert {event.t for event in desk.stage.of(Sent, message="Request")} == {request.t}
     desk.first_token(request)
     (resulted,) = desk.stage.of(Resulted)
-    assert (resulted.ok, resulted.cause, resulted.rid, resulted.pair) == (True, None, "r0", request.pair)
+    assert (resulted.ok, resulted.cause, resulted.rid, resulted.pair) == (
+        True,
+        None,
+        "r0",
+        request.pair,
+    )
     assert resulted.ttft_s == resulted.t - request.t
     assert desk.router.active == {}
     assert (desk.router.admitted, desk.router.succeeded, desk.router.causes) == (1, 1, {})
@@ -154,7 +167,12 @@ def test_requests_go_round_all_replicas_of_decode_and_all_engines() -> None:
         desk.submit(f"r{number}")
     admitted = desk.stage.of(Admitted)
     assert [event.prefill for event in admitted] == [("P0",), ("P1",)] * 4
-    assert [event.decode for event in admitted[:4]] == [("D0/dp0",), ("D1/dp0",), ("D0/dp1",), ("D1/dp1",)]
+    assert [event.decode for event in admitted[:4]] == [
+        ("D0/dp0",),
+        ("D1/dp0",),
+        ("D0/dp1",),
+        ("D1/dp1",),
+    ]
     assert Counter(event.decode for event in admitted) == {
         ("D0/dp0",): 2,
         ("D1/dp0",): 2,
@@ -181,7 +199,9 @@ def test_following_the_room_the_replica_is_room_mod_dp() -> None:
     assert {request.prefill_dp for request in requests} == {0, 1, 2, 3}
 
 
-@pytest.mark.parametrize("balance, expected", [("total_requests", [0, 1, 2, 0, 1]), ("total_tokens", [0, 1, 2, 1, 1])])
+@pytest.mark.parametrize(
+    "balance, expected", [("total_requests", [0, 1, 2, 0, 1]), ("total_tokens", [0, 1, 2, 1, 1])]
+)
 def test_balancing_load_the_replica_is_the_least_loaded(balance: str, expected: list[int]) -> None:
     desk = Desk(Topology(prefill=shape(dp=3), load_balance=balance))
     lengths = [9000, 1000, 5000, 2000, 100]
@@ -208,4 +228,8 @@ def test_rooms_are_63_bits_and_never_zero_and_a_reused_one_is_another_attempt() 
     assert max(room for room, _ in pairs) > 2**62
     room = pairs[0][0]
     desk.router.reuse_room = lambda: room
-    assert [desk.submit(f"again{number}").pair for number in range(3)] == [(room, 1), (room, 2), (room, 3)]
+    assert [desk.submit(f"again{number}").pair for number in range(3)] == [
+        (room, 1),
+        (room, 2),
+        (room, 3),
+    ]

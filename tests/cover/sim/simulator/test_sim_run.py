@@ -1,4 +1,6 @@
-"""One run from end to end: every topology serves, a trace says all that was judged, an interrupt ends it early."""
+"""One run from end to end: every topology serves, a trace says all that was judged, an interrupt
+ends it early.
+"""
 
 from __future__ import annotations
 
@@ -29,8 +31,12 @@ SHAPES = [
 
 
 @pytest.mark.parametrize("prefill_tp, decode_tp, pp, cp, mla", quick(SHAPES, *SHAPES[::3]))
-def test_every_topology_serves(prefill_tp: int, decode_tp: int, pp: int, cp: int, mla: bool) -> None:
-    """Chunks, destinations, answers and dummies fit together whatever the sizes: nothing fails without a fault."""
+def test_every_topology_serves(
+    prefill_tp: int, decode_tp: int, pp: int, cp: int, mla: bool
+) -> None:
+    """Chunks, destinations, answers and dummies fit together whatever the sizes: nothing fails
+    without a fault.
+    """
     run = Played(f"""
 [topology]
 mla = {str(mla).lower()}
@@ -61,7 +67,14 @@ quiet_s = 200
     assert sizes == pp * max(1, (1 if mla else prefill_tp // decode_tp))
 
 
-RACES = ["sglang-24772", "sglang-26912", "sglang-34572", "sglang-22901", "sglang-25125", "sglang-21299"]
+RACES = [
+    "sglang-24772",
+    "sglang-26912",
+    "sglang-34572",
+    "sglang-22901",
+    "sglang-25125",
+    "sglang-21299",
+]
 
 
 def recorded(name: str, label: str) -> tuple[Outcome, io.StringIO]:
@@ -77,14 +90,21 @@ def recorded(name: str, label: str) -> tuple[Outcome, io.StringIO]:
 
 @pytest.mark.parametrize("name", RACES)
 def test_a_trace_holds_all_that_was_judged(name: str) -> None:
-    """Whoever reads the trace later finds what the run found: the same invariants, first broken at the same time."""
-    label = next(said.profile.name for said in load_scenario(find(name), PROTOCOL).expectations if said.violates)
+    """Whoever reads the trace later finds what the run found: the same invariants, first broken at
+    the same time.
+    """
+    label = next(
+        said.profile.name
+        for said in load_scenario(find(name), PROTOCOL).expectations
+        if said.violates
+    )
     outcome, file = recorded(name, label)
     header, events = read_trace(file, "trace")
     found = [event for event in events if type(event) is trace.Violated]
     file.seek(0)
     again = judge(
-        (event for event in read_trace(file, "trace")[1] if type(event) is not trace.Violated), PROTOCOL.bounds
+        (event for event in read_trace(file, "trace")[1] if type(event) is not trace.Violated),
+        PROTOCOL.bounds,
     )
     assert {event.invariant for event in found} == outcome.violations.keys() != set()
     assert {name: (v.t, v.node, v.pair) for name, v in again.first.items()} == {
@@ -106,7 +126,9 @@ def test_the_digest_is_that_of_the_lines() -> None:
 
 def test_progress_is_told_in_slices_and_changes_nothing() -> None:
     told: list[tuple[float, float]] = []
-    outcome = Run(PROTOCOL, HAPPY, REFERENCE, progress=lambda done, whole: told.append((done, whole)))()
+    outcome = Run(
+        PROTOCOL, HAPPY, REFERENCE, progress=lambda done, whole: told.append((done, whole))
+    )()
     plain = Run(PROTOCOL, HAPPY, REFERENCE)()
     whole = 5 + 1 + 4 * 0.25 + 450
     assert told[0] == (5.0, whole)
@@ -133,13 +155,17 @@ def test_an_interrupt_ends_a_run_early_and_keeps_what_there_is() -> None:
 
 def test_arrivals_and_faults_can_be_given_instead_of_the_files_own() -> None:
     read = load_scenario(find("sglang-24772"), PROTOCOL)
-    outcome = Run(PROTOCOL, read, REFERENCE, arrivals=[Arrival(0.5, 100, 1), Arrival(0.5, 200, 2)], faults=())()
+    outcome = Run(
+        PROTOCOL, read, REFERENCE, arrivals=[Arrival(0.5, 100, 1), Arrival(0.5, 200, 2)], faults=()
+    )()
     assert (outcome.requests, outcome.succeeded, outcome.faults) == (2 + read.timing.probes, 6, [])
 
 
 def test_a_seed_may_be_any_text() -> None:
     """Whoever reports a run may name it."""
-    outcomes = [Run(PROTOCOL, HAPPY, REFERENCE, seed, record=True)() for seed in ("friday", "friday", 5)]
+    outcomes = [
+        Run(PROTOCOL, HAPPY, REFERENCE, seed, record=True)() for seed in ("friday", "friday", 5)
+    ]
     assert outcomes[0].digest == outcomes[1].digest != outcomes[2].digest
 
 
@@ -164,15 +190,27 @@ requests = [{ at_s = 1.0, input_tokens = 4000, output_tokens = 16 }]
 """)
     surveyed: dict[str, Any] = {event.node: dict(event.tables) for event in run.of(trace.Surveyed)}
     assert surveyed.keys() == {"P0/tp0", "P0/tp1", "D0", "D1", "B0"}
-    assert {"rooms", "requests", "timers", "kv_pages", "destinations", "askers", "by_pair"} <= surveyed["P0/tp0"].keys()
-    assert {"rooms", "requests", "timers", "kv_pages", "peers", "by_pair", "aux_rows"} <= surveyed["D0"].keys()
+    assert {
+        "rooms",
+        "requests",
+        "timers",
+        "kv_pages",
+        "destinations",
+        "askers",
+        "by_pair",
+    } <= surveyed["P0/tp0"].keys()
+    assert {"rooms", "requests", "timers", "kv_pages", "peers", "by_pair", "aux_rows"} <= surveyed[
+        "D0"
+    ].keys()
     assert all(count == 0 for tables in surveyed.values() for count in tables.values())
     assert {event.t for event in run.of(trace.Surveyed)} == {run.outcome.simulated_s}
     assert scenario('[workload]\nkind = "synthetic"\n').timing.quiet_s == 450.0
 
 
 def test_a_half_computed_prompt_goes_on_although_an_earlier_one_waits_for_its_pages() -> None:
-    """Found by the stateful test: a prompt that found no pages held back the one that had them, and both waited."""
+    """Found by the stateful test: a prompt that found no pages held back the one that had them, and
+    both waited.
+    """
     played = Played(
         """
         [topology.prefill]

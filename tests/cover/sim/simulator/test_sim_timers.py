@@ -1,4 +1,6 @@
-"""Deadlines of a rank: in order, cancelled, started again, and moved by the wall clock where they look at it."""
+"""Deadlines of a rank: in order, cancelled, started again, and moved by the wall clock where they
+look at it.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +82,9 @@ def test_a_timer_that_is_cancelled_and_armed_again_rings_once(clock: Clock) -> N
 
 
 def test_a_timer_that_is_armed_again_as_it_rings_holds_no_other_up(clock: Clock) -> None:
-    """As the drain timer is, when it quarantines pages: the next room's rings on time, not one duration later."""
+    """As the drain timer is, when it quarantines pages: the next room's rings on time, not one
+    duration later.
+    """
 
     def arms_again(incarnation: Incarnation, name: str) -> None:
         clock.record(incarnation, name)
@@ -91,7 +95,9 @@ def test_a_timer_that_is_armed_again_as_it_rings_holds_no_other_up(clock: Clock)
     clock.until(1)
     timers.arm(B, "long")
     clock.until(32)
-    assert clock.rung == [(t + later, who, "long") for t in (10, 20, 30) for later, who in ((0, A), (1, B))]
+    assert clock.rung == [
+        (t + later, who, "long") for t in (10, 20, 30) for later, who in ((0, A), (1, B))
+    ]
 
 
 def test_timers_of_a_dead_process_do_not_ring(clock: Clock) -> None:
@@ -123,7 +129,9 @@ def test_idle_timers_cost_nothing(clock: Clock) -> None:
 
 
 @pytest.mark.parametrize("offset_s, rings_at", [(4.0, 6.0), (100.0, 2.0), (-5.0, 15.0)])
-def test_a_jump_of_the_wall_clock_moves_timers_that_run(clock: Clock, offset_s: float, rings_at: float) -> None:
+def test_a_jump_of_the_wall_clock_moves_timers_that_run(
+    clock: Clock, offset_s: float, rings_at: float
+) -> None:
     """A timer that compares time.time() rings early when the clock is set forward."""
     clock.timers.arm(A, "long")
     clock.until(2)
@@ -134,7 +142,9 @@ def test_a_jump_of_the_wall_clock_moves_timers_that_run(clock: Clock, offset_s: 
 
 
 @pytest.mark.parametrize("offset_s", [5.0, -5.0])
-def test_a_timer_that_is_armed_after_a_jump_runs_its_whole_time(clock: Clock, offset_s: float) -> None:
+def test_a_timer_that_is_armed_after_a_jump_runs_its_whole_time(
+    clock: Clock, offset_s: float
+) -> None:
     """The clock was wrong before and after it: a deadline is an offset from what it says now."""
     clock.timers.arm(A, "long")
     clock.until(2)
@@ -145,7 +155,9 @@ def test_a_timer_that_is_armed_after_a_jump_runs_its_whole_time(clock: Clock, of
     assert clock.timers.overdue() == 0
 
 
-def test_a_timer_that_is_armed_after_the_clock_was_set_back_does_not_wait_for_a_late_ring(clock: Clock) -> None:
+def test_a_timer_that_is_armed_after_the_clock_was_set_back_does_not_wait_for_a_late_ring(
+    clock: Clock,
+) -> None:
     clock.timers.arm(A, "long")
     clock.timers.jump(-60.0)
     clock.until(6)

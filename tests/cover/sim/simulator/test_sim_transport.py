@@ -1,4 +1,6 @@
-"""Writes share cards, land, settle, and suffer: late, partial, failed, to a dead target, from a dead writer."""
+"""Writes share cards, land, settle, and suffer: late, partial, failed, to a dead target, from a
+dead writer.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +18,8 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.ranks.host import Destination
 
 PAGE_BYTES = 512 * 1000
-LINK = 512_000_000.0  # one page takes a millisecond; times below are milliseconds after the first second
+# one page takes a millisecond; times below are milliseconds after the first second
+LINK = 512_000_000.0
 
 
 class Cards:
@@ -24,14 +27,24 @@ class Cards:
 
     def __init__(self, **prefill: Any) -> None:
         topology = Topology(
-            shape(count=2, **prefill), shape(count=2), kv_bytes_per_token=1000, link_bytes_per_s=LINK, latency_s=0.0
+            shape(count=2, **prefill),
+            shape(count=2),
+            kv_bytes_per_token=1000,
+            link_bytes_per_s=LINK,
+            latency_s=0.0,
         )
         self.stage = Stage(topology)
         self.cluster: Cluster = self.stage.cluster()
         self.outcomes: list[tuple[float, str, str]] = []
 
     def post(
-        self, source: str, target: str, pages: int, who: Incarnation = A, first: int = 0, last: bool = True
+        self,
+        source: str,
+        target: str,
+        pages: int,
+        who: Incarnation = A,
+        first: int = 0,
+        last: bool = True,
     ) -> None:
         destination = Destination(target, who, 0, tuple(range(10, 10 + first + pages)), 5)
         sent = tuple(range(pages))
@@ -89,12 +102,18 @@ def test_the_row_travels_with_the_last_write_only(cards: Cards) -> None:
 
 
 def test_writes_queue_behind_each_other_on_a_card(cards: Cards) -> None:
-    """A card moves one write at a time, the writer's as well as the target's; disjoint pairs do not meet."""
+    """A card moves one write at a time, the writer's as well as the target's; disjoint pairs do not
+    meet.
+    """
     cards.post("P0", "D0", 4)
     cards.post("P0", "D1", 4)  # waits for P0's card
     cards.post("P1", "D0", 2, who=B)  # waits for D0's card
     cards.stage.until(2)
-    assert cards.outcomes == [(4, "P0", "completed"), (6, "P1", "completed"), (8, "P0", "completed")]
+    assert cards.outcomes == [
+        (4, "P0", "completed"),
+        (6, "P1", "completed"),
+        (8, "P0", "completed"),
+    ]
 
 
 def test_disjoint_cards_run_side_by_side(cards: Cards) -> None:

@@ -1,4 +1,6 @@
-"""Words for short traces: two sides, a few requests, and one builder for each event that a story needs."""
+"""Words for short traces: two sides, a few requests, and one builder for each event that a story
+needs.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,13 @@ from kvpoll.spec.trace import PageTag, Pair
 from kvpoll.spec.vocabulary import Incarnation
 
 BOUNDS = Bounds(
-    end_s=100.0, propagate_s=2.0, recover_s=30.0, step_s=0.5, repeats_per_s=3.0, ownerless_s=10.0, ownerless_rooms=2
+    end_s=100.0,
+    propagate_s=2.0,
+    recover_s=30.0,
+    step_s=0.5,
+    repeats_per_s=3.0,
+    ownerless_s=10.0,
+    ownerless_rooms=2,
 )
 
 A: Pair = (7, 0)
@@ -58,7 +66,9 @@ def step(
 ) -> trace.Stepped:
     role = "receiver" if node.startswith("D") else "sender"
     own = incarnation(pair, epoch)
-    return trace.Stepped(t, node, role, own, fact, meant or own, detail, before, after, *leases, cause, actions)
+    return trace.Stepped(
+        t, node, role, own, fact, meant or own, detail, before, after, *leases, cause, actions
+    )
 
 
 def fenced(t: float, node: str, pair: Pair) -> trace.Fenced:
@@ -82,16 +92,28 @@ def announced(t: float, node: str, pair: Pair) -> trace.Stepped:
 
 
 def taken(
-    t: float, node: str, before: str, after: str, meant_epoch: int = 0, epoch: int = 0, **others: Any
+    t: float,
+    node: str,
+    before: str,
+    after: str,
+    meant_epoch: int = 0,
+    epoch: int = 0,
+    **others: Any,
 ) -> trace.Stepped:
     """Decode's pages reach ``node``; it is in ``epoch``, decode meant it in ``meant_epoch``."""
     meant = incarnation(A, meant_epoch)
-    return step(t, node, A, "DestinationRegistered", before, after, epoch=epoch, meant=meant, **others)
+    return step(
+        t, node, A, "DestinationRegistered", before, after, epoch=epoch, meant=meant, **others
+    )
 
 
-def rival(t: float, fact: str = "RivalOpened", meant: Pair = A_AGAIN, **others: Any) -> trace.Stepped:
+def rival(
+    t: float, fact: str = "RivalOpened", meant: Pair = A_AGAIN, **others: Any
+) -> trace.Stepped:
     """Another attempt asks for the room of A on D0; nothing moves."""
-    return step(t, "D0", A, fact, "Bootstrapping", "Bootstrapping", meant=incarnation(meant), **others)
+    return step(
+        t, "D0", A, fact, "Bootstrapping", "Bootstrapping", meant=incarnation(meant), **others
+    )
 
 
 def forgotten(t: float, node: str, pair: Pair) -> trace.Stepped:
@@ -129,7 +151,9 @@ def reserved(t: float, node: str, pair: Pair, *pages: int, pool: str = "kv") -> 
     return trace.Reserved(t, node, pool, incarnation(pair), pages)
 
 
-def released(t: float, node: str, pair: Pair, *pages: int, free: int, pool: str = "kv") -> trace.Released:
+def released(
+    t: float, node: str, pair: Pair, *pages: int, free: int, pool: str = "kv"
+) -> trace.Released:
     return trace.Released(t, node, pool, incarnation(pair), pages, free)
 
 
@@ -144,7 +168,9 @@ def posted(
     chunk: int = 0,
     node: str = "P0",
 ) -> trace.WritePosted:
-    return trace.WritePosted(t, node, write, incarnation(pair), "D0", chunk, row is not None, source, target, row)
+    return trace.WritePosted(
+        t, node, write, incarnation(pair), "D0", chunk, row is not None, source, target, row
+    )
 
 
 def landed(t: float, write: int, pair: Pair, *pages: int) -> trace.WriteLanded:
@@ -167,7 +193,11 @@ def committed(
     row_source: str | None = "P0/tp0",
 ) -> trace.Committed:
     pages, ranks = list(contents or ()), ("P0/tp0", "P0/tp1")
-    held = None if contents is None else {rank: tuple(page.get(rank) for page in pages) for rank in ranks if pages}
+    held = (
+        None
+        if contents is None
+        else {rank: tuple(page.get(rank) for page in pages) for rank in ranks if pages}
+    )
     return trace.Committed(t, node, incarnation(A), ranks, held, row_pair, row_source)
 
 
@@ -208,13 +238,18 @@ def went_on(t: float, node: str = "D0") -> trace.FaultEnded:
 
 
 def surveyed(
-    t: float, tables: tuple[tuple[str, int], ...] = (), gauges: tuple[tuple[str, float], ...] = (), overdue: int = 0
+    t: float,
+    tables: tuple[tuple[str, int], ...] = (),
+    gauges: tuple[tuple[str, float], ...] = (),
+    overdue: int = 0,
 ) -> trace.Surveyed:
     return trace.Surveyed(t, "D0", tables, gauges, overdue)
 
 
 def queued(t: float, delta: int, node: str = "D0") -> trace.Queued:
-    return trace.Queued(t, node, "rid-7", *(("", "num_prealloc") if delta > 0 else ("num_prealloc", "")))
+    return trace.Queued(
+        t, node, "rid-7", *(("", "num_prealloc") if delta > 0 else ("num_prealloc", ""))
+    )
 
 
 def repeated(t: float, node: str = "D0", repeat: int = 1) -> trace.Requested:

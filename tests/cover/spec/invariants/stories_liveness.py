@@ -46,20 +46,36 @@ def aborted_attempt(*nodes: str) -> list[Any]:
     """A first attempt is aborted, and these ranks have cleared it at 1."""
     ends = [cleared(1, node, A, "Failed", "Retired") for node in nodes]
     opens = [opened(0, node) for node in nodes]
-    return [admitted(0, share=0.1), *opens, trace.GivenUp(1, "R", A, "aborted"), *ends, resulted(1, False, "aborted")]
+    return [
+        admitted(0, share=0.1),
+        *opens,
+        trace.GivenUp(1, "R", A, "aborted"),
+        *ends,
+        resulted(1, False, "aborted"),
+    ]
 
 
 def failing_retry(t: float, cause: str = "aborted") -> list[Any]:
     return [admitted(t, A_AGAIN, share=0.1), resulted(t + 1, False, cause, A_AGAIN)]
 
 
-ONE_FAILED = [admitted(0, prefill=("P0", "P1")), opened(0, "P0"), opened(0, "P1"), opened(0, "D0"), failed(1, "P0")]
+ONE_FAILED = [
+    admitted(0, prefill=("P0", "P1")),
+    opened(0, "P0"),
+    opened(0, "P1"),
+    opened(0, "D0"),
+    failed(1, "P0"),
+]
 """Of two prefill ranks one fails at 1; decode has to hear of it by 3."""
 
 AT_SERVER = [admitted(0), opened(0, "P0"), opened(0, "D0"), severed(0, "B0")]
 """Both sides have the request, and the bootstrap server of prefill does not answer."""
 
-REJECTED = [admitted(0), opened(0, "P0"), step(1, "D0", A, "RequestOpened", "Absent", "Failed", cause="rejected")]
+REJECTED = [
+    admitted(0),
+    opened(0, "P0"),
+    step(1, "D0", A, "RequestOpened", "Absent", "Failed", cause="rejected"),
+]
 """Decode has ended the request without ever holding it."""
 
 

@@ -1,4 +1,6 @@
-"""A fault moves a deadline by no more than the protocol needs: R1, L2, S6 and S9 around faults and shared rooms."""
+"""A fault moves a deadline by no more than the protocol needs: R1, L2, S6 and S9 around faults and
+shared rooms.
+"""
 
 from __future__ import annotations
 
@@ -76,9 +78,18 @@ def test_r1_counts_from_the_end_of_a_fault_and_allows_a_timeout_only_where_nobod
     assert times("R1", *HELD, *events) == ([] if due is None else [due])
 
 
-@pytest.mark.parametrize(("source", "due"), [((1, 2), 70), ((3, 4), 12)], ids=["its pages", "other pages"])
-def test_r1_waits_for_a_write_that_reads_the_pages_for_another_request_with_the_room(source: Any, due: float) -> None:
-    both = [admitted(0), reserved(0, "P0", A, 1, 2), admitted(0, A_AGAIN), reserved(0, "P0", A_AGAIN, 3, 4)]
+@pytest.mark.parametrize(
+    ("source", "due"), [((1, 2), 70), ((3, 4), 12)], ids=["its pages", "other pages"]
+)
+def test_r1_waits_for_a_write_that_reads_the_pages_for_another_request_with_the_room(
+    source: Any, due: float
+) -> None:
+    both = [
+        admitted(0),
+        reserved(0, "P0", A, 1, 2),
+        admitted(0, A_AGAIN),
+        reserved(0, "P0", A_AGAIN, 3, 4),
+    ]
     assert times("R1", *both, posted(1, 1, A_AGAIN, source=source), FAILS, settled(60, 1)) == [due]
 
 
@@ -96,21 +107,36 @@ def lost(t: float, pair: Any = A, message: str = "Abort") -> trace.Lost:
         ([lost(1.5, (0, 0), "Ping")], 3),
     ],
 )
-def test_l2_allows_one_heartbeat_interval_for_each_loss_that_delays_the_news(losses: Any, due: float) -> None:
-    assert times("L2", admitted(0), opened(0, "P0"), opened(0, "D0"), failed(1, "D0"), *losses) == [due]
+def test_l2_allows_one_heartbeat_interval_for_each_loss_that_delays_the_news(
+    losses: Any, due: float
+) -> None:
+    assert times("L2", admitted(0), opened(0, "P0"), opened(0, "D0"), failed(1, "D0"), *losses) == [
+        due
+    ]
 
 
 @pytest.mark.parametrize(
     ("node", "cause", "then", "due"),
     [
         pytest.param("D0", "endpoint_draining", [], [6], id="decode drains"),
-        pytest.param("D0", "endpoint_draining", [admitted(2)], [], id="another replica takes the leg"),
+        pytest.param(
+            "D0", "endpoint_draining", [admitted(2)], [], id="another replica takes the leg"
+        ),
         pytest.param("D0", "declined", [], [3], id="decode declines"),
         pytest.param("P0", "endpoint_draining", [], [3], id="prefill drains"),
     ],
 )
-def test_l2_allows_the_wait_for_another_replica_only_after_a_drain_of_decode(node, cause, then, due):
-    events = [admitted(0), opened(0, "P0"), opened(0, "D0"), failed(1, node, cause=cause), *then, end(500)]
+def test_l2_allows_the_wait_for_another_replica_only_after_a_drain_of_decode(
+    node, cause, then, due
+):
+    events = [
+        admitted(0),
+        opened(0, "P0"),
+        opened(0, "D0"),
+        failed(1, node, cause=cause),
+        *then,
+        end(500),
+    ]
     violations = found(judge(events, BOUNDS._replace(failover_s=3), ["L2"]))
     assert [t for _, t, *_ in violations] == due
 
@@ -122,7 +148,9 @@ def test_s6_is_due_as_long_after_a_partition_as_after_the_mistake() -> None:
 
 
 @pytest.mark.parametrize(("told", "is_lie"), [("client_left", False), ("allocation_failed", True)])
-def test_s9_accepts_from_a_shared_room_only_what_has_happened_to_its_other_request(told: str, is_lie: bool) -> None:
+def test_s9_accepts_from_a_shared_room_only_what_has_happened_to_its_other_request(
+    told: str, is_lie: bool
+) -> None:
     events = [
         admitted(0),
         trace.GivenUp(1, "R", A, "client_left"),

@@ -29,7 +29,9 @@ def test_values_are_complete() -> None:
     assert len({invariant.name for invariant in INVARIANTS.values()}) == 28
     for invariant in INVARIANTS.values():
         assert invariant.sentence.endswith(".")
-        assert invariant.monitor is not None and (invariant.waits_for is not None) == (invariant.id == "L3")
+        assert invariant.monitor is not None and (invariant.waits_for is not None) == (
+            invariant.id == "L3"
+        )
         assert invariant.monitor.invariant == invariant.id
         assert (invariant.monitor.__doc__ or "").startswith(f"{invariant.id}. ")
     with pytest.raises(FrozenInstanceError):

@@ -8,7 +8,16 @@ import tracemalloc
 
 import pytest
 
-from cover.spec.invariants.invariant_traces import BOUNDS, B, admitted, end, failed, opened, resulted, severed
+from cover.spec.invariants.invariant_traces import (
+    BOUNDS,
+    B,
+    admitted,
+    end,
+    failed,
+    opened,
+    resulted,
+    severed,
+)
 from kvpoll import sim
 from kvpoll.cli import main
 from kvpoll.spec.invariants import INVARIANTS, Coverage, judge
@@ -16,8 +25,16 @@ from kvpoll.spec.invariants.coverage import DISTINGUISHED, RunTally, scopes, unc
 
 
 def test_an_exempted_request_is_not_counted_as_checked() -> None:
-    events = [admitted(0, share=0.1), resulted(1, True), admitted(2, B, share=0.1), severed(3), severed(4)]
-    assert judge(events, BOUNDS, ["L8"]).coverage == {"L8": Coverage("requests", 1, {"own_fault": 1})}
+    events = [
+        admitted(0, share=0.1),
+        resulted(1, True),
+        admitted(2, B, share=0.1),
+        severed(3),
+        severed(4),
+    ]
+    assert judge(events, BOUNDS, ["L8"]).coverage == {
+        "L8": Coverage("requests", 1, {"own_fault": 1})
+    }
     assert unchecked(judge(events[2:], BOUNDS, ["L8", "L11"]).coverage) == {
         "L8": "all its requests were exempt (own_fault)",
         "L11": "there were no requests in a room that was used before",
@@ -25,18 +42,32 @@ def test_an_exempted_request_is_not_counted_as_checked() -> None:
 
 
 def test_a_request_that_gets_more_time_on_two_ranks_is_counted_once() -> None:
-    events = [*(opened(0, node) for node in ("P0", "D0/tp0", "D0/tp1")), severed(1, "P0"), failed(1, "P0"), end(9)]
-    assert judge(events, BOUNDS, ["L2"]).coverage == {"L2": Coverage("requests", 1, {}, {"cut_off": 1})}
+    events = [
+        *(opened(0, node) for node in ("P0", "D0/tp0", "D0/tp1")),
+        severed(1, "P0"),
+        failed(1, "P0"),
+        end(9),
+    ]
+    assert judge(events, BOUNDS, ["L2"]).coverage == {
+        "L2": Coverage("requests", 1, {}, {"cut_off": 1})
+    }
 
 
 def test_the_declared_exemptions_are_those_of_the_monitors() -> None:
     assert list(scopes()) == list(INVARIANTS)
     coverage = sim.run("main", minutes=1).coverage
-    assert len({name for each in coverage.values() for name in (*each.exempted, *each.relaxed)}) >= 5
+    assert (
+        len({name for each in coverage.values() for name in (*each.exempted, *each.relaxed)}) >= 5
+    )
     for name, scope in scopes().items():
         source = inspect.getsource(inspect.getmodule(INVARIANTS[name].monitor))
-        assert [each for each in (*scope.exempts, *scope.relaxes) if f'"{each}"' not in source] == []
-        assert coverage[name].exempted.keys() <= {*scope.exempts, *scopes()[scope.like or name].exempts}
+        assert [
+            each for each in (*scope.exempts, *scope.relaxes) if f'"{each}"' not in source
+        ] == []
+        assert coverage[name].exempted.keys() <= {
+            *scope.exempts,
+            *scopes()[scope.like or name].exempts,
+        }
         assert coverage[name].relaxed.keys() <= scope.relaxes.keys()
 
 
@@ -53,16 +84,24 @@ def test_a_tally_counts_on_in_bounded_memory() -> None:
 
 
 @pytest.mark.parametrize(("at_s", "checked", "exempted"), [(2, 0, {"no_clock": 1}), (60, 1, {})])
-def test_the_explorer_checks_a_retry_that_comes_after_the_faults(at_s: int, checked: int, exempted: dict) -> None:
-    requests = [{"at_s": each, "input_tokens": 512, "output_tokens": 2, "room": 7} for each in (1, at_s)]
-    result = sim.explore({"workload": {"kind": "requests", "requests": requests}, "timing": {"probes": 0}})
+def test_the_explorer_checks_a_retry_that_comes_after_the_faults(
+    at_s: int, checked: int, exempted: dict
+) -> None:
+    requests = [
+        {"at_s": each, "input_tokens": 512, "output_tokens": 2, "room": 7} for each in (1, at_s)
+    ]
+    result = sim.explore(
+        {"workload": {"kind": "requests", "requests": requests}, "timing": {"probes": 0}}
+    )
     assert result.holds and result.complete
     assert result.coverage["L11"] == Coverage("requests", checked, exempted)
     assert ("L11" in result.unchecked) == (not checked)
 
 
 @pytest.mark.parametrize(("more", "runs"), [([], 1), (["--seeds", "2", "--jobs", "1"], 2)])
-def test_the_command_line_shows_the_counts(more: list[str], runs: int, capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_command_line_shows_the_counts(
+    more: list[str], runs: int, capsys: pytest.CaptureFixture[str]
+) -> None:
     command = ["run", "retry-reaches-prefill-first", *more]
     main([*command, "--json"])
     result = json.loads(capsys.readouterr().out)

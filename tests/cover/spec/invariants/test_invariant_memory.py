@@ -57,7 +57,9 @@ def test_s4_forgets_after_enough_others() -> None:
     """The memory of cleared rooms is bounded, and that is its limit."""
 
     def cleared_then_late(others: int) -> dict[str, int]:
-        events = [step(0, "P0", (room, 0), "Cleared", "Failed", "Retired") for room in range(others + 1)]
+        events = [
+            step(0, "P0", (room, 0), "Cleared", "Failed", "Retired") for room in range(others + 1)
+        ]
         return judge([*events, opened(1, "P0", (0, 0), "Retired")], BOUNDS, ["S4"]).counts
 
     assert cleared_then_late(REMEMBERED - 1) == {"S4": 1}

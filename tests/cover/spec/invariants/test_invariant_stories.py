@@ -6,7 +6,13 @@ import io
 
 import pytest
 
-from cover.spec.invariants import stories_leaks, stories_liveness, stories_memory, stories_ranks, stories_rooms
+from cover.spec.invariants import (
+    stories_leaks,
+    stories_liveness,
+    stories_memory,
+    stories_ranks,
+    stories_rooms,
+)
 from cover.spec.invariants.invariant_traces import BOUNDS, Story, found
 from kvpoll.spec import trace
 from kvpoll.spec.invariants import INVARIANTS, judge
@@ -14,7 +20,9 @@ from kvpoll.spec.invariants import INVARIANTS, judge
 SHELVES = (stories_memory, stories_rooms, stories_ranks, stories_liveness, stories_leaks)
 STORIES = {ident: stories for shelf in SHELVES for ident, stories in shelf.STORIES.items()}
 ALL = [
-    pytest.param(ident, story, id=f"{ident}-{story.name}") for ident, stories in STORIES.items() for story in stories
+    pytest.param(ident, story, id=f"{ident}-{story.name}")
+    for ident, stories in STORIES.items()
+    for story in stories
 ]
 
 

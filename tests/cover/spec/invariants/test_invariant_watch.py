@@ -86,7 +86,9 @@ def test_violations_are_capped_for_each_invariant() -> None:
 
 
 def test_deadlines_of_several_monitors_are_told_in_order_of_time() -> None:
-    """One long silence, several monitors find what was due long ago: it is recorded as it fell due."""
+    """One long silence, several monitors find what was due long ago: it is recorded as it
+    fell due.
+    """
     events = [
         admitted(0),
         opened(0, "P0"),
@@ -148,7 +150,9 @@ def test_judge_reads_a_trace_that_already_names_violations() -> None:
 
 def test_misspelt_handler_is_refused() -> None:
     """A handler that names no event would silently never run."""
-    with pytest.raises(TypeError, match=r"Wrong.on_steped handles no event \(did you mean 'on_stepped'\?\)"):
+    with pytest.raises(
+        TypeError, match=r"Wrong.on_steped handles no event \(did you mean 'on_stepped'\?\)"
+    ):
 
         class Wrong(Monitor):
             def on_steped(self, event: trace.Stepped) -> None:

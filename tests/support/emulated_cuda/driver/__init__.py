@@ -1,7 +1,9 @@
-"""A mock CUDA driver under the emulator, on which the CUDA code of the real NIXL and Mooncake runs between processes.
+"""A mock CUDA driver under the emulator, on which the CUDA code of the real NIXL and Mooncake runs
+between processes.
 
-``make test-cuda`` builds it and unpacks both libraries into one folder, which it names in ``KVPOLL_MOCK_CUDA``. The mock
-shows what the libraries ask of a driver. What it answers is from CUDA's documentation, not from a GPU.
+``make test-cuda`` builds it and unpacks both libraries into one folder, which it names in
+``KVPOLL_MOCK_CUDA``. The mock shows what the libraries ask of a driver. What it answers is from
+CUDA's documentation, not from a GPU.
 """
 
 import ctypes
@@ -21,24 +23,36 @@ class State(ctypes.Structure):
     * allocates_fabric: new tensors can be exported to the rack, and not by CUDA IPC.
     * copies_left: the GPU stops after this many copies between processes; -1 for never.
     * failing_copy: the one with this number, from now, cannot be queued.
-    * imports, imported_bytes: how often memory of other processes was mapped, and how much is held now.
+    * imports, imported_bytes: how often memory of other processes was mapped, and how much is held
+      now.
     * peer_bytes, queued: the bytes that were copied between processes, and how many copies wait.
     * calls_without_context, device_waits: how many there were.
     """
 
     _settings = ("node", "rack", "allocates_fabric", "copies_left", "failing_copy")
-    _counters = ("imports", "imported_bytes", "peer_bytes", "queued", "calls_without_context", "device_waits")
+    _counters = (
+        "imports",
+        "imported_bytes",
+        "peer_bytes",
+        "queued",
+        "calls_without_context",
+        "device_waits",
+    )
     _fields_ = tuple((name, ctypes.c_long) for name in (*_settings, *_counters))
 
 
 def install(**settings):
-    """Put the emulator on the driver, before NIXL or Mooncake is imported. Returns the ``State`` with these settings."""
+    """Put the emulator on the driver, before NIXL or Mooncake is imported. Returns the ``State``
+    with these settings.
+    """
     import torch
 
     from support.emulated_cuda import memory, streams, torch_api
 
     torch_api.install()
-    sys.path[:0] = [f"{FOLDER}/oldest", FOLDER] if os.environ.get("MOCK_NIXL") == "oldest" else [FOLDER]
+    sys.path[:0] = (
+        [f"{FOLDER}/oldest", FOLDER] if os.environ.get("MOCK_NIXL") == "oldest" else [FOLDER]
+    )
     # UCX patches the machine code of the real driver to see allocations.
     os.environ.update(UCX_MEM_CUDA_HOOK_MODE="none", UCX_MEMTYPE_CACHE="n")
     driver, *_ = (ctypes.CDLL(Path(FOLDER, name), ctypes.RTLD_GLOBAL) for name in LIBRARIES)
@@ -49,7 +63,10 @@ def install(**settings):
     def allocate(allocation):
         start = ctypes.c_void_p(allocation.address)
         assert (
-            driver.mock_allocate(start, ctypes.c_size_t(allocation.half), allocation.index, state.allocates_fabric) == 0
+            driver.mock_allocate(
+                start, ctypes.c_size_t(allocation.half), allocation.index, state.allocates_fabric
+            )
+            == 0
         )
         weakref.finalize(allocation, driver.cuMemUnmap, start).atexit = False
 

@@ -1,8 +1,11 @@
-"""With this folder and ``tests`` in PYTHONPATH, a Python process and its children have emulated GPUs."""
+"""With this folder and ``tests`` in PYTHONPATH, a Python process and its children have emulated
+GPUs.
+"""
 
 import sys
 
-if "multiprocessing.resource_tracker" not in sys.orig_argv[-1]:  # which would only lose time on importing torch
+# which would only lose time on importing torch
+if "multiprocessing.resource_tracker" not in sys.orig_argv[-1]:
     from support.emulated_cuda.torch_api import install
 
     install()

@@ -1,7 +1,7 @@
 """The driver for the four classes of a backend. It calls them as SGLang's schedulers do.
 
-Each rank is a process (``backend_rank``). This side merges the polls of a TP group by minimum, gives all of its ranks
-the same orders, and turns their notes into events.
+Each rank is a process (``backend_rank``). This side merges the polls of a TP group by minimum,
+gives all of its ranks the same orders, and turns their notes into events.
 """
 
 from __future__ import annotations
@@ -30,14 +30,17 @@ if TYPE_CHECKING:
 
 PORT: Final = 8998
 TRANSFER_S: Final = 0.25
-"""The real seconds that a transfer is given before virtual time passes. Native code waits on the real clock."""
+"""The real seconds that a transfer is given before virtual time passes. Native code waits on the
+real clock.
+"""
 
 
 @dataclass
 class _Group:
     """The TP ranks that schedule the same requests.
 
-    calls: how many times each live request has been given pages. arrivals: orders from the router for the next step.
+    calls: how many times each live request has been given pages. arrivals: orders from the router
+        for the next step.
     called_t: when the step under way began. has_timers: it has a lookup or a release pending.
     """
 
@@ -60,16 +63,24 @@ class BackendCluster(Cluster):
     def prepare(cls) -> None:
         import_module("kvpoll.testing.fuzzing.backend.backend_rank")
         if not hasattr(cls.suite.classes().receiver, "send_metadata"):
-            raise BadInput("the receiver has no send_metadata, as before SGLang 0.5.10; run it with --schedulers")
+            raise BadInput(
+                "the receiver has no send_metadata, as before SGLang 0.5.10; "
+                "run it with --schedulers"
+            )
         cls.title = f"{title_of(cls.suite)}, without schedulers"
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
-        return super().accepts(topology) and (cls.suite.mixed_tp or topology.prefill.tp == topology.decode.tp)
+        return super().accepts(topology) and (
+            cls.suite.mixed_tp or topology.prefill.tp == topology.decode.tp
+        )
 
     def __init__(self, case: Case, processes: Processes) -> None:
         super().__init__(case, processes)
-        self._ranks, self._folder = import_module("kvpoll.testing.sglang_rank"), Path(tempfile.gettempdir())
+        self._ranks, self._folder = (
+            import_module("kvpoll.testing.sglang_rank"),
+            Path(tempfile.gettempdir()),
+        )
         self._state = tempfile.TemporaryDirectory()
         self._began_us = time.time_ns() // 1000
         self._groups: dict[tuple[str, int], _Group] = {}
@@ -84,8 +95,12 @@ class BackendCluster(Cluster):
     def make(self, node: Node) -> Any:
         for name in ("BOOTSTRAP", "WAITING"):
             os.environ[f"SGLANG_DISAGGREGATION_{name}_TIMEOUT"] = str(self.case.timeout_s)
-        lives = sum(isinstance(event, trace.NodeStopped) and event.node == node.name for event in self.events)
-        os.environ["XDG_STATE_HOME"] = self._state.name  # kvpoll keeps epochs there, and the clock is not the host's
+        lives = sum(
+            isinstance(event, trace.NodeStopped) and event.node == node.name
+            for event in self.events
+        )
+        # kvpoll keeps epochs there, and the clock is not the host's
+        os.environ["XDG_STATE_HOME"] = self._state.name
         os.environ[LAUNCHED] = str(self._began_us + lives)
         kind = (
             self._ranks.Server
@@ -113,7 +128,9 @@ class BackendCluster(Cluster):
         self._groups[side, job.dp(side)].arrivals.append(("abort", job.number))
 
     def turn(self) -> None:
-        """Prefill goes first, so that the order of the two sides does not depend on the operating system."""
+        """Prefill goes first, so that the order of the two sides does not depend on the operating
+        system.
+        """
         has_news, self._seen = len(self.events) > self._seen, len(self.events)
         for side in SIDES:
             groups = [group for group in self._groups.values() if group.side == side]
@@ -122,7 +139,9 @@ class BackendCluster(Cluster):
             for group in groups:
                 self._end_step(group)
         self._let_transfers_run()
-        self.is_only_polling = not any(each.has_timers or each.called_t is not None for each in self._groups.values())
+        self.is_only_polling = not any(
+            each.has_timers or each.called_t is not None for each in self._groups.values()
+        )
 
     def survey(self) -> None:
         for group in self._groups.values():
@@ -138,13 +157,21 @@ class BackendCluster(Cluster):
     # -- the scheduler
 
     def _begin_step(self, group: _Group, has_news: bool) -> bool:
-        """A group without requests takes a step only after something has happened: it may have got a message."""
-        if group.called_t is not None or not (has_news or group.calls or group.arrivals or group.has_timers):
+        """A group without requests takes a step only after something has happened: it may have got
+        a message.
+        """
+        if group.called_t is not None or not (
+            has_news or group.calls or group.arrivals or group.has_timers
+        ):
             return False
         processes = [self.processes.get(name) for name in group.ranks]
         if not all(process and process.is_ready and not process.is_paused for process in processes):
             return False
-        orders = [order for number, poll in group.polls.items() if (order := self._next(group, number, NAMES[poll]))]
+        orders = [
+            order
+            for number, poll in group.polls.items()
+            if (order := self._next(group, number, NAMES[poll]))
+        ]
         for order in group.arrivals:
             if order[0] == "open":
                 group.calls[order[1]] = 0
@@ -163,7 +190,11 @@ class BackendCluster(Cluster):
         if poll == "Bootstrapping" or calls == (2 if group.side == "prefill" else 1):
             return None
         group.calls[number] += 1
-        self.emit(trace.Marked, group.ranks[0], f"{'send' if group.side == 'prefill' else 'publish'}:r{number}")
+        self.emit(
+            trace.Marked,
+            group.ranks[0],
+            f"{'send' if group.side == 'prefill' else 'publish'}:r{number}",
+        )
         if calls:
             self._patience_s[number] = TRANSFER_S
         return ("send", number, calls) if group.side == "prefill" else ("publish", number)
@@ -192,7 +223,9 @@ class BackendCluster(Cluster):
         """Pass a little real time while a request has been sent, and has not arrived."""
         for number, left_s in list(self._patience_s.items()):
             groups = [self._groups[side, self._jobs[number].dp(side)] for side in SIDES]
-            if left_s <= 0 or not any(NAMES[each.polls.get(number, 0)] not in TERMINAL_POLLS for each in groups):
+            if left_s <= 0 or not any(
+                NAMES[each.polls.get(number, 0)] not in TERMINAL_POLLS for each in groups
+            ):
                 del self._patience_s[number]
             else:
                 pause_s = max(1e-3, TRANSFER_S - left_s)
@@ -211,8 +244,17 @@ class BackendCluster(Cluster):
             polls.polled(number, value)
         elif what == "committed":
             job, (has_pages, has_token) = self._jobs[number], value
-            contents = {"prefill": (trace.PageTag(job.pair, "prefill", 0, 0) if has_pages else None,)}
-            self.emit(trace.Committed, name, job.incarnation, ("prefill",), contents, job.pair if has_token else None)
+            contents = {
+                "prefill": (trace.PageTag(job.pair, "prefill", 0, 0) if has_pages else None,)
+            }
+            self.emit(
+                trace.Committed,
+                name,
+                job.incarnation,
+                ("prefill",),
+                contents,
+                job.pair if has_token else None,
+            )
         else:
             self.emit(trace.Released, name, "kv", self._jobs[number].incarnation, (), 0)
             if value is not None:

@@ -1,4 +1,5 @@
-"""A rank of the backend driver, in its own process: the conformance suite's rank, driven one scheduler step at a time.
+"""A rank of the backend driver, in its own process: the conformance suite's rank, driven one
+scheduler step at a time.
 
 Importing this module imports SGLang.
 """
@@ -28,7 +29,9 @@ DRAIN_S: Final = 30.0
 
 
 class Rank(sglang_rank.Rank):
-    """Carries out orders, and notes what the backend shows. No two requests share a page or a metadata row."""
+    """Carries out orders, and notes what the backend shows. No two requests share a page or a
+    metadata row.
+    """
 
     def __init__(self, suite: Any, side: str, port: int, folder: Path, place: Place) -> None:
         super().__init__(suite, side, port, folder, place)
@@ -38,7 +41,9 @@ class Rank(sglang_rank.Rank):
         watch_statuses(self.manager, lambda room, poll: self._notes.append(("stored", room, poll)))
 
     def turn(self, orders: list[Order]) -> tuple[list[Note], dict[int, int], bool]:
-        """One scheduler step. Returns the notes, each request's poll, and whether a lookup or release waits."""
+        """One scheduler step. Returns the notes, each request's poll, and whether a lookup or
+        release waits.
+        """
         self.suite.begin_step(self.manager)
         for name, number, *arguments in orders:
             getattr(self, f"_{name}")(number, *arguments)
@@ -49,14 +54,18 @@ class Rank(sglang_rank.Rank):
                 self._set_up(request)
             polls[number] = poll = int(request.transfer.poll())
             if poll != KVPoll.Bootstrapping or ("open", number, request.room) not in orders:
-                self._notes.append(("polled", number, poll))  # a backend may take a step to reject a request
+                # a backend may take a step to reject a request
+                self._notes.append(("polled", number, poll))
             if (
                 poll == KVPoll.Success
                 and self.side == "decode"
                 and not self.metadata.bootstrap_room[request.row, 0].item()
             ):
-                polls[number] = int(KVPoll.Transferring)  # the scheduler also waits for the metadata row
-        has_timers = bool(self._draining) or not all(request.is_set_up for request in self.requests.values())
+                # the scheduler also waits for the metadata row
+                polls[number] = int(KVPoll.Transferring)
+        has_timers = bool(self._draining) or not all(
+            request.is_set_up for request in self.requests.values()
+        )
         return [self._notes.popleft() for _ in range(len(self._notes))], polls, has_timers
 
     def survey(self) -> dict[str, int]:
@@ -88,18 +97,28 @@ class Rank(sglang_rank.Rank):
         request = self.requests[number]
         if self.side == "decode":
             has_token = int(self.metadata.output_ids[request.row][0]) == 1000 + number
-            self._notes.append(("committed", number, (self.has_arrived(number, self._pages(number), False), has_token)))
+            self._notes.append(
+                (
+                    "committed",
+                    number,
+                    (self.has_arrived(number, self._pages(number), False), has_token),
+                )
+            )
         _clear(self.requests.pop(number).transfer)
         self._notes.append(("ended", number, None))
 
     def _fail(self, number: int) -> None:
-        """Some rank has polled Failed. A newer decode scheduler keeps the receiver until prefill is quiet."""
+        """Some rank has polled Failed. A newer decode scheduler keeps the receiver until prefill is
+        quiet.
+        """
         transfer, cause = self.requests.pop(number).transfer, "failed"
         try:
             transfer.failure_exception()
         except Exception as error:
             cause = str(getattr(error, "failure_reason", error))
-        if number in self._published and getattr(self.manager, "enable_deferred_decode_kv_release", False):
+        if number in self._published and getattr(
+            self.manager, "enable_deferred_decode_kv_release", False
+        ):
             if hasattr(transfer, "ensure_abort_notified") and not transfer.abort_notified:
                 transfer.ensure_abort_notified(force_arm=True)
             self._draining.append((transfer, time.monotonic() + DRAIN_S * transfer.abort_notified))

@@ -1,6 +1,8 @@
-"""Records the calls between an engine and its connector, and the rules of their contract that are broken.
+"""Records the calls between an engine and its connector, and the rules of their contract that are
+broken.
 
-They are kept apart from a cluster's events until the case ends, because the player moves its clock by those.
+They are kept apart from a cluster's events until the case ends, because the player moves its clock
+by those.
 """
 
 from __future__ import annotations
@@ -43,18 +45,29 @@ class Calls:
         """The present moment, on a node or else in the calling process."""
         self._moments += 1
         return Moment(
-            len(self._cluster.events), self._moments, self._cluster.processes.clock.now, node or current().name
+            len(self._cluster.events),
+            self._moments,
+            self._cluster.processes.clock.now,
+            node or current().name,
         )
 
-    def add(self, at: Moment, job: Job | None, call: str, result: str, code: str, is_poll: bool = False) -> None:
-        """Record a call that began ``at``. is_poll: leave it out if it has the same result as last time."""
+    def add(
+        self, at: Moment, job: Job | None, call: str, result: str, code: str, is_poll: bool = False
+    ) -> None:
+        """Record a call that began ``at``. is_poll: leave it out if it has the same result as last
+        time.
+        """
         pair = job.pair if job and job.room else None
-        if len(self._events) < CALLS_MAX and not (is_poll and self._latest.get((at.node, pair, call)) == result):
+        if len(self._events) < CALLS_MAX and not (
+            is_poll and self._latest.get((at.node, pair, call)) == result
+        ):
             self._latest[at.node, pair, call] = result
             self.insert(at, trace.Called(at.t, at.node, pair, call, result, code))
 
     def breach(self, at: Moment, job: Job | None, rule: str, state: str, code: str) -> None:
-        """Record that the connector's ``code`` has done what ``rule`` describes, to a request in ``state`` (S10)."""
+        """Record that the connector's ``code`` has done what ``rule`` describes, to a request in
+        ``state`` (S10).
+        """
         if (at.node, rule) not in self._cluster.evidence.blamed:
             self._cluster.evidence.blamed[at.node, rule] = code
             request = job.incarnation if job else Incarnation(0, 0, 0)
@@ -84,11 +97,18 @@ def brief(value: object) -> str:
     elif isinstance(value, set | frozenset):
         items, ends = sorted(map(brief, value)), "{}"
     elif isinstance(value, list | tuple):
-        items, ends = list(map(brief, value[: ITEMS_MAX + 1])), "[]" if isinstance(value, list) else "()"
+        items, ends = (
+            list(map(brief, value[: ITEMS_MAX + 1])),
+            "[]" if isinstance(value, list) else "()",
+        )
     else:
         return f"<{type(value).__name__}>"
     items += [""] * (ends == "()" and len(items) == 1)
-    return ends[0] + ", ".join(items[:ITEMS_MAX] + ["..."] * (len(items) > ITEMS_MAX)).rstrip() + ends[1]
+    return (
+        ends[0]
+        + ", ".join(items[:ITEMS_MAX] + ["..."] * (len(items) > ITEMS_MAX)).rstrip()
+        + ends[1]
+    )
 
 
 def signature(name: str, arguments: Sequence[object], named: Mapping[str, object]) -> str:

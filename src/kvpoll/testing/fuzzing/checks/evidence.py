@@ -9,7 +9,9 @@ from kvpoll.testing.fuzzing.checks.sources import Raised
 
 
 class Sent(NamedTuple):
-    """A client's request. answer: how many tokens it asks for. is_local: it goes to decode without the proxy."""
+    """A client's request. answer: how many tokens it asks for. is_local: it goes to decode without
+    the proxy.
+    """
 
     room: int
     prompt: list[int]
@@ -19,9 +21,11 @@ class Sent(NamedTuple):
 
 
 class Missed(NamedTuple):
-    """Requests for one prompt, of which the last has missed the cache of ``side``. wait_s: between them.
+    """Requests for one prompt, of which the last has missed the cache of ``side``. wait_s: between
+    them.
 
-    evicting: the rooms of other requests before the last. Without any, the prefix cache was flushed instead.
+    evicting: the rooms of other requests before the last. Without any, the prefix cache was flushed
+    instead.
     """
 
     rooms: tuple[int, ...]
@@ -34,9 +38,11 @@ class Missed(NamedTuple):
 class Evidence:
     """The record of one run.
 
-    commands: by side, the command line that starts such an engine. raised: the exceptions that nothing has handled.
-    left: by rank and table, the rooms of the entries that have leaked. blamed: by rank and broken rule of the engine's
-    contract, the connector's code that broke it. requests: all but the retries. preempted: their rooms, in vLLM.
+    commands: by side, the command line that starts such an engine. raised: the exceptions that
+    nothing has handled.
+    left: by rank and table, the rooms of the entries that have leaked. blamed: by rank and broken
+    rule of the engine's contract, the connector's code that broke it. requests: all but the
+    retries. preempted: their rooms, in vLLM.
     flushes_before_probes: decode's prefix cache was flushed before the probe requests.
     """
 

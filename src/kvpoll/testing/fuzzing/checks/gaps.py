@@ -1,4 +1,6 @@
-"""What the fuzzer's stand-ins lack. A case that fails after it has needed such a thing is no finding."""
+"""What the fuzzer's stand-ins lack. A case that fails after it has needed such a thing is no
+finding.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +13,9 @@ from kvpoll.spec.source import BadInput
 LACKS: Final = "the fuzzer has no stand-in for "
 
 called: Final[list[str]] = []
-"""The errors of the missing functions that this cluster has called. The tested code may have swallowed them."""
+"""The errors of the missing functions that this cluster has called. The tested code may have
+swallowed them.
+"""
 
 
 def missing(name: str) -> Callable[..., NoReturn]:
@@ -25,14 +29,18 @@ def missing(name: str) -> Callable[..., NoReturn]:
 
 
 class StandIn:
-    """Stands for an instance of the engine's class ``real``. A name that this class lacks too is the caller's bug."""
+    """Stands for an instance of the engine's class ``real``. A name that this class lacks too is
+    the caller's bug.
+    """
 
     real: ClassVar[type]
 
     def __getattr__(self, name: str) -> Any:
         real = self.real
         assigned = getattr(getattr(real.__init__, "__code__", None), "co_names", ())  # type: ignore[misc]
-        if name.startswith("__") or not (hasattr(real, name) or name in (*assigned, *real.__annotations__)):
+        if name.startswith("__") or not (
+            hasattr(real, name) or name in (*assigned, *real.__annotations__)
+        ):
             raise AttributeError(f"{real.__name__!r} object has no attribute {name!r}")
         if callable(getattr(real, name, None)):
             return missing(f"{real.__name__}.{name}")
@@ -43,4 +51,6 @@ def refuse(errors: Iterable[str]) -> None:
     """Raise BadInput if a missing function was called, or if one of these errors names a gap."""
     for text in (*called, *errors):
         if found := re.search(rf"{LACKS}[\w.]+", text):
-            raise BadInput(f"{found[0]}; that is no bug of the tested code, so please report it to kvpoll")
+            raise BadInput(
+                f"{found[0]}; that is no bug of the tested code, so please report it to kvpoll"
+            )

@@ -1,4 +1,6 @@
-"""What a cache has to load of a prompt that it has just been given. ``playing/hit_probe.py`` tests that."""
+"""What a cache has to load of a prompt that it has just been given. ``playing/hit_probe.py`` tests
+that.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +13,11 @@ MISSING: Final = "missing KV that it should have stored"
 
 
 class Promise(NamedTuple):
-    """Once a prompt of ``tokens`` has been served on ``stored_by``, ``side`` loads at least ``least`` of them.
+    """Once a prompt of ``tokens`` has been served on ``stored_by``, ``side`` loads at least
+    ``least`` of them.
 
-    code: the connector's lookup. evicting: the lengths of the other prompts that push it out of the engine's own pool,
-    where a flush would empty the cache too.
+    code: the connector's lookup. evicting: the lengths of the other prompts that push it out of the
+    engine's own pool, where a flush would empty the cache too.
     """
 
     stored_by: Route

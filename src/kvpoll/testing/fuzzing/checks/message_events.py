@@ -16,19 +16,25 @@ from kvpoll.testing.fuzzing.playing.cluster import Job
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
 
 REPEATS_MAX: Final = 12
-"""Only so many messages with the same ends, name and request are kept, so that heartbeats do not fill the trace."""
+"""Only so many messages with the same ends, name and request are kept, so that heartbeats do not
+fill the trace.
+"""
 
 _HTTP: Final = re.compile(rb"HTTP/1\.\d \d+|[A-Z]+ /[\w/]*")
 _WORD: Final = re.compile(rb"[A-Za-z][A-Za-z_]{3,30}")
 
 
 def with_messages(cluster: EngineCluster, jobs: list[Job]) -> list[Any]:
-    """The cluster's events and messages in order of time. A message belongs to the request whose room it mentions."""
+    """The cluster's events and messages in order of time. A message belongs to the request whose
+    room it mentions.
+    """
     events, counts = list(cluster.events), Counter[Any]()
     admitted_t = {each.pair: each.t for each in events if isinstance(each, trace.Admitted)}
     for sender, receiver, frames, sent_t, arrived_t in cluster.kernel.messages:
         for name, text in _contents(cluster, frames):
-            named = [job for job in jobs if admitted_t[job.pair] <= sent_t and b"%d" % job.room in text]
+            named = [
+                job for job in jobs if admitted_t[job.pair] <= sent_t and b"%d" % job.room in text
+            ]
             about = name, named[-1].incarnation if named else NOBODY
             counts[sender, receiver, about] += 1
             if name and counts[sender, receiver, about] <= REPEATS_MAX:

@@ -1,4 +1,6 @@
-"""Adds to a violation where its request was in the scheduler, which the invariants' monitors do not know."""
+"""Adds to a violation where its request was in the scheduler, which the invariants' monitors do not
+know.
+"""
 
 from __future__ import annotations
 
@@ -18,13 +20,17 @@ WAITS_IN: Final = "; it waits in "
 def placed(violations: Sequence[Violated], events: Sequence[Event]) -> list[Violated]:
     """The violations of a run with their places, in order of time."""
     found: list[Violated] = []
-    for (invariant, pair), group in itertools.groupby(violations, lambda each: (each.invariant, each.pair)):
+    for (invariant, pair), group in itertools.groupby(
+        violations, lambda each: (each.invariant, each.pair)
+    ):
         same = list(group)
         if invariant == "L1":
             same = _in_queues(same[0], events) or same
         elif invariant == "L2" and _have_met(pair, events):
             same = [replace(each, text=each.text + AFTER_HANDSHAKE) for each in same]
-        elif invariant == "S10" and not pair and all(each.invariant != "S12" for each in violations):
+        elif (
+            invariant == "S10" and not pair and all(each.invariant != "S12" for each in violations)
+        ):
             same = _shared_rooms(same[0], events) + same
         found += same
     return sorted(found, key=lambda each: each.t)
@@ -32,15 +38,23 @@ def placed(violations: Sequence[Violated], events: Sequence[Event]) -> list[Viol
 
 def _have_met(pair: trace.Pair | None, events: Sequence[Event]) -> bool:
     """Whether both sides of a request had left Bootstrapping before its first failure."""
-    steps = (each for each in events if isinstance(each, trace.Stepped) and each.incarnation.pair == pair)
+    steps = (
+        each for each in events if isinstance(each, trace.Stepped) and each.incarnation.pair == pair
+    )
     before = itertools.takewhile(lambda each: each.poll_after != "Failed", steps)
-    return len({each.role for each in before if each.poll_after in ("WaitingForInput", "Transferring")}) == 2
+    return (
+        len(
+            {each.role for each in before if each.poll_after in ("WaitingForInput", "Transferring")}
+        )
+        == 2
+    )
 
 
 def _shared_rooms(crash: Violated, events: Sequence[Event]) -> list[Violated]:
     """The rooms in which a rank had two requests when it crashed.
 
-    For the monitor a request ends with Success, but a backend's status belongs to it until the scheduler clears it.
+    For the monitor a request ends with Success, but a backend's status belongs to it until the
+    scheduler clears it.
     """
     polls: dict[trace.Pair, str] = {}
     for event in (each for each in events if each.node == crash.node and each.t <= crash.t):
@@ -48,7 +62,9 @@ def _shared_rooms(crash: Violated, events: Sequence[Event]) -> list[Violated]:
             polls[event.incarnation.pair] = event.poll_after
         elif isinstance(event, trace.NodeStarted):
             polls.clear()
-    held = sorted(pair for pair, poll in polls.items() if poll not in ("Absent", "Announced", "Failed"))
+    held = sorted(
+        pair for pair, poll in polls.items() if poll not in ("Absent", "Announced", "Failed")
+    )
     text = "room {} (attempt {}) was opened while attempt {} of the room was live"
     return [
         replace(crash, invariant="S12", pair=second, text=text.format(*second, first[1]))
@@ -60,9 +76,12 @@ def _shared_rooms(crash: Violated, events: Sequence[Event]) -> list[Violated]:
 def _in_queues(hang: Violated, events: Sequence[Event]) -> list[Violated]:
     """One violation for each scheduler that still has the request in a queue.
 
-    The monitor sees only polls. If a scheduler keeps a request after Success, it would blame a rank that never had it.
+    The monitor sees only polls. If a scheduler keeps a request after Success, it would blame a rank
+    that never had it.
     """
-    admitted = next(each for each in events if isinstance(each, trace.Admitted) and each.pair == hang.pair)
+    admitted = next(
+        each for each in events if isinstance(each, trace.Admitted) and each.pair == hang.pair
+    )
     queues, polls = dict[str, str](), dict[str, str]()
     for event in (each for each in events if each.t <= hang.t):
         if isinstance(event, trace.Queued) and event.rid == admitted.rid:

@@ -12,7 +12,9 @@ from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
 
 
 class Polls:
-    """The senders or receivers of one rank. jobs: all that an engine has been given, by their number."""
+    """The senders or receivers of one rank. jobs: all that an engine has been given, by their
+    number.
+    """
 
     def __init__(self, cluster: Cluster, node: str, jobs: Mapping[int, Job]) -> None:
         self._cluster, self._node, self._jobs = cluster, node, jobs
@@ -27,13 +29,21 @@ class Polls:
         self._states.pop(number, None)
 
     def polled(self, number: int, poll: int) -> None:
-        """``poll`` has returned. It may lag behind the table of statuses, but not behind its own earlier result."""
-        if NAMES[poll] == "Bootstrapping" and number not in self._states and self._has_rival(number):
+        """``poll`` has returned. It may lag behind the table of statuses, but not behind its own
+        earlier result.
+        """
+        if (
+            NAMES[poll] == "Bootstrapping"
+            and number not in self._states
+            and self._has_rival(number)
+        ):
             return  # a backend may take time to reject it
         before, self._polled[number] = self._polled.get(number), poll
         state = self._states.get(number)
         is_ahead = state == "Failed" or POLL_NUMBERS.get(str(state), 0) > poll
-        is_lagging = is_ahead and NAMES[poll] not in TERMINAL_POLLS and (before is None or 0 < before < poll)
+        is_lagging = (
+            is_ahead and NAMES[poll] not in TERMINAL_POLLS and (before is None or 0 < before < poll)
+        )
         if poll != before and state != "Absent" and number not in self._revoked and not is_lagging:
             self._move(number, "Polled", NAMES[poll])
 
@@ -45,7 +55,11 @@ class Polls:
                 self._move(owner, "StatusStored", NAMES[poll])
         elif latest := [number for number, job in self._jobs.items() if job.room == room][-1:]:
             is_destination = NAMES[poll] == "WaitingForInput" and self._node[0] == "P"
-            self._move(latest[0], "DestinationRegistered" if is_destination else "StatusStored", "Announced")
+            self._move(
+                latest[0],
+                "DestinationRegistered" if is_destination else "StatusStored",
+                "Announced",
+            )
 
     def dropped(self, number: int, cause: str) -> None:
         """The scheduler has given a request up, whatever this rank has polled."""
@@ -54,12 +68,16 @@ class Polls:
             self._move(number, "GroupFailed", "Failed", cause)
 
     def rejected(self, number: int, cause: str) -> None:
-        """The scheduler has ended a request before it made a sender or receiver. That is a failure of this side."""
+        """The scheduler has ended a request before it made a sender or receiver. That is a failure
+        of this side.
+        """
         self._move(number, "RequestOpened", "Failed", cause)
         self.cleared(number, cause)
 
     def aborted(self, number: int) -> None:
-        """The scheduler calls ``abort``. If it has polled Success here and waits for other ranks, it wants Failed."""
+        """The scheduler calls ``abort``. If it has polled Success here and waits for other ranks,
+        it wants Failed.
+        """
         if NAMES[self._polled.get(number, 0)] == "Success":
             self._revoked.add(number)
 
@@ -69,7 +87,10 @@ class Polls:
 
     def _has_rival(self, number: int) -> bool:
         room = self._jobs[number].room
-        return any(self._jobs[other].room == room and state in POLL_NUMBERS for other, state in self._states.items())
+        return any(
+            self._jobs[other].room == room and state in POLL_NUMBERS
+            for other, state in self._states.items()
+        )
 
     def _move(self, number: int, fact: str, after: str, cause: str | None = None) -> None:
         own, before = self._jobs[number].incarnation, self._states.get(number, "Absent")
@@ -79,12 +100,26 @@ class Polls:
                 fact = "RequestOpened"
             role, lease = "sender" if self._node[0] == "P" else "receiver", "Unreserved"
             self._cluster.emit(
-                trace.Stepped, self._node, role, own, fact, own, None, before, after, lease, lease, cause, ()
+                trace.Stepped,
+                self._node,
+                role,
+                own,
+                fact,
+                own,
+                None,
+                before,
+                after,
+                lease,
+                lease,
+                cause,
+                (),
             )
 
 
 def watch_statuses(manager: Any, stored: Callable[[int, int], None]) -> None:
-    """Report each write to the table of SGLang's ``CommonKVManager``, which may be overwritten before a poll."""
+    """Report each write to the table of SGLang's ``CommonKVManager``, which may be overwritten
+    before a poll.
+    """
 
     class Table(dict[int, int]):
         def __setitem__(self, room: int, poll: int) -> None:

@@ -13,7 +13,9 @@ MARK: Final = "room"
 """In vLLM, every id of a request or a transfer has this word, followed by the room."""
 
 _ID: Final = re.compile(rf"{MARK}{ROOM_BASE // 1000}\d\d\d")
-"""Leaves out the probes: an idle vLLM takes no step, so a connector may still list its last request."""
+"""Leaves out the probes: an idle vLLM takes no step, so a connector may still list its last
+request.
+"""
 
 _ROOM: Final = re.compile(rf"(?:{MARK}|\b)(\d{{4}})(?!\d)")
 
@@ -36,7 +38,11 @@ class Entries(int):
 
 def is_room(key: Any) -> bool:
     """Whether a key is one of SGLang's rooms, or a tuple with one."""
-    return any(map(is_room, key)) if type(key) is tuple else type(key) is int and ROOM_BASE < key < 2 * ROOM_BASE
+    return (
+        any(map(is_room, key))
+        if type(key) is tuple
+        else type(key) is int and ROOM_BASE < key < 2 * ROOM_BASE
+    )
 
 
 def is_request_id(key: Any) -> bool:
@@ -45,22 +51,31 @@ def is_request_id(key: Any) -> bool:
 
 
 def _is_bounded(table: object) -> bool:
-    """An ``OrderedDict`` without values is the usual way to write a set that forgets its oldest members."""
+    """An ``OrderedDict`` without values is the usual way to write a set that forgets its oldest
+    members.
+    """
     if isinstance(table, OrderedDict):
         return all(each is None for each in table.values())
     return bool(getattr(table, "maxlen", None))
 
 
-def requests_in(owner: Any, is_request: Callable[[Any], bool], is_deep: bool = True) -> dict[str, int]:
-    """For each unbounded container among an object's attributes, how many of its keys or items name a request.
+def requests_in(
+    owner: Any, is_request: Callable[[Any], bool], is_deep: bool = True
+) -> dict[str, int]:
+    """For each unbounded container among an object's attributes, how many of its keys or items name
+    a request.
 
-    is_deep: also count in the sets and dictionaries that a dictionary holds. SGLang cleans those at its next heartbeat.
+    is_deep: also count in the sets and dictionaries that a dictionary holds. SGLang cleans those at
+    its next heartbeat.
     """
     found: dict[str, int] = {}
     for name, table in list(vars(owner).items()):
         if isinstance(table, dict | set | list | deque) and table and not _is_bounded(table):
             values = table.values() if is_deep and isinstance(table, dict) else ()
-            keys = [*table, *(key for each in values if isinstance(each, set | dict) for key in each)]
+            keys = [
+                *table,
+                *(key for each in values if isinstance(each, set | dict) for key in each),
+            ]
             if (named := list(filter(is_request, keys))) and not _TOMBSTONES.search(name):
                 found[name] = entries = Entries(len(named))
                 entries.rooms = frozenset(map(int, _ROOM.findall(str(named))))

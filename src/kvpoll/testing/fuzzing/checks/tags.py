@@ -1,7 +1,9 @@
-"""The model that both engines run under the fuzzer. It computes nothing: it writes tags, and checks those it reads.
+"""The model that both engines run under the fuzzer. It computes nothing: it writes tags, and checks
+those it reads.
 
-A token's id identifies the text up to it. Its KV is a 64-bit tag of that id, its position, the layer and the head, in
-every word. So two requests have equal KV exactly where a prefix cache may share it.
+A token's id identifies the text up to it. Its KV is a 64-bit tag of that id, its position, the
+layer and the head, in every word. So two requests have equal KV exactly where a prefix cache may
+share it.
 """
 
 from __future__ import annotations
@@ -21,7 +23,9 @@ SHARED, OWN, AFTER_SHARED, ANSWER = 99, 100, 200, 400
 """The token id of the first shared text, and the first ids of the other kinds."""
 
 SALTED, POSITION = 1 << 31, 0x7FFF
-"""The bit in the tags of a request with a cache salt, which shares no KV with others; the mask of a position."""
+"""The bit in the tags of a request with a cache salt, which shares no KV with others; the mask of a
+position.
+"""
 
 FREED, FROM_FREED = -1, "it was sent from a page that had been freed"
 """What a transfer reads from a free page, and how a violation describes that."""
@@ -31,14 +35,20 @@ def prompt(job: Job) -> list[int]:
     """The token ids of a request's prompt."""
     request = job.request
     shared = min(request.shared, request.tokens)
-    known = [SHARED - request.text] * shared + [ANSWER + AFTER_SHARED + shared] * request.answered * bool(shared)
+    known = [SHARED - request.text] * shared + [
+        ANSWER + AFTER_SHARED + shared
+    ] * request.answered * bool(shared)
     return (known + [OWN + (job.retries or job).number] * request.tokens)[: request.tokens]
 
 
 def answer(job: Job) -> int:
     """The token that the model generates for a request, at every step."""
     last = prompt(job)[-1]
-    return last if last >= ANSWER else ANSWER + (AFTER_SHARED + job.request.tokens if last <= SHARED else last)
+    return (
+        last
+        if last >= ANSWER
+        else ANSWER + (AFTER_SHARED + job.request.tokens if last <= SHARED else last)
+    )
 
 
 def salt(job: Job) -> str | None:
@@ -56,7 +66,9 @@ def of_tokens(job: Job) -> Any:
 
 
 def lane(layer: int, head: Any) -> Any:
-    """The part of a tag that names a layer, and a head of the whole model. Both are below 256, or arrays of such."""
+    """The part of a tag that names a layer, and a head of the whole model. Both are below 256, or
+    arrays of such.
+    """
     return layer << 8 | head
 
 

@@ -34,9 +34,15 @@ class Unread:
         _install()
 
     def ended(self, future: Any) -> None:
-        """Note a future of either kind that is done. Its public methods would mark the exception as read."""
+        """Note a future of either kind that is done. Its public methods would mark the exception as
+        read.
+        """
         error = future._exception
-        frames = traceback.walk_tb(error.__traceback__) if running.task and isinstance(error, Exception) else ()
+        frames = (
+            traceback.walk_tb(error.__traceback__)
+            if running.task and isinstance(error, Exception)
+            else ()
+        )
         if any(sources.is_tested(frame.f_code.co_filename) for frame, _ in frames):
             self.failed[future] = self._calls.now(), current()
 
@@ -45,10 +51,14 @@ class Unread:
         cluster = self._cluster
         for future, (at, process) in self.failed.items():
             is_early = cluster.is_broken and cluster.processes.clock.now < at.t + PATIENCE_S
-            could_read = not (is_early or process.is_dead or process.is_paused or process.is_starved)
+            could_read = not (
+                is_early or process.is_dead or process.is_paused or process.is_starved
+            )
             if could_read and getattr(future, "_log_traceback", True):
                 cluster.evidence.raised.append(raised := sources.describe_error(future._exception))
-                self._calls.insert(at, trace.LoopStopped(at.t, at.node, "unawaited task's", str(raised)))
+                self._calls.insert(
+                    at, trace.LoopStopped(at.t, at.node, "unawaited task's", str(raised))
+                )
 
 
 @functools.cache
@@ -57,7 +67,9 @@ def _install() -> None:
         Unread.present.ended(future)
         original(future)
 
-    def reading(original: Callable[..., Any], future: Future[Any], *arguments: Any, **more: Any) -> Any:
+    def reading(
+        original: Callable[..., Any], future: Future[Any], *arguments: Any, **more: Any
+    ) -> Any:
         try:
             return original(future, *arguments, **more)
         finally:

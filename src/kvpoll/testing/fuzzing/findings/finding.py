@@ -1,4 +1,6 @@
-"""A finding, and its file: a trace whose header also holds the case. ``kvpoll view`` and ``validate`` read it too."""
+"""A finding, and its file: a trace whose header also holds the case. ``kvpoll view`` and
+``validate`` read it too.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +22,10 @@ from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.player import Run, bounds_of
 
 FORMATS: Final = (1, 2, 3, 4)
-"""The second adds the set-up, the second engine, lengths, routes, retries and the faults of the transfer library. The
-third adds the connector's calls, tracebacks, the engines' flags, request fields, and the cases of cache connectors.
-The fourth adds faults at startup, HiCache and further models.
+"""The second adds the set-up, the second engine, lengths, routes, retries and the faults of the
+transfer library. The third adds the connector's calls, tracebacks, the engines' flags, request
+fields, and the cases of cache connectors. The fourth adds faults at startup, HiCache and further
+models.
 """
 
 HEADER_BYTES_MAX: Final = 1 << 20
@@ -36,10 +39,12 @@ class Finding:
     violations: the first of each invariant and symptom. is_shrunk: False if the time ran out first.
     seen: how many generated cases had one of its symptoms and all of its ingredients.
     found_s, found_cpu_s: what the search had used when it was shrunk.
-    invariants, bounds: what the events were checked with. is_repeatable: False if it showed only once.
-    tested: the code and its release. logged: the first warning from each of its source lines. causes: what a file of
-    known findings holds for it. variants: other shrunk cases that probably have the same cause. held_before: a known
-    entry fits it, but its case held when their file was written.
+    invariants, bounds: what the events were checked with. is_repeatable: False if it showed only
+    once.
+    tested: the code and its release. logged: the first warning from each of its source lines.
+    causes: what a file of known findings holds for it. variants: other shrunk cases that probably
+    have the same cause. held_before: a known entry fits it, but its case held when their file was
+    written.
     """
 
     case: Case
@@ -66,26 +71,49 @@ class Finding:
 
     @property
     def follows_preemption(self) -> bool:
-        """Whether the first violation is that of a preempted request. A full pool and several commands preempt."""
-        return any(each.pair and each.pair[0] in self.evidence.preempted for each in self.violations[:1])
+        """Whether the first violation is that of a preempted request. A full pool and several
+        commands preempt.
+        """
+        return any(
+            each.pair and each.pair[0] in self.evidence.preempted for each in self.violations[:1]
+        )
 
     @property
     def name(self) -> str:
         """The invariants and ingredients, for a file name."""
-        return re.sub(r"[ _]", "-", "-".join([*sorted(self.broken), *sorted(ingredients(self.case))]))[:160]
+        return re.sub(
+            r"[ _]", "-", "-".join([*sorted(self.broken), *sorted(ingredients(self.case))])
+        )[:160]
 
     def __repr__(self) -> str:
         topology, *steps = describe(self.case)
         lines = [
-            f"{each.invariant} {INVARIANTS[each.invariant].name}, {each.node}: {each.text}" for each in self.violations
+            f"{each.invariant} {INVARIANTS[each.invariant].name}, {each.node}: {each.text}"
+            for each in self.violations
         ]
-        remark = "" if self.is_shrunk else " (not fully shrunk)" if self.is_repeatable else " (did not repeat)"
-        remark = " (this case held when the known findings were written)" if self.held_before else remark
-        lines += [f"  the rule is broken by {code}" for code in dict.fromkeys(self.evidence.blamed.values())]
+        remark = (
+            ""
+            if self.is_shrunk
+            else " (not fully shrunk)"
+            if self.is_repeatable
+            else " (did not repeat)"
+        )
+        remark = (
+            " (this case held when the known findings were written)" if self.held_before else remark
+        )
+        lines += [
+            f"  the rule is broken by {code}"
+            for code in dict.fromkeys(self.evidence.blamed.values())
+        ]
         lines.append(f"  {topology}{remark}")
-        logged = [f"  logged in {where} by {text}" for where, text in list(self.logged.items())[:LOGS_SHOWN]]
+        logged = [
+            f"  logged in {where} by {text}"
+            for where, text in list(self.logged.items())[:LOGS_SHOWN]
+        ]
         numbered = [f"  {number}. {step}" for number, step in enumerate(steps, 1)]
-        return "\n".join([*lines, *(numbered or ["  no steps: the probe requests are enough"]), *logged])
+        return "\n".join(
+            [*lines, *(numbered or ["  no steps: the probe requests are enough"]), *logged]
+        )
 
     def summary(self) -> dict[str, Any]:
         """Everything but the events, as data for JSON."""
@@ -127,15 +155,27 @@ class Finding:
 def finding_of(driver: type[Cluster], case: Case, run: Run) -> Finding:
     """A run, with what is needed to check it again."""
     first, found = dict[str | Symptom, Violated](), causes_of(case, run, is_shrunk=True)
-    for violated in sorted(run.violations, key=lambda each: found.keys().isdisjoint(symptoms(each))):
+    for violated in sorted(
+        run.violations, key=lambda each: found.keys().isdisjoint(symptoms(each))
+    ):
         first.setdefault(violated.invariant, violated)
         if violated.invariant == "S10" and not violated.pair:
             first.setdefault("crash", violated)
         for key in found.keys() & symptoms(violated):
             first.setdefault(key, violated)
-    violations, causes = [each for each in run.violations if id(each) in map(id, first.values())], tuple(found.values())
-    about: dict[str, Any] = {"tested": driver.title, "logged": run.logged, "causes": causes, "evidence": run.evidence}
-    return Finding(case, violations, run.events, driver.invariants, bounds_of(case, driver), **about)
+    violations, causes = (
+        [each for each in run.violations if id(each) in map(id, first.values())],
+        tuple(found.values()),
+    )
+    about: dict[str, Any] = {
+        "tested": driver.title,
+        "logged": run.logged,
+        "causes": causes,
+        "evidence": run.evidence,
+    }
+    return Finding(
+        case, violations, run.events, driver.invariants, bounds_of(case, driver), **about
+    )
 
 
 def read_case(path: Path) -> Case:
@@ -147,7 +187,9 @@ def read_case(path: Path) -> Case:
 
 
 def checked_in(path: Path) -> list[str]:
-    """The invariants that were checked when a finding was saved; none for a hand-written file. Raises BadInput."""
+    """The invariants that were checked when a finding was saved; none for a hand-written file.
+    Raises BadInput.
+    """
     names = _header(path).get("invariants")
     return list(map(str, names)) if isinstance(names, list) else []
 
@@ -157,13 +199,22 @@ def _header(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
             data = file.read(HEADER_BYTES_MAX)
-        header, _ = json.JSONDecoder().raw_decode(data.decode(json.detect_encoding(data), "replace").lstrip())
+        header, _ = json.JSONDecoder().raw_decode(
+            data.decode(json.detect_encoding(data), "replace").lstrip()
+        )
     except OSError as error:
         raise BadInput(f"{path}: cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError) as error:
-        raise BadInput(f"{path}: does not start with a JSON object ({error}); give a file of `kvpoll fuzz`") from None
+        raise BadInput(
+            f"{path}: does not start with a JSON object ({error}); give a file of `kvpoll fuzz`"
+        ) from None
     if not isinstance(header, dict) or not header.keys() >= {"kvpoll_fuzz", "case"}:
-        raise BadInput(f'{path}: the header needs "kvpoll_fuzz" and "case"; give a file of `kvpoll fuzz`')
+        raise BadInput(
+            f'{path}: the header needs "kvpoll_fuzz" and "case"; give a file of `kvpoll fuzz`'
+        )
     if header["kvpoll_fuzz"] not in FORMATS:
-        raise BadInput(f"{path}: has format {header['kvpoll_fuzz']!r}, and this kvpoll reads only 1 to {FORMATS[-1]}")
+        raise BadInput(
+            f"{path}: has format {header['kvpoll_fuzz']!r}, "
+            f"and this kvpoll reads only 1 to {FORMATS[-1]}"
+        )
     return header

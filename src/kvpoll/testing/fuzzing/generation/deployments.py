@@ -21,7 +21,9 @@ SMALL: Final = (
     *[Topology()] * 3, Topology(TP2), *[Topology(ONE, TP2)] * 2, Topology(TP2), Topology(PP2), Topology(DP2),
     Topology(DP2, TP2, "round_robin"),
 )  # fmt: skip
-"""The least that has each kind of race: between the sides, between writers, between readers, and between stages."""
+"""The least that has each kind of race: between the sides, between writers, between readers, and
+between stages.
+"""
 
 VARIED: Final = (
     *[Topology(), Topology(TP2), Topology(ONE, TP2)] * 3, *[Topology(TP2, TP2), Topology(PP2)] * 2,
@@ -33,13 +35,20 @@ VARIED: Final = (
 
 ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (ONE, ONE, ONE, TP2))
 LARGE_ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (TP4, PP2))
-SHARING: Final = (Topology(), Topology(TP2, TP2), Topology(TP2), Topology(second="decode", alone=True))
+SHARING: Final = (
+    Topology(),
+    Topology(TP2, TP2),
+    Topology(TP2),
+    Topology(second="decode", alone=True),
+)
 """For caches without a transfer connector: one engine, and engines that share a cache."""
 
 CANDIDATES, DRAWS_MAX = 6, 1000
 
 TIGHT_PAGES, TIGHT = (5, 6), 0.15
-"""Pools that the longest prompts do not fit into, and the share of the deployments in which one side has such."""
+"""Pools that the longest prompts do not fit into, and the share of the deployments in which one
+side has such.
+"""
 
 
 def deck(cards: Sequence[Card], order: random.Random) -> Iterator[Card]:
@@ -64,19 +73,32 @@ class Deployments:
         kinds: tuple[Sequence[Topology], ...] = SMALL, VARIED
         if driver.is_cache:
             kinds = ALONE, (*ALONE, *LARGE_ALONE, *SHARING * driver.is_cache_shared)
-        small, varied = ([each for each in map(self._sized, kind) if self._least(each)] for kind in kinds)
+        small, varied = (
+            [each for each in map(self._sized, kind) if self._least(each)] for kind in kinds
+        )
         if not small + varied:
-            raise BadInput("it supports none of the generated topologies; change the parallel sizes, or its `accepts`")
+            raise BadInput(
+                "it supports none of the generated topologies; change the parallel sizes, "
+                "or its `accepts`"
+            )
         self._small, self._varied = deck(small or varied, order), deck(varied or small, order)
         self.plain = self._least((small + varied)[0])[0]
         self._tried = Counter[Any]()
 
     def without_setup(self) -> Case:
         """For a driver that has no pools or options."""
-        return Case(next(each for each in self._random.choice((self._small, self._varied)) if len(each.nodes()) < 6))
+        return Case(
+            next(
+                each
+                for each in self._random.choice((self._small, self._varied))
+                if len(each.nodes()) < 6
+            )
+        )
 
     def small(self) -> Case:
-        """Few ranks and options: its cases are cheap to run and to shrink, and no faulty option ends them early."""
+        """Few ranks and options: its cases are cheap to run and to shrink, and no faulty option
+        ends them early.
+        """
         topology = next(self._small)
         return self._draw(topology, 0.35, 0.35)
 
@@ -84,29 +106,42 @@ class Deployments:
         """Of some random ones, that whose pairs of sizes and options have been tried least."""
         topology = next(self._varied)
         cases = [self._draw(topology, 0.55, 0.7) for _ in range(CANDIDATES)]
-        best = max(cases, key=lambda case: sum(1 / (1 + self._tried[pair]) for pair in self._pairs(case)))
+        best = max(
+            cases, key=lambda case: sum(1 / (1 + self._tried[pair]) for pair in self._pairs(case))
+        )
         self._tried.update(self._pairs(best))
         return best
 
     def follows_flags(self, case: Case) -> bool:
         """Whether a case from elsewhere has the sizes and options that the user's flags fix."""
-        return self._sized(case.topology) == case.topology and self._implied.issubset(case.setup.options)
+        return self._sized(case.topology) == case.topology and self._implied.issubset(
+            case.setup.options
+        )
 
     def _sized(self, topology: Topology) -> Topology:
         """With the sizes that the user's flags fix."""
         sides, given = SIDES[topology.alone :], self._driver.given
-        return replace(topology, **{side: replace(topology.engine(side), **given.sizes(side)) for side in sides})
+        return replace(
+            topology,
+            **{side: replace(topology.engine(side), **given.sizes(side)) for side in sides},
+        )
 
     def _case(self, topology: Topology, setup: Setup, cards: Sequence[str]) -> Case | None:
         """A deployment with these options, if the driver accepts it."""
-        setup = replace(setup, options=tuple(sorted(self._implied.union(*(each.split("+") for each in cards)))))
+        setup = replace(
+            setup, options=tuple(sorted(self._implied.union(*(each.split("+") for each in cards))))
+        )
         is_accepted = self._driver.accepts(topology) and self._driver.accepts_setup(topology, setup)
         return Case(topology, setup=setup, given=self._driver.given) if is_accepted else None
 
     def _least(self, topology: Topology) -> list[Case]:
         """The first accepted deployment of a topology with at most one option, if there is one."""
         choices = [(), *((each,) for group in self._driver.options for each in group)]
-        return list(itertools.islice(filter(None, (self._case(topology, Setup(), each) for each in choices)), 1))
+        return list(
+            itertools.islice(
+                filter(None, (self._case(topology, Setup(), each) for each in choices)), 1
+            )
+        )
 
     def _draw(self, topology: Topology, single: float, several: float) -> Case:
         """single, several: the chance that a group with so many options is used."""
@@ -116,12 +151,16 @@ class Deployments:
             cards = [pick(each) for each in groups if chance() < (several if each[2:] else single)]
             setup = Setup(pick((10, 14, 24, 40)), pick((10, 10, 14, 24)), pick((1, 2, 4, 4, 8)))
             if getattr(self._driver, "has_limits", False) and chance() < TIGHT:
-                setup = replace(setup, **{f"{pick(SIDES[topology.alone :])}_pages": pick(TIGHT_PAGES)})
+                setup = replace(
+                    setup, **{f"{pick(SIDES[topology.alone :])}_pages": pick(TIGHT_PAGES)}
+                )
             if case := self._case(topology, setup, cards):
                 return case
         return self._least(topology)[0]
 
     def _pairs(self, case: Case) -> Iterator[Any]:
         prefill, decode = case.topology.prefill, case.topology.decode
-        values = [frozenset(group).intersection(case.setup.options) for group in self._driver.options]
+        values = [
+            frozenset(group).intersection(case.setup.options) for group in self._driver.options
+        ]
         return itertools.combinations(enumerate([prefill.tp / decode.tp, prefill.pp, *values]), 2)

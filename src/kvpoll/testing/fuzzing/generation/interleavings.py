@@ -1,7 +1,8 @@
 """Runs the most promising case of a batch again, with other orders of its ranks and threads.
 
-A case is promising if it has passed although requests failed or were released while their bytes were in flight. The
-choice depends only on the batch, so a search runs the same cases with any number of jobs.
+A case is promising if it has passed although requests failed or were released while their bytes
+were in flight. The choice depends only on the batch, so a search runs the same cases with any
+number of jobs.
 """
 
 from __future__ import annotations
@@ -19,14 +20,18 @@ REPEATS: Final = 3
 
 
 def with_repeats(cases: list[Case], order: random.Random) -> list[Case]:
-    """Add other interleavings of the shortest case. ``Batch`` gives them to a more promising one."""
+    """Add other interleavings of the shortest case. ``Batch`` gives them to a more
+    promising one.
+    """
     shortest = min(cases, key=lambda case: (len(late_starts(case)), len(case.steps)))
     seeds = order.sample(range(1000, 10_000), min(REPEATS, len(cases) // 5))
     return cases + [replace(shortest, interleaving=seed) for seed in seeds]
 
 
 def overlaps(events: Iterable[object]) -> int:
-    """How many kinds of ending, on each side, have met a transfer of their own request in flight."""
+    """How many kinds of ending, on each side, have met a transfer of their own request
+    in flight.
+    """
     flying, found = dict[int, trace.Pair](), set[tuple[type, str]]()
     for event in events:
         if isinstance(event, trace.WritePosted):
@@ -41,13 +46,21 @@ def overlaps(events: Iterable[object]) -> int:
 
 
 class Batch:
-    """Yields the cases of a batch. overlaps: the caller notes those of each case that it has run."""
+    """Yields the cases of a batch. overlaps: the caller notes those of each case that it
+    has run.
+    """
 
     def __init__(self, cases: list[Case]) -> None:
         self._cases, self.overlaps = cases, dict[Case, int]()
 
     def __iter__(self) -> Iterator[Case]:
         for case in self._cases:
-            is_repeat = any(self.overlaps.values()) and any(each.steps == case.steps for each in self.overlaps)
-            best = max(self.overlaps, key=lambda each: (self.overlaps[each], -len(each.steps))) if is_repeat else case
+            is_repeat = any(self.overlaps.values()) and any(
+                each.steps == case.steps for each in self.overlaps
+            )
+            best = (
+                max(self.overlaps, key=lambda each: (self.overlaps[each], -len(each.steps)))
+                if is_repeat
+                else case
+            )
             yield replace(best, interleaving=case.interleaving)

@@ -1,7 +1,7 @@
 """Makes a failing case smaller.
 
-A run costs processes, so this tries only some dozen candidates, the largest cuts first. Hypothesis's shrinker would
-take hundreds.
+A run costs processes, so this tries only some dozen candidates, the largest cuts first.
+Hypothesis's shrinker would take hundreds.
 """
 
 from __future__ import annotations
@@ -32,12 +32,21 @@ from kvpoll.testing.fuzzing.generation.steps import DURATIONS_S, TURNS
 SIMPLER: Final = {
     "crash": START_FAULTS,
     "pause": ("slow", "starve"),
-    "transfer_slow": ("transfer_block", "transfer_fail", "transfer_partial", "transfer_late", "connect_fail"),
+    "transfer_slow": (
+        "transfer_block",
+        "transfer_fail",
+        "transfer_partial",
+        "transfer_late",
+        "connect_fail",
+    ),
     "transfer_fail": ("transfer_partial", "transfer_late", "connect_fail"),
 }
 """Ordinary faults, with those that they can often replace, so that their findings become one."""
 
-SHORT: Final = {name: getattr(Request(), name) for name in ("tokens", "answer", "shared", "second", "text", "answered")}
+SHORT: Final = {
+    name: getattr(Request(), name)
+    for name in ("tokens", "answer", "shared", "second", "text", "answered")
+}
 
 Candidates = Iterator[tuple[tuple[Any, ...], Case]]
 """Simpler cases, each with a name for what was changed."""
@@ -62,7 +71,10 @@ def shrink(case: Case, fails: Callable[[Case], bool], room: int | None = None) -
         else:
             if is_last_round:
                 return case
-            is_last_round, rejected = True, {what for what in rejected if what[0] not in ("step", "deployment")}
+            is_last_round, rejected = (
+                True,
+                {what for what in rejected if what[0] not in ("step", "deployment")},
+            )
 
 
 def _simpler(case: Case, room: int | None) -> Candidates:
@@ -80,7 +92,12 @@ def _simpler(case: Case, room: int | None) -> Candidates:
         yield ("others",), with_steps(*_without(steps, others))
     yield ("topology",), replace(case, topology=plain)
     yield ("setup",), replace(case, setup=Setup())
-    yield ("lengths",), with_steps(*(replace(each, **SHORT) if isinstance(each, Request) else each for each in steps))
+    yield (
+        ("lengths",),
+        with_steps(
+            *(replace(each, **SHORT) if isinstance(each, Request) else each for each in steps)
+        ),
+    )
     bare = [replace(each, fields=()) if isinstance(each, Request) else each for each in steps]
     yield ("fields",), with_steps(*bare)
     yield ("deployment", "interleaving"), replace(case, interleaving=0)
@@ -93,14 +110,22 @@ def _simpler(case: Case, room: int | None) -> Candidates:
     for index, step in reversed(list(enumerate(steps))):
         before, after = steps[:index], steps[index + 1 :]
         yield ("step", step, after.count(step)), with_steps(*_without(steps, [index]))
-        if isinstance(step, Wait) and after and isinstance(later := after[0], Wait) and not later.until:
+        if (
+            isinstance(step, Wait)
+            and after
+            and isinstance(later := after[0], Wait)
+            and not later.until
+        ):
             merged = Wait(step.turns + later.turns, step.for_s + later.for_s, step.until)
             yield ("merge", step, later), with_steps(*before, merged, *after[1:])
     yield from _simpler_deployments(case)
     for index, step in enumerate(steps):
         for changes in _simpler_values(step, steps[:index], steps):
             other = replace(step, **changes)
-            yield ("value", index, *changes.items()), with_steps(*steps[:index], other, *steps[index + 1 :])
+            yield (
+                ("value", index, *changes.items()),
+                with_steps(*steps[:index], other, *steps[index + 1 :]),
+            )
 
 
 def _without(steps: tuple[Step, ...], removed: list[int]) -> Iterator[Step]:
@@ -124,9 +149,14 @@ def _simpler_deployments(case: Case) -> Candidates:
     yield ("deployment", "pools"), replace(case, setup=Setup(options=setup.options))
     changes: list[dict[str, Any]] = [{side: replace(topology.engine(side), tp=1) for side in SIDES}]
     for side in SIDES:
-        changes += [{side: replace(topology.engine(side), **{axis.name: 1})} for axis in fields(topology.prefill)]
+        changes += [
+            {side: replace(topology.engine(side), **{axis.name: 1})}
+            for axis in fields(topology.prefill)
+        ]
         changes.append({side: replace(topology.engine(side), tp=min(2, topology.engine(side).tp))})
-    changes += [{each.name: each.default} for each in fields(topology) if each.name not in (*SIDES, "alone")]
+    changes += [
+        {each.name: each.default} for each in fields(topology) if each.name not in (*SIDES, "alone")
+    ]
     changes.append({"alone": True, "prefill": Topology().prefill})
     for number, change in enumerate(changes):
         yield ("deployment", number), replace(case, topology=replace(topology, **change))
@@ -135,7 +165,9 @@ def _simpler_deployments(case: Case) -> Candidates:
         yield ("deployment", option), replace(case, setup=replace(setup, options=fewer))
 
 
-def _simpler_values(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]) -> Iterator[dict[str, Any]]:
+def _simpler_values(
+    step: Step, before: tuple[Step, ...], steps: tuple[Step, ...]
+) -> Iterator[dict[str, Any]]:
     if isinstance(step, Request):
         plain = Request()
         yield SHORT
@@ -144,9 +176,12 @@ def _simpler_values(step: Step, before: tuple[Step, ...], steps: tuple[Step, ...
             yield from ({"tokens": tokens} for tokens in (end - 4, end + 4) if tokens > 0)
         yield {"late": None, "late_s": 0.0}
         yield from (
-            {name: getattr(plain, name)} for name in ("dp_shift", "route", "shared", "second", "text", "answered")
+            {name: getattr(plain, name)}
+            for name in ("dp_shift", "route", "shared", "second", "text", "answered")
         )
-        yield from ({"fields": tuple(each for each in step.fields if each != name)} for name in step.fields)
+        yield from (
+            {"fields": tuple(each for each in step.fields if each != name)} for name in step.fields
+        )
         yield {"answer": min(step.answer, plain.answer)}
         if any(isinstance(other, Request) and other.room == step.room for other in before):
             used = {other.room for other in steps if isinstance(other, Request)}

@@ -1,4 +1,6 @@
-"""The cases that a search mutates: for each line and branch, the simplest case that has reached it."""
+"""The cases that a search mutates: for each line and branch, the simplest case that has
+reached it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,9 @@ from kvpoll.testing.fuzzing.case import Case, deployment, late_starts
 from kvpoll.testing.fuzzing.guidance.tracer import Moment, Point
 
 SCHEDULER, VIOLATING, UNTIMED = 0.4, 0.25, 0.1
-"""Factors for a point outside the connector, for a case that already fails, and for a point outside the steps."""
+"""Factors for a point outside the connector, for a case that already fails, and for a point outside
+the steps.
+"""
 
 
 @dataclass(eq=False)
@@ -27,18 +31,24 @@ class Entry:
     def cost(self) -> tuple[bool, int]:
         """Of two cases that reach a point, the one with the lower cost is kept."""
         case = self.case
-        return self.violates, len(case.steps) + 3 * len(case.topology.nodes()) + 10 * len(late_starts(case))
+        return self.violates, len(case.steps) + 3 * len(case.topology.nodes()) + 10 * len(
+            late_starts(case)
+        )
 
 
 class Parent(NamedTuple):
-    """A case to mutate. turn: the index in its trail at which it reached something rare, if that is known."""
+    """A case to mutate. turn: the index in its trail at which it reached something rare, if that is
+    known.
+    """
 
     entry: Entry
     turn: int | None = None
 
 
 class Corpus:
-    """Prefers the points that few cases have reached. connector: the beginnings of the paths of its files."""
+    """Prefers the points that few cases have reached. connector: the beginnings of the paths of its
+    files.
+    """
 
     def __init__(self, order: random.Random, connector: tuple[str, ...] = ()) -> None:
         self._random, self._connector = order, connector
@@ -50,7 +60,9 @@ class Corpus:
         return bool(self._best)
 
     def add(self, entry: Entry) -> None:
-        """Keep a case if it reaches something new, or is simpler than the one that was kept for it."""
+        """Keep a case if it reaches something new, or is simpler than the one that was kept
+        for it.
+        """
         self._weights = {}
         for turn, moment in enumerate(entry.trail):
             for point in sorted(moment.points, key=str):  # a set's order must not change the search
@@ -72,8 +84,12 @@ class Corpus:
         """Draw a parent. beside: a case that was drawn before, whose deployment it must have."""
         self._weights = self._weights or self._weigh()
         wanted = beside and deployment(beside)
-        parents = [each for each in self._weights if not wanted or deployment(each.entry.case) == wanted]
-        (parent,) = self._random.choices(parents, [self._weights[each] / (1 + self._tries[each]) for each in parents])
+        parents = [
+            each for each in self._weights if not wanted or deployment(each.entry.case) == wanted
+        ]
+        (parent,) = self._random.choices(
+            parents, [self._weights[each] / (1 + self._tries[each]) for each in parents]
+        )
         self._tries[parent] += 1
         return parent
 
@@ -83,6 +99,8 @@ class Corpus:
             weight = (1 if point[0].startswith(self._connector) else SCHEDULER) / self._hits[point]
             rarest[parent] = max(weight, rarest.get(parent, 0))
         for parent in rarest:
-            rarest[parent] *= (VIOLATING if parent.entry.violates else 1) * (UNTIMED if parent.turn is None else 1)
+            rarest[parent] *= (VIOLATING if parent.entry.violates else 1) * (
+                UNTIMED if parent.turn is None else 1
+            )
             rarest[parent] /= parent.entry.cost[1]
         return rarest

@@ -1,4 +1,6 @@
-"""The file in which a corpus is kept between searches. It holds only cases, so it survives edits of the tested code."""
+"""The file in which a corpus is kept between searches. It holds only cases, so it survives edits of
+the tested code.
+"""
 
 from __future__ import annotations
 
@@ -26,9 +28,14 @@ class Stored(Data, frozen=True):
     cases: tuple[Case, ...] = ()
 
     def cases_for(self, title: str, path: Path) -> tuple[Case, ...]:
-        """Raises BadInput for another connector's corpus, from which this search would drop cases."""
+        """Raises BadInput for another connector's corpus, from which this search would
+        drop cases.
+        """
         if self.cases and self.tested != _name(title):
-            raise BadInput(f"{path}: is the corpus of {self.tested!r}, not of {_name(title)!r}; give each its own file")
+            raise BadInput(
+                f"{path}: is the corpus of {self.tested!r}, not of {_name(title)!r}; "
+                "give each its own file"
+            )
         return self.cases
 
 
@@ -37,7 +44,9 @@ def _name(title: str) -> str:
 
 
 def load_corpus(path: Path) -> Stored:
-    """Read a corpus. A missing file is an empty one. Raises BadInput, also if it could not be written afterwards."""
+    """Read a corpus. A missing file is an empty one. Raises BadInput, also if it could not be
+    written afterwards.
+    """
     try:
         path.resolve().parent.mkdir(parents=True, exist_ok=True)
         with path.open("a+b") as file:
@@ -49,14 +58,21 @@ def load_corpus(path: Path) -> Stored:
         if not isinstance(found, dict) or found.get("kvpoll_corpus", FORMAT) == FORMAT:
             return msgspec.convert(found, Stored)
     except OSError as error:
-        raise BadInput(f"{path}: cannot hold a corpus: {error.strerror}; name a writable file") from None
+        raise BadInput(
+            f"{path}: cannot hold a corpus: {error.strerror}; name a writable file"
+        ) from None
     except (ValueError, RecursionError, msgspec.ValidationError) as error:
         raise BadInput(f"{path}: not a corpus ({error}); fix that, or name a new file") from None
-    raise BadInput(f"{path}: has format {found['kvpoll_corpus']!r}, but only {FORMAT} can be read; upgrade kvpoll")
+    raise BadInput(
+        f"{path}: has format {found['kvpoll_corpus']!r}, but only {FORMAT} can be read; "
+        "upgrade kvpoll"
+    )
 
 
 def save_corpus(path: Path, title: str, cases: Sequence[Case]) -> None:
-    """Replace the file. The user's flags are left out, because each search brings its own. Raises BadInput."""
+    """Replace the file. The user's flags are left out, because each search brings its own. Raises
+    BadInput.
+    """
     plain = dict.fromkeys(msgspec.structs.replace(each, given=Given()) for each in cases)
     lines = ",".join(f"\n{msgspec.json.encode(each).decode()}" for each in plain)
     text = f'{{"kvpoll_corpus": {FORMAT}, "tested": {json.dumps(_name(title))}, "cases": [{lines}\n]}}\n'
@@ -65,4 +81,6 @@ def save_corpus(path: Path, title: str, cases: Sequence[Case]) -> None:
         new.write_text(text, "utf-8")
         new.replace(path.resolve())
     except OSError as error:
-        raise BadInput(f"{path}: cannot be written: {error.strerror}; choose another path") from None
+        raise BadInput(
+            f"{path}: cannot be written: {error.strerror}; choose another path"
+        ) from None

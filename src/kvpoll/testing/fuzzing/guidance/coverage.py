@@ -1,4 +1,6 @@
-"""Sums up what a search has reached: the number of branches, and the connector's functions that never ran."""
+"""Sums up what a search has reached: the number of branches, and the connector's functions that
+never ran.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ class _Function(NamedTuple):
 
 
 class Coverage:
-    """branches: reached in the connector and in the scheduler. functions: how many the connector's files define."""
+    """branches: reached in the connector and in the scheduler. functions: how many the connector's
+    files define.
+    """
 
     def __init__(self, tracer: Tracer) -> None:
         self.branches, self.functions = {"connector": 0, "scheduler": 0}, 0
@@ -46,12 +50,18 @@ class Coverage:
     def never_ran(self) -> dict[str, list[str]]:
         """The names of those functions, by the path of their file from the connector's folder.
 
-        The files of which most has run come first, because a large package imports many that the connector never uses.
+        The files of which most has run come first, because a large package imports many that the
+        connector never uses.
         """
-        folder = os.path.commonpath([Path(each).resolve().parent for each in self._left] or [Path()])
-        files = sorted(filter(self._left.get, self._left), key=lambda file: (-self._lines_run[file], file))
+        folder = os.path.commonpath(
+            [Path(each).resolve().parent for each in self._left] or [Path()]
+        )
+        files = sorted(
+            filter(self._left.get, self._left), key=lambda file: (-self._lines_run[file], file)
+        )
         return {
-            os.path.relpath(Path(file).resolve(), folder): [each.name for each in self._left[file]] for file in files
+            os.path.relpath(Path(file).resolve(), folder): [each.name for each in self._left[file]]
+            for file in files
         }
 
     def _read(self, file: str) -> list[_Function]:
@@ -59,7 +69,9 @@ class Coverage:
             self._left[file], untraced = [], self._tracer.untraced
             with contextlib.suppress(OSError, SyntaxError, ValueError):
                 found = _functions(ast.parse(Path(file).read_bytes()), "")
-                self._left[file] = [each for each in found if (file, each.name.rpartition(".")[2]) not in untraced]
+                self._left[file] = [
+                    each for each in found if (file, each.name.rpartition(".")[2]) not in untraced
+                ]
             self.functions += len(self._left[file])
         return self._left[file]
 
@@ -68,7 +80,9 @@ def _functions(parent: ast.AST, prefix: str) -> Iterator[_Function]:
     for node in ast.iter_child_nodes(parent):
         if isinstance(node, ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):
             if not isinstance(node, ast.ClassDef) and not all(map(_is_placeholder, node.body)):
-                yield _Function(prefix + node.name, range(node.body[0].lineno, (node.end_lineno or 0) + 1))
+                yield _Function(
+                    prefix + node.name, range(node.body[0].lineno, (node.end_lineno or 0) + 1)
+                )
             yield from _functions(node, f"{prefix}{node.name}.")
         elif not isinstance(node, ast.expr):
             yield from _functions(node, prefix)
@@ -77,4 +91,6 @@ def _functions(parent: ast.AST, prefix: str) -> Iterator[_Function]:
 def _is_placeholder(node: ast.stmt) -> bool:
     if isinstance(node, ast.Raise):
         return "NotImplementedError" in ast.unparse(node)
-    return isinstance(node, ast.Pass) or (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant))
+    return isinstance(node, ast.Pass) or (
+        isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    )

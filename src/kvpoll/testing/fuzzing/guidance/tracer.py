@@ -1,6 +1,7 @@
 """Records the lines and branches that the tested code reaches, with SlipCover.
 
-A probe reports only once in a process. Each case runs in a fork, so it reports all that the warm-up has not reached.
+A probe reports only once in a process. Each case runs in a fork, so it reports all that the warm-up
+has not reached.
 """
 
 from __future__ import annotations
@@ -20,7 +21,9 @@ from typing import Any, ClassVar, Final, NamedTuple
 from kvpoll.testing.fuzzing.guidance.scope import Scope
 
 NEVER_REMOVE: Final = -1
-"""SlipCover's threshold for keeping a probe that has reported. Each fork would have to remove it again."""
+"""SlipCover's threshold for keeping a probe that has reported. Each fork would have to remove it
+again.
+"""
 
 _CATCHES: Final = dis.opmap["CHECK_EXC_MATCH"]
 
@@ -31,8 +34,9 @@ Point = tuple[str, int | tuple[int, int]]
 class Moment(NamedTuple):
     """One turn of the schedulers in a case, with the points that it was the first to reach.
 
-    step: the index of the wait in which it ran, or the number of steps if it ran after them; None for the start and
-    the probes. turns, after_s: since that wait began. is_active: something happened in it.
+    step: the index of the wait in which it ran, or the number of steps if it ran after them; None
+    for the start and the probes. turns, after_s: since that wait began. is_active: something
+    happened in it.
     """
 
     step: int | None
@@ -43,16 +47,20 @@ class Moment(NamedTuple):
 
 
 class Tracer:
-    """Puts probes into the files of a scope, also into those imported later. Raises ImportError without SlipCover.
+    """Puts probes into the files of a scope, also into those imported later. Raises ImportError
+    without SlipCover.
 
-    files: those that were already imported. untraced: the file and name of each function that got no probes.
+    files: those that were already imported. untraced: the file and name of each function that got
+    no probes.
     """
 
     active: ClassVar[Any] = None
 
     def __init__(self, scope: Scope) -> None:
         self.scope, self.files, self.untraced = scope, set[str](), set[tuple[str, str]]()
-        Tracer.active = import_module("slipcover").Slipcover(branch=True, d_miss_threshold=NEVER_REMOVE)
+        Tracer.active = import_module("slipcover").Slipcover(
+            branch=True, d_miss_threshold=NEVER_REMOVE
+        )
         inner = vars(import_module("slipcover.slipcover"))
         inner["findlinestarts"] = functools.partial(_entries, inner["findlinestarts"])
         paths, load = scope.connector + scope.scheduler, SourceFileLoader.get_code
@@ -71,7 +79,9 @@ class Tracer:
         SourceFileLoader.get_code = get_code  # type: ignore[method-assign, assignment]
 
     def _probed(self, code: CodeType) -> CodeType:
-        """Code that differs from its source, as after pytest has rewritten its assertions, stays as it is."""
+        """Code that differs from its source, as after pytest has rewritten its assertions, stays as
+        it is.
+        """
         if (marked := _marked(code.co_filename).get(code)) is None:
             self.untraced.update((code.co_filename, each.co_name) for each in _nested(code))
             return code
@@ -86,10 +96,14 @@ def take() -> tuple[Point, ...]:
     return points
 
 
-def _entries(lines: Callable[[CodeType], Iterable[tuple[int, int]]], code: CodeType) -> list[tuple[int, int]]:
-    """The lines that get a probe in Python 3.11, where one on every line would slow a case by a third.
+def _entries(
+    lines: Callable[[CodeType], Iterable[tuple[int, int]]], code: CodeType
+) -> list[tuple[int, int]]:
+    """The lines that get a probe in Python 3.11, where one on every line would slow a case by a
+    third.
 
-    These are the first two of a function and of each exception handler. The branches imply the others.
+    These are the first two of a function and of each exception handler. The branches imply the
+    others.
     """
     starts = list(lines(code))
     entries = [2 * index for index, each in enumerate(code.co_code[::2]) if each == _CATCHES]
@@ -99,7 +113,8 @@ def _entries(lines: Callable[[CodeType], Iterable[tuple[int, int]]], code: CodeT
 
 @functools.cache
 def _instrumented(file: str, marked: CodeType) -> CodeType:
-    probed: CodeType = Tracer.active.instrument(marked, marked)  # with a parent, it leaves out its own slow inventory
+    # with a parent, it leaves out its own slow inventory
+    probed: CodeType = Tracer.active.instrument(marked, marked)
     return probed
 
 
@@ -109,14 +124,20 @@ def _marked(file: str) -> dict[CodeType, CodeType]:
     try:
         source = Path(file).read_bytes()
         tree = import_module("slipcover.branch").preinstrument(ast.parse(source))
-        plain, marked = (_named(compile(each, file, "exec", dont_inherit=True)) for each in (source, tree))
+        plain, marked = (
+            _named(compile(each, file, "exec", dont_inherit=True)) for each in (source, tree)
+        )
     except (OSError, SyntaxError, ValueError):
         return {}
     return {code: marked[key] for key, code in plain.items() if key in marked}
 
 
 def _named(module: CodeType) -> dict[tuple[str, int], CodeType]:
-    return {(each.co_qualname, each.co_firstlineno): each for each in _nested(module) if each.co_name != "<lambda>"}
+    return {
+        (each.co_qualname, each.co_firstlineno): each
+        for each in _nested(module)
+        if each.co_name != "<lambda>"
+    }
 
 
 def _nested(code: CodeType) -> Iterator[CodeType]:

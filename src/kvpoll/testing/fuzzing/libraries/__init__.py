@@ -1,5 +1,5 @@
 """Stand-ins for the transfer libraries, at which the fuzzer injects faults.
 
-``fabric`` moves the bytes. ``nixl`` and ``mooncake`` give it each library's interface and rules, and ``modules`` makes
-them importable under the libraries' names.
+``fabric`` moves the bytes. ``nixl`` and ``mooncake`` give it each library's interface and rules,
+and ``modules`` makes them importable under the libraries' names.
 """

@@ -1,7 +1,9 @@
-"""A stand-in for a GPU's streams and events. The device runs behind its host, as far as their order allows.
+"""A stand-in for a GPU's streams and events. The device runs behind its host, as far as their order
+allows.
 
-A forward pass runs only when the host waits for it, or has polled it for ``PASS_S``. A copy takes a turn, and reads its
-source when it ends. So a missing event shows as wrong KV. Operations of torch are not queued: they happen at once.
+A forward pass runs only when the host waits for it, or has polled it for ``PASS_S``. A copy takes a
+turn, and reads its source when it ends. So a missing event shows as wrong KV. Operations of torch
+are not queued: they happen at once.
 """
 
 from __future__ import annotations
@@ -14,7 +16,15 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 from kvpoll.testing.fuzzing.libraries.fabric import Port, Ranges, Transfer
-from kvpoll.testing.fuzzing.virtual.kernel import Process, Signal, Task, current, polled, running, wait
+from kvpoll.testing.fuzzing.virtual.kernel import (
+    Process,
+    Signal,
+    Task,
+    current,
+    polled,
+    running,
+    wait,
+)
 
 PASS_S: Final = 0.02
 
@@ -23,7 +33,9 @@ Work = Callable[[bool], bool]
 
 
 class Device:
-    """The device of one process. compute: its default stream. streams: all, by their ``cuda_stream``."""
+    """The device of one process. compute: its default stream. streams: all, by their
+    ``cuda_stream``.
+    """
 
     def __init__(self) -> None:
         self.pass_s = PASS_S
@@ -36,7 +48,9 @@ class Device:
 
     def advance(self) -> None:
         """Do what has become possible on all streams."""
-        while not self.process.is_dead and any([each.run(each.queued, False) for each in self.streams]):  # noqa: C419
+        while not self.process.is_dead and any(
+            [each.run(each.queued, False) for each in self.streams]
+        ):  # noqa: C419
             pass
         self.changed.notify()
 
@@ -50,7 +64,9 @@ def device() -> Device:
 
 
 class Stream:
-    """``torch.cuda.Stream``. queued, done: how many operations it has been given, and has finished."""
+    """``torch.cuda.Stream``. queued, done: how many operations it has been given, and
+    has finished.
+    """
 
     def __init__(self, *_: object, **more: object) -> None:
         self.owner, self.queued, self.done, self._work = device(), 0, 0, deque[Work]()
@@ -62,7 +78,9 @@ class Stream:
         return 0, -1
 
     def launch(self, kernel: Callable[[], object], lags: bool = False) -> None:
-        """Queue a function. lags: it is a forward pass, which runs as late as it can, in a thread of its process."""
+        """Queue a function. lags: it is a forward pass, which runs as late as it can, in a thread
+        of its process.
+        """
         due_t, process = running.kernel.clock.now + self.owner.pass_s, self.owner.process
 
         def work(is_awaited: bool) -> bool:
@@ -74,7 +92,9 @@ class Stream:
         self._add(work)
 
     def copy(self, ranges: Ranges) -> None:
-        """Queue copies between device and host memory, as rows of (source address, target address, bytes)."""
+        """Queue copies between device and host memory, as rows of (source address, target address,
+        bytes).
+        """
         started, port = list[Transfer](), self.owner.port
 
         def work(is_awaited: bool) -> bool:
@@ -87,7 +107,9 @@ class Stream:
         self._add(work)
 
     def run(self, count: int, is_awaited: bool) -> bool:
-        """Finish what can be finished of the first ``count`` operations. Returns whether there was any."""
+        """Finish what can be finished of the first ``count`` operations. Returns whether there was
+        any.
+        """
         before = self.done
         while self.done < count and self._work[0](is_awaited):
             self._work.popleft()
@@ -174,7 +196,9 @@ def synchronize(*_: object, **more: object) -> None:
         each.synchronize()
 
 
-INTERFACE: Final = {each.__name__: each for each in (Stream, Event, current_stream, stream, synchronize)}
+INTERFACE: Final = {
+    each.__name__: each for each in (Stream, Event, current_stream, stream, synchronize)
+}
 
 
 def install() -> None:

@@ -1,8 +1,9 @@
 """One-sided transfers between virtual processes, and their faults.
 
-A transfer cannot be cancelled. It reads its source when it lands, which is at the next turn unless a fault delays it.
-It needs no thread at either end, so pausing a process does not stop it. Nothing lands in an agent that has been
-destroyed. If the writer is destroyed, what it has posted may still land.
+A transfer cannot be cancelled. It reads its source when it lands, which is at the next turn unless
+a fault delays it. It needs no thread at either end, so pausing a process does not stop it. Nothing
+lands in an agent that has been destroyed. If the writer is destroyed, what it has posted may still
+land.
 """
 
 from __future__ import annotations
@@ -20,7 +21,16 @@ import numpy as np
 from kvpoll.testing.fuzzing.case import START_FAULTS, Fault
 from kvpoll.testing.fuzzing.checks import sources
 from kvpoll.testing.fuzzing.checks.memory import Memory
-from kvpoll.testing.fuzzing.virtual.kernel import Kernel, Signal, current, polled, running, sleep, switch_point, wait
+from kvpoll.testing.fuzzing.virtual.kernel import (
+    Kernel,
+    Signal,
+    current,
+    polled,
+    running,
+    sleep,
+    switch_point,
+    wait,
+)
 
 LATENCY_S: Final = 0.005
 
@@ -42,18 +52,27 @@ class Armed:
 
 
 class Port:
-    """One agent's end of the fuzzer's network, on which the stand-in for a transfer library is built.
+    """One agent's end of the fuzzer's network, on which the stand-in for a transfer library is
+    built.
 
-    Create it in the process of its rank. Its transfers get the faults of the case, and are checked against the pools.
+    Create it in the process of its rank. Its transfers get the faults of the case, and are checked
+    against the pools.
 
     * name: by which peers ``find`` it; by default a new one.
-    * is_cache: it moves KV between an engine and a cache. It may then read pages that are free but not yet reused.
+    * is_cache: it moves KV between an engine and a cache. It may then read pages that are free but
+      not yet reused.
 
-    regions: the lengths of its registered memory, by address. is_open: False once it is closed or its process is dead.
+    regions: the lengths of its registered memory, by address. is_open: False once it is closed or
+    its process is dead.
     """
 
     def __init__(self, name: str = "", is_cache: bool = False) -> None:
-        self.process, self.fabric, self.is_open, self.is_cache = current(), Fabric.present, True, is_cache
+        self.process, self.fabric, self.is_open, self.is_cache = (
+            current(),
+            Fabric.present,
+            True,
+            is_cache,
+        )
         self.name = name = name or f"port{len(self.fabric.ports)}"
         self.regions: dict[int, int] = {}
         self.notifications: list[tuple[str, bytes]] = []
@@ -65,7 +84,9 @@ class Port:
         return self.fabric.ports.get(name)
 
     def set_up(self, call: Literal["init", "register"]) -> bool:
-        """Call this where the library initialises, or registers memory. A fault makes it block, or return False."""
+        """Call this where the library initialises, or registers memory. A fault makes it block, or
+        return False.
+        """
         if (fault := self.fabric.fire((call, "start"), self)) is None:
             return True
         sleep(math.inf if fault.kind == "start_crash" else fault.for_s)
@@ -76,12 +97,18 @@ class Port:
         return self.fabric.connects(self, peer)
 
     def write(self, peer: Port, rows: Iterable[Sequence[int]]) -> Transfer:
-        """Start to write rows of (local address, remote address, bytes), which must be valid memory. This may block."""
-        return self.fabric.post(self, peer, [[int(ours), int(theirs), int(size)] for ours, theirs, size in rows], False)
+        """Start to write rows of (local address, remote address, bytes), which must be valid
+        memory. This may block.
+        """
+        return self.fabric.post(
+            self, peer, [[int(ours), int(theirs), int(size)] for ours, theirs, size in rows], False
+        )
 
     def read(self, peer: Port, rows: Iterable[Sequence[int]]) -> Transfer:
         """As ``write``, from the remote addresses to the local ones."""
-        return self.fabric.post(self, peer, [[int(theirs), int(ours), int(size)] for ours, theirs, size in rows], True)
+        return self.fabric.post(
+            self, peer, [[int(theirs), int(ours), int(size)] for ours, theirs, size in rows], True
+        )
 
     def close(self) -> None:
         """The agent has been destroyed, or its process has ended."""
@@ -92,12 +119,15 @@ class Port:
 
 
 class Transfer:
-    """A posted transfer. is_ok: what the library has reported; None until then. changed: notified when it has.
+    """A posted transfer. is_ok: what the library has reported; None until then. changed: notified
+    when it has.
 
     landed: how many of its rows have been written.
     """
 
-    def __init__(self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None) -> None:
+    def __init__(
+        self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None
+    ) -> None:
         self.source, self.target = (peer, own) if is_read else (own, peer)
         self.ranges, self.is_read, self.changed = ranges, is_read, Signal()
         self.is_ok: bool | None = None
@@ -105,17 +135,23 @@ class Transfer:
         self.was_refused = False  # the call itself has failed
         self._fabric, self._sent, self._move = own.fabric, list[bytes](), move
         posted_by = sources.innermost(traceback.walk_stack(sys._getframe()))
-        self.write = own.fabric.memory.posted(self.source.process, self.target.process, ranges, posted_by, is_read)
+        self.write = own.fabric.memory.posted(
+            self.source.process, self.target.process, ranges, posted_by, is_read
+        )
         own.fabric.flying.append(self)
 
     def poll(self) -> bool | None:
-        """Whether it has succeeded; None while it is in progress. A thread that spins on this lets time pass."""
+        """Whether it has succeeded; None while it is in progress. A thread that spins on this lets
+        time pass.
+        """
         if self.is_ok is None:
             polled()
         return self.is_ok
 
     def wait(self, timeout_s: float | None = None) -> bool | None:
-        """Block until it has ended or the time is over, and return as ``poll``. It goes on after a timeout."""
+        """Block until it has ended or the time is over, and return as ``poll``. It goes on after a
+        timeout.
+        """
         self.is_ordered = self.source.is_cache and running.task is not None and running.task.is_main
         wait(lambda: self.is_ok is not None, (self.changed,), timeout_s)
         self.is_ordered = False
@@ -123,10 +159,14 @@ class Transfer:
 
     def leave_source(self) -> None:
         """Take the bytes now, as a socket's buffer does."""
-        self._sent = self._sent or [ctypes.string_at(address, size) for address, _, size in self.ranges]
+        self._sent = self._sent or [
+            ctypes.string_at(address, size) for address, _, size in self.ranges
+        ]
 
     def land(self, share: float = 1.0) -> None:
-        """Write this share of the ranges, and report the outcome unless a failure has been reported."""
+        """Write this share of the ranges, and report the outcome unless a failure has been
+        reported.
+        """
         share *= self.target.is_open and (self.source.is_open or not self.is_read)
         if self._move is not None:
             share = share == 1 and self._move()
@@ -161,8 +201,11 @@ class Fabric:
         self.flying: list[Transfer] = []
         self.armed: list[Armed] = []
 
-    def fire(self, call: str | tuple[str, ...], *ports: Port, pools: Collection[str] = ()) -> Fault | None:
-        """The fault of a "transfer", "notify", "connect" or set-up call of these agents, if one is due.
+    def fire(
+        self, call: str | tuple[str, ...], *ports: Port, pools: Collection[str] = ()
+    ) -> Fault | None:
+        """The fault of a "transfer", "notify", "connect" or set-up call of these agents, if one is
+        due.
 
         pools: those that the transfer writes to.
         """
@@ -191,14 +234,26 @@ class Fabric:
         self.kernel.later(LATENCY_S + (fault.for_s if fault else 0.0), transfer.land)
         return transfer
 
-    def post(self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None = None) -> Transfer:
-        """Start a transfer of checked ranges. This may block. A read that has failed writes nothing more."""
+    def post(
+        self, own: Port, peer: Port, ranges: Ranges, is_read: bool, move: Move | None = None
+    ) -> Transfer:
+        """Start a transfer of checked ranges. This may block. A read that has failed writes nothing
+        more.
+        """
         switch_point()
         transfer = Transfer(own, peer, ranges, is_read, move)
         write = transfer.write
-        fault = self.fire("transfer", own, peer, pools={pool for pool, _ in write.holders}) if write else None
+        fault = (
+            self.fire("transfer", own, peer, pools={pool for pool, _ in write.holders})
+            if write
+            else None
+        )
         kind, delay_s = (fault.kind, fault.for_s) if fault else ("", 0.0)
-        share = {"transfer_fail": 0.0, "transfer_partial": 0.5, "transfer_late": 0.5 if is_read else 1.0}.get(kind, 1.0)
+        share = {
+            "transfer_fail": 0.0,
+            "transfer_partial": 0.5,
+            "transfer_late": 0.5 if is_read else 1.0,
+        }.get(kind, 1.0)
         if kind == "transfer_fail" and not delay_s:
             transfer.was_refused = True
             transfer.land(share)

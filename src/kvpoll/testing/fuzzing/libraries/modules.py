@@ -1,4 +1,6 @@
-"""Makes the stand-ins importable under their libraries' names, and fits kvpoll's transports to the virtual network."""
+"""Makes the stand-ins importable under their libraries' names, and fits kvpoll's transports to the
+virtual network.
+"""
 
 from __future__ import annotations
 
@@ -30,14 +32,19 @@ STAND_INS: Final = {
 
 
 def install(is_real: bool = False) -> None:
-    """Call this before the tested code is imported. is_real: keep the libraries that are installed."""
+    """Call this before the tested code is imported. is_real: keep the libraries that
+    are installed.
+    """
     vars(memcpy)["compiled"] = None  # the C extension needs real sockets
     vars(wakeups)["_WITH_GIL"] = SimpleNamespace(
         eventfd_write=lambda file, _: os.eventfd_write(file, 1), eventfd_read=_clear_eventfd
     )
     vars(generations).update(listeners=dict, open_files=set)
-    vars(transport).update(open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0))
-    vars(own_host)["_life"] = inspect.unwrap(own_host._life)  # its cache would show a process the locks of other hosts
+    vars(transport).update(
+        open_interfaces=list, listeners=dict, diverted=lambda *_: contextlib.nullcontext(0)
+    )
+    # its cache would show a process the locks of other hosts
+    vars(own_host)["_life"] = inspect.unwrap(own_host._life)
     if not is_real:
         provide(STAND_INS)
         setattr(NixlTransport, "_find_links", lambda *_: ("rdma",))  # noqa: B010  # the stand-in reads as a NIC does
@@ -51,12 +58,19 @@ def _clear_eventfd(file: int, _: object) -> None:
 
 
 def provide(libraries: Mapping[str, object]) -> None:
-    """Make stand-ins importable. libraries: by module name, a module or a dictionary of its members."""
+    """Make stand-ins importable. libraries: by module name, a module or a dictionary of its
+    members.
+    """
     imported = []
     for name, source in sorted(libraries.items()):
         given = source if isinstance(source, Mapping) else vars(source)
-        members = {key: value for key, value in given.items() if not key.startswith("__") or key == "__version__"}
-        for key, old in vars(sys.modules[name]).items() if name in sys.modules else ():  # a test may have imported it
+        members = {
+            key: value
+            for key, value in given.items()
+            if not key.startswith("__") or key == "__version__"
+        }
+        # a test may have imported it
+        for key, old in vars(sys.modules[name]).items() if name in sys.modules else ():
             if isinstance(old, type) and members.get(key, old) is not old:
                 imported.append((old, members[key]))
         vars(_new_module(name)).update(members)

@@ -23,7 +23,9 @@ def ranges_of(rows: Any, is_read: bool) -> Ranges:
 
 
 class TransferEngine:
-    """One engine. As in Mooncake, failures are return values, and a transfer goes on after its call has timed out."""
+    """One engine. As in Mooncake, failures are return values, and a transfer goes on after its call
+    has timed out.
+    """
 
     def initialize(self, *arguments: Any) -> int:
         self._port = Port(str(self._listen(*arguments)))
@@ -44,11 +46,17 @@ class TransferEngine:
         return int(self._port.name)
 
     def register_memory(self, buffer_addr: int, capacity: int, location: str = "*") -> int:
-        return self._register(buffer_addr, capacity) if self._port.is_open and self._port.set_up("register") else FAILED
+        return (
+            self._register(buffer_addr, capacity)
+            if self._port.is_open and self._port.set_up("register")
+            else FAILED
+        )
 
     def _register(self, address: int, size: int) -> int:
         regions = self._port.regions
-        if any(start < address + size and address < start + length for start, length in regions.items()):
+        if any(
+            start < address + size and address < start + length for start, length in regions.items()
+        ):
             return OVERLAPPED
         regions[address] = size
         return 0
@@ -56,7 +64,9 @@ class TransferEngine:
     def unregister_memory(self, address: int) -> int:
         return NOT_REGISTERED if self._port.regions.pop(address, None) is None else 0
 
-    def batch_register_memory(self, buffer_addresses: list[int], capacities: list[int], location: str = "*") -> int:
+    def batch_register_memory(
+        self, buffer_addresses: list[int], capacities: list[int], location: str = "*"
+    ) -> int:
         return min(map(self.register_memory, buffer_addresses, capacities), default=0)
 
     def batch_unregister_memory(self, addresses: list[int]) -> int:
@@ -67,7 +77,9 @@ class TransferEngine:
 
     def _peer(self, session: str) -> Port | None:
         peer = self._port.find(session.rpartition(":")[2])
-        if peer is None or not (peer in self._connected or (peer.is_open and self._port.connect(peer))):
+        if peer is None or not (
+            peer in self._connected or (peer.is_open and self._port.connect(peer))
+        ):
             return None
         self._connected.add(peer)
         return peer
@@ -76,20 +88,26 @@ class TransferEngine:
         """Returns the number of the batch, or 0."""
         if (peer := self._peer(session)) is None or not len(ours) == len(theirs) == len(lengths):
             return 0
-        if (transfer := self._post(peer, np.array([ours, theirs, lengths], int).T, is_read)) is None:
+        if (
+            transfer := self._post(peer, np.array([ours, theirs, lengths], int).T, is_read)
+        ) is None:
             return 0
         self._batches[number := next(self._numbers)] = transfer
         return number
 
     def _post(self, peer: Port, rows: Any, is_read: bool) -> Transfer | None:
-        if is_registered(self._port.regions, rows[:, ::2]) and is_registered(peer.regions, rows[:, 1:]):
+        if is_registered(self._port.regions, rows[:, ::2]) and is_registered(
+            peer.regions, rows[:, 1:]
+        ):
             return (self._port.read if is_read else self._port.write)(peer, rows.tolist())
         return None
 
     def get_batch_transfer_status(self, numbers: list[int]) -> int:
         batches = [self._batches.pop(number) for number in numbers]
         wait(
-            lambda: all(each.is_ok is not None for each in batches), [each.changed for each in batches], self._timeout_s
+            lambda: all(each.is_ok is not None for each in batches),
+            [each.changed for each in batches],
+            self._timeout_s,
         )
         return 0 if all(each.is_ok for each in batches) else FAILED
 
@@ -104,6 +122,15 @@ class TransferEngine:
     def _single(self, is_read: bool, session: str, ours: int, theirs: int, length: int) -> int:
         return self._batch(is_read, session, [ours], [theirs], [length])
 
-    batch_transfer_async_write, batch_transfer_async_read = partialmethod(_submit, False), partialmethod(_submit, True)
-    batch_transfer_sync_write, batch_transfer_sync_read = partialmethod(_batch, False), partialmethod(_batch, True)
-    transfer_sync_write, transfer_sync_read = partialmethod(_single, False), partialmethod(_single, True)
+    batch_transfer_async_write, batch_transfer_async_read = (
+        partialmethod(_submit, False),
+        partialmethod(_submit, True),
+    )
+    batch_transfer_sync_write, batch_transfer_sync_read = (
+        partialmethod(_batch, False),
+        partialmethod(_batch, True),
+    )
+    transfer_sync_write, transfer_sync_read = (
+        partialmethod(_single, False),
+        partialmethod(_single, True),
+    )

@@ -1,8 +1,9 @@
-"""A stand-in for ``mooncake.store``. Each client lends a segment, whose objects are lost when its process ends.
+"""A stand-in for ``mooncake.store``. Each client lends a segment, whose objects are lost when its
+process ends.
 
-An object exists once its put has ended. A lookup or a get leases it for ``LEASE_S``. A put that finds no room evicts
-the objects whose leases ended first, and fails if that is not enough. One that is larger than any segment fails,
-and still starts a round of eviction.
+An object exists once its put has ended. A lookup or a get leases it for ``LEASE_S``. A put that
+finds no room evicts the objects whose leases ended first, and fails if that is not enough. One that
+is larger than any segment fails, and still starts a round of eviction.
 """
 
 from __future__ import annotations
@@ -20,7 +21,13 @@ import numpy as np
 from kvpoll.testing.fuzzing.libraries.fabric import Fabric, Port, Ranges, is_registered
 from kvpoll.testing.fuzzing.virtual.kernel import running, switch_point
 
-NO_AVAILABLE_HANDLE, INVALID_PARAMS, NOT_READY, NOT_FOUND, TRANSFER_FAIL = -200, -600, -703, -704, -800
+NO_AVAILABLE_HANDLE, INVALID_PARAMS, NOT_READY, NOT_FOUND, TRANSFER_FAIL = (
+    -200,
+    -600,
+    -703,
+    -704,
+    -800,
+)
 LEASE_S: Final = 10.0
 EVICTION_RATIO: Final = 0.05
 
@@ -38,7 +45,10 @@ class _Object:
     def parts(self, addresses: Sequence[int], sizes: Sequence[int]) -> Ranges:
         """Rows of (the caller's address, the object's address, bytes)."""
         starts = itertools.accumulate(map(int, sizes), initial=ctypes.addressof(self.data))
-        return [[int(at), start, int(size)] for at, start, size in zip(addresses, starts, sizes, strict=False)]
+        return [
+            [int(at), start, int(size)]
+            for at, start, size in zip(addresses, starts, sizes, strict=False)
+        ]
 
 
 @dataclass
@@ -50,8 +60,14 @@ class _Master:
         now, objects = running.kernel.clock.now, self.objects
         while size <= max(self.segments.values(), default=0):
             for segment, capacity in self.segments.items():
-                if size + sum(len(each.data) for each in objects.values() if each.segment is segment) <= capacity:
-                    return objects.setdefault(key, _Object(ctypes.create_string_buffer(size), segment, now))
+                if (
+                    size
+                    + sum(len(each.data) for each in objects.values() if each.segment is segment)
+                    <= capacity
+                ):
+                    return objects.setdefault(
+                        key, _Object(ctypes.create_string_buffer(size), segment, now)
+                    )
             if not self._evict(1):
                 break
         self._evict(math.ceil(EVICTION_RATIO * len(objects)))
@@ -82,7 +98,14 @@ class ReplicateConfig:
 class MooncakeDistributedStore:
     """One client. As in Mooncake, calls block, and a failure is a negative number for each key."""
 
-    def setup(self, local_hostname: str, metadata_server: str, global_segment_size: int, *_: Any, **more: Any) -> int:
+    def setup(
+        self,
+        local_hostname: str,
+        metadata_server: str,
+        global_segment_size: int,
+        *_: Any,
+        **more: Any,
+    ) -> int:
         self._port = Port(is_cache=True)
         self._master = _masters.setdefault(self._port.fabric, _Master())
         if not self._port.set_up("init"):
@@ -94,7 +117,9 @@ class MooncakeDistributedStore:
     def close(self) -> int:
         master = self._master
         master.segments.pop(self._port, None)
-        master.objects = {key: each for key, each in master.objects.items() if each.segment is not self._port}
+        master.objects = {
+            key: each for key, each in master.objects.items() if each.segment is not self._port
+        }
         return 0
 
     def register_buffer(self, address: int, size: int) -> int:
@@ -112,7 +137,11 @@ class MooncakeDistributedStore:
 
     def remove_all(self, force: bool = False) -> int:
         objects, now = self._master.objects, running.kernel.clock.now
-        removed = [key for key, each in objects.items() if each.is_complete and (force or each.leased_t <= now)]
+        removed = [
+            key
+            for key, each in objects.items()
+            if each.is_complete and (force or each.leased_t <= now)
+        ]
         return len([objects.pop(key) for key in removed])
 
     def batch_put_from_multi_buffers(
@@ -133,7 +162,9 @@ class MooncakeDistributedStore:
                 master.objects.pop(keys[index], None)
         return results
 
-    def batch_get_into_multi_buffers(self, keys: Sequence[str], addresses: Buffers, sizes: Buffers) -> list[int]:
+    def batch_get_into_multi_buffers(
+        self, keys: Sequence[str], addresses: Buffers, sizes: Buffers
+    ) -> list[int]:
         """Returns the bytes of each object."""
         results, found = [INVALID_PARAMS] * len(keys), dict[int, _Object]()
         for index, key in enumerate(keys):
@@ -147,9 +178,13 @@ class MooncakeDistributedStore:
             results[index] = len(found[index].data) if is_ok else TRANSFER_FAIL
         return results
 
-    def _move(self, objects: dict[int, _Object], addresses: Buffers, sizes: Buffers, is_read: bool) -> dict[int, bool]:
+    def _move(
+        self, objects: dict[int, _Object], addresses: Buffers, sizes: Buffers, is_read: bool
+    ) -> dict[int, bool]:
         """Transfer the objects of one call, and return which of them have arrived whole."""
-        parts = {index: each.parts(addresses[index], sizes[index]) for index, each in objects.items()}
+        parts = {
+            index: each.parts(addresses[index], sizes[index]) for index, each in objects.items()
+        }
         rows, port = [row for each in parts.values() for row in each], self._port
         if not rows or not is_registered(port.regions, np.array(rows)[:, ::2]):
             return dict.fromkeys(parts, False)

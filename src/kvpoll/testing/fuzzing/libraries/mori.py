@@ -1,8 +1,9 @@
 """A stand-in for ``mori.io`` with its RDMA backend, without notifications.
 
-mori needs an AMD GPU, so this follows its source: ``src/io/engine.cpp`` for calls, ``src/io/rdma/backend_impl.cpp``
-for sessions and ``src/io/rdma/common.cpp`` for the checks of a batch. ``make test-mori`` compares the names and values
-with a released wheel. Unlike a real queue pair, a connection still works after a transfer has failed.
+mori needs an AMD GPU, so this follows its source: ``src/io/engine.cpp`` for calls,
+``src/io/rdma/backend_impl.cpp`` for sessions and ``src/io/rdma/common.cpp`` for the checks of a
+batch. ``make test-mori`` compares the names and values with a released wheel. Unlike a real queue
+pair, a connection still works after a transfer has failed.
 """
 
 from __future__ import annotations
@@ -99,8 +100,16 @@ class TransferStatus:
     def WaitFor(self, timeout_ms: float = -1) -> StatusCode:  # noqa: N802
         if isinstance(transfer := self._outcome, StatusCode):
             return transfer
-        is_ok = transfer.wait(None if timeout_ms < 0 else timeout_ms / 1000) if timeout_ms else transfer.poll()
-        return {None: StatusCode.IN_PROGRESS, True: StatusCode.SUCCESS, False: StatusCode.ERR_RDMA_OP}[is_ok]
+        is_ok = (
+            transfer.wait(None if timeout_ms < 0 else timeout_ms / 1000)
+            if timeout_ms
+            else transfer.poll()
+        )
+        return {
+            None: StatusCode.IN_PROGRESS,
+            True: StatusCode.SUCCESS,
+            False: StatusCode.ERR_RDMA_OP,
+        }[is_ok]
 
     def Wait(self) -> None:  # noqa: N802
         self.WaitFor()
@@ -111,7 +120,11 @@ class TransferStatus:
     def _is(self, prefix: str) -> bool:
         return self.WaitFor(0).name.startswith(prefix)
 
-    Code, Init, InProgress = partialmethod(WaitFor, 0), partialmethod(_is, "INIT"), partialmethod(_is, "IN_PROGRESS")
+    Code, Init, InProgress = (
+        partialmethod(WaitFor, 0),
+        partialmethod(_is, "INIT"),
+        partialmethod(_is, "IN_PROGRESS"),
+    )
     Succeeded, Failed = partialmethod(_is, "SUCCESS"), partialmethod(_is, "ERR_")
 
 
@@ -121,7 +134,9 @@ class IOEngineSession:
     def __init__(self, own: Port, peer: Port, ours: MemoryDesc, theirs: MemoryDesc) -> None:
         self._own, self._peer, self._ours, self._theirs = own, peer, ours, theirs
 
-    def _batch(self, how: str, local: Sizes, remote: Sizes, sizes: Sizes, transfer_uid: int) -> TransferStatus:
+    def _batch(
+        self, how: str, local: Sizes, remote: Sizes, sizes: Sizes, transfer_uid: int
+    ) -> TransferStatus:
         ours, theirs, rows = self._ours, self._theirs, list(zip(local, remote, sizes, strict=False))
         if any(min(row) < 0 for row in rows):
             raise TypeError("incompatible function arguments: offsets and sizes are unsigned")
@@ -133,10 +148,14 @@ class IOEngineSession:
             return TransferStatus(StatusCode.ERR_INVALID_ARGS, "length out of range")
         if ours.data not in self._own.regions or theirs.data not in self._peer.regions:
             return TransferStatus(StatusCode.ERR_RDMA_OP)
-        addresses = [(ours.data + int(here), theirs.data + int(there), size) for here, there, size in rows]
+        addresses = [
+            (ours.data + int(here), theirs.data + int(there), size) for here, there, size in rows
+        ]
         return TransferStatus(getattr(self._own, how)(self._peer, addresses))
 
-    def _single(self, how: str, local: int, remote: int, size: int, transfer_uid: int) -> TransferStatus:
+    def _single(
+        self, how: str, local: int, remote: int, size: int, transfer_uid: int
+    ) -> TransferStatus:
         return self._batch(how, [local], [remote], [size], transfer_uid)
 
     batch_read, batch_write = partialmethod(_batch, "read"), partialmethod(_batch, "write")
@@ -144,7 +163,9 @@ class IOEngineSession:
 
 
 class IOEngine:
-    """One engine. As in mori, a connection is kept by the peer's key, even if that peer restarts."""
+    """One engine. As in mori, a connection is kept by the peer's key, even if that
+    peer restarts.
+    """
 
     def __init__(self, key: str, config: IOEngineConfig) -> None:
         self._desc, self._numbers = EngineDesc(key, config.host, config.port), itertools.count()
@@ -153,7 +174,9 @@ class IOEngine:
 
     def create_backend(self, type: BackendType, config: object = None) -> None:
         if not hasattr(self, "_port"):
-            self._desc = msgspec.structs.replace(self._desc, port=self._desc.port or next(running.kernel.ports))
+            self._desc = msgspec.structs.replace(
+                self._desc, port=self._desc.port or next(running.kernel.ports)
+            )
             self._port = Port(repr(self._desc))
             if not self._port.set_up("init"):
                 raise RuntimeError("the backend cannot be created")
@@ -167,9 +190,13 @@ class IOEngine:
     def deregister_remote_engine(self, engine_desc: EngineDesc) -> None:
         self._remotes.pop(engine_desc.key, None)
 
-    def register_memory(self, ptr: int, size: int, device_id: int, mem_loc: MemoryLocationType) -> MemoryDesc:
+    def register_memory(
+        self, ptr: int, size: int, device_id: int, mem_loc: MemoryLocationType
+    ) -> MemoryDesc:
         self._port.regions[ptr] = size
-        return MemoryDesc(self._desc.key, next(self._numbers), device_id, int(ptr), int(size), mem_loc)
+        return MemoryDesc(
+            self._desc.key, next(self._numbers), device_id, int(ptr), int(size), mem_loc
+        )
 
     def register_torch_tensor(self, tensor: Any) -> MemoryDesc:
         if not tensor.is_contiguous():
@@ -182,8 +209,12 @@ class IOEngine:
     def allocate_transfer_uid(self) -> int:
         return next(self._numbers)
 
-    def create_session(self, local_mem: MemoryDesc, remote_mem: MemoryDesc) -> IOEngineSession | None:
-        """None if the remote engine is not registered. Raises RuntimeError if it cannot be reached."""
+    def create_session(
+        self, local_mem: MemoryDesc, remote_mem: MemoryDesc
+    ) -> IOEngineSession | None:
+        """None if the remote engine is not registered. Raises RuntimeError if it cannot
+        be reached.
+        """
         if (key := remote_mem.engine_key) not in self._remotes:
             return None
         if key not in self._connected:
@@ -196,9 +227,13 @@ class IOEngine:
     def _batches(self, how: str, *columns: Sequence[Any]) -> list[TransferStatus]:
         """A batch for an unknown engine ends the call, and the later ones stay in INIT."""
         statuses = [TransferStatus() for _ in columns[0]]
-        for index, (ours, local, theirs, remote, sizes, number) in enumerate(zip(*columns, strict=True)):
+        for index, (ours, local, theirs, remote, sizes, number) in enumerate(
+            zip(*columns, strict=True)
+        ):
             if (session := self.create_session(ours, theirs)) is None:
-                statuses[index] = TransferStatus(StatusCode.ERR_BAD_STATE, "No available backend found")
+                statuses[index] = TransferStatus(
+                    StatusCode.ERR_BAD_STATE, "No available backend found"
+                )
                 break
             statuses[index] = session._batch(how, local, remote, sizes, number)
         return statuses
@@ -209,8 +244,17 @@ class IOEngine:
         """The first error. A failure does not end the wait for the others, but the timeout does."""
         end_t, codes = time.monotonic() + timeout_ms / 1000, []
         for each in statuses:
-            codes.append(each.WaitFor(max(0, 1000 * (end_t - time.monotonic())) if timeout_ms > 0 else timeout_ms))
+            codes.append(
+                each.WaitFor(
+                    max(0, 1000 * (end_t - time.monotonic())) if timeout_ms > 0 else timeout_ms
+                )
+            )
             if timeout_ms and codes[-1] is StatusCode.IN_PROGRESS:
                 break
-        errors = (each for each in codes if each not in (StatusCode.SUCCESS, StatusCode.IN_PROGRESS))
-        return next(errors, StatusCode.IN_PROGRESS if StatusCode.IN_PROGRESS in codes else StatusCode.SUCCESS)
+        errors = (
+            each for each in codes if each not in (StatusCode.SUCCESS, StatusCode.IN_PROGRESS)
+        )
+        return next(
+            errors,
+            StatusCode.IN_PROGRESS if StatusCode.IN_PROGRESS in codes else StatusCode.SUCCESS,
+        )

@@ -1,4 +1,6 @@
-"""A stand-in for ``nixl._api`` and ``nixl._bindings``, with the UCX backend. The names are NIXL's."""
+"""A stand-in for ``nixl._api`` and ``nixl._bindings``, with the UCX backend. The names
+are NIXL's.
+"""
 
 # ruff: noqa: N801
 
@@ -23,7 +25,9 @@ class nixlBackendError(Exception):
 
 
 class nixlRemoteDisconnectError(Exception):
-    """The connection has broken. All calls for that peer fail until it is removed and added again."""
+    """The connection has broken. All calls for that peer fail until it is removed and
+    added again.
+    """
 
 
 class nixlNotFoundError(Exception):
@@ -47,7 +51,8 @@ class nixlCancelledError(Exception):
 
 
 nixl_thread_sync_t = enum.Enum(
-    "nixl_thread_sync_t", "NIXL_THREAD_SYNC_NONE NIXL_THREAD_SYNC_STRICT NIXL_THREAD_SYNC_RW NIXL_THREAD_SYNC_DEFAULT"
+    "nixl_thread_sync_t",
+    "NIXL_THREAD_SYNC_NONE NIXL_THREAD_SYNC_STRICT NIXL_THREAD_SYNC_RW NIXL_THREAD_SYNC_DEFAULT",
 )
 nixlXferTelemetry = SimpleNamespace  # noqa: N816
 
@@ -92,11 +97,20 @@ class nixl_xfer_handle:
     """Releasing a handle does not stop its transfer."""
 
     def __init__(
-        self, native: Any, operation: str, local: Any, remote: Any, peer: Any, notification: Any = b""
+        self,
+        native: Any,
+        operation: str,
+        local: Any,
+        remote: Any,
+        peer: Any,
+        notification: Any = b"",
     ) -> None:
         source, target = {"READ": (remote, local), "WRITE": (local, remote)}[operation]
         self.native, self.peer, self.notification = native, peer, notification
-        self.is_read, self.ranges = operation == "READ", np.column_stack((source[:, 0], target)).tolist()
+        self.is_read, self.ranges = (
+            operation == "READ",
+            np.column_stack((source[:, 0], target)).tolist(),
+        )
         self.posted: Transfer | None = None
         self.is_released = False
 
@@ -105,9 +119,13 @@ class nixl_xfer_handle:
 
 
 class nixl_agent:
-    """One agent. As in NIXL, failures are exceptions, and a notification follows the bytes of its transfer."""
+    """One agent. As in NIXL, failures are exceptions, and a notification follows the bytes of its
+    transfer.
+    """
 
-    def __init__(self, agent_name: str, nixl_conf: Any = None, instantiate_all: bool = False) -> None:
+    def __init__(
+        self, agent_name: str, nixl_conf: Any = None, instantiate_all: bool = False
+    ) -> None:
         self.name, self.agent, self._port = agent_name, _Native(), Port(agent_name)
         self.notifs: dict[str, list[bytes]] = {}
         self._remotes: dict[str, _Remote] = {}
@@ -129,7 +147,9 @@ class nixl_agent:
     get_reg_descs = get_xfer_descs
     get_serialized_descs, deserialize_descs = staticmethod(pickle.dumps), staticmethod(pickle.loads)
 
-    def register_memory(self, reg_list: Any, mem_type: str | None = None, backends: Any = ()) -> _Descriptors:
+    def register_memory(
+        self, reg_list: Any, mem_type: str | None = None, backends: Any = ()
+    ) -> _Descriptors:
         set_up(self._port, "register")
         descriptors, regions = self.get_xfer_descs(reg_list), self._port.regions
         for address, length in descriptors.rows.tolist():
@@ -144,7 +164,10 @@ class nixl_agent:
     def prep_xfer_dlist(
         self, agent_name: Any, xfer_list: Any, mem_type: Any = None, backends: Any = ()
     ) -> _Descriptors:
-        name, rows = text_of(agent_name).removeprefix("NIXL_INIT_AGENT"), self.get_xfer_descs(xfer_list).rows
+        name, rows = (
+            text_of(agent_name).removeprefix("NIXL_INIT_AGENT"),
+            self.get_xfer_descs(xfer_list).rows,
+        )
         if not is_registered(self._remote(name).regions if name else self._port.regions, rows):
             raise nixlNotFoundError("NIXL_ERR_NOT_FOUND")
         return _Descriptors(rows, name)
@@ -189,16 +212,30 @@ class nixl_agent:
         *_: Any,
         **more: Any,
     ) -> nixl_xfer_handle:
-        local, remote = _select(local_xfer_side, local_indices), _select(remote_xfer_side, remote_indices)
+        local, remote = (
+            _select(local_xfer_side, local_indices),
+            _select(remote_xfer_side, remote_indices),
+        )
         return self._handle(operation, local, remote, remote_xfer_side.agent, notif_msg)
 
     def initialize_xfer(
-        self, operation: str, local_descs: Any, remote_descs: Any, remote_agent: Any, notif_msg: Any = b"", **_: Any
+        self,
+        operation: str,
+        local_descs: Any,
+        remote_descs: Any,
+        remote_agent: Any,
+        notif_msg: Any = b"",
+        **_: Any,
     ) -> nixl_xfer_handle:
-        local, remote = self.prep_xfer_dlist("", local_descs), self.prep_xfer_dlist(remote_agent, remote_descs)
+        local, remote = (
+            self.prep_xfer_dlist("", local_descs),
+            self.prep_xfer_dlist(remote_agent, remote_descs),
+        )
         return self._handle(operation, local.rows, remote.rows, remote.agent, notif_msg)
 
-    def _handle(self, operation: str, local: Any, remote: Any, peer: str, notification: Any) -> nixl_xfer_handle:
+    def _handle(
+        self, operation: str, local: Any, remote: Any, peer: str, notification: Any
+    ) -> nixl_xfer_handle:
         self._remote(peer)
         if not np.array_equal(local[:, 1], remote[:, 1]):
             raise nixlInvalidParamError("NIXL_ERR_INVALID_PARAM")
@@ -207,8 +244,14 @@ class nixl_agent:
     def transfer(self, handle: nixl_xfer_handle, notif_msg: Any = b"") -> str:
         if handle.posted is not None and handle.posted.is_ok is None:
             raise nixlRepostActiveError("NIXL_ERR_REPOST_ACTIVE")
-        own, remote, notification = self._port, self._remote(handle.peer), notif_msg or handle.notification
-        posted = handle.posted = own.fabric.post(own, remote.connected(), handle.ranges, handle.is_read)
+        own, remote, notification = (
+            self._port,
+            self._remote(handle.peer),
+            notif_msg or handle.notification,
+        )
+        posted = handle.posted = own.fabric.post(
+            own, remote.connected(), handle.ranges, handle.is_read
+        )
 
         def end() -> None:
             remote.is_broken |= posted.is_ok is False and not posted.was_refused
@@ -236,7 +279,11 @@ class nixl_agent:
     def get_xfer_telemetry(self, handle: nixl_xfer_handle) -> Any:
         total = sum(size for _, _, size in handle.ranges)
         return SimpleNamespace(
-            startTime=0, postDuration=1, xferDuration=1, totalBytes=total, descCount=len(handle.ranges)
+            startTime=0,
+            postDuration=1,
+            xferDuration=1,
+            totalBytes=total,
+            descCount=len(handle.ranges),
         )
 
     def release_xfer_handle(self, handle: Any) -> None:
@@ -267,7 +314,9 @@ class nixl_agent:
 
 
 def rows_of(descriptors: Any) -> Any:
-    """(address, length), int64 [n, 2], of tensors, of tuples, or of an array, which is strided if it has 5 columns."""
+    """(address, length), int64 [n, 2], of tensors, of tuples, or of an array, which is strided if
+    it has 5 columns.
+    """
     if hasattr(descriptors, "data_ptr"):
         descriptors = [descriptors]
     if hasattr(descriptors[0], "data_ptr"):
@@ -276,14 +325,22 @@ def rows_of(descriptors: Any) -> Any:
         return np.array([each[:2] for each in descriptors], int)
     if descriptors.shape[1] == 5:
         runs = descriptors.tolist()
-        return np.array([(at + index * stride, size) for at, size, _, stride, count in runs for index in range(count)])
+        return np.array(
+            [
+                (at + index * stride, size)
+                for at, size, _, stride, count in runs
+                for index in range(count)
+            ]
+        )
     return descriptors[:, :2].astype(int)
 
 
 def _select(prepared: _Descriptors, indices: Any) -> Any:
     indices = np.asarray(indices, int)
     if prepared.rows is None:
-        raise SystemError("a NIXL descriptor list is used after its release, which is a use after free")
+        raise SystemError(
+            "a NIXL descriptor list is used after its release, which is a use after free"
+        )
     if not len(indices) or indices.min() < 0 or indices.max() >= len(prepared.rows):
         raise nixlInvalidParamError("NIXL_ERR_INVALID_PARAM")
     return prepared.rows[indices]
@@ -294,7 +351,9 @@ def _notify(own: Port, peer: Port, text: Any) -> None:
     peer.notifications.append((own.name, text))
     now = kernel.clock.now
     frames = (b"notification " + text,)
-    kernel.messages.append(Message(own.process.name, peer.process.name, frames, now, now if peer.is_open else None))
+    kernel.messages.append(
+        Message(own.process.name, peer.process.name, frames, now, now if peer.is_open else None)
+    )
 
 
 def text_of(name: Any) -> str:
@@ -302,7 +361,9 @@ def text_of(name: Any) -> str:
     return name.decode() if isinstance(name, bytes) else str(name)
 
 
-def set_up(port: Port, call: Literal["init", "register"], error: type[Exception] = nixlBackendError) -> None:
+def set_up(
+    port: Port, call: Literal["init", "register"], error: type[Exception] = nixlBackendError
+) -> None:
     """``Port.set_up``, which fails as NIXL does."""
     if not port.set_up(call):
         raise error("NIXL_ERR_BACKEND")

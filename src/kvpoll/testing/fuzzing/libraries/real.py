@@ -1,7 +1,7 @@
 """Runs a case over the installed NIXL and Mooncake, to confirm a finding.
 
-The library checks each call, moves the bytes and sends the notifications. The fabric only decides when a transfer is
-handed to it, or that it fails instead. A partial transfer moves nothing here.
+The library checks each call, moves the bytes and sends the notifications. The fabric only decides
+when a transfer is handed to it, or that it fails instead. A partial transfer moves nothing here.
 """
 
 from __future__ import annotations
@@ -27,14 +27,17 @@ NOTIFICATION_S: Final = 0.005
 
 
 def classes() -> list[tuple[Any, Any]]:
-    """The class of each installed library, and its subclass with faults. Both libraries are set to TCP on loopback."""
+    """The class of each installed library, and its subclass with faults. Both libraries are set to
+    TCP on loopback.
+    """
     os.environ.update(UCX_TLS="self,tcp", UCX_NET_DEVICES="lo", MC_FORCE_TCP="1")
     found = []
     with contextlib.suppress(ImportError):
         agent = import_module("nixl._api").nixl_agent
         bindings = sys.modules[agent.__module__].nixlBind
         bindings.nixlAgent = partial(_sleeping, bindings.nixlAgent)
-        members = {"error": bindings.nixlBackendError, "__module__": agent.__module__}  # leads to the bindings
+        # leads to the bindings
+        members = {"error": bindings.nixlBackendError, "__module__": agent.__module__}
         found.append((agent, type("nixl_agent", (_Nixl, agent), members)))
     with contextlib.suppress(ImportError):
         engine = import_module("mooncake.engine").TransferEngine
@@ -49,7 +52,9 @@ def _sleeping(create: Callable[..., Any], name: str, config: Any) -> Any:
 
 
 class _Nixl:
-    """Comes before NIXL's ``nixl_agent``. It notes the ranges of each handle, which NIXL does not tell."""
+    """Comes before NIXL's ``nixl_agent``. It notes the ranges of each handle, which NIXL does not
+    tell.
+    """
 
     error: type[Exception]
     agent: Any
@@ -82,18 +87,28 @@ class _Nixl:
         self._prepared[prepared] = agent_name, _rows(xfer_list)
         return prepared
 
-    def make_prepped_xfer(self, operation: str, *arguments: Any, **more: Any) -> nixl.nixl_xfer_handle:
+    def make_prepped_xfer(
+        self, operation: str, *arguments: Any, **more: Any
+    ) -> nixl.nixl_xfer_handle:
         real = self._real().make_prepped_xfer(operation, *arguments, **more)
         (_, local), (peer, remote) = self._prepared[arguments[0]], self._prepared[arguments[2]]
-        return nixl.nixl_xfer_handle(real, operation, local[arguments[1]], remote[arguments[3]], peer)
+        return nixl.nixl_xfer_handle(
+            real, operation, local[arguments[1]], remote[arguments[3]], peer
+        )
 
-    def initialize_xfer(self, operation: str, *arguments: Any, **more: Any) -> nixl.nixl_xfer_handle:
+    def initialize_xfer(
+        self, operation: str, *arguments: Any, **more: Any
+    ) -> nixl.nixl_xfer_handle:
         real = self._real().initialize_xfer(operation, *arguments, **more)
-        return nixl.nixl_xfer_handle(real, operation, _rows(arguments[0]), _rows(arguments[1]), arguments[2])
+        return nixl.nixl_xfer_handle(
+            real, operation, _rows(arguments[0]), _rows(arguments[1]), arguments[2]
+        )
 
     def transfer(self, handle: nixl.nixl_xfer_handle, notif_msg: bytes = b"") -> str:
         move = partial(self._move, handle.native, notif_msg)
-        handle.posted = self._port.fabric.post(self._port, self._peer(handle.peer), handle.ranges, handle.is_read, move)
+        handle.posted = self._port.fabric.post(
+            self._port, self._peer(handle.peer), handle.ranges, handle.is_read, move
+        )
         return self.check_xfer_state(handle)
 
     def _move(self, real: Any, notification: bytes) -> bool:
@@ -152,7 +167,13 @@ class _Mooncake(mooncake.TransferEngine):
         return int(self._engine.unregister_memory(address))
 
     def _post(self, peer: Port, rows: Any, is_read: bool) -> Any:
-        call = self._engine.batch_transfer_sync_read if is_read else self._engine.batch_transfer_sync_write
+        call = (
+            self._engine.batch_transfer_sync_read
+            if is_read
+            else self._engine.batch_transfer_sync_write
+        )
         arguments = f"127.0.0.1:{peer.name}", *np.transpose(rows).tolist()
         ranges = mooncake.ranges_of(rows, is_read)
-        return self._port.fabric.post(self._port, peer, ranges, is_read, lambda: call(*arguments) == 0)
+        return self._port.fabric.post(
+            self._port, peer, ranges, is_read, lambda: call(*arguments) == 0
+        )

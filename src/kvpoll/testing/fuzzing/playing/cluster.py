@@ -1,4 +1,6 @@
-"""The interface between the player and the code under test. A driver is a subclass of ``Cluster``."""
+"""The interface between the player and the code under test. A driver is a subclass
+of ``Cluster``.
+"""
 
 from __future__ import annotations
 
@@ -23,9 +25,11 @@ def cannot_run(name: str, lacks: str) -> BadInput:
 
 
 class Job(NamedTuple):
-    """A request as the router dispatched it. number: counts from 0. attempt: counts the requests of its room.
+    """A request as the router dispatched it. number: counts from 0. attempt: counts the requests of
+    its room.
 
-    request: its step. second: the side on which the second engine has it. retries: the job of which it repeats one leg.
+    request: its step. second: the side on which the second engine has it. retries: the job of which
+    it repeats one leg.
     """
 
     number: int
@@ -62,27 +66,42 @@ class Job(NamedTuple):
 
 
 class Cluster(ABC):
-    """The schedulers of one case. The player starts, kills and pauses the processes, and is the router.
+    """The schedulers of one case. The player starts, kills and pauses the processes, and is the
+    router.
 
-    A driver appends what its ranks do to ``events``, and the legs that have ended to ``ended``: (side, job, the cause
-    of its failure or None). invariants: those that its events decide. pipelines: it supports PP.
-    is_only_polling: the schedulers have no timers of their own now, so time may pass in larger steps.
-    title: names the tested code and its release, after ``prepare``. targets, faults, routes: what steps may name.
-    options: what ``Setup.options`` may name, in groups of which a case has at most one each; "a+b" is both.
-    libraries: stand-ins, by module name. fields: what ``Request.fields`` may name, as in an HTTP request.
+    A driver appends what its ranks do to ``events``, and the legs that have ended to ``ended``:
+    (side, job, the cause of its failure or None). invariants: those that its events decide.
+    pipelines: it supports PP.
+    is_only_polling: the schedulers have no timers of their own now, so time may pass in larger
+    steps.
+    title: names the tested code and its release, after ``prepare``. targets, faults, routes: what
+    steps may name.
+    options: what ``Setup.options`` may name, in groups of which a case has at most one each; "a+b"
+    is both.
+    libraries: stand-ins, by module name. fields: what ``Request.fields`` may name, as in an HTTP
+    request.
     given: the user's flags and fields. implied: the option that each flag turns on.
-    cache_faults: the faults of its cache's transfers; empty if it has no cache. is_cache: it has nothing but caches.
+    cache_faults: the faults of its cache's transfers; empty if it has no cache. is_cache: it has
+    nothing but caches.
     token_limit: an engine may refuse a request whose prompt and answer are longer.
     lookup_s: the longest search for prefill. SGLang's decode asks 15 times, and each can take 6 s.
     is_prefill_first: decode gets a request when prefill has answered it.
-    logged: the source lines at which the tested code has logged warnings. has_loaded: decode has used transferred KV.
+    logged: the source lines at which the tested code has logged warnings. has_loaded: decode has
+    used transferred KV.
     """
 
     invariants: ClassVar[tuple[str, ...]] = ("S3", "S10", "L1", "L2", "L4", "L8")
     pipelines: ClassVar[bool] = False
     title: ClassVar[str] = ""
     targets: ClassVar[tuple[str, ...]] = ("bootstrap", "prefill", "decode")
-    faults: ClassVar[tuple[str, ...]] = ("crash", "message_drop", "late_start", "pause", "slow", "message_delay")
+    faults: ClassVar[tuple[str, ...]] = (
+        "crash",
+        "message_drop",
+        "late_start",
+        "pause",
+        "slow",
+        "message_delay",
+    )
     routes: ClassVar[tuple[str, ...]] = ()
     options: ClassVar[tuple[tuple[str, ...], ...]] = ()
     libraries: ClassVar[Mapping[str, object]] = {}
@@ -94,7 +113,8 @@ class Cluster(ABC):
     is_cache_shared: ClassVar[bool] = False
     token_limit = PROMPT_MAX + ANSWER_MAX
     lookup_s: ClassVar[float] = 90.0
-    paths: ClassVar[tuple[str, ...]] = ()  # that its configuration names; each case finds them as before the search
+    # that its configuration names; each case finds them as before the search
+    paths: ClassVar[tuple[str, ...]] = ()
     is_prefill_first = False
     has_loaded = True
 
@@ -106,12 +126,15 @@ class Cluster(ABC):
         self.evidence = Evidence()
         self.stops: list[float] = []  # times that the clock must not skip
         self.is_only_polling = False
-        self.fired: set[str] = set()  # the aborts and library faults that have reached it, as ``ingredients``
+        # the aborts and library faults that have reached it, as ``ingredients``
+        self.fired: set[str] = set()
         self.logged: dict[str, str] = {}  # with the first message of each
 
     @classmethod  # noqa: B027
     def prepare(cls) -> None:
-        """Import the code under test. This is called once, in the namespace, and all processes are forked after it."""
+        """Import the code under test. This is called once, in the namespace, and all processes are
+        forked after it.
+        """
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
@@ -126,7 +149,10 @@ class Cluster(ABC):
     @classmethod
     def check(cls, given: Given) -> None:
         """Raise BadInput unless it can run with these flags and request fields."""
-        raise BadInput("this driver takes no engine flags or request fields; leave them out, or add --schedulers")
+        raise BadInput(
+            "this driver takes no engine flags or request fields; leave them out, "
+            "or add --schedulers"
+        )
 
     @classmethod
     def parts(cls, setup: Setup) -> tuple[str, ...]:
@@ -135,12 +161,16 @@ class Cluster(ABC):
 
     @classmethod
     def evicting_pages(cls, case: Case) -> int:
-        """How many pages of other prompts push a prefix into the engine's own host cache. 0 if it has none."""
+        """How many pages of other prompts push a prefix into the engine's own host cache. 0 if it
+        has none.
+        """
         return 0
 
     @abstractmethod
     def make(self, node: Node) -> Any:
-        """Create the object that ``processes.call`` calls. This runs in the node's new process, and may block."""
+        """Create the object that ``processes.call`` calls. This runs in the node's new process, and
+        may block.
+        """
 
     @abstractmethod
     def submit(self, side: str, job: Job) -> None:
@@ -167,8 +197,16 @@ class Cluster(ABC):
 
     def surveyed(self, node: str, tables: Mapping[str, int]) -> None:
         """Record how many entries each table of an idle rank has."""
-        self.emit(Surveyed, node, tuple((name, int(count)) for name, count in sorted(tables.items()) if count), (), 0)
-        self.evidence.left |= {(node, name): each.rooms for name, each in tables.items() if isinstance(each, Entries)}
+        self.emit(
+            Surveyed,
+            node,
+            tuple((name, int(count)) for name, count in sorted(tables.items()) if count),
+            (),
+            0,
+        )
+        self.evidence.left |= {
+            (node, name): each.rooms for name, each in tables.items() if isinstance(each, Entries)
+        }
 
     def crashed(self, node: str, loop: str, cause: str) -> None:
         """A thread or a process has ended by an exception. The case stops here."""

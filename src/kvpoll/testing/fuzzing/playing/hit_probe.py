@@ -1,6 +1,7 @@
 """Checks at the end of a case that each cache still stores a prompt, and loads it again.
 
-A cache may have evicted, lost or skipped any prompt of the case itself. So the probe uses a new one, on idle engines.
+A cache may have evicted, lost or skipped any prompt of the case itself. So the probe uses a new
+one, on idle engines.
 """
 
 from __future__ import annotations
@@ -22,8 +23,9 @@ FIRST_TEXT: Final = 10
 """No step can name this shared text, or a later one."""
 
 ROUNDS: Final = ((1, 0.1), (3, 15.0))
-"""How often a prompt is served before it must hit, and the wait after each time. Only a miss in the last round counts,
-which allows for leases on older entries, for caches that admit a prompt on its second use, and for deferred stores.
+"""How often a prompt is served before it must hit, and the wait after each time. Only a miss in the
+last round counts, which allows for leases on older entries, for caches that admit a prompt on its
+second use, and for deferred stores.
 """
 
 
@@ -31,7 +33,10 @@ class HitProbe:
     """run: lets the engines run until a condition holds, for at most so many seconds."""
 
     def __init__(
-        self, cluster: EngineCluster, router: Router, run: Callable[[Callable[[], bool], float], None]
+        self,
+        cluster: EngineCluster,
+        router: Router,
+        run: Callable[[Callable[[], bool], float], None],
     ) -> None:
         self._cluster, self._router, self._run, self._text = cluster, router, run, FIRST_TEXT
 
@@ -41,12 +46,20 @@ class HitProbe:
         for promise in cluster.promises():
             for count, wait_s in ROUNDS:
                 jobs = self._round(promise, count, wait_s)
-                if not jobs or (loaded := cluster.memory.reused(promise.side, jobs[-1])) >= promise.least:
+                if (
+                    not jobs
+                    or (loaded := cluster.memory.reused(promise.side, jobs[-1])) >= promise.least
+                ):
                     break
             else:
                 node = cluster.case.topology.ranks(promise.side)[0].name
-                state = f"WAITING: it loaded {loaded} of its {promise.tokens} tokens instead of {promise.least} or more"
-                cluster.calls.breach(cluster.calls.now(node), jobs[-1], MISSING, state, promise.code)
+                state = (
+                    f"WAITING: it loaded {loaded} of its {promise.tokens} tokens instead of "
+                    f"{promise.least} or more"
+                )
+                cluster.calls.breach(
+                    cluster.calls.now(node), jobs[-1], MISSING, state, promise.code
+                )
                 rooms = tuple(job.room for job in jobs if job.request.shared)
                 evicting = tuple(job.room for job in jobs if not job.request.shared)
                 cluster.evidence.missed = Missed(rooms, promise.side, wait_s, evicting)
@@ -56,7 +69,9 @@ class HitProbe:
         """The requests of one round. Empty if one has failed, which other checks report."""
         first = len(self._router.requests)
         self._text += 1
-        stored = Request(tokens=promise.tokens, shared=promise.tokens, route=promise.stored_by, text=self._text)
+        stored = Request(
+            tokens=promise.tokens, shared=promise.tokens, route=promise.stored_by, text=self._text
+        )
         for _ in range(count):
             if not self._serve(stored):
                 return []
@@ -64,7 +79,9 @@ class HitProbe:
             if not promise.evicting:
                 self._cluster.command(promise.side, "flush", True)
         loaded = replace(stored, route="local" if promise.side == "decode" else "both")
-        is_served = all(map(self._serve, [*(Request(tokens=each) for each in promise.evicting), loaded]))
+        is_served = all(
+            map(self._serve, [*(Request(tokens=each) for each in promise.evicting), loaded])
+        )
         return [each.job for each in self._router.requests[first:] if is_served]
 
     def _serve(self, request: Request) -> bool:

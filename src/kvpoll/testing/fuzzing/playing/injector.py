@@ -10,7 +10,15 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.spec import trace
-from kvpoll.testing.fuzzing.case import COMMANDS, LIBRARY_FAULTS, SIDES, START_FAULTS, Fault, Node, node_of
+from kvpoll.testing.fuzzing.case import (
+    COMMANDS,
+    LIBRARY_FAULTS,
+    SIDES,
+    START_FAULTS,
+    Fault,
+    Node,
+    node_of,
+)
 from kvpoll.testing.fuzzing.libraries.fabric import Armed, Fabric
 from kvpoll.testing.fuzzing.playing.cluster import Cluster
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
@@ -24,17 +32,24 @@ SLOW_S: Final = 2.0
 class Injector:
     """later: calls a function after a delay."""
 
-    def __init__(self, cluster: Cluster, router: Router, later: Callable[[float, Callable[[], None]], None]) -> None:
+    def __init__(
+        self, cluster: Cluster, router: Router, later: Callable[[float, Callable[[], None]], None]
+    ) -> None:
         self._cluster, self._router, self._later, self._emit = cluster, router, later, cluster.emit
         self._processes: Any = cluster.processes
-        self._nodes = [node for node in cluster.case.topology.nodes() if node.side in cluster.targets]
+        self._nodes = [
+            node for node in cluster.case.topology.nodes() if node.side in cluster.targets
+        ]
         self._numbers = itertools.count()
         self._epochs: Counter[str] = Counter()
-        self._faults: Counter[tuple[str, str]] = Counter()  # by effect and node; several may overlap
+        # by effect and node; several may overlap
+        self._faults: Counter[tuple[str, str]] = Counter()
         self._starting: list[Armed] = []  # the faults of the engines that have not come up yet
 
     def start(self) -> None:
-        """Start the processes that should be up. A bootstrap server listens before its ranks start."""
+        """Start the processes that should be up. A bootstrap server listens before its
+        ranks start.
+        """
         for node in self._nodes:
             if node.name not in self._processes and not self._faults["down", node.name]:
                 self._processes.start(node.name, partial(self._cluster.make, node))
@@ -46,18 +61,33 @@ class Injector:
     def begin(self, fault: Fault) -> None:
         """Begin a fault, which ends by itself."""
         cluster, node = self._cluster, node_of(fault, self._cluster.case.topology)
-        is_down, is_engine = fault.kind in ("late_start", "crash"), isinstance(cluster, EngineCluster)
-        sides = {fault.target, "bootstrap"} if fault.target == "prefill" and is_down else {fault.target}
+        is_down, is_engine = (
+            fault.kind in ("late_start", "crash"),
+            isinstance(cluster, EngineCluster),
+        )
+        sides = (
+            {fault.target, "bootstrap"} if fault.target == "prefill" and is_down else {fault.target}
+        )
         engine = [each for each in self._nodes if each.side in sides and not each.engine]
         if isinstance(cluster, EngineCluster) and fault.kind in LIBRARY_FAULTS:
-            cluster.fabric.armed.append(Armed(fault, node.name, fault.spared, partial(self._record, fault, node, [])))
+            cluster.fabric.armed.append(
+                Armed(fault, node.name, fault.spared, partial(self._record, fault, node, []))
+            )
             return
         if isinstance(cluster, EngineCluster) and fault.kind in START_FAULTS:
             self._restart(fault.target)
-            self._starting.append(Armed(fault, node.name, fault.spared, partial(self._hit_start, fault, node, engine)))
+            self._starting.append(
+                Armed(fault, node.name, fault.spared, partial(self._hit_start, fault, node, engine))
+            )
             cluster.fabric.armed.append(self._starting[-1])
             return
-        nodes = engine if is_down or fault.kind == "busy" else engine[:1] if fault.kind in COMMANDS else [node]
+        nodes = (
+            engine
+            if is_down or fault.kind == "busy"
+            else engine[:1]
+            if fault.kind in COMMANDS
+            else [node]
+        )
         effect = "down" if is_down else "pause" if fault.kind == "slow" else fault.kind
 
         def run_briefly() -> None:
@@ -77,19 +107,27 @@ class Injector:
     def supervise(self) -> None:
         """Report the exceptions that have ended a thread, as crashes.
 
-        An engine whose start a fault has hit may exit instead of coming up, and is then started again. Its other
-        exceptions count only if it does come up.
+        An engine whose start a fault has hit may exit instead of coming up, and is then started
+        again. Its other exceptions count only if it does come up.
         """
         excused = set[str]()
         for armed in list(self._starting):
             side, has_fired = armed.fault.target, armed.spared < 0
-            names = [node.name for node in self._cluster.case.topology.ranks(side) if node.name in self._processes]
-            if has_fired and any(_ends_process(*each) for name in names for each in self._processes[name].errors):
+            names = [
+                node.name
+                for node in self._cluster.case.topology.ranks(side)
+                if node.name in self._processes
+            ]
+            if has_fired and any(
+                _ends_process(*each) for name in names for each in self._processes[name].errors
+            ):
                 self._starting.remove(armed)
                 self._restart(side)
             elif self._router.is_up(side):
                 self._starting.remove(armed)
-                Fabric.present.armed[:] = [each for each in Fabric.present.armed if each is not armed]
+                Fabric.present.armed[:] = [
+                    each for each in Fabric.present.armed if each is not armed
+                ]
             elif has_fired:
                 excused.update(names)
         for name, process in self._processes.items():
@@ -116,7 +154,9 @@ class Injector:
             self._faults[effect, node.name] += by
         running = [node for node in nodes if node.name in self._processes]
         if effect == "busy" and isinstance(self._cluster, EngineCluster):
-            self._cluster.busy = {node.name: 0.0 for node in self._nodes if self._faults[effect, node.name]}
+            self._cluster.busy = {
+                node.name: 0.0 for node in self._nodes if self._faults[effect, node.name]
+            }
             return
         if effect == "down":
             self._kill(running) if by > 0 else self.start()
@@ -126,9 +166,17 @@ class Injector:
             if effect in ("pause", "starve"):
                 getattr(process, effect)(count > 0)
             elif effect not in COMMANDS:
-                delayed = messages.DELAY if self._faults["message_delay", node.name] else messages.PASS
-                process.signal(messages.DROP if self._faults["message_drop", node.name] else delayed)
-            elif isinstance(self._cluster, EngineCluster) and self._router.is_up(node.side) and count == (by > 0):
+                delayed = (
+                    messages.DELAY if self._faults["message_delay", node.name] else messages.PASS
+                )
+                process.signal(
+                    messages.DROP if self._faults["message_drop", node.name] else delayed
+                )
+            elif (
+                isinstance(self._cluster, EngineCluster)
+                and self._router.is_up(node.side)
+                and count == (by > 0)
+            ):
                 self._cluster.command(node.side, effect, by > 0)
 
     def _kill(self, nodes: list[Node]) -> None:

@@ -1,4 +1,6 @@
-"""The driver for a user's own engine, which serves requests as coroutines and has one rank on each side."""
+"""The driver for a user's own engine, which serves requests as coroutines and has one rank on each
+side.
+"""
 
 from __future__ import annotations
 
@@ -23,25 +25,34 @@ class Server(Protocol):
         """The scheduler's loop."""
 
     async def generate(self, job: Job) -> str | None:
-        """Serve one leg of a request, and return why it has failed, or None. An abort cancels this."""
+        """Serve one leg of a request, and return why it has failed, or None. An abort
+        cancels this.
+        """
 
     def held(self) -> dict[str, int]:
-        """The size of each pool and table that must be empty when no request is left. This must not block."""
+        """The size of each pool and table that must be empty when no request is left. This must not
+        block.
+        """
 
 
 class OwnEngine(EngineCluster):
     """Derive from this and define ``create``, then give the class to ``fuzz``.
 
-    Threads, clocks, sockets and ZeroMQ are virtual, and NIXL and Mooncake are stand-ins. Class attributes:
+    Threads, clocks, sockets and ZeroMQ are virtual, and NIXL and Mooncake are stand-ins. Class
+    attributes:
 
-    * libraries: further stand-ins, as for ``Connector``. Import the code that uses them in ``prepare``.
-    * is_prefill_first: decode gets a request when prefill has answered it; by default both get it at once.
+    * libraries: further stand-ins, as for ``Connector``. Import the code that uses them in
+      ``prepare``.
+    * is_prefill_first: decode gets a request when prefill has answered it; by default both get it
+      at once.
     * options: groups of names. A case has at most one of each in ``case.setup.options``.
     """
 
     targets: ClassVar[tuple[str, ...]] = SIDES
     routes: ClassVar[tuple[str, ...]] = ("decode_lost",)
-    faults = tuple(kind for kind in EngineCluster.faults if kind not in (*COMMANDS, "busy", "late_start"))
+    faults = tuple(
+        kind for kind in EngineCluster.faults if kind not in (*COMMANDS, "busy", "late_start")
+    )
 
     def __init__(self, case: Case, processes: Any) -> None:
         super().__init__(case, processes)
@@ -51,8 +62,8 @@ class OwnEngine(EngineCluster):
     def create(self, node: Node) -> Server:
         """Start the engine of ``node.side``, in its process. It is started again after a crash.
 
-        Give it ``case.setup.pages(node.side)`` pages and timeouts of ``case.timeout_s``. Register its pool with
-        ``memory.watch``, and call ``memory.attend`` in the place of its model.
+        Give it ``case.setup.pages(node.side)`` pages and timeouts of ``case.timeout_s``. Register
+        its pool with ``memory.watch``, and call ``memory.attend`` in the place of its model.
         """
 
     @classmethod
@@ -83,7 +94,9 @@ class OwnEngine(EngineCluster):
 
 
 class _Rank:
-    """Takes the place of a server's HTTP front end. inbox: what the router has sent. legs: the running requests."""
+    """Takes the place of a server's HTTP front end. inbox: what the router has sent. legs: the
+    running requests.
+    """
 
     def __init__(self, cluster: OwnEngine, node: Node, server: Server) -> None:
         self._cluster, self.node, self.server = cluster, node, server
@@ -114,6 +127,13 @@ class _Rank:
                 self._crash.set_exception(error)
             return
         cluster, cause = self._cluster, "aborted" if leg.cancelled() else leg.result()
-        cluster.step(self.node.name, job, "Answered", "Bootstrapping", "Failed" if cause else "Success", cause)
+        cluster.step(
+            self.node.name,
+            job,
+            "Answered",
+            "Bootstrapping",
+            "Failed" if cause else "Success",
+            cause,
+        )
         cluster.emit(trace.Released, self.node.name, "kv", job.incarnation, (), 0)
         cluster.ended.append((self.node.side, job, cause))

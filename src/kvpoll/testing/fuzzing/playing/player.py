@@ -1,8 +1,8 @@
 """Performs the steps of one case on a cluster, moves its clock, and checks the events.
 
-After the last step the player waits until all faults and requests have ended. Then it sends a probe request through
-every DP rank. If one fails, it waits ``GRACE_S`` and sends new ones, which must succeed (L4). Last, each
-cache must store and load a new prompt.
+After the last step the player waits until all faults and requests have ended. Then it sends a probe
+request through every DP rank. If one fails, it waits ``GRACE_S`` and sends new ones, which must
+succeed (L4). Last, each cache must store and load a new prompt.
 """
 
 from __future__ import annotations
@@ -46,16 +46,24 @@ from kvpoll.testing.fuzzing.playing.injector import Injector
 
 TURN_S: Final = 0.01
 TICK_MAX_S, IDLE_TICK_MAX_S = 1.0, 4.0
-"""While nothing happens, the time between two scheduler steps grows to the first; to the second if no timer is due."""
+"""While nothing happens, the time between two scheduler steps grows to the first; to the second if
+no timer is due.
+"""
 
 HANG_S, HANG_TICK_S = 20.0, 6.0
-"""When nothing has happened for the timeout and the first of these, that time grows to the second, whatever is due."""
+"""When nothing has happened for the timeout and the first of these, that time grows to the second,
+whatever is due.
+"""
 
 SETTLED_S, SETTLED_TICK_S = 12.0, 2.0
-"""The same after a shorter silence, by which every prompt reaction is overdue and only timeouts remain."""
+"""The same after a shorter silence, by which every prompt reaction is overdue and only timeouts
+remain.
+"""
 
 BUSY_TURNS: Final = 300
-"""If no leg ends in so many steps that do something, the time between them grows too. That shortens a livelock."""
+"""If no leg ends in so many steps that do something, the time between them grows too. That shortens
+a livelock.
+"""
 
 QUICK_TURNS: Final = 3
 """An engine's scheduler gets so many turns after an event before that time grows."""
@@ -64,13 +72,17 @@ GRACE_S: Final = 30.0
 PROMPT_S: Final = 10.0
 START_S: Final = 90.0
 LAST_TURNS: Final = 3
-"""A fault of the library stays armed for so many steps after the last answer, for the calls that clean up."""
+"""A fault of the library stays armed for so many steps after the last answer, for the calls that
+clean up.
+"""
 
 PROBE_ROOMS: Final = 1000
 
 
 class Run(NamedTuple):
-    """What happened in a case. violations: in order of time. trail: its turns. The others are as in ``Cluster``."""
+    """What happened in a case. violations: in order of time. trail: its turns. The others are as in
+    ``Cluster``.
+    """
 
     events: list[Any]
     violations: list[trace.Violated]
@@ -83,25 +95,36 @@ class Run(NamedTuple):
 
 
 def bounds_of(case: Case, driver: type[Cluster] = Cluster) -> Bounds:
-    """The bounds of the invariants. They are generous, because they must also hold on the real clock.
+    """The bounds of the invariants. They are generous, because they must also hold on the real
+    clock.
 
     In a small pool, each request may have to wait for the timeouts of all before it.
     """
     faults_s = sum(step.for_s for step in case.steps if isinstance(step, Fault))
     late_s = max((step.late_s for step in case.steps if isinstance(step, Request)), default=0.0)
     end_s = 2 * case.timeout_s + driver.lookup_s + faults_s + late_s
-    bounds = load().bounds._replace(end_s=end_s, propagate_s=PROMPT_S, recover_s=GRACE_S, step_s=2.5, isolates=False)
+    bounds = load().bounds._replace(
+        end_s=end_s, propagate_s=PROMPT_S, recover_s=GRACE_S, step_s=2.5, isolates=False
+    )
     if not issubclass(driver, EngineCluster):
         return bounds
     if case.setup != Setup(options=case.setup.options):
-        end_s += case.timeout_s * max(0, sum(isinstance(step, Request | Retry) for step in case.steps) - 1)
+        end_s += case.timeout_s * max(
+            0, sum(isinstance(step, Request | Retry) for step in case.steps) - 1
+        )
     return bounds._replace(
-        end_s=end_s, isolates=True, heartbeat_s=GRACE_S - PROMPT_S, stall_s=2 * PROMPT_S, limit_s=0.9 * case.timeout_s
+        end_s=end_s,
+        isolates=True,
+        heartbeat_s=GRACE_S - PROMPT_S,
+        stall_s=2 * PROMPT_S,
+        limit_s=0.9 * case.timeout_s,
     )
 
 
 class Player:
-    """Plays one case. ``start`` needs only its deployment, so a copy of a started player can play others too."""
+    """Plays one case. ``start`` needs only its deployment, so a copy of a started player can play
+    others too.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._processes, self._emit = cluster, cluster.processes, cluster.emit
@@ -130,8 +153,12 @@ class Player:
                 stopped = self._cluster.events[-1]
                 gaps.refuse([stopped.cause])
                 raise BadInput(f"{stopped.node} does not start: {stopped.cause}")
-            if self._engines and (waiting := [name for name, each in self._processes.items() if not each.is_ready]):
-                raise BadInput(f"{waiting[0]} does not start: it waits in {self._engines.waits_in(waiting[0])}")
+            if self._engines and (
+                waiting := [name for name, each in self._processes.items() if not each.is_ready]
+            ):
+                raise BadInput(
+                    f"{waiting[0]} does not start: it waits in {self._engines.waits_in(waiting[0])}"
+                )
 
     def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
         """Perform the steps, and probe. is_traced: return the events even if all invariants hold.
@@ -169,15 +196,31 @@ class Player:
             engines.calls.merge()
         events, trail = cluster.events, (*self._trail, Moment(None, points=take()))
         if not is_traced and not invariants.judge(events, bounds, cluster.invariants).violations:
-            return Run([], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events), trail=trail)
-        events = with_messages(engines, [each.job for each in self._router.requests]) if engines else events
+            return Run(
+                [], [], cluster.logged, cluster.has_loaded, overlaps=overlaps(events), trail=trail
+            )
+        events = (
+            with_messages(engines, [each.job for each in self._router.requests])
+            if engines
+            else events
+        )
         violations = placed(invariants.judge(events, bounds, cluster.invariants).violations, events)
         if engines and violations:
-            gaps.refuse([*(each.traceback for each in cluster.evidence.raised), *cluster.logged.values()])
+            gaps.refuse(
+                [*(each.traceback for each in cluster.evidence.raised), *cluster.logged.values()]
+            )
             jobs = [each.job for each in self._router.requests if not each.job.retries]
             cluster.evidence.requests = list(map(engines.as_sent, jobs))
         fired = frozenset(cluster.fired)
-        return Run(events, violations, cluster.logged, cluster.has_loaded, fired, cluster.evidence, trail=trail)
+        return Run(
+            events,
+            violations,
+            cluster.logged,
+            cluster.has_loaded,
+            fired,
+            cluster.evidence,
+            trail=trail,
+        )
 
     def _enter(self, step: int | None) -> None:
         """Count the turns of the trail from here."""
@@ -205,7 +248,9 @@ class Player:
             self._processes.settle()
 
     def _reset(self, step: Reset) -> None:
-        """A shared cache loses what the requests of every engine have found in it, so they may fail."""
+        """A shared cache loses what the requests of every engine have found in it, so they may
+        fail.
+        """
         if self._engines and self._router.is_up(step.side):
             name = f"reset{next(self._numbers)}"
             self._emit(trace.FaultBegan, router.NAME, name, "flush", ())
@@ -214,8 +259,15 @@ class Player:
 
     def _await(self, until: str | None) -> None:
         if until and self._engines and self._router.requests:
-            latest, memory, posts = self._router.requests[-1], self._engines.memory, self._engines.memory.posts
-            tests = {"decode": lambda: "decode" in latest.reached, "transfer": lambda: memory.posts > posts}
+            latest, memory, posts = (
+                self._router.requests[-1],
+                self._engines.memory,
+                self._engines.memory.posts,
+            )
+            tests = {
+                "decode": lambda: "decode" in latest.reached,
+                "transfer": lambda: memory.posts > posts,
+            }
             self._run(lambda: not latest.legs or tests.get(until, bool)(), 1.0)
 
     # -- time
@@ -225,7 +277,9 @@ class Player:
         while self._now < end_t and not self._cluster.is_broken and not is_done():
             next_t = min(end_t, self._agenda[0][0] if self._agenda else math.inf)
             next_t = min([next_t, *(t for t in self._cluster.stops if t > self._now)])
-            next_t = min(next_t, self._engines.kernel.next_timer() + TURN_S) if self._engines else next_t
+            next_t = (
+                min(next_t, self._engines.kernel.next_timer() + TURN_S) if self._engines else next_t
+            )
             self._tick(max(min(self._tick_s, next_t - self._now), 1e-3))
 
     def _tick(self, by_s: float) -> None:
@@ -241,7 +295,9 @@ class Player:
             self._processes.settle()
         cluster.turn()
         self._injector.supervise()
-        self._busy_turns = 0 if cluster.ended else self._busy_turns + (self._quiet_turns <= QUICK_TURNS)
+        self._busy_turns = (
+            0 if cluster.ended else self._busy_turns + (self._quiet_turns <= QUICK_TURNS)
+        )
         self._router.collect()
         is_quiet = len(cluster.events) == seen and not (engines and engines.is_active)
         if self._step is not None:
@@ -249,7 +305,9 @@ class Player:
         self._quiet_turns = self._quiet_turns + 1 if is_quiet else 0
         longest_s = TICK_MAX_S if self._quiet_turns > (QUICK_TURNS if engines else 0) else TURN_S
         if longest_s > TURN_S and cluster.is_only_polling and self._processes.clock.is_virtual:
-            longest_s = min(max(TICK_MAX_S, self._processes.next_alarm() - self._now), IDLE_TICK_MAX_S)
+            longest_s = min(
+                max(TICK_MAX_S, self._processes.next_alarm() - self._now), IDLE_TICK_MAX_S
+            )
         if longest_s > TURN_S and engines and self._processes.clock.is_virtual:
             silent_s = self._now - cluster.events[-1].t
             longest_s = max(longest_s, SETTLED_TICK_S * (silent_s > SETTLED_S))
@@ -259,7 +317,9 @@ class Player:
         if engines and engines.busy:
             self._tick_s = BUSY_STEP_S
         if self._busy_turns > BUSY_TURNS and self._processes.clock.is_virtual:
-            self._tick_s = max(self._tick_s, min(TURN_S * (self._busy_turns - BUSY_TURNS), TICK_MAX_S))
+            self._tick_s = max(
+                self._tick_s, min(TURN_S * (self._busy_turns - BUSY_TURNS), TICK_MAX_S)
+            )
 
     def _later(self, delay_s: float, action: Callable[[], None]) -> None:
         heapq.heappush(self._agenda, (round(self._now + delay_s, 6), next(self._numbers), action))
@@ -282,19 +342,30 @@ class Player:
     def _probe(self) -> bool:
         """Send a request through every DP rank. Returns whether all have succeeded.
 
-        The probes read the shared text from the prefix caches, so wrong KV that was left there is found.
+        The probes read the shared text from the prefix caches, so wrong KV that was left there is
+        found.
         """
-        case, requests, first = self._cluster.case, self._router.requests, len(self._router.requests)
+        case, requests, first = (
+            self._cluster.case,
+            self._router.requests,
+            len(self._router.requests),
+        )
         longest, texts = min(PROMPT_MAX, self._cluster.token_limit - 2) - 4, dict[int, int]()
         for request in (each.job.request for each in requests if each.job.request.shared):
             texts[request.text] = max(texts.get(request.text, 0), min(longest, request.shared))
         if self._engines and self._engines.cache_faults and texts and self._router.is_up("decode"):
-            self._engines.command("decode", "flush", True)  # so that they load from the connector's cache
+            # so that they load from the connector's cache
+            self._engines.command("decode", "flush", True)
             self._engines.evidence.flushes_before_probes = True
-        count = 0 if self._cluster.is_broken else max(case.topology.prefill.dp, case.topology.decode.dp)
+        count = (
+            0 if self._cluster.is_broken else max(case.topology.prefill.dp, case.topology.decode.dp)
+        )
         for text, shared in ([*texts.items()] or [(0, 0)]) * count:
-            tokens = shared + (4 if (shared + 5) % PAGE_TOKENS > 2 else 1)  # a page's end has bugs of its own
-            self._router.admit(Request(PROBE_ROOMS + len(requests), tokens=tokens, shared=shared, text=text))
+            # a page's end has bugs of its own
+            tokens = shared + (4 if (shared + 5) % PAGE_TOKENS > 2 else 1)
+            self._router.admit(
+                Request(PROBE_ROOMS + len(requests), tokens=tokens, shared=shared, text=text)
+            )
         probes = requests[first:]
         self._run(lambda: not any(routed.legs for routed in probes), case.timeout_s + PROMPT_S)
         return self._cluster.is_broken or not any(routed.legs or routed.cause for routed in probes)

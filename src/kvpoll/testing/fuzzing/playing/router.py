@@ -1,4 +1,6 @@
-"""The router and the clients of a case: it sends each request's legs to the engines, and answers when they end."""
+"""The router and the clients of a case: it sends each request's legs to the engines, and answers
+when they end.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +21,9 @@ SKIPPED: Final = {"prefill_lost": "prefill", "decode_lost": "decode", "local": "
 
 @dataclass
 class Routed:
-    """A request in the router. legs: the sides that have not ended it. reached: those that have received it."""
+    """A request in the router. legs: the sides that have not ended it. reached: those that have
+    received it.
+    """
 
     job: Job
     admitted_t: float
@@ -32,21 +36,31 @@ class Routed:
 class Router:
     """requests: all so far, by their number. later: calls a function after a delay."""
 
-    def __init__(self, cluster: Cluster, later: Callable[[float, Callable[[], None]], None]) -> None:
+    def __init__(
+        self, cluster: Cluster, later: Callable[[float, Callable[[], None]], None]
+    ) -> None:
         self._cluster, self._later, self._emit = cluster, later, cluster.emit
         self.requests: list[Routed] = []
 
     def admit(self, request: Request) -> None:
         """Send a new request."""
-        topology, number, room = self._cluster.case.topology, len(self.requests), ROOM_BASE + request.room
+        topology, number, room = (
+            self._cluster.case.topology,
+            len(self.requests),
+            ROOM_BASE + request.room,
+        )
         chosen = room if topology.balance == "follow_bootstrap_room" else number
         prefill_dp = (chosen + request.dp_shift) % topology.prefill.dp
         second = topology.second if request.second else None
-        job = Job(number, room, self._uses(room), prefill_dp, number % topology.decode.dp, request, second)
+        job = Job(
+            number, room, self._uses(room), prefill_dp, number % topology.decode.dp, request, second
+        )
         if prefill_dp != chosen % topology.prefill.dp:
             self._emit(trace.FaultBegan, NAME, job.rid, "dp_override", ())
             self._emit(trace.FaultEnded, NAME, job.rid, "dp_override")
-        routed = self._open(job, [side for side in SIDES[topology.alone :] if side != SKIPPED.get(request.route)])
+        routed = self._open(
+            job, [side for side in SIDES[topology.alone :] if side != SKIPPED.get(request.route)]
+        )
         if request.route not in ("both", "local") or (request.late and request.late_s > LATE_S):
             self._emit(trace.GivenUp, NAME, job.pair, request.route.replace("both", "late"))
         elif request.tokens + request.answer > self._cluster.token_limit:
@@ -58,7 +72,9 @@ class Router:
         """Send a leg again, if it has been sent before."""
         if (first := self._earlier(step.back)) and step.side in first.reached:
             job = first.job
-            again = job._replace(number=len(self.requests), attempt=self._uses(job.room), retries=job.retries or job)
+            again = job._replace(
+                number=len(self.requests), attempt=self._uses(job.room), retries=job.retries or job
+            )
             routed = self._open(again, [step.side])
             for each in (job, again):
                 self._emit(trace.GivenUp, NAME, each.pair, "retried")
@@ -84,7 +100,10 @@ class Router:
 
     def is_up(self, side: str, engine: int = 0) -> bool:
         """Whether all ranks of an engine have started."""
-        processes, ranks = self._cluster.processes, self._cluster.case.topology.ranks(side, engine=engine)
+        processes, ranks = (
+            self._cluster.processes,
+            self._cluster.case.topology.ranks(side, engine=engine),
+        )
         return all(node.name in processes and processes[node.name].is_ready for node in ranks)
 
     def _uses(self, room: int) -> int:
@@ -96,7 +115,10 @@ class Router:
     def _open(self, job: Job, legs: list[str]) -> Routed:
         topology, setup = self._cluster.case.topology, self._cluster.case.setup
         self.requests.append(Routed(job, self._cluster.processes.clock.now, legs))
-        ranks = [tuple(node.name for node in topology.ranks(side, job.dp(side), job.engine(side))) for side in SIDES]
+        ranks = [
+            tuple(node.name for node in topology.ranks(side, job.dp(side), job.engine(side)))
+            for side in SIDES
+        ]
         pages = math.ceil((job.request.tokens + job.request.answer) / PAGE_TOKENS) + 1
         share = max(pages / min(map(setup.pages, SIDES)), 1 / setup.slots)
         self._emit(trace.Admitted, NAME, job.rid, job.pair, *ranks, (), share)
@@ -126,11 +148,16 @@ class Router:
         if side not in routed.legs:
             return
         routed.legs.remove(side)
-        routed.cause, is_next = routed.cause or cause, self._cluster.is_prefill_first and side == "prefill"
+        routed.cause, is_next = (
+            routed.cause or cause,
+            self._cluster.is_prefill_first and side == "prefill",
+        )
         is_cancelled = cause is not None and (is_next or self._cluster.case.topology.router_cancels)
         if not routed.is_answered and (is_cancelled or not routed.legs):
             routed.is_answered, job = True, routed.job
-            self._emit(trace.Resulted, NAME, job.rid, job.pair, routed.cause is None, routed.cause, None)
+            self._emit(
+                trace.Resulted, NAME, job.rid, job.pair, routed.cause is None, routed.cause, None
+            )
             for other in list(routed.legs):
                 self._abort(other, routed)
         elif is_next:

@@ -1,6 +1,7 @@
 """Runs cases of one driver, each in new processes.
 
-An engine's cluster is started once for each deployment, in a template process. Each case runs in a fork of that.
+An engine's cluster is started once for each deployment, in a template process. Each case runs in a
+fork of that.
 """
 
 from __future__ import annotations
@@ -48,7 +49,9 @@ from kvpoll.testing.fuzzing.virtual.kernel import Kernel
 TEMPLATES_MAX: Final = 8
 
 _copy_process: Final = ctypes.PyDLL(None).fork
-"""Unlike ``os.fork``, this runs no fork handler of the tested code, which would close sockets and forget threads."""
+"""Unlike ``os.fork``, this runs no fork handler of the tested code, which would close sockets and
+forget threads.
+"""
 
 
 def prepare(driver: type[Cluster], real_time: bool = False) -> None:
@@ -62,7 +65,9 @@ def prepare(driver: type[Cluster], real_time: bool = False) -> None:
     except BadInput:
         raise
     except Exception as error:
-        raise BadInput(f"the backend cannot be imported: {type(error).__name__}: {error}{_hint(error)}") from None
+        raise BadInput(
+            f"the backend cannot be imported: {type(error).__name__}: {error}{_hint(error)}"
+        ) from None
     finally:
         gc.freeze()
         gc.enable()
@@ -73,12 +78,18 @@ def _hint(error: Exception) -> str:
     """What to do about an error in the backend's import, or else where it was raised."""
     if isinstance(error, ModuleNotFoundError) and error.name in ("sglang", "vllm", "torch"):
         return "; run this in the engine's environment"
-    frames = [each for each in traceback.extract_tb(error.__traceback__) if not each.filename.startswith("<")]
+    frames = [
+        each
+        for each in traceback.extract_tb(error.__traceback__)
+        if not each.filename.startswith("<")
+    ]
     return f" ({frames[-1].filename}:{frames[-1].lineno})"
 
 
 def obstacle(driver: type[Cluster], case: Case) -> str | None:
-    """Why a driver cannot run a case, if it cannot. Raises BadInput for its flags and request fields."""
+    """Why a driver cannot run a case, if it cannot. Raises BadInput for its flags and request
+    fields.
+    """
     if case.given != Given():
         case.given.check()
         driver.check(case.given)
@@ -86,20 +97,35 @@ def obstacle(driver: type[Cluster], case: Case) -> str | None:
     options = sorted({option for group in groups for each in group for option in each})
     for option in set(case.setup.options).difference(options):
         return f"the option {option!r}{nearest(option, options) if options else ''}"
-    is_exclusive = all(any(set().union(*group) & {*case.setup.options} <= each for each in group) for group in groups)
+    is_exclusive = all(
+        any(set().union(*group) & {*case.setup.options} <= each for each in group)
+        for group in groups
+    )
     if case.topology.alone and (not driver.is_cache or case.topology.second == "prefill"):
         return "an engine that runs alone"
-    if case.topology.alone and any(isinstance(each, Fault) and each.target != "decode" for each in case.steps):
+    if case.topology.alone and any(
+        isinstance(each, Fault) and each.target != "decode" for each in case.steps
+    ):
         return "a fault of prefill where decode runs alone"
-    if not (is_exclusive and driver.accepts(case.topology) and driver.accepts_setup(case.topology, case.setup)):
+    if not (
+        is_exclusive
+        and driver.accepts(case.topology)
+        and driver.accepts_setup(case.topology, case.setup)
+    ):
         return describe(case)[0]
     for number, step in enumerate(case.steps, 1):
         is_known = not isinstance(step, Retry) or issubclass(driver, EngineCluster)
         if isinstance(step, Fault):
             is_known = step.kind in driver.faults and step.target in driver.targets
-            is_known &= step.target != "bootstrap" or step.kind not in (*COMMANDS, *LIBRARY_FAULTS, *START_FAULTS)
+            is_known &= step.target != "bootstrap" or step.kind not in (
+                *COMMANDS,
+                *LIBRARY_FAULTS,
+                *START_FAULTS,
+            )
         elif isinstance(step, Request):
-            is_known = step.route in ("both", *driver.routes) and driver.fields.keys() >= {*step.fields}
+            is_known = step.route in ("both", *driver.routes) and driver.fields.keys() >= {
+                *step.fields
+            }
         elif isinstance(step, Reset):
             is_known = bool(driver.cache_faults and case.topology.ranks(step.side))
         if not is_known:
@@ -109,19 +135,25 @@ def obstacle(driver: type[Cluster], case: Case) -> str | None:
 
 def cpu_s() -> float:
     """The CPU time of this process, and of its children that have ended."""
-    return sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return sum(
+        sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN)
+    )
 
 
 class Runner:
-    """Takes over the clocks of this process, after ``prepare``. Raises BadInput if the tested code does not start.
+    """Takes over the clocks of this process, after ``prepare``. Raises BadInput if the tested code
+    does not start.
 
     cases: about how many it will run.
     warmed: the driver's warm-up cases, with their runs.
     """
 
-    def __init__(self, driver: type[Cluster], real_time: bool = False, cases: float = math.inf) -> None:
+    def __init__(
+        self, driver: type[Cluster], real_time: bool = False, cases: float = math.inf
+    ) -> None:
         self._driver, self._real_time = driver, real_time
-        self._templates: dict[Case, tuple[Child, float]] = {}  # with their CPU time; the latest used is last
+        # with their CPU time; the latest used is last
+        self._templates: dict[Case, tuple[Child, float]] = {}
         self._disk = Disk(driver.paths)
         self.warmed: list[tuple[Case, Run]] = []
         if issubclass(driver, EngineCluster):
@@ -141,7 +173,9 @@ class Runner:
         return cpu_s() + sum(used_s for _, used_s in self._templates.values())
 
     def play(self, case: Case, is_traced: bool = True, end_t: float = math.inf) -> Run:
-        """As ``Player.play``. Raises BadInput if the driver cannot run the case, or its cluster does not start."""
+        """As ``Player.play``. Raises BadInput if the driver cannot run the case, or its cluster
+        does not start.
+        """
         is_engine = issubclass(self._driver, EngineCluster)
         if problem := obstacle(self._driver, case):
             remedy = "change the case" if is_engine else "add --schedulers, or change the case"
@@ -155,7 +189,11 @@ class Runner:
         if key not in self._templates and len(self._templates) == TEMPLATES_MAX:
             self._templates.pop(next(iter(self._templates)))[0].close()
         is_started = key in self._templates
-        template = self._templates.pop(key)[0] if is_started else Child(partial(self._serve, key), _copy_process)
+        template = (
+            self._templates.pop(key)[0]
+            if is_started
+            else Child(partial(self._serve, key), _copy_process)
+        )
         try:
             template.send((case, is_traced, end_t))
             run, used_s = template.receive()
@@ -184,8 +222,11 @@ class Runner:
         player.start()
         return player
 
-    def _serve(self, key: Case, requests: Iterable[tuple[Case, bool, float]]) -> Iterator[tuple[Run, float]]:
-        gc.disable()  # a case is short, and a collection would make it depend on the cases before it
+    def _serve(
+        self, key: Case, requests: Iterable[tuple[Case, bool, float]]
+    ) -> Iterator[tuple[Run, float]]:
+        # a case is short, and a collection would make it depend on the cases before it
+        gc.disable()
         self._disk.branch()
         with watchdog.watching():
             player = self._started(key)

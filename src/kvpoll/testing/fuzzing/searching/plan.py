@@ -1,7 +1,7 @@
 """Decides which batch of cases runs next: stored ones, generated ones, or mutants.
 
-A batch depends only on the results of those that are ``lag`` or more before it. So the order in which the jobs finish
-changes no case.
+A batch depends only on the results of those that are ``lag`` or more before it. So the order in
+which the jobs finish changes no case.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ from kvpoll.testing.fuzzing.playing.runner import obstacle
 
 LAG_MIN: Final = 4
 MOVED, MUTANTS = 2, 8
-"""So many kept cases also run in each generated deployment, and so many mutants then follow in a kept deployment."""
+"""So many kept cases also run in each generated deployment, and so many mutants then follow in a
+kept deployment.
+"""
 
 FIRST_GENERATED: Final = 40
 """Mutation begins after so many cases, which try each kind of disturbance about once."""
@@ -35,17 +37,24 @@ FIRST_GENERATED: Final = 40
 class Plan:
     """scope: the code whose coverage chooses the parents. Without one, all cases are generated.
 
-    stored: the corpus of an earlier search, which gets up to half of the cases until all of it has run.
+    stored: the corpus of an earlier search, which gets up to half of the cases until all of it has
+    run.
     """
 
     def __init__(
-        self, driver: type[Cluster], seed: int, scope: Scope | None = None, lag: int = 0, stored: Iterable[Case] = ()
+        self,
+        driver: type[Cluster],
+        seed: int,
+        scope: Scope | None = None,
+        lag: int = 0,
+        stored: Iterable[Case] = (),
     ) -> None:
         order = random.Random(f"mutants {seed}")
         self._driver, self._is_guided, self._lag = driver, scope is not None, max(lag, LAG_MIN)
         self._corpus = Corpus(order, (scope or Scope()).connector)
         self._mutator = Mutator(draws_for(driver, order), order)
-        self._stored = dict.fromkeys(replace(each, given=driver.given) for each in stored)  # until they have run
+        # until they have run
+        self._stored = dict.fromkeys(replace(each, given=driver.given) for each in stored)
         self._batches = self._mix(self._new(seed), self._old(Deployments(driver, order)))
         self._results: dict[int, list[Entry]] = {}  # by batch, until they are in the corpus
         self._running: dict[object, int] = {}
@@ -54,7 +63,9 @@ class Plan:
     @property
     def is_ready(self) -> bool:
         """Whether the results that the next batch depends on are complete."""
-        return not self._is_guided or all(number > self._taken - self._lag for number in self._running.values())
+        return not self._is_guided or all(
+            number > self._taken - self._lag for number in self._running.values()
+        )
 
     def take(self, job: object) -> list[Case]:
         """The next batch, which this job runs."""
@@ -74,7 +85,9 @@ class Plan:
         self._running.pop(job, None)
 
     def kept(self, is_final: bool) -> list[Case]:
-        """The corpus to store. It begins with the stored cases that have not run, so the next search runs them."""
+        """The corpus to store. It begins with the stored cases that have not run, so the next
+        search runs them.
+        """
         while is_final and self._results:
             self._learn(self._results.pop(min(self._results)))
         return [*self._stored, *self._corpus.cases()]
@@ -107,7 +120,9 @@ class Plan:
             if not corpus or self._cases < FIRST_GENERATED:
                 yield batch
                 continue
-            yield batch + self._runnable(mutator.move(corpus.choose(), batch[0]) for _ in range(MOVED))
+            yield batch + self._runnable(
+                mutator.move(corpus.choose(), batch[0]) for _ in range(MOVED)
+            )
             first = corpus.choose()
             others = map(corpus.choose, itertools.repeat(first.entry.case, MUTANTS - 1))
             if mutants := self._runnable(map(mutator.mutate, (first, *others))):

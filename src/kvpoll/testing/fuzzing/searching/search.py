@@ -1,7 +1,8 @@
-"""The search: run generated cases, put aside the violations that a known cause explains, and shrink the others.
+"""The search: run generated cases, put aside the violations that a known cause explains, and shrink
+the others.
 
-Shrinking gets about half of the CPU time, and less for violations that resemble a finding. Symptoms take turns, so
-that a frequent one does not hold up the rest, and the worst get more turns.
+Shrinking gets about half of the CPU time, and less for violations that resemble a finding. Symptoms
+take turns, so that a frequent one does not hold up the rest, and the worst get more turns.
 """
 
 from __future__ import annotations
@@ -43,21 +44,27 @@ CASES_PER_LAG: Final = 40
 """In a search with a number of cases, one more batch can run at the same time for each so many."""
 
 NEW, FAMILIAR = 1.25, 0.5
-"""The most CPU time for shrinking, as a multiple of that for generated cases; less for what resembles a finding."""
+"""The most CPU time for shrinking, as a multiple of that for generated cases; less for what
+resembles a finding.
+"""
 
 
 @dataclass
 class Report:
     """What a search has done so far.
 
-    findings: the new ones. cases: generated ones. runs: also those for shrinking. unrepeatable: findings that did not
-    show again. elapsed_s, cpu_s: since the start, including imports; CPU time is that of all its processes.
-    tested: the code and its release. known: violations that the file of known findings explains. unexamined: those that
-    there was no time to shrink, and that have the symptom of a finding. loaded: cases in which decode used transferred
-    KV. refused: why generated deployments did not start, and how many. matched: in how many cases each known entry
-    has matched. outcomes: at the end of a search with known findings, what their file records about its cases.
-    branches: how many were reached, in the "connector" and in the "scheduler". functions: how many the connector has.
-    never_ran: those that no case has run, by file. untraced: why these three are empty, if they are.
+    findings: the new ones. cases: generated ones. runs: also those for shrinking. unrepeatable:
+    findings that did not show again. elapsed_s, cpu_s: since the start, including imports; CPU time
+    is that of all its processes.
+    tested: the code and its release. known: violations that the file of known findings explains.
+    unexamined: those that there was no time to shrink, and that have the symptom of a finding.
+    loaded: cases in which decode used transferred KV. refused: why generated deployments did not
+    start, and how many. matched: in how many cases each known entry has matched. outcomes: at the
+    end of a search with known findings, what their file records about its cases.
+    branches: how many were reached, in the "connector" and in the "scheduler". functions: how many
+    the connector has.
+    never_ran: those that no case has run, by file. untraced: why these three are empty, if they
+    are.
     corpus: the cases to keep, in a search that was given a corpus.
     """
 
@@ -101,7 +108,8 @@ def _trace(driver: type[Cluster], coverage: bool) -> tuple[Tracer | None, str]:
 class Search:
     """One search. began: its start on the monotonic clock. cases: how many to generate.
 
-    known: with this, only the first broken rule of each request counts, and one case of each new entry is enough.
+    known: with this, only the first broken rule of each request counts, and one case of each new
+        entry is enough.
     corpus: with this, even an empty one, coverage also chooses cases to mutate.
     """
 
@@ -122,8 +130,16 @@ class Search:
         self._coverage = Coverage(tracer) if tracer else None
         self._driver, self._began, self._end_t, self._known = driver, began, began + budget_s, known
         if corpus is not None and not tracer:
-            raise BadInput(f"a corpus needs coverage, but {self.report.untraced}; change that, or leave out the corpus")
-        self._cases_left, self._is_counted, self._jobs, self._keeps = cases, cases < math.inf, jobs, corpus is not None
+            raise BadInput(
+                f"a corpus needs coverage, but {self.report.untraced}; change that, "
+                "or leave out the corpus"
+            )
+        self._cases_left, self._is_counted, self._jobs, self._keeps = (
+            cases,
+            cases < math.inf,
+            jobs,
+            corpus is not None,
+        )
         scope = tracer.scope if tracer and self._keeps else None
         lag = int(cases) // CASES_PER_LAG if self._is_counted else 2 * jobs
         self._plan = Plan(driver, seed, scope, lag, corpus or ())
@@ -137,9 +153,14 @@ class Search:
         self._shrinking: dict[Child, Symptom] = {}
 
     def __iter__(self) -> Iterator[Report]:
-        """Search until the budget is used. Yields the report after each case, and after each shrinking."""
+        """Search until the budget is used. Yields the report after each case, and after each
+        shrinking.
+        """
         report, used, idle = self.report, dict[Child, Answer](), list[Child]()
-        workers = [Child(Worker(self._driver, self._end_t, self._cases_left).serve) for _ in range(self._jobs)]
+        workers = [
+            Child(Worker(self._driver, self._end_t, self._cases_left).serve)
+            for _ in range(self._jobs)
+        ]
         while workers:
             ready = wait([each.answers for each in workers])
             worker = next(each for each in workers if each.answers in ready)
@@ -147,7 +168,10 @@ class Search:
             spent_s, used[worker] = answer.cpu_s - used.get(worker, answer).cpu_s, answer
             self._shrinking_s += spent_s * (worker in self._shrinking)
             self._exploring_s += spent_s * (worker not in self._shrinking)
-            report.runs, report.elapsed_s = sum(each.runs for each in used.values()), time.monotonic() - self._began
+            report.runs, report.elapsed_s = (
+                sum(each.runs for each in used.values()),
+                time.monotonic() - self._began,
+            )
             report.cpu_s = cpu_s() + sum(each.cpu_s for each in used.values())
             if answer.what == "ran":
                 self._plan.note(worker, *answer.value)
@@ -170,7 +194,11 @@ class Search:
         if time.monotonic() >= self._end_t:
             return None
         found = [cause for finding in self.report.findings for cause in finding.causes]
-        waiting = [key for key, each in self._suspects.items() if each and key not in self._shrinking.values()]
+        waiting = [
+            key
+            for key, each in self._suspects.items()
+            if each and key not in self._shrinking.values()
+        ]
         for rank, is_familiar, key in sorted((*self._rank(key, found), key) for key in waiting):
             has_time = self._shrinking_s <= self._exploring_s * (FAMILIAR if is_familiar else NEW)
             is_urgent = rank <= 1 / max(SEVERITY.values())
@@ -178,7 +206,9 @@ class Search:
                 self._shrinks[key] += 1
                 self._shrinking[worker] = key
                 return self._suspects[key].pop(0), found, self._known
-        self._worsened = [each for each in self._worsened if not any(map(each.cause.is_same, found))]
+        self._worsened = [
+            each for each in self._worsened if not any(map(each.cause.is_same, found))
+        ]
         if self._worsened and not (self._is_counted and self._cases_left):
             self._worsened.sort(key=_size)
             return self._worsened.pop(0)
@@ -190,8 +220,9 @@ class Search:
         return batch
 
     def _rank(self, key: Symptom, found: list[Cause]) -> tuple[float, bool]:
-        """Put a symptom's most promising suspect first. Returns its rank, of which the lowest is next, and whether it
-        resembles a finding. One with a warning that no finding of the symptom has does not.
+        """Put a symptom's most promising suspect first. Returns its rank, of which the lowest is
+        next, and whether it resembles a finding. One with a warning that no finding of the symptom
+        has does not.
         """
         causes = [each for each in found if each.key == key or each.invariant == key[0] == "S1"]
         suspects = self._suspects[key]
@@ -226,14 +257,19 @@ class Search:
             suspects[:] = [each for each in suspects if not self._is_explained(each)]
 
     def _refuse(self, error: str, count: int, case: Case) -> None:
-        """Replace the cases of a deployment that does not start. It is a finding if it used to start."""
+        """Replace the cases of a deployment that does not start. It is a finding if it used to
+        start.
+        """
         refused, reason = self.report.refused, error.partition("does not start: ")[2] or error
         refused[reason] = refused.get(reason, 0) + 1
         name = digest(self._driver.title, case)
         if not self._known or name not in self._known.cases:
             self._cases_left += count * (sum(refused.values()) < REFUSALS_MAX + self.report.cases)
         elif "S10" not in self._known.cases[name] and not reason.startswith(gaps.LACKS):
-            self._outcomes[name], run = ["S10"], stopped(case, f"the deployment no longer starts: {reason}")
+            self._outcomes[name], run = (
+                ["S10"],
+                stopped(case, f"the deployment no longer starts: {reason}"),
+            )
             (cause,) = causes_of(case, run).values()
             if not any(cause.is_same(each) for each in self._main):
                 self._add(Suspect(cause, case, run), is_shrunk=False).held_before = True
@@ -243,7 +279,8 @@ class Search:
             self.report.branches, self.report.functions = coverage.branches, coverage.functions
             self.report.never_ran = coverage.never_ran()
         seen, recorded = [finding.seen for finding in self.report.findings], None
-        if self._known and issubclass(self._driver, EngineCluster):  # real processes do not repeat exactly
+        # real processes do not repeat exactly
+        if self._known and issubclass(self._driver, EngineCluster):
             name = digest(self._driver.title, case)
             self._outcomes[name] = sorted({each.invariant for each in run.violations})
             recorded = self._known.cases.get(name)
@@ -258,7 +295,9 @@ class Search:
             finding.seen = min(finding.seen, before + 1)
 
     def _is_explained(self, suspect: Suspect) -> bool:
-        """Count a violation for the known cause or the finding that explains it. Returns whether there is one."""
+        """Count a violation for the known cause or the finding that explains it. Returns whether
+        there is one.
+        """
         if self._known and (entry := self._known.entry_for(suspect.cause, suspect.run)):
             self.report.known += 1
             self.report.matched[describe_entry(entry)] += 1
@@ -275,20 +314,39 @@ class Search:
         finding.is_shrunk, finding.is_repeatable = is_shrunk, is_repeatable
         finding.found_s, finding.found_cpu_s = report.elapsed_s, report.cpu_s
         own = next(each for each in finding.causes if each.key == suspect.cause.key)
-        # A symptom that needs an earlier violation belongs to that one's finding, if its place in the code is known.
+        # A symptom that needs an earlier violation belongs to that one's finding, if its place in
+        # the code is known.
         roots = [each for each in finding.causes if not each.follows]
-        roots = roots if is_shrunk and all(each.code or each.names_its_place for each in roots) else []
+        roots = (
+            roots if is_shrunk and all(each.code or each.names_its_place for each in roots) else []
+        )
         for first, main in zip(report.findings, self._main, strict=True) if is_repeatable else ():
-            # A case is minimal only for its main symptom. Another one that also shows with less has its own cause.
-            causes = [each for each in first.causes if each.key == main.key or not {*own.needs} < {*each.needs}]
-            is_after_preemption = main.is_same(own) and first.follows_preemption and finding.follows_preemption
+            # A case is minimal only for its main symptom. Another one that also shows with less has
+            # its own cause.
+            causes = [
+                each
+                for each in first.causes
+                if each.key == main.key or not {*own.needs} < {*each.needs}
+            ]
+            is_after_preemption = (
+                main.is_same(own) and first.follows_preemption and finding.follows_preemption
+            )
             if is_after_preemption or any(each.is_akin(own, is_shrunk) for each in causes):
                 first.variants.append(finding)
                 first.causes += (own,)
                 return finding
-            is_worse = SEVERITY.get(own.invariant) == max(SEVERITY.values()) and own.invariant not in first.broken
-            shares = any(one.shares_trigger(other) for one in first.causes for other in finding.causes)
-            is_effect = own.follows and bool(roots) and all(any(map(each.is_same, first.causes)) for each in roots)
+            is_worse = (
+                SEVERITY.get(own.invariant) == max(SEVERITY.values())
+                and own.invariant not in first.broken
+            )
+            shares = any(
+                one.shares_trigger(other) for one in first.causes for other in finding.causes
+            )
+            is_effect = (
+                own.follows
+                and bool(roots)
+                and all(any(map(each.is_same, first.causes)) for each in roots)
+            )
             if is_effect or (shares and not is_worse):
                 first.variants.append(finding)
                 first.causes += finding.causes
@@ -299,19 +357,28 @@ class Search:
         return finding
 
     def _finish(self) -> None:
-        """Report one case of each symptom that no finding has. Raises BadInput if nothing has been tested."""
+        """Report one case of each symptom that no finding has. Raises BadInput if nothing has been
+        tested.
+        """
         report = self.report
         report.outcomes, report.unexamined = self._outcomes, report.unexamined + len(self._worsened)
         for key in sorted(self._suspects, key=lambda key: -SEVERITY.get(key[0], 1)):
             suspects = sorted(self._suspects[key], key=_size)
-            if suspects and not any(cause.key == key for finding in report.findings for cause in finding.causes):
+            if suspects and not any(
+                cause.key == key for finding in report.findings for cause in finding.causes
+            ):
                 self._add(suspects.pop(0), is_shrunk=False)
             report.unexamined += len(suspects)
         if not report.cases and report.refused:
-            raise BadInput(f"no case ran, because no deployment started: {next(iter(report.refused))}")
+            raise BadInput(
+                f"no case ran, because no deployment started: {next(iter(report.refused))}"
+            )
         if not report.cases:
             raise BadInput(
-                f"no case ran: importing and starting the backend took {report.elapsed_s:.0f} s; raise the budget"
+                f"no case ran: importing and starting the backend took {report.elapsed_s:.0f} s; "
+                "raise the budget"
             )
         if not report.loaded and not report.findings:
-            raise BadInput(f"no KV was transferred in any of {report.cases} cases; search for longer")
+            raise BadInput(
+                f"no KV was transferred in any of {report.cases} cases; search for longer"
+            )

@@ -1,4 +1,6 @@
-"""One process of a search. It runs batches of generated cases, and shrinks the cases that the search sends back."""
+"""One process of a search. It runs batches of generated cases, and shrinks the cases that the
+search sends back.
+"""
 
 from __future__ import annotations
 
@@ -38,15 +40,19 @@ class Suspect(NamedTuple):
     run: Run
 
     def repeats(self, found: Iterable[Cause], known: Known | None) -> bool:
-        """Whether it adds nothing to these causes. Without known findings, another way to a mistake is of interest."""
+        """Whether it adds nothing to these causes. Without known findings, another way to a mistake
+        is of interest.
+        """
         return any(
-            each.matches(self.cause) and each.is_listed if known else each.explains(self.cause) for each in found
+            each.matches(self.cause) and each.is_listed if known else each.explains(self.cause)
+            for each in found
         )
 
 
 class Answer(NamedTuple):
-    """what: "ran" or "warmed" with a case and its run; "refused" with the reason, the number of cases and the
-    first of them; "shrunk", "unshrunk", "unrepeatable" or "worsened" with a suspect; or "idle".
+    """what: "ran" or "warmed" with a case and its run; "refused" with the reason, the number of
+    cases and the first of them; "shrunk", "unshrunk", "unrepeatable" or "worsened" with a suspect;
+    or "idle".
     runs, cpu_s: what this worker has used so far.
     """
 
@@ -67,7 +73,9 @@ class Worker:
         self._driver, self._end_t, self._runs = driver, end_t, 0
 
     def serve(self, tasks: Iterable[Any]) -> Iterator[Answer]:
-        """A task is a list of cases; a suspect with the causes that need no more shrinking; or one to confirm."""
+        """A task is a list of cases; a suspect with the causes that need no more shrinking; or one
+        to confirm.
+        """
         namespace.enter()  # cases use fixed ports
         self._runner = Runner(self._driver, cases=self._cases)
         for checked in (*self._runner.warmed, self._check_plain_request()):
@@ -88,24 +96,33 @@ class Worker:
         return self._runner.play(case, is_traced=False, end_t=end_t)
 
     def _check_plain_request(self) -> tuple[Case, Run]:
-        """A backend that cannot transfer one request is not set up correctly, and its search would mean nothing."""
+        """A backend that cannot transfer one request is not set up correctly, and its search would
+        mean nothing.
+        """
         steps = (Request(tokens=40),) * issubclass(self._driver, EngineCluster)
         run = self._play(case := replace(plain(self._driver), steps=steps))
-        has_served = run.evidence.missed or any(isinstance(event, WritePosted) for event in run.events)
+        has_served = run.evidence.missed or any(
+            isinstance(event, WritePosted) for event in run.events
+        )
         if has_served:  # so its violation is a finding
             return case, run
         for violated in run.violations:
             if violated.invariant in ("L8", "L4", "S10"):
-                raise BadInput(f"a request fails without any fault: {violated.node}: {violated.text}")
+                raise BadInput(
+                    f"a request fails without any fault: {violated.node}: {violated.text}"
+                )
         if not run.has_loaded and not self._driver.is_cache:
             raise BadInput(
-                "no KV was transferred: decode computed a plain request's prompt itself; read its output with --log "
-                "FILE. A cache, or a connector with a proxy of its own, must be declared: see docs/fuzz-own.md"
+                "no KV was transferred: decode computed a plain request's prompt itself; read its "
+                "output with --log FILE. A cache, or a connector with a proxy of its own, "
+                "must be declared: see docs/fuzz-own.md"
             )
         return case, run
 
     def _explore(self, cases: list[Case]) -> Iterator[Answer]:
-        """A deployment that the tested code refuses is left out. In a late start, that would look like a crash."""
+        """A deployment that the tested code refuses is left out. In a late start, that would look
+        like a crash.
+        """
         batch = Batch(sorted(cases, key=lambda case: bool(late_starts(case))))
         for done, case in enumerate(batch):
             try:
@@ -117,8 +134,12 @@ class Worker:
                 return
 
     def _confirm(self, suspect: Suspect) -> Iterator[Answer]:
-        """A harmless edit can move a known race into another case. A regression shows in other interleavings too."""
-        others = (replace(suspect.case, interleaving=suspect.case.interleaving + by) for by in (1, 2))
+        """A harmless edit can move a known race into another case. A regression shows in other
+        interleavings too.
+        """
+        others = (
+            replace(suspect.case, interleaving=suspect.case.interleaving + by) for by in (1, 2)
+        )
         if all(suspect.cause.key in causes_of(each, self._play(each)) for each in others):
             yield self._answer("worsened", suspect)
 
@@ -145,9 +166,13 @@ class Worker:
 
         def fails(candidate: Case) -> bool:
             is_over = (
-                is_late() or suspect.repeats(found, known) or (known and known.entry_for(suspect.cause, suspect.run))
+                is_late()
+                or suspect.repeats(found, known)
+                or (known and known.entry_for(suspect.cause, suspect.run))
             )
-            return not is_over and shows(candidate, violated.t + LATER_S if violated.t else math.inf)
+            return not is_over and shows(
+                candidate, violated.t + LATER_S if violated.t else math.inf
+            )
 
         smallest = shrink(first.case, fails, violated.pair[0] if violated.pair else None)
         outcome = "unshrunk" if is_late() else "shrunk"

@@ -1,4 +1,5 @@
-"""``torch.distributed`` between virtual processes. As with Gloo, a send is complete when its receive has been posted.
+"""``torch.distributed`` between virtual processes. As with Gloo, a send is complete when its
+receive has been posted.
 
 Ranks that enter different collectives violate S7, and the case ends there.
 """
@@ -71,15 +72,25 @@ class Group:
     def rank(self) -> int:
         return self.ranks.index(Own.rank) if Own.rank in self.ranks else -1
 
-    def enter(self, kind: str, shape: Iterable[int] = (), value: Any = None) -> tuple[dict[int, Any], Work]:
-        """Enter the next collective. Returns the values by rank, which are all there when the work is complete."""
-        world, key, own = Own.world, (self.group_name, self._entered), (current().name, kind, tuple(shape))
+    def enter(
+        self, kind: str, shape: Iterable[int] = (), value: Any = None
+    ) -> tuple[dict[int, Any], Work]:
+        """Enter the next collective. Returns the values by rank, which are all there when the work
+        is complete.
+        """
+        world, key, own = (
+            Own.world,
+            (self.group_name, self._entered),
+            (current().name, kind, tuple(shape)),
+        )
         self._entered += 1
         first, values, work = world.meetings.setdefault(key, (own, {}, Work()))
         if first[1:] != own[1:]:
             for node, *entry in (first, own):
                 group = f"{trace.engine_of(node)}/{self.group_name}"
-                world.cluster.emit(trace.CollectiveEntered, node, group, key[1], *entry, self.size())
+                world.cluster.emit(
+                    trace.CollectiveEntered, node, group, key[1], *entry, self.size()
+                )
             world.cluster.is_broken = True
             return values, work
         values[Own.rank] = value
@@ -97,7 +108,9 @@ def _exchange(given: Group | None, kind: str, value: Any = None) -> list[Any]:
     """The tensors or bytes of all ranks of a group."""
     if (group := _group(given)).size() == 1:
         return [value]
-    values, work = group.enter(kind, *((value.shape, value.clone()) if torch.is_tensor(value) else ((), value)))
+    values, work = group.enter(
+        kind, *((value.shape, value.clone()) if torch.is_tensor(value) else ((), value))
+    )
     work.wait()
     return [values[rank] for rank in group.ranks]
 
@@ -116,7 +129,9 @@ def _match(is_send: bool, tensor: Any, peer: int, group: Group | None, tag: int)
 
 
 class Api:
-    """The functions of ``torch.distributed`` that SGLang's schedulers call, with torch's names and parameters."""
+    """The functions of ``torch.distributed`` that SGLang's schedulers call, with torch's names and
+    parameters.
+    """
 
     def init_process_group(self, *_: Any, world_size: int, rank: int, **more: Any) -> None:
         Own.rank = rank
@@ -149,7 +164,9 @@ class Api:
 
     monitored_barrier = barrier
 
-    def all_reduce(self, tensor: Any, op: Any = distributed.ReduceOp.SUM, group: Any = None, **_: Any) -> Work:
+    def all_reduce(
+        self, tensor: Any, op: Any = distributed.ReduceOp.SUM, group: Any = None, **_: Any
+    ) -> Work:
         if len(values := _exchange(group, "all_reduce", tensor)) > 1:
             tensor.copy_(functools.reduce(REDUCTIONS[op.name], values))
         return Work(True)
@@ -165,13 +182,21 @@ class Api:
             target.copy_(value)
         return Work(True)
 
-    def gather(self, tensor: Any, gather_list: Any = None, dst: int = 0, group: Any = None, **_: Any) -> Work:
-        for target, value in zip(gather_list or (), _exchange(group, "gather", tensor), strict=False):
+    def gather(
+        self, tensor: Any, gather_list: Any = None, dst: int = 0, group: Any = None, **_: Any
+    ) -> Work:
+        for target, value in zip(
+            gather_list or (), _exchange(group, "gather", tensor), strict=False
+        ):
             target.copy_(value)
         return Work(True)
 
-    def all_gather_into_tensor(self, output_tensor: Any, input_tensor: Any, group: Any = None, **_: Any) -> Work:
-        output_tensor.copy_(torch.stack(_exchange(group, "all_gather", input_tensor)).view(output_tensor.shape))
+    def all_gather_into_tensor(
+        self, output_tensor: Any, input_tensor: Any, group: Any = None, **_: Any
+    ) -> Work:
+        output_tensor.copy_(
+            torch.stack(_exchange(group, "all_gather", input_tensor)).view(output_tensor.shape)
+        )
         return Work(True)
 
     all_gather_single = all_gather_into_tensor
@@ -179,19 +204,41 @@ class Api:
     def all_gather_object(self, object_list: list[Any], obj: Any, group: Any = None) -> None:
         object_list[:] = map(pickle.loads, _exchange(group, "all_gather_object", pickle.dumps(obj)))
 
-    def broadcast_object_list(self, object_list: list[Any], src: int = 0, group: Any = None, **_: Any) -> None:
+    def broadcast_object_list(
+        self, object_list: list[Any], src: int = 0, group: Any = None, **_: Any
+    ) -> None:
         values = _exchange(group, "broadcast_object_list", pickle.dumps(object_list))
         if src != Own.rank:
             object_list[:] = pickle.loads(values[_group(group).ranks.index(src)])
 
-    def gather_object(self, obj: Any, object_gather_list: Any = None, dst: int = 0, group: Any = None) -> None:
+    def gather_object(
+        self, obj: Any, object_gather_list: Any = None, dst: int = 0, group: Any = None
+    ) -> None:
         self.all_gather_object(object_gather_list or [], obj, group)
 
-    def isend(self, tensor: Any, dst: int = 0, group: Any = None, tag: int = 0, group_dst: int | None = None) -> Work:
-        return _match(True, tensor, dst if group_dst is None else _group(group).ranks[group_dst], group, tag)
+    def isend(
+        self,
+        tensor: Any,
+        dst: int = 0,
+        group: Any = None,
+        tag: int = 0,
+        group_dst: int | None = None,
+    ) -> Work:
+        return _match(
+            True, tensor, dst if group_dst is None else _group(group).ranks[group_dst], group, tag
+        )
 
-    def irecv(self, tensor: Any, src: int = 0, group: Any = None, tag: int = 0, group_src: int | None = None) -> Work:
-        return _match(False, tensor, src if group_src is None else _group(group).ranks[group_src], group, tag)
+    def irecv(
+        self,
+        tensor: Any,
+        src: int = 0,
+        group: Any = None,
+        tag: int = 0,
+        group_src: int | None = None,
+    ) -> Work:
+        return _match(
+            False, tensor, src if group_src is None else _group(group).ranks[group_src], group, tag
+        )
 
     def send(self, *arguments: Any, **more: Any) -> None:
         self.isend(*arguments, **more).wait()
@@ -199,7 +246,9 @@ class Api:
     def recv(self, *arguments: Any, **more: Any) -> None:
         self.irecv(*arguments, **more).wait()
 
-    def P2POp(self, op: Callable[..., Work], tensor: Any, peer: int, group: Any = None, tag: int = 0) -> Any:  # noqa: N802
+    def P2POp(
+        self, op: Callable[..., Work], tensor: Any, peer: int, group: Any = None, tag: int = 0
+    ) -> Any:  # noqa: N802
         return SimpleNamespace(tensor=tensor, post=functools.partial(op, tensor, peer, group, tag))
 
     def batch_isend_irecv(self, operations: list[Any]) -> list[Work]:

@@ -1,4 +1,5 @@
-"""Records SGLang's calls of a backend's senders and receivers, and checks them against ``base/conn.py``.
+"""Records SGLang's calls of a backend's senders and receivers, and checks them against
+``base/conn.py``.
 
 The order of the polls is checked by the invariants, through ``checks.polls``.
 """
@@ -15,7 +16,16 @@ from kvpoll.testing.fuzzing.checks import sources
 from kvpoll.testing.fuzzing.checks.calls import STORE, Calls, brief, signature
 from kvpoll.testing.fuzzing.playing.cluster import Job
 
-METHODS: Final = ("__init__", "init", "send", "send_metadata", "poll", "failure_exception", "abort", "clear")
+METHODS: Final = (
+    "__init__",
+    "init",
+    "send",
+    "send_metadata",
+    "poll",
+    "failure_exception",
+    "abort",
+    "clear",
+)
 
 
 class Contract:
@@ -25,12 +35,23 @@ class Contract:
         self._calls = calls
         self._polled: dict[Job | None, object] = {}
 
-    def call(self, job: Job | None, name: str, method: Callable[..., Any], own: Any, /, *rest: Any, **more: Any) -> Any:
+    def call(
+        self,
+        job: Job | None,
+        name: str,
+        method: Callable[..., Any],
+        own: Any,
+        /,
+        *rest: Any,
+        **more: Any,
+    ) -> Any:
         """Call a method of the sender or receiver ``own``, which works for ``job``."""
         at, name = self._calls.now(), f"{type(own).__name__}.{name}"
 
         def record(outcome: str) -> None:
-            self._calls.add(at, job, signature(name, rest, more), outcome, sources.definition(method))
+            self._calls.add(
+                at, job, signature(name, rest, more), outcome, sources.definition(method)
+            )
 
         try:
             result = method(own, *rest, **more)
@@ -53,6 +74,14 @@ class Contract:
         return result
 
     def stored(self, job: Job | None, poll: int) -> None:
-        """The backend writes to its table of statuses. The caller of ``update_status`` counts as the writer."""
-        frames = (each for each in traceback.walk_stack(sys._getframe()) if each[0].f_code.co_name != "update_status")
-        self._calls.add(self._calls.now(), job, STORE, NAMES[poll], sources.in_connector(frames), True)
+        """The backend writes to its table of statuses. The caller of ``update_status`` counts as
+        the writer.
+        """
+        frames = (
+            each
+            for each in traceback.walk_stack(sys._getframe())
+            if each[0].f_code.co_name != "update_status"
+        )
+        self._calls.add(
+            self._calls.now(), job, STORE, NAMES[poll], sources.in_connector(frames), True
+        )

@@ -1,4 +1,6 @@
-"""The driver for SGLang's schedulers over a backend: their real event loops, queues, allocators and prefix caches."""
+"""The driver for SGLang's schedulers over a backend: their real event loops, queues, allocators and
+prefix caches.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +24,9 @@ from kvpoll.testing.fuzzing.sglang.promises import promises_of
 from kvpoll.testing.sglang_backends import BUILT_IN, LAUNCHED, title_of
 
 TIMEOUT_TURNS: Final = 6
-"""Each rank has its own timeout for a request. The clock stops just after each for so many iterations."""
+"""Each rank has its own timeout for a request. The clock stops just after each for so many
+iterations.
+"""
 
 QUIET_S: Final = 12.0
 """After so long without an event, the schedulers only wait for timeouts."""
@@ -40,7 +44,11 @@ SCHEDULER: Final = (
 def sglang_over(suite: BackendConformance) -> type[EngineCluster]:
     """The driver for SGLang's schedulers over the backend of a suite."""
     backend = next((name for name, kind in BUILT_IN.items() if isinstance(suite, kind)), "mooncake")
-    return type("Driver", (SchedulerCluster,), {"suite": suite, "backend": backend, "libraries": suite.libraries})
+    return type(
+        "Driver",
+        (SchedulerCluster,),
+        {"suite": suite, "backend": backend, "libraries": suite.libraries},
+    )
 
 
 def _part(name: str) -> Any:
@@ -51,7 +59,8 @@ def _part(name: str) -> Any:
 class SchedulerCluster(EngineCluster):
     """The engines of one case. backend: their ``--disaggregation-transfer-backend``.
 
-    worlds: the process groups of each engine, by its first rank. reopened: the rooms of retracted requests.
+    worlds: the process groups of each engine, by its first rank. reopened: the rooms of retracted
+    requests.
     """
 
     invariants = (*EngineCluster.invariants, "S3", "S4", "S6", "S7", "S12", "L2", "L6")
@@ -60,7 +69,11 @@ class SchedulerCluster(EngineCluster):
     fields, implied = options.FIELDS, options.IMPLIED
     warm_up = (
         *EngineCluster.warm_up,
-        Case(Topology(Engine(tp=2, dp=2)), (Request(),), setup=Setup(options=("mamba", "async_scheduling"))),
+        Case(
+            Topology(Engine(tp=2, dp=2)),
+            (Request(),),
+            setup=Setup(options=("mamba", "async_scheduling")),
+        ),
         Case(Topology(Engine(pp=2)), (Request(),), setup=Setup(options=("mla",))),
         Case(steps=(Request(),), setup=Setup(options=("window", "prefix_cache"))),
     )
@@ -72,10 +85,13 @@ class SchedulerCluster(EngineCluster):
         if cls.title:
             return
         _part("rank").install(cls.suite)
-        lacking = {name for name, feature in options.FEATURES.items() if not _part("launch").has(feature)}
+        lacking = {
+            name for name, feature in options.FEATURES.items() if not _part("launch").has(feature)
+        }
         lacking |= set() if cls.backend == "mooncake" else {"aux_over_tcp", "late_allocation"}
         groups = (
-            tuple(each for each in group if lacking.isdisjoint((each, *each.split("+")))) for group in options.GROUPS
+            tuple(each for each in group if lacking.isdisjoint((each, *each.split("+"))))
+            for group in options.GROUPS
         )
         cls.options = tuple(filter(None, groups))
         if cls.backend == "kvpoll":
@@ -95,7 +111,11 @@ class SchedulerCluster(EngineCluster):
     @classmethod
     def accepts_setup(cls, topology: Topology, setup: Setup) -> bool:
         is_described = architecture.agrees(cls.given, setup.options, cls.options)
-        return is_described and options.fit(topology, setup) and cls.suite.accepts(topology, frozenset(setup.options))
+        return (
+            is_described
+            and options.fit(topology, setup)
+            and cls.suite.accepts(topology, frozenset(setup.options))
+        )
 
     @classmethod
     def check(cls, given: Given) -> None:
@@ -154,7 +174,13 @@ class SchedulerCluster(EngineCluster):
         first, *rest = [each for each in frames if not each.endswith(b"MsgGuard")] or [b""]
         if first.isdigit():
             return "Status" if rest and rest[0].isdigit() else "Destination"
-        return "Register" if first == b"None" else first.decode() if first.isascii() and first.isupper() else None
+        return (
+            "Register"
+            if first == b"None"
+            else first.decode()
+            if first.isascii() and first.isupper()
+            else None
+        )
 
     def job_of(self, rid: str) -> Job:
         """The job with this request id of SGLang."""
@@ -186,19 +212,27 @@ class SchedulerCluster(EngineCluster):
 
     def turn(self) -> None:
         kernel = self.kernel
-        for name in list(self._ranks) * TIMEOUT_TURNS * any(t <= kernel.clock.now for t in self.stops):
+        for name in (
+            list(self._ranks) * TIMEOUT_TURNS * any(t <= kernel.clock.now for t in self.stops)
+        ):
             if name in self._waiting and not kernel[name].is_paused and self._waiting[name][0]():
                 self._waiting.pop(name)[1].notify()
                 kernel.settle()
         now = kernel.clock.now
         super().turn()
         self._check_support()
-        due = (t for name, each in self._ranks.items() if "/" in name for t in each.timeouts.values())
+        due = (
+            t for name, each in self._ranks.items() if "/" in name for t in each.timeouts.values()
+        )
         self.stops = [round(t + JUST_AFTER_S, 6) for t in due if t > now]
-        self.is_only_polling = now > self.events[-1].t + QUIET_S or all(each.is_idle for each in self._ranks.values())
+        self.is_only_polling = now > self.events[-1].t + QUIET_S or all(
+            each.is_idle for each in self._ranks.values()
+        )
 
     def _check_support(self) -> None:
-        """Raises BadInput if the backend has refused the deployment, which SGLang's do only at the first transfer."""
+        """Raises BadInput if the backend has refused the deployment, which SGLang's do only at the
+        first transfer.
+        """
         errors = [error for process in self.kernel.values() for _, error in process.errors]
         for text in (*errors, *(cause for _, _, cause in self.ended if cause)):
             if refusal := UNSUPPORTED.search(text):

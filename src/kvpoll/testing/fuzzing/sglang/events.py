@@ -1,4 +1,6 @@
-"""SGLang's device events, on the stand-in device. It has one stream here, on which only the forward passes run."""
+"""SGLang's device events, on the stand-in device. It has one stream here, on which only the forward
+passes run.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +38,8 @@ class Event(device.Event):
 def lag_decode(scheduler: Any) -> None:
     """Make decode's passes last long enough for a transfer to overtake one.
 
-    Copies by torch are not queued, so the passes finish at once where a GPU would order such a copy after them.
+    Copies by torch are not queued, so the passes finish at once where a GPU would order such a copy
+    after them.
     """
     Event.wait_s = device.device().pass_s = DECODE_PASS_S
     allocator = scheduler.token_to_kv_pool_allocator

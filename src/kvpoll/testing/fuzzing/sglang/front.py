@@ -1,4 +1,6 @@
-"""Takes the place of an engine's tokenizer manager and DP controller, at the sockets of its schedulers."""
+"""Takes the place of an engine's tokenizer manager and DP controller, at the sockets of its
+schedulers.
+"""
 
 from __future__ import annotations
 
@@ -28,15 +30,20 @@ if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.sglang.driver import SchedulerCluster
 
 OUT_OF_MEMORY: Final = "Out of memory even after retracting"
-"""Decode reserves few tokens for an answer here, so that it retracts. It may then abort its last running request."""
+"""Decode reserves few tokens for an answer here, so that it retracts. It may then abort its last
+running request.
+"""
 
 
 class Front:
-    """It lives in the process of the engine's first rank. A request's id is its side and the number of its job."""
+    """It lives in the process of the engine's first rank. A request's id is its side and the number
+    of its job.
+    """
 
     def __init__(self, cluster: SchedulerCluster, node: Node) -> None:
         self._cluster, self._node, self._inputs = cluster, node, list[Any]()
-        self._clients: dict[str, Callable[[str | None], None]] = {}  # by id: takes the cause of a failure
+        # by id: takes the cause of a failure
+        self._clients: dict[str, Callable[[str | None], None]] = {}
         self._aborted: set[str] = set()
         self._context: Any = zmq.Context()
         self._outputs: Any = self._context.socket(zmq.PULL)
@@ -53,7 +60,9 @@ class Front:
         """Send a request. The side that is to reject it finds it too long."""
         side = self._node.side
         self._clients[self._rid(job)] = lambda cause: self._cluster.ended.append((side, job, cause))
-        prompt = tags.prompt(job) + [0] * options.CONTEXT_TOKENS * (job.request.route == f"{side}_rejects")
+        prompt = tags.prompt(job) + [0] * options.CONTEXT_TOKENS * (
+            job.request.route == f"{side}_rejects"
+        )
         self._generate(job, self._rid(job), prompt, job.request.answer, job.dp(side))
 
     def abort(self, job: Job) -> None:
@@ -63,7 +72,9 @@ class Front:
             self._abort(self._rid(job))
 
     def command(self, kind: str, begins: bool) -> None:
-        """Flush the cache, or pause and continue. New requests wait here while the engine is paused."""
+        """Flush the cache, or pause and continue. New requests wait here while the engine is
+        paused.
+        """
         if kind == "flush":
             if begins:
                 self._send(io_struct.FlushCacheReqInput())
@@ -72,7 +83,9 @@ class Front:
             self._send(io_struct.PauseGenerationReqInput(mode="retract"))
         elif (held := self._held) is not None:
             self._held = None
-            self._send(host.call_with(io_struct.ContinueGenerationReqInput, torch_empty_cache=False))
+            self._send(
+                host.call_with(io_struct.ContinueGenerationReqInput, torch_empty_cache=False)
+            )
             for send in held:
                 send()
 
@@ -89,9 +102,13 @@ class Front:
         getattr(io_struct, "sock_send", zmq.Socket.send_pyobj)(self._inputs[dp], message)
         self._cluster.stir(self._node)
 
-    def _generate(self, job: Job, rid: str, prompt: list[int], count: int, dp: int, **more: Any) -> None:
+    def _generate(
+        self, job: Job, rid: str, prompt: list[int], count: int, dp: int, **more: Any
+    ) -> None:
         kind = io_struct.TokenizedGenerateReqInput
-        body = {"return_logprob": "logprobs" in self._cluster.case.setup.options and job.number % 2 == 0}
+        body = {
+            "return_logprob": "logprobs" in self._cluster.case.setup.options and job.number % 2 == 0
+        }
         body |= self._cluster.body(job)
         is_array = "array" in str(host.parameters_of(kind)["input_ids"].annotation)
         request = host.call_with(
@@ -115,7 +132,9 @@ class Front:
             if isinstance(output, io_struct.AbortReq):
                 self._answer(output.rid, output.finished_reason or {"type": "abort"}, ())
             elif isinstance(output, io_struct.BatchTokenIDOutput) and output.rids:
-                tokens = getattr(io_struct, "row_output_ids", lambda output, row: output.output_ids[row])
+                tokens = getattr(
+                    io_struct, "row_output_ids", lambda output, row: output.output_ids[row]
+                )
                 for row, rid in enumerate(output.rids):
                     self._answer(rid, output.finished_reasons[row], tokens(output, row))
 
@@ -124,7 +143,9 @@ class Front:
             if self._node.side == "decode" and not (reason and cause_of(reason)):
                 self._cluster.memory.check_output(self._cluster.job_of(rid), tokens)
             if reason and str(cause_of(reason)).startswith(OUT_OF_MEMORY):
-                self._cluster.emit(trace.GivenUp, self._node.name, self._cluster.job_of(rid).pair, "out_of_memory")
+                self._cluster.emit(
+                    trace.GivenUp, self._node.name, self._cluster.job_of(rid).pair, "out_of_memory"
+                )
             if reason:
                 self._clients.pop(rid)(cause_of(reason))
 
@@ -152,7 +173,11 @@ class Front:
                 return
             job, named = self._cluster.job_of(rid), body.get("disagg_prefill_dp_rank")
             dp = job.room % len(self._inputs) if dp is None else dp
-            keys = {name: body[name] for name in ("cache_salt", "extra_key", "priority") if body.get(name) is not None}
+            keys = {
+                name: body[name]
+                for name in ("cache_salt", "extra_key", "priority")
+                if body.get(name) is not None
+            }
             self._generate(job, rid, body["input_ids"], 1, dp, disagg_prefill_dp_rank=named, **keys)
             file.read()
             if self._clients.get(rid) is respond:  # the client has left
@@ -160,6 +185,10 @@ class Front:
 
 
 def cause_of(reason: dict[str, Any]) -> str | None:
-    """Why a request with this ``finish_reason`` has failed, if it has. SGLang's text before the backend's is cut."""
+    """Why a request with this ``finish_reason`` has failed, if it has. SGLang's text before the
+    backend's is cut.
+    """
     text = str(reason.get("message") or "aborted").rpartition("with exception ")[2]
-    return re.sub(r"^KVTransferError\(.*?\): ", "", text)[:200] if reason["type"] == "abort" else None
+    return (
+        re.sub(r"^KVTransferError\(.*?\): ", "", text)[:200] if reason["type"] == "abort" else None
+    )

@@ -1,6 +1,8 @@
-"""Runs SGLang's HiCache on the stand-in device. Only its copy kernels and its pinned memory are replaced.
+"""Runs SGLang's HiCache on the stand-in device. Only its copy kernels and its pinned memory are
+replaced.
 
-The tags travel through SGLang's own host pools, so a wrong host slot shows in the pass that reads it back.
+The tags travel through SGLang's own host pools, so a wrong host slot shows in the pass that reads
+it back.
 """
 
 from __future__ import annotations
@@ -31,10 +33,18 @@ class Kernels:
             self._copy(source, src_indices.clone(), target, dst_indices.clone())
 
     def transfer_kv_per_layer_direct_pf_lf(
-        self, src_ptrs: Any, dst_ptrs: Any, src_indices: Any, dst_indices: Any, layer_id: int, page_size: int
+        self,
+        src_ptrs: Any,
+        dst_ptrs: Any,
+        src_indices: Any,
+        dst_indices: Any,
+        layer_id: int,
+        page_size: int,
     ) -> None:
         for source, target in zip(src_ptrs, dst_ptrs, strict=True):
-            self._copy(source, _paged(src_indices, layer_id, page_size), target, dst_indices.clone())
+            self._copy(
+                source, _paged(src_indices, layer_id, page_size), target, dst_indices.clone()
+            )
 
     def transfer_kv_all_layer_direct_lf_pf(
         self, src_ptrs: Any, dst_ptrs: Any, src_indices: Any, dst_indices: Any, page_size: int
@@ -42,7 +52,9 @@ class Kernels:
         """The sources are the keys of all layers, and then their values."""
         for number, source in enumerate(src_ptrs):
             part, layer = divmod(number, len(src_ptrs) // len(dst_ptrs))
-            self._copy(source, src_indices.clone(), dst_ptrs[part], _paged(dst_indices, layer, page_size))
+            self._copy(
+                source, src_indices.clone(), dst_ptrs[part], _paged(dst_indices, layer, page_size)
+            )
 
     def _copy(self, source: Any, read: Any, target: Any, written: Any) -> None:
         def copy() -> None:
@@ -63,7 +75,9 @@ def _allocate(dims: Any, dtype: Any, *_: Any, **more: Any) -> Any:
 def install() -> None:
     """Call this before a scheduler starts."""
     private.variable(Kernels, "lag")
-    kernels = {name: getattr(Kernels(), name) for name in vars(Kernels) if name.startswith("transfer")}
+    kernels = {
+        name: getattr(Kernels(), name) for name in vars(Kernels) if name.startswith("transfer")
+    }
     pools = (f"mem_cache.pool_host.{name}" for name in ("base", "common", "mha", "mla", "mamba"))
     for members in map(vars, host.modules("mem_cache.memory_pool_host", *pools)):
         members.update(kernels, HICACHE_HOST_MEMORY_RESERVE_BYTES=0)

@@ -1,6 +1,8 @@
-"""Fits SGLang into a virtual process on a CPU. No code of a scheduler, queue, allocator or backend is replaced.
+"""Fits SGLang into a virtual process on a CPU. No code of a scheduler, queue, allocator or backend
+is replaced.
 
-Importing this module imports SGLang. Releases are told apart by their features, not by their version numbers.
+Importing this module imports SGLang. Releases are told apart by their features, not by their
+version numbers.
 """
 
 from __future__ import annotations
@@ -74,10 +76,14 @@ def find(path: str) -> Any:
 
 
 def call_with(function: Callable[..., Any], **arguments: Any) -> Any:
-    """Call a function with those of the arguments that this release knows, and with None for other required ones."""
+    """Call a function with those of the arguments that this release knows, and with None for other
+    required ones.
+    """
     parameters = parameters_of(function)
     required = {name: None for name, each in parameters.items() if each.default is each.empty}
-    return function(**required | {name: value for name, value in arguments.items() if name in parameters})
+    return function(
+        **required | {name: value for name, value in arguments.items() if name in parameters}
+    )
 
 
 @functools.cache
@@ -98,9 +104,16 @@ def install(model: type) -> None:
     cpu_kernels.ignore_pinning()
     torch.set_num_threads(1)  # a fork would wait for the threads of OpenMP
     torch.set_grad_enabled(False)  # all virtual threads share this setting
-    vars(torch.cuda).update(current_stream=torch.cpu.current_stream, synchronize=torch.cpu.synchronize)
-    replaced = {path: lambda *_, value=value, **more: value for path, value in CONSTANTS.items()} | {
-        "model_loader.utils:get_model_architecture": lambda config: (model, config.hf_config.architectures[0]),
+    vars(torch.cuda).update(
+        current_stream=torch.cpu.current_stream, synchronize=torch.cpu.synchronize
+    )
+    replaced = {
+        path: lambda *_, value=value, **more: value for path, value in CONSTANTS.items()
+    } | {
+        "model_loader.utils:get_model_architecture": lambda config: (
+            model,
+            config.hf_config.architectures[0],
+        ),
         "layers.attention.attention_registry:attn_backend_wrapper": lambda runner, backend: backend,
         "configs.update_config:adjust_config_with_unaligned_cpu_tp": lambda config, *_: config,
     }
@@ -113,7 +126,8 @@ def install(model: type) -> None:
     # Mooncake would copy page numbers through pinned memory, which only a machine with a GPU has.
     find("disaggregation.mooncake.conn:MooncakeKVSender").supports_host_tensor_indices = False
     for module in modules("distributed.bootstrap", "model_executor.model_runner"):
-        vars(module).update(_is_cpu_amx_available=False, _is_cpu_arm64=False)  # they would bind threads to cores
+        # they would bind threads to cores
+        vars(module).update(_is_cpu_amx_available=False, _is_cpu_arm64=False)
     for context in modules("runtime_context"):
         _separate_context(context)
     for module in modules(*PRIVATE):
@@ -121,20 +135,27 @@ def install(model: type) -> None:
 
 
 def _skip_slow_work() -> None:
-    """Leave out or cache what takes much of a start or of an HTTP request, and has no effect on a case."""
+    """Leave out or cache what takes much of a start or of an HTTP request, and has no effect on a
+    case.
+    """
     around(gc, "collect", lambda collect, *given: 0 if running.task else collect(*given))
     vars(import_module("requests.sessions")).update(
         get_environ_proxies=lambda *_, **more: {}, get_netrc_auth=lambda _: None
     )
     fields = functools.cache(msgspec.structs.fields)
-    vars(msgspec.structs)["fields"] = lambda given: fields(given if isinstance(given, type) else type(given))
+    vars(msgspec.structs)["fields"] = lambda given: fields(
+        given if isinstance(given, type) else type(given)
+    )
 
 
 def _as_gpt_oss(original: Callable[..., Any], architectures: list[str], *rest: Any) -> Any:
-    if rest and hasattr(rest[0], "kinds"):  # the configuration of a Mamba model has its own layer_types
+    # the configuration of a Mamba model has its own layer_types
+    if rest and hasattr(rest[0], "kinds"):
         count = rest[0].num_hidden_layers
         rest = (SimpleNamespace(layer_types=rest[0].kinds[:count], num_hidden_layers=count),)
-    return original(["GptOssForCausalLM"] if options.WINDOWED in architectures else architectures, *rest)
+    return original(
+        ["GptOssForCausalLM"] if options.WINDOWED in architectures else architectures, *rest
+    )
 
 
 def _skip_models() -> None:
@@ -155,7 +176,9 @@ def _separate_context(context: Any) -> None:
 
 
 def adapt_kvpoll() -> None:
-    """Give each process its own hooks of kvpoll's backend. Surplus ranks hold copies of a KV head, as on a GPU."""
+    """Give each process its own hooks of kvpoll's backend. Surplus ranks hold copies of a KV head,
+    as on a GPU.
+    """
     own, installed = SimpleNamespace(hooks={}), set[str]()
     private.variable(own, "hooks")
 

@@ -1,4 +1,6 @@
-"""Starts one of SGLang's schedulers, or its bootstrap server, in the calling process, as SGLang's launcher does."""
+"""Starts one of SGLang's schedulers, or its bootstrap server, in the calling process, as SGLang's
+launcher does.
+"""
 
 from __future__ import annotations
 
@@ -50,20 +52,31 @@ def install(suite: BackendConformance, classes: BackendClasses) -> None:
 
     def kv_class(original: Callable[..., Any], backend: Any, part: Any) -> Any:
         found = original(backend, part)
-        return found if backend.value == "fake" else getattr(classes._replace(manager=make_manager), part.value, found)
+        return (
+            found
+            if backend.value == "fake"
+            else getattr(classes._replace(manager=make_manager), part.value, found)
+        )
 
     host.around(classes.manager, "__init__", construct)
-    for module in host.modules("disaggregation.prefill", "disaggregation.decode", "managers.disagg_service"):
+    for module in host.modules(
+        "disaggregation.prefill", "disaggregation.decode", "managers.disagg_service"
+    ):
         host.around(module, "get_kv_class", kv_class)
     host.around(scheduler.Scheduler, "run_event_loop", _leave)
-    scheduler.psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)  # the parent is the fuzzer
+    # the parent is the fuzzer
+    scheduler.psutil.Process.parent = lambda _: SimpleNamespace(send_signal=_raise_again)
 
 
 def has(feature: options.Feature) -> bool:
     """Whether this release has the flags, the variable and the module of an option."""
     flags = filter(None, (feature.prefill, feature.decode))
     has_module = not feature.module or any(host.modules(feature.module))
-    return has_module and all(map(_has_flag, flags)) and (not feature.variable or hasattr(envs, feature.variable))
+    return (
+        has_module
+        and all(map(_has_flag, flags))
+        and (not feature.variable or hasattr(envs, feature.variable))
+    )
 
 
 @functools.cache
@@ -72,7 +85,8 @@ def check(words: tuple[str, ...]) -> None:
     parse_flags(PARSER, words, options.REFUSED, ["--model-path=tags"])
     if options.HICACHE in words and not has(options.FEATURES["hicache"]):
         raise BadInput(
-            f"the fuzzer cannot run this release's HiCache; leave out {options.HICACHE}, or use SGLang 0.5.23"
+            f"the fuzzer cannot run this release's HiCache; leave out {options.HICACHE}, "
+            "or use SGLang 0.5.23"
         )
 
 
@@ -91,13 +105,18 @@ def start_server(case: Case, node: Node, backend: str) -> Any:
 
 def start_scheduler(case: Case, node: Node, backend: str) -> tuple[Any, Callable[[], None]]:
     """Returns a new scheduler and its event loop. Raises what SGLang raises."""
-    engine, names = case.topology.engine(node.side), [each.name for each in dataclasses.fields(server_args.PortArgs)]
+    engine, names = (
+        case.topology.engine(node.side),
+        [each.name for each in dataclasses.fields(server_args.PortArgs)],
+    )
     channels = {name: address(node, name) for name in names if name.endswith("ipc_name")}
     try:
         host.call_with(
             scheduler.run_scheduler_process,
             server_args=_arguments(case, node, backend),
-            port_args=host.call_with(server_args.PortArgs, **channels, nccl_port=options.api_port(node) + 1),
+            port_args=host.call_with(
+                server_args.PortArgs, **channels, nccl_port=options.api_port(node) + 1
+            ),
             pp_rank=node.pp,
             tp_rank=node.dp * engine.tp + node.tp,
             dp_rank=node.dp if engine.dp > 1 else None,
@@ -112,15 +131,28 @@ def start_scheduler(case: Case, node: Node, backend: str) -> tuple[Any, Callable
 
 def command(case: Case, node: Node, backend: str) -> list[str]:
     """The command line of a real server like a node's engine."""
-    variables = [f"{name}={value}" for name, value in options.environment(case).items() if name.startswith("SGLANG")]
+    variables = [
+        f"{name}={value}"
+        for name, value in options.environment(case).items()
+        if name.startswith("SGLANG")
+    ]
     flags = filter(_has_flag, options.flags(case, node, _has_flag("--attn-dp-size")))
     start = "python", "-m", "sglang.launch_server", "--model-path=MODEL"
-    return [*variables, *start, f"--disaggregation-transfer-backend={backend}", *flags, *case.given.words(node.side)]
+    return [
+        *variables,
+        *start,
+        f"--disaggregation-transfer-backend={backend}",
+        *flags,
+        *case.given.words(node.side),
+    ]
 
 
 def _arguments(case: Case, node: Node, backend: str) -> Any:
     flags = options.flags(case, node, _has_flag("--attn-dp-size"))
-    flags += [f"--model-path={_model_folder(options.model(case))}", f"--disaggregation-transfer-backend={backend}"]
+    flags += [
+        f"--model-path={_model_folder(options.model(case))}",
+        f"--disaggregation-transfer-backend={backend}",
+    ]
     parsed = copy.copy(_parse(*filter(_has_flag, flags), *case.given.words(node.side)))
     parsed.json_model_override_args = "{}"  # the model's folder has them, for all pipeline stages
     return server_args.ServerArgs.from_cli_args(parsed)

@@ -1,4 +1,6 @@
-"""A model without weights, which writes and checks tags in the pools that SGLang has built for its configuration."""
+"""A model without weights, which writes and checks tags in the pools that SGLang has built for its
+configuration.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,9 @@ from sglang.srt.layers.logits_processor import LogitsProcessorOutput
 from sglang.srt.model_executor.forward_batch_info import PPProxyTensors
 
 SECOND_PART = 128
-"""Is added to the layer in the tags of values, and of the temporal state, to tell them from the layer's other part."""
+"""Is added to the layer in the tags of values, and of the temporal state, to tell them from the
+layer's other part.
+"""
 
 CERTAIN = 1e4
 """The logit of the answer, which wins at any temperature and penalty."""
@@ -43,7 +47,9 @@ class Shell(torch.nn.Module):
         return self.config.sliding_window - 1 if WINDOWED in self.config.architectures else None
 
     def forward(self, pp_proxy_tensors: Any = None) -> None:
-        """Never called. The name of the parameter tells SGLang that the model supports pipelines."""
+        """Never called. The name of the parameter tells SGLang that the model
+        supports pipelines.
+        """
 
 
 class Plane(NamedTuple):
@@ -56,8 +62,9 @@ class Plane(NamedTuple):
 class Model:
     """The forward pass of one rank. planes: of its pools "kv", "window" and "mamba".
 
-    lags: a pass reads and writes its pools only when the host waits for it. is_discarded: whether nobody will use a
-    pass's result for a request. It still writes, but what it reads is not checked.
+    lags: a pass reads and writes its pools only when the host waits for it. is_discarded: whether
+    nobody will use a pass's result for a request. It still writes, but what it reads is not
+    checked.
     """
 
     lags = False
@@ -69,11 +76,18 @@ class Model:
         self._config = config = runner.model.config
         for layer in range(runner.model.start_layer, runner.model.end_layer):
             kind = "mamba" if config.model_type == "qwen3_next" and not layer % 2 else "kv"
-            if hasattr(runner.token_to_kv_pool, "swa_kv_pool") and layer in runner.model_config.swa_attention_layer_ids:
+            if (
+                hasattr(runner.token_to_kv_pool, "swa_kv_pool")
+                and layer in runner.model_config.swa_attention_layer_ids
+            ):
                 kind = "window"
-            for part, (buffer, heads) in enumerate(self._states(layer) if kind == "mamba" else self._caches(layer)):
+            for part, (buffer, heads) in enumerate(
+                self._states(layer) if kind == "mamba" else self._caches(layer)
+            ):
                 words = buffer.view(len(buffer), len(heads), -1).view(torch.int64).numpy()
-                self.planes[kind].append(Plane(words, tags.lane(layer + part * SECOND_PART, heads)[:, None]))
+                self.planes[kind].append(
+                    Plane(words, tags.lane(layer + part * SECOND_PART, heads)[:, None])
+                )
 
     def _caches(self, layer: int) -> Iterator[tuple[Any, Any]]:
         pool, total = self._runner.token_to_kv_pool, self._config.num_key_value_heads
@@ -84,17 +98,23 @@ class Model:
             yield from ((each, heads) for each in pool.get_kv_buffer(layer))
 
     def _states(self, layer: int) -> Iterator[tuple[Any, Any]]:
-        """A rank's convolution has its share of the query's channels, then of the key's, and then of the value's."""
+        """A rank's convolution has its share of the query's channels, then of the key's, and then
+        of the value's.
+        """
         requests = self._runner.req_to_token_pool
         state = requests.mamba_pool.mamba2_layer_cache(requests.mamba_map[layer])
         for buffer, parts in ((state.conv[0], 3), (state.temporal, 1)):
             yield (
                 buffer,
-                np.arange(buffer.shape[1] * self._tp_size).reshape(parts, self._tp_size, -1)[:, self._tp].ravel(),
+                np.arange(buffer.shape[1] * self._tp_size)
+                .reshape(parts, self._tp_size, -1)[:, self._tp]
+                .ravel(),
             )
 
     def forward(self, batch: Any, jobs: list[Job | None]) -> Any:
-        """The logits, or what an earlier pipeline stage passes on. jobs: None for those that are not checked."""
+        """The logits, or what an earlier pipeline stage passes on. jobs: None for those that are
+        not checked.
+        """
         if jobs:
             self._compute(batch, jobs)
         if self._runner.model.end_layer < self._config.num_hidden_layers:
@@ -106,8 +126,14 @@ class Model:
 
     def _compute(self, batch: Any, jobs: list[Job | None]) -> None:
         requests, first = self._runner.req_to_token_pool, 0
-        counts = batch.extend_seq_lens.tolist() if batch.forward_mode.is_extend() else [1] * len(jobs)
-        table, new, inputs = requests.req_to_token.numpy(), batch.out_cache_loc.numpy().copy(), batch.input_ids.tolist()
+        counts = (
+            batch.extend_seq_lens.tolist() if batch.forward_mode.is_extend() else [1] * len(jobs)
+        )
+        table, new, inputs = (
+            requests.req_to_token.numpy(),
+            batch.out_cache_loc.numpy().copy(),
+            batch.input_ids.tolist(),
+        )
         if self.planes["mamba"] and batch.forward_mode.is_extend():
             self._launch(self._prepare_states, copy.copy(batch))
         for job, row, end, count in zip(
@@ -122,10 +148,21 @@ class Model:
             if self.planes["window"]:
                 oldest, slots = max(0, begin - self._config.sliding_window + 1), self.window_slots()
                 self._launch(
-                    self._attend, job, "window", slots[new[own]], slots[table[row, oldest:end]], right[oldest:]
+                    self._attend,
+                    job,
+                    "window",
+                    slots[new[own]],
+                    slots[table[row, oldest:end]],
+                    right[oldest:],
                 )
             if self.planes["mamba"]:
-                self._launch(self._recur, job, int(requests.req_index_to_mamba_index_mapping[row]), begin, right)
+                self._launch(
+                    self._recur,
+                    job,
+                    int(requests.req_index_to_mamba_index_mapping[row]),
+                    begin,
+                    right,
+                )
 
     def _launch(self, kernel: Callable[..., None], *arguments: Any) -> None:
         current_stream().launch(partial(kernel, *arguments), self.lags)
@@ -145,11 +182,17 @@ class Model:
             expected = right + lanes
             words[new] = expected[len(expected) - len(new) :]
             if not self.is_discarded(job):
-                self._memory.check(job, "KV" if pool == "kv" else "window KV", words[slots], expected)
+                self._memory.check(
+                    job, "KV" if pool == "kv" else "window KV", words[slots], expected
+                )
 
     def _prepare_states(self, batch: Any) -> None:
-        """Newer schedulers leave it to the pass to clear a new state, and to copy one from the prefix cache."""
-        cleared, sources = (getattr(batch, f"mamba_{name}_indices", None) for name in ("clear", "cow_src"))
+        """Newer schedulers leave it to the pass to clear a new state, and to copy one from the
+        prefix cache.
+        """
+        cleared, sources = (
+            getattr(batch, f"mamba_{name}_indices", None) for name in ("clear", "cow_src")
+        )
         for words, _ in self.planes["mamba"]:
             if cleared is not None:
                 words[cleared.numpy()] = 0

@@ -1,4 +1,6 @@
-"""The options of a case, as SGLang's flags, its environment variables and a model's configuration."""
+"""The options of a case, as SGLang's flags, its environment variables and a
+model's configuration.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,16 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing import architecture
-from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, SIDES, Case, Engine, Node, Setup, Topology
+from kvpoll.testing.fuzzing.case import (
+    CHUNK_TOKENS,
+    PAGE_TOKENS,
+    SIDES,
+    Case,
+    Engine,
+    Node,
+    Setup,
+    Topology,
+)
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.given import Given, merged
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options
@@ -43,11 +54,15 @@ MODELS: Final[dict[str, dict[str, Any]]] = {
         "kv_lora_rank": 8, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 8,
     },
 }  # fmt: skip
-"""How each model differs from ``LLAMA``. Every head and convolution channel has a whole number of 64-bit words."""
+"""How each model differs from ``LLAMA``. Every head and convolution channel has a whole number of
+64-bit words.
+"""
 
 
 class Feature(NamedTuple):
-    """An option's flags on each side, its variable, and the module that it needs. A release may lack them."""
+    """An option's flags on each side, its variable, and the module that it needs. A release may
+    lack them.
+    """
 
     prefill: str = ""
     decode: str = ""
@@ -93,7 +108,9 @@ IMPLIED: Final = {
 }
 REFUSED: Final = (
     "model_path", "load_format", "device", "dtype", "kv_cache_dtype", "quantization", "host", "port",
-    ".*attention_backend", "disaggregation_(mode|transfer_backend|bootstrap_port)", "max_total_tokens", "nnodes",
+    ".*attention_backend", (
+        "disaggregation_(mode|transfer_backend|bootstrap_port)"
+), "max_total_tokens", "nnodes",
     "(attn_)?(d|c|dc)p_size", "data_parallel", "enable_dp_attention", "load_balance", "speculative", ".*lora",
     "enable_(hisparse|lmcache|unified_memory)", ".*offload", "hicache_size",
 )  # fmt: skip
@@ -109,36 +126,58 @@ FIELDS: Final[dict[str, dict[str, Any]]] = {
     "top_logprobs": {"return_logprob": True, "top_logprobs_num": 2},
     "token_logprobs": {"return_logprob": True, "token_ids_logprob": [1, 2]},
 }
-CACHES: Final = {"prefill": ("prefix_cache", "hicache"), "decode": ("decode_cache", "decode_hicache")}
+CACHES: Final = {
+    "prefill": ("prefix_cache", "hicache"),
+    "decode": ("decode_cache", "decode_hicache"),
+}
 """The options for each side's prefix cache, and for its host tier."""
 
 WINDOW_PAGES_MIN: Final = {"prefill": 9, "decode": 6}
 """The smallest window pools. Without chunks, prefill's has to hold a whole prompt."""
 
-BALANCES: Final = {"follow_bootstrap_room": "follow_bootstrap_room", "round_robin": "total_requests"}
-"""Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get a request."""
+BALANCES: Final = {
+    "follow_bootstrap_room": "follow_bootstrap_room",
+    "round_robin": "total_requests",
+}
+"""Some releases read round_robin as follow_bootstrap_room. With total_requests, any DP rank can get
+a request.
+"""
 
 
 def check(given: Given) -> None:
     """Raise BadInput for values of the user's flags that cannot run here."""
-    for kind in {architecture.CHUNKED, architecture.LINEAR}.intersection(architecture.overridden(given).layer_types):
-        raise BadInput(f"the fuzzer's model for SGLang takes no {kind} in layer_types; leave those layers out")
+    for kind in {architecture.CHUNKED, architecture.LINEAR}.intersection(
+        architecture.overridden(given).layer_types
+    ):
+        raise BadInput(
+            f"the fuzzer's model for SGLang takes no {kind} in layer_types; leave those layers out"
+        )
     for side in SIDES:
         for name, value in SUPPORTED.items():
             if given.flags(side).get(name, [value]) != [value]:
-                raise BadInput(f"the fuzzer has a stand-in only for {name} {value}; give that, or leave the flag out")
+                raise BadInput(
+                    f"the fuzzer has a stand-in only for {name} {value}; give that, "
+                    "or leave the flag out"
+                )
 
 
 def fit(topology: Topology, setup: Setup) -> bool:
-    """Whether SGLang runs these options together. A prefix cache of Mamba states would otherwise need a GPU."""
+    """Whether SGLang runs these options together. A prefix cache of Mamba states would otherwise
+    need a GPU.
+    """
     options = set(setup.options)
-    is_plain = topology.prefill == topology.decode == Engine() and not options & {"window", "mamba", "decode_cache"}
+    is_plain = topology.prefill == topology.decode == Engine() and not options & {
+        "window",
+        "mamba",
+        "decode_cache",
+    }
     if "late_allocation" in options and not is_plain:
         return False
     if any(host in options and own not in options for own, host in CACHES.values()):
         return False
     if "decode_hicache" in options and (options & {"window", "mamba"} or topology.decode.pp > 1):
-        return False  # SGLang refuses those models, and its pipeline loop never completes HiCache's copies
+        # SGLang refuses those models, and its pipeline loop never completes HiCache's copies
+        return False
     if "mamba" in options and options & {"prefix_cache", "decode_cache"}:
         return "page_size_1" in options and "async_scheduling" not in options
     return True
@@ -150,7 +189,8 @@ def model(case: Case) -> str:
     heads = {"num_key_value_heads": 1} if "one_kv_head" in options else {}
     kinds = [each for name, each in MODELS.items() if {*name.split("+")} <= {*options}]
     found = merged(LLAMA, heads, *kinds)
-    found["num_hidden_layers"] *= case.topology.prefill.pp if "kinds" in found else 1  # each stage has all pools
+    # each stage has all pools
+    found["num_hidden_layers"] *= case.topology.prefill.pp if "kinds" in found else 1
     stage = architecture.chosen(case)
     if "window" in options:
         found["sliding_window"] = stage.sliding_window
@@ -170,10 +210,14 @@ def api_port(node: Node) -> int:
 
 
 def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
-    """The flags of a node's engine, for any release. has_attention_dp: it has ``--attn-dp-size``."""
+    """The flags of a node's engine, for any release. has_attention_dp: it
+    has ``--attn-dp-size``.
+    """
     side = "decode" if node.side == "decode" else "prefill"
     engine, setup, options = case.topology.engine(side), case.setup, case.setup.options
-    share = 0.25 if "small_window_pool" in options else 0.5 if "half_window_pool" in options else 1.0
+    share = (
+        0.25 if "small_window_pool" in options else 0.5 if "half_window_pool" in options else 1.0
+    )
     values = {
         "disaggregation-mode": side,
         "disaggregation-bootstrap-port": BOOTSTRAP_PORT + node.engine,
@@ -181,8 +225,11 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
         "tp-size": engine.tp * engine.dp,
         "pp-size": engine.pp,
         "attn-dp-size" if has_attention_dp else "dp-size": engine.dp,
-        "max-total-tokens": setup.pages(side) * max(PAGE_TOKENS, case.given.number(side, ["--page-size"]) or 0),
-        "swa-full-tokens-ratio": min(1.0, max(share, round(WINDOW_PAGES_MIN[side] / setup.pages(side) + 0.005, 2))),
+        "max-total-tokens": setup.pages(side)
+        * max(PAGE_TOKENS, case.given.number(side, ["--page-size"]) or 0),
+        "swa-full-tokens-ratio": min(
+            1.0, max(share, round(WINDOW_PAGES_MIN[side] / setup.pages(side) + 0.005, 2))
+        ),
         "max-running-requests": setup.slots * engine.dp,
     }
     if side == "prefill":
@@ -205,6 +252,11 @@ def flags(case: Case, node: Node, has_attention_dp: bool) -> list[str]:
 
 def environment(case: Case) -> dict[str, str]:
     """The environment variables of all processes."""
-    found = {f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": str(case.timeout_s) for name in ("BOOTSTRAP", "WAITING")}
+    found = {
+        f"SGLANG_DISAGGREGATION_{name}_TIMEOUT": str(case.timeout_s)
+        for name in ("BOOTSTRAP", "WAITING")
+    }
     found["KVPOLL_OPTIONS"] = json.dumps(kvpoll_options(case.setup.options, {}))
-    return found | {name: "1" for each in case.setup.options if (name := FEATURES.get(each, Feature()).variable)}
+    return found | {
+        name: "1" for each in case.setup.options if (name := FEATURES.get(each, Feature()).variable)
+    }

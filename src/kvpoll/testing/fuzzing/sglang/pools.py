@@ -1,4 +1,6 @@
-"""Reads a scheduler's allocators: which pages, Mamba slots and metadata rows are free, and which request has each."""
+"""Reads a scheduler's allocators: which pages, Mamba slots and metadata rows are free, and which
+request has each.
+"""
 
 from __future__ import annotations
 
@@ -15,13 +17,28 @@ from kvpoll.testing.fuzzing.virtual.kernel import current, running
 
 
 class Pools:
-    """The pools of the calling process. requests: returns SGLang's requests that it has had, each with its job."""
+    """The pools of the calling process. requests: returns SGLang's requests that it has had, each
+    with its job.
+    """
 
     def __init__(
-        self, scheduler: Any, model: Model, memory: Memory, requests: Callable[[], Iterable[tuple[Any, Job]]]
+        self,
+        scheduler: Any,
+        model: Model,
+        memory: Memory,
+        requests: Callable[[], Iterable[tuple[Any, Job]]],
     ) -> None:
-        self._scheduler, self._model, self._memory, self._requests = scheduler, model, memory, requests
-        self._process, pages, rows = current(), scheduler.token_to_kv_pool_allocator, scheduler.req_to_token_pool
+        self._scheduler, self._model, self._memory, self._requests = (
+            scheduler,
+            model,
+            memory,
+            requests,
+        )
+        self._process, pages, rows = (
+            current(),
+            scheduler.token_to_kv_pool_allocator,
+            scheduler.req_to_token_pool,
+        )
         allocators = {
             "kv": getattr(pages, "full_attn_allocator", pages),
             "window": getattr(pages, "swa_attn_allocator", None),
@@ -34,13 +51,22 @@ class Pools:
         self._known: dict[str, tuple[Any, dict[int, list[Job] | None]]] = {}
         for pool, planes in model.planes.items():
             size = 1 if pool == "mamba" else scheduler.page_size
-            buffers = [(words.ctypes.data, words.strides[0] * size, len(words) // size) for words, _ in planes]
+            buffers = [
+                (words.ctypes.data, words.strides[0] * size, len(words) // size)
+                for words, _ in planes
+            ]
             memory.watch(pool, partial(self._holders, pool), buffers)
         aux = zip(*scheduler.disagg_metadata_buffers.get_buf_infos(), strict=True)
-        memory.watch("aux", partial(self._holders, "aux"), [(at, row, size // row) for at, size, row in aux if row])
+        memory.watch(
+            "aux",
+            partial(self._holders, "aux"),
+            [(at, row, size // row) for at, size, row in aux if row],
+        )
 
     def token_limit(self) -> int:
-        """The longest prompt and answer that the scheduler has to serve. It reserves up to a page."""
+        """The longest prompt and answer that the scheduler has to serve. It reserves up to
+        a page.
+        """
         sizes = [self._sizes[pool] for pool in ("kv", "window") if pool in self._sizes]
         queue = getattr(self._scheduler, "disagg_prefill_bootstrap_queue", None)
         sizes.append(getattr(queue, "max_input_len", sizes[0]))
@@ -52,7 +78,11 @@ class Pools:
 
     def used(self) -> dict[str, int]:
         """How much of each pool is neither free, nor in the prefix cache and unlocked."""
-        cache, is_hybrid, found = self._scheduler.tree_cache, {"window", "mamba"} & self._allocators.keys(), {}
+        cache, is_hybrid, found = (
+            self._scheduler.tree_cache,
+            {"window", "mamba"} & self._allocators.keys(),
+            {},
+        )
         for pool, allocator in self._allocators.items():
             prefix = {"kv": "full_" if is_hybrid else "", "window": "swa_"}.get(pool, f"{pool}_")
             cached = getattr(cache, f"{prefix}evictable_size", int)()
@@ -63,8 +93,13 @@ class Pools:
         return found
 
     def _holders(self, pool: str, page: int) -> list[Job] | None:
-        main = self._process.main  # only this thread allocates, and it may do so between two of its own posts
-        moment = self._process.kernel.clock.now, main.runs, self._memory.posts * (running.task is main)
+        # only this thread allocates, and it may do so between two of its own posts
+        main = self._process.main
+        moment = (
+            self._process.kernel.clock.now,
+            main.runs,
+            self._memory.posts * (running.task is main),
+        )
         if pool not in self._known or self._known[pool][0] != moment:
             held: dict[int, list[Job]] = {}
             for request, job in self._requests():
@@ -77,21 +112,32 @@ class Pools:
         allocator = self._allocators[pool]
         if hasattr(allocator, "get_all_free_pages"):
             return list(allocator.get_all_free_pages().tolist())
-        lists = [getattr(allocator, name, None) for name in ("free_pages", "release_pages", "free_slots")]
-        return [page for each in lists if each is not None for page in getattr(each, "tolist", each.__iter__)()]
+        lists = [
+            getattr(allocator, name, None) for name in ("free_pages", "release_pages", "free_slots")
+        ]
+        return [
+            page
+            for each in lists
+            if each is not None
+            for page in getattr(each, "tolist", each.__iter__)()
+        ]
 
     def _pages(self, pool: str, request: Any) -> Iterable[int]:
         scheduler = self._scheduler
         if pool == "aux":
             queue = getattr(getattr(scheduler, "disagg_decode_transfer_queue", None), "queue", ())
             return [
-                next((each for each in queue if getattr(each, "req", None) is request), request).metadata_buffer_index
+                next(
+                    (each for each in queue if getattr(each, "req", None) is request), request
+                ).metadata_buffer_index
             ]
         if (row := _field(request, "req_pool_idx")) is None:
             return ()
         if pool == "mamba":
             return [int(scheduler.req_to_token_pool.req_index_to_mamba_index_mapping[row])]
-        slots = scheduler.req_to_token_pool.req_to_token.numpy()[row, : _field(request, "kv_allocated_len") or 0]
+        slots = scheduler.req_to_token_pool.req_to_token.numpy()[
+            row, : _field(request, "kv_allocated_len") or 0
+        ]
         slots = self._model.window_slots()[slots] if pool == "window" else slots
         return set((slots // scheduler.page_size).tolist()) - {0}
 

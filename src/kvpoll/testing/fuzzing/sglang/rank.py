@@ -1,4 +1,6 @@
-"""One of SGLang's schedulers, whose event loop runs one iteration in each turn, and the hooks that observe it."""
+"""One of SGLang's schedulers, whose event loop runs one iteration in each turn, and the hooks that
+observe it.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +14,16 @@ from kvpoll.testing.backend_cluster import NAMES
 from kvpoll.testing.fuzzing.case import Node
 from kvpoll.testing.fuzzing.checks import polls, tables
 from kvpoll.testing.fuzzing.playing.cluster import Job
-from kvpoll.testing.fuzzing.sglang import collectives, contract, events, front, hicache, host, launch, model
+from kvpoll.testing.fuzzing.sglang import (
+    collectives,
+    contract,
+    events,
+    front,
+    hicache,
+    host,
+    launch,
+    model,
+)
 from kvpoll.testing.fuzzing.sglang.pools import Pools
 from kvpoll.testing.fuzzing.virtual import private
 
@@ -28,7 +39,9 @@ QUEUES: Final = {
     "prefill_inflight": ("disagg_prefill_inflight_queue", "disagg_prefill_transfer_queue"),
     "decode_prealloc": ("disagg_decode_prealloc_queue.queue", "disagg_decode_prealloc_queue.pending_reqs"),
     "decode_retracted": (
-        "disagg_decode_prealloc_queue.retracted_queue", "disagg_decode_prealloc_queue.held_rebootstrap_reqs",
+        "disagg_decode_prealloc_queue.retracted_queue", (
+            "disagg_decode_prealloc_queue.held_rebootstrap_reqs"
+),
     ),
     "decode_transfer": ("disagg_decode_transfer_queue.queue",),
     "waiting": ("waiting_queue",),
@@ -40,29 +53,45 @@ SETTLING_STEPS: Final = 3
 
 
 class Rank:
-    """own: that of the calling process. timeouts: when those of its requests are due. quiet: steps without a change."""
+    """own: that of the calling process. timeouts: when those of its requests are due. quiet: steps
+    without a change.
+    """
 
     own: ClassVar[Any] = None
 
     def __init__(self, cluster: SchedulerCluster, node: Node) -> None:
         self._cluster, self.node, topology = cluster, node, cluster.case.topology
         engine, first = topology.engine(node.side), topology.ranks(node.side, engine=node.engine)[0]
-        self.world = collectives.Own.world = cluster.worlds.setdefault(first, collectives.World(cluster))
+        self.world = collectives.Own.world = cluster.worlds.setdefault(
+            first, collectives.World(cluster)
+        )
         self.front = front.Front(cluster, node) if node == first else None
         self._scheduler, self.loop = launch.start_scheduler(cluster.case, node, cluster.backend)
-        command = cluster.evidence.commands.setdefault(node.side, launch.command(cluster.case, node, cluster.backend))
-        queue = "disagg_prefill_bootstrap_queue" if node.side == "prefill" else "disagg_decode_prealloc_queue"
+        command = cluster.evidence.commands.setdefault(
+            node.side, launch.command(cluster.case, node, cluster.backend)
+        )
+        queue = (
+            "disagg_prefill_bootstrap_queue"
+            if node.side == "prefill"
+            else "disagg_decode_prealloc_queue"
+        )
         self._manager = getattr(self._scheduler, queue).kv_manager
         self._polls = polls.Polls(cluster, node.name, cluster.jobs)
         self._contract = contract.Contract(cluster.calls)
         polls.watch_statuses(self._manager, self._stored)
         self._jobs: dict[Any, Job] = {}  # by SGLang's request
         self._places: dict[Any, str] = {}  # the queue of each that the scheduler still has
-        self._transfers: dict[Any, int] = {}  # the number of each sender or receiver that is followed
+        # the number of each sender or receiver that is followed
+        self._transfers: dict[Any, int] = {}
         self._arriving: Job | None = None
-        self._model = model.Model(self._scheduler.tp_worker.model_runner, cluster.memory, node.tp, engine.tp)
+        self._model = model.Model(
+            self._scheduler.tp_worker.model_runner, cluster.memory, node.tp, engine.tp
+        )
         self._pools = Pools(self._scheduler, self._model, cluster.memory, self._jobs.items)
-        self._model.lags = "device_lag" in cluster.case.setup.options and "--disable-overlap-schedule" not in command
+        self._model.lags = (
+            "device_lag" in cluster.case.setup.options
+            and "--disable-overlap-schedule" not in command
+        )
         hicache.Kernels.lag = self._model.lags
         if self._model.lags and node.side == "decode":
             self._model.is_discarded = self._is_discarded
@@ -87,7 +116,9 @@ class Rank:
     # -- the event loop
 
     def _receive(self, receive: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-        """An iteration begins. The rank that reads the socket waits for its turn first, and the others afterwards."""
+        """An iteration begins. The rank that reads the socket waits for its turn first, and the
+        others afterwards.
+        """
         cluster, is_reader = self._cluster, not (self.node.tp or self.node.pp)
         self._note_moves()
         self.quiet += 1
@@ -99,12 +130,15 @@ class Rank:
             cluster.await_turn()
         if cluster.backend != "kvpoll":  # which has its own hooks
             cluster.suite.begin_step(self._manager)
-        elif self.node.side == "prefill":  # it has no table of statuses, and SGLang does not poll its waiting queue
+        elif self.node.side == "prefill":
+            # it has no table of statuses, and SGLang does not poll its waiting queue
             for request in self._members("waiting"):
                 request.disagg_kv_sender.poll()
         return received
 
-    def _add(self, add: Callable[..., Any], scheduler: Any, request: Any, *rest: Any, **more: Any) -> Any:
+    def _add(
+        self, add: Callable[..., Any], scheduler: Any, request: Any, *rest: Any, **more: Any
+    ) -> Any:
         job = self._cluster.job_of(request.rid)
         if request not in self._jobs and request.rid.startswith(self.node.side):
             self._arriving = job
@@ -117,27 +151,42 @@ class Rank:
         self._arriving = None
         return result
 
-    def _run_batch(self, run: Callable[..., Any], scheduler: Any, batch: Any, *rest: Any, **more: Any) -> Any:
+    def _run_batch(
+        self, run: Callable[..., Any], scheduler: Any, batch: Any, *rest: Any, **more: Any
+    ) -> Any:
         self._batch = list(batch.reqs)
         return run(scheduler, batch, *rest, **more)
 
     def _forward(self, _: Any, runner: Any, batch: Any, *rest: Any, **more: Any) -> Any:
-        """SGLang replaces the prompt of a request that it has rejected, and may still compute it."""
+        """SGLang replaces the prompt of a request that it has rejected, and may still
+        compute it.
+        """
         requests = [] if batch.forward_mode.is_idle() else self._batch
         jobs = [self._cluster.job_of(each.rid) for each in requests]
         if jobs:
             self._passes.enter("forward", [*(job.number for job in jobs), len(batch.input_ids)])
             self._cluster.stir(self.node)
-        checked = [job if each.origin_input_ids[0] else None for each, job in zip(requests, jobs, strict=True)]
-        return ModelRunnerOutput(logits_output=self._model.forward(batch, checked), can_run_graph=False)
+        checked = [
+            job if each.origin_input_ids[0] else None
+            for each, job in zip(requests, jobs, strict=True)
+        ]
+        return ModelRunnerOutput(
+            logits_output=self._model.forward(batch, checked), can_run_graph=False
+        )
 
     def _is_discarded(self, job: Job) -> bool:
         """With overlap scheduling, a request that has ended is still in one more pass."""
-        return all(each.finished() or each.is_retracted for each, its in self._jobs.items() if its is job)
+        return all(
+            each.finished() or each.is_retracted for each, its in self._jobs.items() if its is job
+        )
 
     def _note_moves(self) -> None:
         cluster, name = self._cluster, self.node.name
-        places = {request: queue for queue in QUEUES for request in self._members(queue)} if self._places else {}
+        places = (
+            {request: queue for queue in QUEUES for request in self._members(queue)}
+            if self._places
+            else {}
+        )
         for request, before in list(self._places.items()):
             job, after = self._jobs[request], places.get(request, "")
             if after != before:
@@ -166,7 +215,12 @@ class Rank:
 
     def _is_running(self, request: Any) -> bool:
         own = self._scheduler
-        batches = own.running_batch, own.last_batch, *getattr(own, "mbs", ()), *getattr(own, "running_mbs", ())
+        batches = (
+            own.running_batch,
+            own.last_batch,
+            *getattr(own, "mbs", ()),
+            *getattr(own, "running_mbs", ()),
+        )
         is_batched = any(request in batch.reqs for batch in batches if batch)
         return not request.finished() and (is_batched or request is own.chunked_req)
 
@@ -182,7 +236,9 @@ class Rank:
             self._polls.opened(job.number)
         construct(transfer, *rest, **more)
         if self._cluster.backend != "kvpoll":
-            self._cluster.suite.opened(transfer, b"prompt %d" % (job.retries or job).number if job else b"")
+            self._cluster.suite.opened(
+                transfer, b"prompt %d" % (job.retries or job).number if job else b""
+            )
 
     def _poll(self, poll: Callable[..., Any], transfer: Any) -> Any:
         result = poll(transfer)
@@ -205,13 +261,16 @@ class Rank:
         if transfer in self._transfers:
             self._polls.cleared(self._transfers.pop(transfer))
 
-    def _record(self, method: Callable[..., Any], transfer: Any, *rest: Any, called: str, **more: Any) -> Any:
+    def _record(
+        self, method: Callable[..., Any], transfer: Any, *rest: Any, called: str, **more: Any
+    ) -> Any:
         job = self._cluster.jobs.get(self._transfers.get(transfer, -1))
         return self._contract.call(job, called, method, transfer, *rest, **more)
 
     def _stored(self, room: int, poll: int) -> None:
         self._contract.stored(
-            next((job for job in reversed(self._cluster.jobs.values()) if job.room == room), None), poll
+            next((job for job in reversed(self._cluster.jobs.values()) if job.room == room), None),
+            poll,
         )
         if room not in self._cluster.reopened:
             self._polls.stored(room, poll)
@@ -222,7 +281,10 @@ def install(suite: BackendConformance) -> None:
     host.install(model.Shell)
     launch.install(suite, classes := suite.classes())  # once, because it may define them
     private.variable(Rank, "own")
-    receiver = host.find("managers.scheduler_components.request_receiver:SchedulerRequestReceiver") or Scheduler
+    receiver = (
+        host.find("managers.scheduler_components.request_receiver:SchedulerRequestReceiver")
+        or Scheduler
+    )
     hooks: list[tuple[Any, str, Any]] = [
         (receiver, "recv_requests", Rank._receive),
         (Scheduler, "_add_request_to_queue", Rank._add),
@@ -232,8 +294,17 @@ def install(suite: BackendConformance) -> None:
     for kind in classes[1:3]:
         recorded = [name for name in contract.METHODS if hasattr(kind, name)]
         hooks += [(kind, name, functools.partial(Rank._record, called=name)) for name in recorded]
-        methods = {"__init__": Rank._open, "failure_exception": Rank._fail, "abort": Rank._abort, "clear": Rank._clear}
+        methods = {
+            "__init__": Rank._open,
+            "failure_exception": Rank._fail,
+            "abort": Rank._abort,
+            "clear": Rank._clear,
+        }
         hooks += [(kind, name, hook) for name, hook in methods.items() if hasattr(kind, name)]
-        hooks += [(kind, name, Rank._poll) for name in dir(kind) if getattr(kind, name, None) is kind.poll]
+        hooks += [
+            (kind, name, Rank._poll) for name in dir(kind) if getattr(kind, name, None) is kind.poll
+        ]
     for owner, name, hook in hooks:
-        host.around(owner, name, lambda *arguments, hook=hook, **more: hook(Rank.own, *arguments, **more))
+        host.around(
+            owner, name, lambda *arguments, hook=hook, **more: hook(Rank.own, *arguments, **more)
+        )

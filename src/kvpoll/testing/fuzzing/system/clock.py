@@ -1,8 +1,8 @@
 """Time for the processes of a case: the real clock, or a virtual one that only the player moves.
 
-With the virtual clock, a forked process reads the time from shared memory. Each of its timed waits becomes an alarm:
-``time.sleep``, the waits of ``threading`` and ``queue.Queue``, asyncio, ZeroMQ's poller and socket timeouts. Timers of
-native code, and ``Lock.acquire``, stay on the real clock.
+With the virtual clock, a forked process reads the time from shared memory. Each of its timed waits
+becomes an alarm: ``time.sleep``, the waits of ``threading`` and ``queue.Queue``, asyncio, ZeroMQ's
+poller and socket timeouts. Timers of native code, and ``Lock.acquire``, stay on the real clock.
 """
 
 from __future__ import annotations
@@ -26,10 +26,13 @@ from kvpoll.testing.fuzzing.system.rebinding import rebind
 SLOTS: Final = 512
 
 _REAL: Final[dict[str, Any]] = {
-    name: getattr(time, name) for name in ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "sleep")
+    name: getattr(time, name)
+    for name in ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "sleep")
 }
 _alarms: Alarms | None = None
-"""Set only in the forked processes of a virtual clock. Elsewhere the replaced functions call the real ones."""
+"""Set only in the forked processes of a virtual clock. Elsewhere the replaced functions call the
+real ones.
+"""
 
 
 class Clock:
@@ -137,7 +140,9 @@ class Alarms:
 
 
 def install() -> None:
-    """Replace Python's clocks and timed waits in this process, also where a module has imported them by name."""
+    """Replace Python's clocks and timed waits in this process, also where a module has imported
+    them by name.
+    """
     if time.sleep is _sleep:
         return
     replacements = {name: _reader(name) for name in _REAL} | {"sleep": _sleep}
@@ -153,10 +158,14 @@ def install() -> None:
 
 
 def _reader(name: str) -> Callable[[], Any]:
-    """A ``staticmethod``, because a class may store it: like a built-in function, it must not become a method."""
+    """A ``staticmethod``, because a class may store it: like a built-in function, it must not
+    become a method.
+    """
     clock = "time" if name.startswith("time") else "monotonic"
     if name.endswith("_ns"):
-        return staticmethod(lambda: _REAL[name]() if _alarms is None else int(_alarms.read(clock) * 1e9))
+        return staticmethod(
+            lambda: _REAL[name]() if _alarms is None else int(_alarms.read(clock) * 1e9)
+        )
     return staticmethod(lambda: _REAL[name]() if _alarms is None else _alarms.read(clock))
 
 
@@ -226,7 +235,11 @@ def _poll(real: Any) -> Any:
 def _receive(real: Any) -> Any:
     def receive(connection: socket.socket, *arguments: Any) -> Any:
         timeout_s = connection.gettimeout()
-        if _alarms is not None and timeout_s and not _until_readable(_alarms, connection.fileno(), timeout_s):
+        if (
+            _alarms is not None
+            and timeout_s
+            and not _until_readable(_alarms, connection.fileno(), timeout_s)
+        ):
             raise TimeoutError("timed out")
         return real(connection, *arguments)
 

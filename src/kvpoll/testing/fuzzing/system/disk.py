@@ -1,7 +1,7 @@
 """Gives a process a private view of the disk, so that no case finds the files of another.
 
-A connector may write from native code too. So the folders that it may write to get overlays in a mount namespace, whose
-changes are kept in memory. They vanish with the process.
+A connector may write from native code too. So the folders that it may write to get overlays in a
+mount namespace, whose changes are kept in memory. They vanish with the process.
 """
 
 from __future__ import annotations
@@ -22,9 +22,11 @@ _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 class Disk:
-    """The overlays of this process and its forks. If the kernel allows none, the disk is shared, with a warning.
+    """The overlays of this process and its forks. If the kernel allows none, the disk is shared,
+    with a warning.
 
-    named: the paths that the tested code may write to, besides the ``USUAL`` ones. They need not exist.
+    named: the paths that the tested code may write to, besides the ``USUAL`` ones. They need not
+    exist.
     """
 
     def __init__(self, named: Iterable[str] = ()) -> None:
@@ -32,18 +34,32 @@ class Disk:
         self._folders = _outermost([*USUAL, tempfile.gettempdir(), *named])
         self._covered: list[Path] = []
         self._depth = 0
-        self._inherited = {int(each.name) for each in list(Path("/proc/self/fd").iterdir()) if each.is_file()}  # logs
+        # logs
+        self._inherited = {
+            int(each.name) for each in list(Path("/proc/self/fd").iterdir()) if each.is_file()
+        }
         with self.scratch():
-            self._folders, is_private = list(self._covered), any(map(self._store.is_relative_to, self._covered))
+            self._folders, is_private = (
+                list(self._covered),
+                any(map(self._store.is_relative_to, self._covered)),
+            )
         if not is_private:
-            print("kvpoll: cannot mount an overlay here, so cases share the files that they write", file=sys.stderr)
+            print(
+                "kvpoll: cannot mount an overlay here, so cases share the files that they write",
+                file=sys.stderr,
+            )
 
     def branch(self, kept: str = "") -> None:
-        """From now on, no other process sees what this one writes. It still sees what it or its parent has written.
+        """From now on, no other process sees what this one writes. It still sees what it or its
+        parent has written.
 
         kept: a folder that stays shared.
         """
-        if not self._folders or _libc.unshare(CLONE_NEWNS) or not _mount("none", "/", "", MS_REC | MS_PRIVATE):
+        if (
+            not self._folders
+            or _libc.unshare(CLONE_NEWNS)
+            or not _mount("none", "/", "", MS_REC | MS_PRIVATE)
+        ):
             return
         here, files = Path.cwd(), list(self._written_files())
         self._uncover()  # the kernel stacks only two overlays, and a container's root is one
@@ -71,7 +87,9 @@ class Disk:
 
     @contextlib.contextmanager
     def scratch(self) -> Iterator[None]:
-        """Discard what this block writes, except in a new temporary folder, whose files cached objects may need."""
+        """Discard what this block writes, except in a new temporary folder, whose files cached
+        objects may need.
+        """
         before, here, kept = tempfile.tempdir, Path.cwd(), tempfile.mkdtemp()
         try:
             self.branch(kept)
@@ -100,7 +118,9 @@ class Disk:
 
 
 def _outermost(paths: Iterable[str]) -> list[Path]:
-    """Existing folders that contain these paths. None contains another, or a mount, which an overlay would hide."""
+    """Existing folders that contain these paths. None contains another, or a mount, which an
+    overlay would hide.
+    """
     mounts = Path("/proc/self/mounts").read_text(encoding="utf-8", errors="replace").splitlines()
     resolved = [Path(os.path.expanduser(each)).resolve() for each in paths]  # noqa: PTH111  # there may be no home
     found = {next(filter(os.path.isdir, (each, *each.parents))) for each in resolved}
@@ -109,7 +129,9 @@ def _outermost(paths: Iterable[str]) -> list[Path]:
 
 
 def _mount(source: str, target: Path | str, kind: str, flags: int = 0, options: str = "") -> bool:
-    return not _libc.mount(*map(os.fsencode, (source, target, kind)), ctypes.c_ulong(flags), os.fsencode(options))
+    return not _libc.mount(
+        *map(os.fsencode, (source, target, kind)), ctypes.c_ulong(flags), os.fsencode(options)
+    )
 
 
 def _reopen(descriptor: int, path: Path) -> None:

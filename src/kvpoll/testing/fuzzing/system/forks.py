@@ -15,7 +15,9 @@ Serve = Callable[[Iterable[Any]], Iterable[Any]]
 
 
 class Child(Worker):
-    """Runs ``serve``, which gets the requests of ``send`` as an iterable, and yields the answers."""
+    """Runs ``serve``, which gets the requests of ``send`` as an iterable, and yields
+    the answers.
+    """
 
     def __init__(self, serve: Serve, fork: Callable[[], int] = os.fork) -> None:
         super().__init__("fuzzer's process", limit_s=None, fork=fork)
@@ -23,8 +25,9 @@ class Child(Worker):
         self.answers = cast(Connection, self.pipe)
 
     def receive(self, during: str = "a case") -> Any:
-        """Wait for the next answer. Raises the child's BadInput, RuntimeError for its other exceptions, StopIteration
-        if it has no more answers, and WorkerEnded if it or a child of its own has died.
+        """Wait for the next answer. Raises the child's BadInput, RuntimeError for its other
+        exceptions, StopIteration if it has no more answers, and WorkerEnded if it or a child of its
+        own has died.
         """
         error, value = super().receive(during)
         if error is not None:

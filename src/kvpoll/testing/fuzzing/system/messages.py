@@ -1,4 +1,6 @@
-"""Delays or drops what a process sends: ZeroMQ messages, and a server's HTTP responses. KV bytes are not affected."""
+"""Delays or drops what a process sends: ZeroMQ messages, and a server's HTTP responses. KV bytes
+are not affected.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +19,11 @@ BETWEEN_PROCESSES: Final = (zmq.PUSH, zmq.DEALER, zmq.ROUTER, zmq.PUB)
 
 
 class Outbox:
-    """Takes over ``zmq.Socket.send`` and ``socket.send`` in this process. The frames of one message share one fate.
+    """Takes over ``zmq.Socket.send`` and ``socket.send`` in this process. The frames of one message
+    share one fate.
 
-    An HTTP response is lost by closing its connection. It is never delayed: pausing the server does that.
+    An HTTP response is lost by closing its connection. It is never delayed: pausing the server does
+    that.
     """
 
     def __init__(self) -> None:
@@ -51,7 +55,11 @@ class Outbox:
     def _intercepts(self, sender: Any, data: Any, flags: int) -> bool:
         has_more = flags & zmq.SNDMORE
         with self._lock:
-            is_exempt = self._mode == PASS or sender in self._passing or sender.type not in BETWEEN_PROCESSES
+            is_exempt = (
+                self._mode == PASS
+                or sender in self._passing
+                or sender.type not in BETWEEN_PROCESSES
+            )
             if sender not in self._frames and (is_exempt or (not self._held and self._spares())):
                 (self._passing.add if has_more else self._passing.discard)(sender)
                 return False
@@ -63,7 +71,9 @@ class Outbox:
             return True
 
     def switch(self, mode: bytes) -> None:
-        """Pass, delay or drop messages from now on. With ``PASS``, the delayed ones are sent first."""
+        """Pass, delay or drop messages from now on. With ``PASS``, the delayed ones are
+        sent first.
+        """
         with self._lock:
             if mode == SPARE:
                 self._spared += 1
@@ -71,6 +81,7 @@ class Outbox:
             self._mode, self._spared = mode, 0 if mode == PASS else self._spared
             while self._held and mode == PASS:
                 sender, frames = self._held.pop(0)
-                with contextlib.suppress(zmq.ZMQError):  # the socket was closed, or its queue is full
+                # the socket was closed, or its queue is full
+                with contextlib.suppress(zmq.ZMQError):
                     for left, frame in enumerate(frames, 1 - len(frames)):
                         self._send(sender, frame, zmq.DONTWAIT | (zmq.SNDMORE if left else 0))

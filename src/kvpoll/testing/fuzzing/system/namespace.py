@@ -23,13 +23,16 @@ Item = TypeVar("Item")
 
 
 def isolated(
-    produce: Callable[[], Iterable[Item]], log: Path | None = None, tick: Callable[[], None] = lambda: None
+    produce: Callable[[], Iterable[Item]],
+    log: Path | None = None,
+    tick: Callable[[], None] = lambda: None,
 ) -> Generator[Item, None, None]:
-    """Yield what ``produce`` yields in the namespace. Its output goes to ``log``. Closing this kills all its processes,
-    and removes its temporary files. tick: called after each second without an item.
+    """Yield what ``produce`` yields in the namespace. Its output goes to ``log``. Closing this
+    kills all its processes, and removes its temporary files. tick: called after each second without
+    an item.
 
-    Raises BadInput if no namespace can be made, a process is killed or ``produce`` raises it, and RuntimeError for its
-    other exceptions.
+    Raises BadInput if no namespace can be made, a process is killed or ``produce`` raises it, and
+    RuntimeError for its other exceptions.
     """
     if sys.platform != "linux":
         raise BadInput("the fuzzer needs Linux, for its network namespace")
@@ -55,7 +58,10 @@ def isolated(
     except StopIteration:
         return
     except WorkerEnded as error:
-        advice = "a negative status is a signal. If nobody has sent it, read --log FILE, or lower --jobs to save memory"
+        advice = (
+            "a negative status is a signal. If nobody has sent it, read --log FILE, "
+            "or lower --jobs to save memory"
+        )
         raise BadInput(f"{error}; {advice}") from None
     finally:
         child.close()

@@ -1,7 +1,8 @@
-"""The forked processes of one case. Calls to them never wait, because the code under test may block.
+"""The forked processes of one case. Calls to them never wait, because the code under test may
+block.
 
-``settle`` waits until no thread of any process can run. Time moves only after that, so a busy machine makes a case
-slower but does not make its timeouts expire.
+``settle`` waits until no thread of any process can run. Time moves only after that, so a busy
+machine makes a case slower but does not make its timeouts expire.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ from kvpoll.testing.fuzzing.system.messages import Outbox
 
 RING: Final = b"t"
 SPIN_S: Final = 0.02
-"""CPU seconds after which a background thread that is still running counts as polling, and is not waited for."""
+"""CPU seconds after which a background thread that is still running counts as polling, and is not
+waited for.
+"""
 
 CALL_LIMIT_S: Final = 20.0
 """The same for the main thread."""
@@ -43,11 +46,14 @@ PAUSE_MAX_S: Final = 0.015
 MADV_COLLAPSE, HUGE_PAGE = 25, 2 << 20
 
 HUGE_PAGES_CASES_MIN: Final = 32
-"""Moving the memory to huge pages copies all of it, which costs more than it saves in fewer cases."""
+"""Moving the memory to huge pages copies all of it, which costs more than it saves in
+fewer cases.
+"""
 
 
 class Process:
-    """One forked process. is_busy: it has not answered its start or its last call. answer: the latest one.
+    """One forked process. is_busy: it has not answered its start or its last call. answer: the
+    latest one.
 
     errors: (thread, exception) for what has ended a thread, a call or the process.
     """
@@ -109,7 +115,9 @@ class Process:
     def cpu_s(self, thread: str) -> float:
         """How long this thread of it has run."""
         try:
-            return int(Path(f"/proc/{self.pid}/task/{thread}/schedstat").read_bytes().split()[0]) / 1e9
+            return (
+                int(Path(f"/proc/{self.pid}/task/{thread}/schedstat").read_bytes().split()[0]) / 1e9
+            )
         except OSError:
             return 0.0
 
@@ -125,7 +133,9 @@ class Process:
 
 
 def prepare_to_fork(cases: float = math.inf) -> None:
-    """Make the forks of so many cases cheaper. With SGLang imported, page tables are a third of a case's cost."""
+    """Make the forks of so many cases cheaper. With SGLang imported, page tables are a third of a
+    case's cost.
+    """
     gc.freeze()  # or a collection in a forked process would copy all of its memory
     if cases < HUGE_PAGES_CASES_MIN:
         return
@@ -135,13 +145,18 @@ def prepare_to_fork(cases: float = math.inf) -> None:
         if mode == "rw-p" and inode == "0":
             start, end = (int(each, 16) for each in addresses.split("-"))
             for page in range(-start % HUGE_PAGE + start, end - HUGE_PAGE + 1, HUGE_PAGE):
-                libc.madvise(ctypes.c_void_p(page), ctypes.c_size_t(HUGE_PAGE), MADV_COLLAPSE)  # older kernels refuse
+                # older kernels refuse
+                libc.madvise(ctypes.c_void_p(page), ctypes.c_size_t(HUGE_PAGE), MADV_COLLAPSE)
 
 
 class _Served:
-    """The other end of a ``Process``. It reports (None, result) for a call, and (thread, error) for an exception."""
+    """The other end of a ``Process``. It reports (None, result) for a call, and (thread, error) for
+    an exception.
+    """
 
-    def __init__(self, report: Report, make: Callable[[], Any], signals: int, ring: Callable[[], None]) -> None:
+    def __init__(
+        self, report: Report, make: Callable[[], Any], signals: int, ring: Callable[[], None]
+    ) -> None:
         self._report, self._lock = report, threading.Lock()
 
         def listen(outbox: Outbox) -> None:
@@ -173,7 +188,9 @@ class _Served:
 
 
 class Processes(dict[str, Process]):
-    """The running processes, by node name, and their clock. schedulers: ids of threads that count as main threads."""
+    """The running processes, by node name, and their clock. schedulers: ids of threads that count
+    as main threads.
+    """
 
     def __init__(self, clock: Clock) -> None:
         super().__init__()
@@ -196,7 +213,10 @@ class Processes(dict[str, Process]):
 
     def next_alarm(self) -> float:
         """When the first process that is not paused wants to be woken."""
-        return min((self.clock.due(each.slot) for each in self.values() if not each.is_paused), default=math.inf)
+        return min(
+            (self.clock.due(each.slot) for each in self.values() if not each.is_paused),
+            default=math.inf,
+        )
 
     def advance(self, by_s: float) -> None:
         """Let time pass, and let the processes do what is due."""
@@ -212,7 +232,12 @@ class Processes(dict[str, Process]):
         quiet_looks = 0
         while quiet_looks < 2:
             quiet_looks = 1 if self._await_starts() else quiet_looks + 1
-            seen = [(each, thread) for each in self.values() if not each.is_paused for thread in each.runnable()]
+            seen = [
+                (each, thread)
+                for each in self.values()
+                if not each.is_paused
+                for thread in each.runnable()
+            ]
             if not looks:
                 self._polling &= {thread for _, thread in seen}
             for process, thread in seen:
@@ -242,14 +267,16 @@ class Processes(dict[str, Process]):
                     return
 
     def _await_starts(self) -> bool:
-        """Native libraries start on the real clock. So wait for an engine that is starting, unless one of its ranks is
-        paused or waits for the virtual clock. Returns whether there was one.
+        """Native libraries start on the real clock. So wait for an engine that is starting, unless
+        one of its ranks is paused or waits for the virtual clock. Returns whether there was one.
         """
         has_waited = False
         while self.clock.is_virtual and not all(process.is_ready for process in self.values()):
             for process in self.values():
                 process.collect()
-            starting = {name: each for name, each in self.items() if not each.is_ready and not each.errors}
+            starting = {
+                name: each for name, each in self.items() if not each.is_ready and not each.errors
+            }
             blocked = {
                 engine_of(name)
                 for name, each in starting.items()

@@ -59,7 +59,9 @@ class EventFile(File):
         return POLLOUT | (POLLIN if self._count else 0)
 
     def read(self) -> int:
-        if not wait(lambda: self._count, (self.changed,), 0 if self._flags & os.EFD_NONBLOCK else None):
+        if not wait(
+            lambda: self._count, (self.changed,), 0 if self._flags & os.EFD_NONBLOCK else None
+        ):
             raise error(errno.EAGAIN)
         taken = 1 if self._flags & os.EFD_SEMAPHORE else self._count
         self._count -= taken
@@ -76,7 +78,9 @@ def eventfd(initval: int, flags: int = 0) -> int:
 
 
 def dispatching(real: Callable[..., Any], method: str) -> Callable[..., Any]:
-    """Wrap a function of ``os`` so that it calls a method of the file if the descriptor is virtual."""
+    """Wrap a function of ``os`` so that it calls a method of the file if the descriptor
+    is virtual.
+    """
     kept = (real,)
 
     def call(number: int, *arguments: Any) -> Any:
@@ -103,7 +107,9 @@ def ready(wanted: dict[int, int], timeout_s: float | None) -> list[tuple[int, in
             (number, found)
             for number, mask in wanted.items()
             if (
-                found := files[number].events() & (mask | POLLERR | POLLHUP) if number in files else _real(number, mask)
+                found := files[number].events() & (mask | POLLERR | POLLHUP)
+                if number in files
+                else _real(number, mask)
             )
         ]
 
@@ -111,7 +117,9 @@ def ready(wanted: dict[int, int], timeout_s: float | None) -> list[tuple[int, in
     if len(signals) == len(wanted) or timeout_s == 0:
         return list(wait(look, signals, timeout_s))
     began_t = clock.now
-    while not (result := wait(look, signals, SOON_S)) and (timeout_s is None or clock.now < began_t + timeout_s):
+    while not (result := wait(look, signals, SOON_S)) and (
+        timeout_s is None or clock.now < began_t + timeout_s
+    ):
         pass
     return list(result)
 
@@ -159,10 +167,14 @@ class RealSelector(selectors.PollSelector):
     _selector_cls = staticmethod(lambda: _real_poll[0]())
 
 
-def select_(reads: Iterable[Any], writes: Iterable[Any], _: Any, timeout_s: float | None = None) -> Any:
+def select_(
+    reads: Iterable[Any], writes: Iterable[Any], _: Any, timeout_s: float | None = None
+) -> Any:
     """``select.select``."""
     lists, wanted = ((list(reads), POLLIN), (list(writes), POLLOUT)), dict[int, int]()
     for files, mask in lists:
         wanted |= {number: wanted.get(number, 0) | mask for number in map(number_of, files)}
     found = dict(ready(wanted, timeout_s))
-    return *([each for each in files if found.get(number_of(each), 0) & mask] for files, mask in lists), []
+    return *(
+        [each for each in files if found.get(number_of(each), 0) & mask] for files, mask in lists
+    ), []

@@ -1,4 +1,5 @@
-"""Virtual processes, their threads and their clock. ``Kernel`` has the interface of ``processes.Processes``.
+"""Virtual processes, their threads and their clock. ``Kernel`` has the interface of
+``processes.Processes``.
 
 The player runs outside all threads. It calls ``settle``, which runs threads until all of them wait.
 """
@@ -26,13 +27,17 @@ SOON_S: Final = 1e-7
 """A wait of this length ends when the clock next moves."""
 
 POLLS_MAX: Final = 50
-"""A thread that polls in vain so often without waiting is spinning, and sleeps until the clock moves."""
+"""A thread that polls in vain so often without waiting is spinning, and sleeps until the clock
+moves.
+"""
 
 RUNS_MAX: Final = 2000
 """The same for a thread that is woken so often at one time."""
 
 SWITCH, DELAY = 0.1, 0.02
-"""At a switch point of a seeded case: the chance that other threads run first, and that a scheduler step does too."""
+"""At a switch point of a seeded case: the chance that other threads run first, and that a scheduler
+step does too.
+"""
 
 
 class _RealTime(NamedTuple):
@@ -45,11 +50,15 @@ class _RealTime(NamedTuple):
 REAL: Final = _RealTime(time.monotonic, time.sleep)
 _idents: Final = itertools.count(1)
 _unfinished: Final[set[Task]] = set()
-"""Keeps the threads of killed processes. If they were collected, their ``finally`` blocks would run."""
+"""Keeps the threads of killed processes. If they were collected, their ``finally`` blocks would
+run.
+"""
 
 
 class Running:
-    """The kernel of the present case, and the thread that it runs. task: None while the player runs."""
+    """The kernel of the present case, and the thread that it runs. task: None while the player
+    runs.
+    """
 
     __slots__ = ("kernel", "task")
 
@@ -73,10 +82,17 @@ class Signal(dict[Callable[[], Any], None]):
 
 
 class Task:
-    """One thread. due: when its timed wait ends. is_main: it is the first of its process. is_resting: see ``rest``."""
+    """One thread. due: when its timed wait ends. is_main: it is the first of its process.
+    is_resting: see ``rest``.
+    """
 
     def __init__(self, process: Process, thread: threading.Thread, is_main: bool = False) -> None:
-        self.process, self.thread, self.is_main, self.ident = process, thread, is_main, next(_idents)
+        self.process, self.thread, self.is_main, self.ident = (
+            process,
+            thread,
+            is_main,
+            next(_idents),
+        )
         self.due, self.is_ready, self.is_done, self.ended = math.inf, False, False, Signal()
         self.polls = self.runs = self.rests = 0
         self.is_resting = False
@@ -101,7 +117,9 @@ class Task:
         except BaseException as error:
             if self.is_main or not isinstance(error, SystemExit):
                 traceback.print_exception(error)
-                self.process.errors.append(("scheduler" if self.is_main else "background", describe_error(error)))
+                self.process.errors.append(
+                    ("scheduler" if self.is_main else "background", describe_error(error))
+                )
         self.is_done = True
         self.process.tasks.remove(self)
         _unfinished.discard(self)
@@ -120,13 +138,16 @@ class Message(NamedTuple):
 
 
 class Process:
-    """One virtual process. Its main thread calls ``make``, and then what that returns, unless it is None.
+    """One virtual process. Its main thread calls ``make``, and then what that returns, unless it is
+    None.
 
     errors: (thread, exception) for what has ended a thread. at_exit: called when it is killed.
     is_starved: only its main thread runs.
     """
 
-    def __init__(self, kernel: Kernel, name: str, make: Callable[[], Callable[[], Any] | None]) -> None:
+    def __init__(
+        self, kernel: Kernel, name: str, make: Callable[[], Callable[[], Any] | None]
+    ) -> None:
         self.kernel, self.name, self.variables = kernel, name, private.Values()
         self.is_ready = self.is_paused = self.is_dead = self.is_starved = False
         self.errors: list[tuple[str, str]] = []
@@ -142,7 +163,9 @@ class Process:
             if loop is not None:
                 loop()
 
-        self.main = Task(self, threading.Thread(target=main, name="MainThread", daemon=False), is_main=True)
+        self.main = Task(
+            self, threading.Thread(target=main, name="MainThread", daemon=False), is_main=True
+        )
 
     def pause(self, is_paused: bool) -> None:
         """As SIGSTOP or SIGCONT."""
@@ -164,8 +187,12 @@ class Process:
             while self._held:
                 self._held.pop(0)()
 
-    def send(self, deliver: Callable[[], None], *, may_drop: bool = True, may_delay: bool = True) -> bool:
-        """Call ``deliver`` now, or when a delay of its messages ends. Returns False if the message is lost."""
+    def send(
+        self, deliver: Callable[[], None], *, may_drop: bool = True, may_delay: bool = True
+    ) -> bool:
+        """Call ``deliver`` now, or when a delay of its messages ends. Returns False if the message
+        is lost.
+        """
         is_dropped = may_drop and self._mode == messages.DROP
         is_delayed = may_delay and (self._mode == messages.DELAY or bool(self._held))
         if (is_dropped or is_delayed) and self._spared and not self._held:
@@ -180,7 +207,9 @@ class Process:
 
 
 class Time:
-    """The clock. It moves in steps, each of which takes as long in reality unless ``is_virtual``."""
+    """The clock. It moves in steps, each of which takes as long in reality
+    unless ``is_virtual``.
+    """
 
     def __init__(self, is_virtual: bool) -> None:
         self.now, self.is_virtual = 0.0, is_virtual
@@ -195,9 +224,12 @@ class Time:
 class Kernel(dict[str, Process]):
     """The running processes by node name. Creating one makes it the present kernel.
 
-    order: chooses among the threads that can run; with None they run in the order in which they were woken.
-    is_busy: the clock moves in small steps now, so a thread can be delayed by one without causing a timeout.
-    files: by descriptor. listeners: by port or address. dialling: ZeroMQ connections that wait for a listener.
+    order: chooses among the threads that can run; with None they run in the order in which they
+        were woken.
+    is_busy: the clock moves in small steps now, so a thread can be delayed by one without causing a
+        timeout.
+    files: by descriptor. listeners: by port or address. dialling: ZeroMQ connections that wait for
+        a listener.
     """
 
     def __init__(self, is_virtual: bool = True) -> None:
@@ -231,7 +263,10 @@ class Kernel(dict[str, Process]):
 
     def next_alarm(self) -> float:
         """When the first thread of a process that is not paused wants to be woken."""
-        return min((task.due for each in self.values() if not each.is_paused for task in each.tasks), default=math.inf)
+        return min(
+            (task.due for each in self.values() if not each.is_paused for task in each.tasks),
+            default=math.inf,
+        )
 
     def next_timer(self) -> float:
         """When the first function of ``later`` is due."""
@@ -254,7 +289,9 @@ class Kernel(dict[str, Process]):
         """Run threads until all of them wait."""
         ready = self.ready
         while ready:
-            task = ready.pop(self.order.randrange(len(ready)) if self.order and len(ready) > 1 else 0)
+            task = ready.pop(
+                self.order.randrange(len(ready)) if self.order and len(ready) > 1 else 0
+            )
             process = task.process
             if process.is_dead or task.is_done:
                 continue
@@ -275,7 +312,9 @@ class Kernel(dict[str, Process]):
                 events._set_running_loop(None)
 
     def enter(self, process: Process) -> None:
-        """Put a process's private variables in place, so that the player can call code that reads them."""
+        """Put a process's private variables in place, so that the player can call code that reads
+        them.
+        """
         if private.Values.loaded is not process.variables:
             process.variables.load()
 
@@ -287,8 +326,11 @@ def current() -> Process:
     return running.task.process
 
 
-def wait(is_done: Callable[[], Any], signals: Iterable[Signal] = (), timeout_s: float | None = None) -> Any:
-    """Block the calling thread until ``is_done`` returns something true or the time is over, and return its result.
+def wait(
+    is_done: Callable[[], Any], signals: Iterable[Signal] = (), timeout_s: float | None = None
+) -> Any:
+    """Block the calling thread until ``is_done`` returns something true or the time is over, and
+    return its result.
 
     It is checked again whenever one of the signals is notified.
     """
@@ -311,7 +353,9 @@ def wait(is_done: Callable[[], Any], signals: Iterable[Signal] = (), timeout_s: 
 
 
 def rest(is_done: Callable[[], Any], signal: Signal) -> Any:
-    """``wait`` for a scheduler's turn, or for the other ranks of its engine. That does not count as a blocked step."""
+    """``wait`` for a scheduler's turn, or for the other ranks of its engine. That does not count as
+    a blocked step.
+    """
     task = running.task or current().main
     task.is_resting, task.rests = True, task.rests + 1
     result = wait(is_done, (signal,))
@@ -320,7 +364,9 @@ def rest(is_done: Callable[[], Any], signal: Signal) -> Any:
 
 
 def sleep(delay_s: float) -> None:
-    """``time.sleep``. Even a delay of 0 lasts until the clock moves, because loops use it to spin."""
+    """``time.sleep``. Even a delay of 0 lasts until the clock moves, because loops use it
+    to spin.
+    """
     if running.task is None:
         REAL.sleep(delay_s)
     else:
@@ -338,7 +384,11 @@ def polled() -> None:
 def switch_point() -> None:
     """A place at which the operating system may run another thread."""
     task = running.task
-    if task is not None and (order := running.kernel.order) is not None and (drawn := order.random()) < SWITCH:
+    if (
+        task is not None
+        and (order := running.kernel.order) is not None
+        and (drawn := order.random()) < SWITCH
+    ):
         if drawn < DELAY and not task.is_main and running.kernel.is_busy:
             sleep(0)
         else:

@@ -33,11 +33,20 @@ def install() -> None:
     """Call this after the tested code has been imported, and before a kernel is created."""
     private.variable(os.environ, "_data")
     pid, pairs = os.getpid(), list[tuple[Any, Any]]()
-    for name, origin_s in (("time", math.ceil(time.time())), ("monotonic", UPTIME_S), ("perf_counter", UPTIME_S)):
-        pairs.append(_in_threads(getattr(time, name), lambda at=origin_s: at + running.kernel.clock.now))
-        pairs.append(_in_threads(getattr(time, f"{name}_ns"), functools.partial(_nanoseconds, origin_s)))
+    for name, origin_s in (
+        ("time", math.ceil(time.time())),
+        ("monotonic", UPTIME_S),
+        ("perf_counter", UPTIME_S),
+    ):
+        pairs.append(
+            _in_threads(getattr(time, name), lambda at=origin_s: at + running.kernel.clock.now)
+        )
+        pairs.append(
+            _in_threads(getattr(time, f"{name}_ns"), functools.partial(_nanoseconds, origin_s))
+        )
     pairs += [
-        _in_threads(os.getpid, lambda: pid),  # a copy of the cluster must not look like a forked child
+        # a copy of the cluster must not look like a forked child
+        _in_threads(os.getpid, lambda: pid),
         _in_threads(os.urandom, lambda count: running.kernel.entropy.randbytes(count)),
         _in_threads(os._exit, _exit),
         _in_threads(os.kill, lambda _, number: number and _exit(-number)),
@@ -76,10 +85,13 @@ def install() -> None:
 def _in_threads(real: Callable[..., Any], virtual: Callable[..., Any]) -> tuple[Any, Any]:
     """A function and its replacement, which differs only for virtual threads.
 
-    That is a ``staticmethod``, because a class may store it: like a built-in function, it must not become a method.
+    That is a ``staticmethod``, because a class may store it: like a built-in function, it must not
+    become a method.
     """
     kept = (real,)  # where ``rebind`` leaves it
-    return real, staticmethod(lambda *arguments: (kept[0] if running.task is None else virtual)(*arguments))
+    return real, staticmethod(
+        lambda *arguments: (kept[0] if running.task is None else virtual)(*arguments)
+    )
 
 
 def _nanoseconds(origin_s: int) -> int:
@@ -95,7 +107,9 @@ class ProcessExit(BaseException):
 
 
 def _replace_instances() -> None:
-    """Replace the locks and thread-local objects that modules and their classes made when they were imported."""
+    """Replace the locks and thread-local objects that modules and their classes made when they were
+    imported.
+    """
     makers: dict[type, Callable[[Any], Any]] = {
         _thread.LockType: lambda _: threads.Lock(),
         _thread.RLock: lambda _: threading.RLock(),
@@ -105,7 +119,11 @@ def _replace_instances() -> None:
     for name, module in list(sys.modules.items()):
         values = getattr(module, "__dict__", {})
         if name == "concurrent.futures.thread" or is_tested(str(values.get("__file__") or "<")):
-            classes = [each for each in values.values() if issubclass(type(each), type) and each.__module__ == name]
+            classes = [
+                each
+                for each in values.values()
+                if issubclass(type(each), type) and each.__module__ == name
+            ]
             for owner in (module, *classes):
                 for key, value in [each for each in vars(owner).items() if type(each[1]) in makers]:
                     setattr(owner, key, replacement(value))

@@ -1,4 +1,6 @@
-"""Global variables of which each virtual process has its own copy. The kernel swaps them when another process runs."""
+"""Global variables of which each virtual process has its own copy. The kernel swaps them when
+another process runs.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,9 @@ _STORE_GLOBAL: Final = dis.opmap["STORE_GLOBAL"]
 _FRESH: Final[dict[type, Callable[[Any], Any]]] = {
     type(threading.Lock()): lambda _: threading.Lock(),
     type(threading.RLock()): lambda _: threading.RLock(),
-    type(functools.cache(int)): lambda cached: functools.lru_cache(**cached.cache_parameters())(cached.__wrapped__),
+    type(functools.cache(int)): lambda cached: functools.lru_cache(**cached.cache_parameters())(
+        cached.__wrapped__
+    ),
 }
 _LOCKS: Final = (type(threading.Lock()), type(threading.RLock()))
 
@@ -40,12 +44,15 @@ _versions: Final[dict[int, list[Any]]] = {}
 def variable(owner: Any, name: str, fresh: Callable[[Any], Any] | None = None) -> None:
     """Give each process its own value of an attribute.
 
-    fresh: makes a new process's value from the present one. By default containers are copied and locks are new.
+    fresh: makes a new process's value from the present one. By default containers are copied and
+    locks are new.
     """
     if (id(owner), name) not in _known:
         value = getattr(owner, name)
         _known.add((id(owner), name))
-        _variables.append(_Variable(owner, name, _versions.get(id(value), [value])[0], fresh or _fresh))
+        _variables.append(
+            _Variable(owner, name, _versions.get(id(value), [value])[0], fresh or _fresh)
+        )
         _owners.append(owner)
         _names.append(name)
         if Values.loaded is not None and (own := Values.loaded.complete()[-1]) is not value:
@@ -53,15 +60,24 @@ def variable(owner: Any, name: str, fresh: Callable[[Any], Any] | None = None) -
 
 
 def module(found: ModuleType) -> None:
-    """Make a module's state private: the names that it assigns with ``global``, and its locks and empty containers,
-    also those of its classes. Each variable adds to the cost of a process switch.
+    """Make a module's state private: the names that it assigns with ``global``, and its locks and
+    empty containers, also those of its classes. Each variable adds to the cost of a process switch.
     """
-    classes = [each for each in vars(found).values() if isinstance(each, type) and each.__module__ == found.__name__]
+    classes = [
+        each
+        for each in vars(found).values()
+        if isinstance(each, type) and each.__module__ == found.__name__
+    ]
     for owner in (found, *classes):
         for name, value in list(vars(owner).items()):
             is_empty = isinstance(value, dict | list | set | deque) and not value
-            is_empty |= value is None and owner is not found and "instance" in name.lower()  # a singleton
-            if (is_empty or type(value) in _LOCKS) and not name.endswith("_") and name != "_field_defaults":
+            # a singleton
+            is_empty |= value is None and owner is not found and "instance" in name.lower()
+            if (
+                (is_empty or type(value) in _LOCKS)
+                and not name.endswith("_")
+                and name != "_field_defaults"
+            ):
                 variable(owner, name)
             elif isinstance(value, FunctionType | classmethod | staticmethod):
                 function: Any = inspect.unwrap(value)  # type: ignore[arg-type]
@@ -72,14 +88,18 @@ def module(found: ModuleType) -> None:
 
 def _assigned(code: CodeType) -> Iterator[str]:
     if _STORE_GLOBAL in code.co_code[::2]:
-        yield from (each.argval for each in dis.get_instructions(code) if each.opcode == _STORE_GLOBAL)
+        yield from (
+            each.argval for each in dis.get_instructions(code) if each.opcode == _STORE_GLOBAL
+        )
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from _assigned(constant)
 
 
 def is_copied(value: Any) -> bool:
-    """Whether each process gets a new one of this value: a container, a lock or a cached function."""
+    """Whether each process gets a new one of this value: a container, a lock or a
+    cached function.
+    """
     return issubclass(type(value), dict | list | set | deque) or type(value) in _FRESH
 
 
@@ -94,13 +114,18 @@ class Values:
 
     def __init__(self) -> None:
         self._values: list[Any] = []
-        self._copies: dict[int, Any] = {}  # by the original's id, so that two names of one object stay one object
+        # by the original's id, so that two names of one object stay one object
+        self._copies: dict[int, Any] = {}
         self.complete()
 
     def complete(self) -> list[Any]:
-        """Add the values of the variables that were declared since the last call, and return all."""
+        """Add the values of the variables that were declared since the last call, and
+        return all.
+        """
         for _, _, initial, fresh in _variables[len(self._values) :]:
-            self._values.append(self._copy(initial) if fresh is _fresh and is_copied(initial) else fresh(initial))
+            self._values.append(
+                self._copy(initial) if fresh is _fresh and is_copied(initial) else fresh(initial)
+            )
         return self._values
 
     def _copy(self, original: Any) -> Any:
@@ -123,8 +148,14 @@ class Values:
 
 @contextmanager
 def added_everywhere() -> Iterator[None]:
-    """What is added to a private container meanwhile is added to its copies in all processes too."""
-    values = {id(each): each for each in map(getattr, _owners, _names) if isinstance(each, dict | list | set)}
+    """What is added to a private container meanwhile is added to its copies in all
+    processes too.
+    """
+    values = {
+        id(each): each
+        for each in map(getattr, _owners, _names)
+        if isinstance(each, dict | list | set)
+    }
     before = [(each, copy.copy(each)) for each in values.values()]
     yield
     for own, former in before:

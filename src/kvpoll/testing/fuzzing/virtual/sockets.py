@@ -1,6 +1,7 @@
 """Stream sockets between virtual processes. All are on one host, and buffers have no limit.
 
-A message fault delays a process's streams, except HTTP. It loses an HTTP response by closing the connection.
+A message fault delays a process's streams, except HTTP. It loses an HTTP response by closing the
+connection.
 """
 
 from __future__ import annotations
@@ -31,7 +32,9 @@ class Stream(File):
         self.has_ended = self.is_shut = self.is_http = False
 
     def events(self) -> int:
-        return (POLLIN if self.received or self.has_ended or self.backlog else 0) | (POLLOUT if self.peer else 0)
+        return (POLLIN if self.received or self.has_ended or self.backlog else 0) | (
+            POLLOUT if self.peer else 0
+        )
 
     def write(self, data: bytes) -> None:
         """Send bytes, or the end of the stream if there are none."""
@@ -48,11 +51,15 @@ class Stream(File):
             return
         head, kernel = HTTP.match(data), self.process.kernel
         self.is_http |= head is not None
-        is_sent = self.process.send(deliver, may_drop=data.startswith(b"HTTP/"), may_delay=not self.is_http)
+        is_sent = self.process.send(
+            deliver, may_drop=data.startswith(b"HTTP/"), may_delay=not self.is_http
+        )
         if head:
             now = kernel.clock.now
             kernel.messages.append(
-                Message(self.process.name, peer.process.name, (data,), now, now if is_sent else None)
+                Message(
+                    self.process.name, peer.process.name, (data,), now, now if is_sent else None
+                )
             )
         if not is_sent:
             self.write(b"")
@@ -74,13 +81,17 @@ def key_of(address: Any) -> Any:
 
 
 class Socket(socket.socket):
-    """``socket.socket``. It inherits ``makefile`` and ``close``, and never has a real descriptor."""
+    """``socket.socket``. It inherits ``makefile`` and ``close``, and never has a
+    real descriptor.
+    """
 
     family: Any = socket.AF_INET
     type: Any = socket.SOCK_STREAM
     timeout: Any = None
 
-    def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
+    def __init__(
+        self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None
+    ) -> None:
         self._io_refs, self._closed, self.timeout = 0, False, socket.getdefaulttimeout()
         self.family = socket.AF_INET if family < 0 else socket.AddressFamily(family)
         self.type = socket.SOCK_STREAM if type < 0 else socket.SocketKind(type & 0xF)
@@ -201,7 +212,9 @@ class Socket(socket.socket):
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
         return self.recvmsg_into([memoryview(buffer).cast("B")[: nbytes or None]], 0, flags)[0]
 
-    def recvmsg_into(self, buffers: Iterable[Any], ancillary: int = 0, flags: int = 0) -> tuple[int, Any, int, Any]:
+    def recvmsg_into(
+        self, buffers: Iterable[Any], ancillary: int = 0, flags: int = 0
+    ) -> tuple[int, Any, int, Any]:
         views = [memoryview(each).cast("B") for each in buffers]
         data, done = self.recv(sum(map(len, views)), flags), 0
         for view in views:

@@ -1,4 +1,6 @@
-"""Locks, threads and thread-local data for virtual processes. Python builds conditions and queues from these."""
+"""Locks, threads and thread-local data for virtual processes. Python builds conditions and queues
+from these.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +25,10 @@ class Lock:
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         if self._is_locked and not (
-            blocking and wait(lambda: not self._is_locked, (self._released,), None if timeout < 0 else timeout)
+            blocking
+            and wait(
+                lambda: not self._is_locked, (self._released,), None if timeout < 0 else timeout
+            )
         ):
             return False
         self._is_locked = True

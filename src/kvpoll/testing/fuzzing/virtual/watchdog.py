@@ -1,4 +1,6 @@
-"""Interrupts a virtual thread that never lets the others run: an endless loop, or a wait that is not virtual."""
+"""Interrupts a virtual thread that never lets the others run: an endless loop, or a wait that is
+not virtual.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,10 @@ from typing import Any, Final
 
 from kvpoll.testing.fuzzing.virtual.kernel import running
 
-LIMITS_S: Final = {(signal.ITIMER_PROF, signal.SIGPROF): 5.0, (signal.ITIMER_REAL, signal.SIGALRM): 120.0}
+LIMITS_S: Final = {
+    (signal.ITIMER_PROF, signal.SIGPROF): 5.0,
+    (signal.ITIMER_REAL, signal.SIGALRM): 120.0,
+}
 """In CPU time, which applies only once its process has started, and in real time."""
 
 
@@ -28,7 +33,11 @@ def watching() -> Iterator[None]:
         if task is not None and (task.process.is_ready or number == signal.SIGALRM):
             before, seen[number] = seen.get(number), (task, task.runs, running.kernel.clock.now)
             if before == seen[number]:
-                how = "blocks in a call that the fuzzer does not control" if number == signal.SIGALRM else "never waits"
+                how = (
+                    "blocks in a call that the fuzzer does not control"
+                    if number == signal.SIGALRM
+                    else "never waits"
+                )
                 raise NeverYields(f"the thread {how}")
 
     faulthandler.enable(2, all_threads=False)

@@ -1,6 +1,7 @@
 """ZeroMQ sockets between virtual processes, with pyzmq's blocking and asyncio interfaces.
 
-Queues have no limit, a reconnect takes no time, and security options are ignored. Message faults act on ``tcp://``.
+Queues have no limit, a reconnect takes no time, and security options are ignored. Message faults
+act on ``tcp://``.
 """
 
 from __future__ import annotations
@@ -45,7 +46,12 @@ class Link:
     """One end of a connection. unsent: what a connecting end has queued while it has no peer."""
 
     def __init__(self, socket: Socket, address: str, is_dialled: bool) -> None:
-        self.socket, self.address, self.is_dialled, self.key = socket, address, is_dialled, socket.key_of(address)
+        self.socket, self.address, self.is_dialled, self.key = (
+            socket,
+            address,
+            is_dialled,
+            socket.key_of(address),
+        )
         self.number = next(running.kernel.ports)
         self.peer: Link | None = None
         self.identity = b""
@@ -60,8 +66,14 @@ class Link:
             kernel.later(RETRY_S, self.report_retry)
             return
         theirs = Link(listener, self.address, False)
-        for own, other, event in ((theirs, self, zmq.EVENT_ACCEPTED), (self, theirs, zmq.EVENT_CONNECTED)):
-            own.peer, own.identity = other, other.socket.options.get(zmq.IDENTITY) or struct.pack("!xI", own.number)
+        for own, other, event in (
+            (theirs, self, zmq.EVENT_ACCEPTED),
+            (self, theirs, zmq.EVENT_CONNECTED),
+        ):
+            own.peer, own.identity = (
+                other,
+                other.socket.options.get(zmq.IDENTITY) or struct.pack("!xI", own.number),
+            )
             own.socket.report(event, own)
             own.socket.report(zmq.EVENT_HANDSHAKE_SUCCEEDED, own)
             own.socket.changed.notify()
@@ -88,7 +100,9 @@ class Link:
             theirs.take(peer, frames)
 
         # The links within an engine are as reliable as its collectives.
-        if not process.send(deliver, may_drop=process.name.split("/")[0] != theirs.process.name.split("/")[0]):
+        if not process.send(
+            deliver, may_drop=process.name.split("/")[0] != theirs.process.name.split("/")[0]
+        ):
             kernel.messages.append(record(None))
 
     def close(self) -> None:
@@ -107,14 +121,20 @@ class Socket(File):
     def __init__(self, context: Any, kind: int) -> None:
         super().__init__()
         self.context, self._kind = context, kind
-        self.options: dict[int, Any] = {zmq.TYPE: kind, zmq.RCVTIMEO: -1, zmq.SNDTIMEO: -1, zmq.LAST_ENDPOINT: b""}
+        self.options: dict[int, Any] = {
+            zmq.TYPE: kind,
+            zmq.RCVTIMEO: -1,
+            zmq.SNDTIMEO: -1,
+            zmq.LAST_ENDPOINT: b"",
+        }
         self.options |= context.sockopts
         self.links: list[Link] = []
         self._inbox: deque[tuple[Link, Frames]] = deque()
         self._reading: list[Any] = []
         self._writing: list[bytes] = []
         self._topics: Frames = ()
-        self._request: tuple[Link, Frames] | None = None  # that a REQ has sent, or a REP must answer
+        # that a REQ has sent, or a REP must answer
+        self._request: tuple[Link, Frames] | None = None
         self._monitor: tuple[Socket, int] | None = None
 
     def __enter__(self) -> Self:
@@ -226,7 +246,11 @@ class Socket(File):
         return (POLLIN if self._inbox or self._reading else 0) | (POLLOUT if can_send else 0)
 
     def _usable(self) -> list[Link]:
-        return [each for each in self.links if each.peer] if self.options.get(zmq.IMMEDIATE) else self.links
+        return (
+            [each for each in self.links if each.peer]
+            if self.options.get(zmq.IMMEDIATE)
+            else self.links
+        )
 
     def poll(self, timeout: float | None = None, flags: int = zmq.POLLIN) -> Any:
         return sum(found for _, found in poll([(self, flags)], timeout))
@@ -243,7 +267,11 @@ class Socket(File):
     def send(self, data: Any, flags: int = 0, *_: Any, **more: Any) -> Any:
         """Another thread may run between two frames, and add its own if the socket has no lock."""
         switch_point()
-        if self._request is not None if self._kind == zmq.REQ else self._kind == zmq.REP and self._request is None:
+        if (
+            self._request is not None
+            if self._kind == zmq.REQ
+            else self._kind == zmq.REP and self._request is None
+        ):
             raise zmq.ZMQError(zmq.EFSM)
         self._await(POLLOUT, flags, zmq.SNDTIMEO)
         self._writing.append(bytes(memoryview(data)))
@@ -276,7 +304,9 @@ class Socket(File):
     def take(self, link: Link, frames: Frames) -> None:
         """A message has arrived."""
         if self._kind != zmq.SUB or frames[0].startswith(self._topics):
-            self._inbox.append((link, (link.identity, *frames) if self._kind == zmq.ROUTER else frames))
+            self._inbox.append(
+                (link, (link.identity, *frames) if self._kind == zmq.ROUTER else frames)
+            )
             self.changed.notify()
 
     def recv(self, flags: int = 0, copy: bool = True, track: bool = False) -> Any:
@@ -331,7 +361,9 @@ def _to_zmq(events: int) -> int:
 def poll(sockets: list[tuple[Any, int]], timeout_ms: float | None) -> list[tuple[Any, int]]:
     """``zmq.Poller.poll``."""
     masks = (0, POLLIN, POLLOUT, POLLIN | POLLOUT)
-    found = ready({number_of(each): masks[int(flags) & 3] for each, flags in sockets}, seconds(timeout_ms))
+    found = ready(
+        {number_of(each): masks[int(flags) & 3] for each, flags in sockets}, seconds(timeout_ms)
+    )
     if not found:
         polled()
         return []
@@ -341,7 +373,9 @@ def poll(sockets: list[tuple[Any, int]], timeout_ms: float | None) -> list[tuple
     return [(ours.get(number, number), _to_zmq(events)) for number, events in found]
 
 
-async def poll_async(sockets: list[tuple[Any, int]], timeout_ms: float | None) -> list[tuple[Any, int]]:
+async def poll_async(
+    sockets: list[tuple[Any, int]], timeout_ms: float | None
+) -> list[tuple[Any, int]]:
     """``zmq.asyncio.Poller.poll``."""
     changed = asyncio.Event()
     wake = partial(asyncio.get_running_loop().call_soon_threadsafe, changed.set)
@@ -361,11 +395,15 @@ async def poll_async(sockets: list[tuple[Any, int]], timeout_ms: float | None) -
 
 
 def install() -> None:
-    """Make pyzmq's contexts and pollers use these sockets. A context without real sockets starts no thread."""
+    """Make pyzmq's contexts and pollers use these sockets. A context without real sockets starts no
+    thread.
+    """
     terminate = zmq.Context.term
 
     def socket(context: Any, socket_type: int, *_: Any, **more: Any) -> Socket:
-        return (AsyncSocket if isinstance(context, zmq.asyncio.Context) else Socket)(context, socket_type)
+        return (AsyncSocket if isinstance(context, zmq.asyncio.Context) else Socket)(
+            context, socket_type
+        )
 
     def destroy(context: Any, linger: int | None = None) -> None:
         for each in list(running.kernel.files.values()) if running.kernel is not None else ():
@@ -378,6 +416,10 @@ def install() -> None:
         (zmq.Context, "term", destroy),
         (zmq.Context, "destroy", destroy),
         (zmq.Poller, "poll", lambda poller, timeout=None: poll(poller.sockets, timeout)),
-        (zmq.asyncio.Poller, "poll", lambda poller, timeout=None: poll_async(poller.sockets, timeout)),
+        (
+            zmq.asyncio.Poller,
+            "poll",
+            lambda poller, timeout=None: poll_async(poller.sockets, timeout),
+        ),
     ):
         setattr(owner, name, replacement)

@@ -1,4 +1,6 @@
-"""The declarations of vLLM's cache connectors. Their caches are about as small as the pools, so that they evict."""
+"""The declarations of vLLM's cache connectors. Their caches are about as small as the pools, so
+that they evict.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,9 @@ SIZES: Final[dict[str, Config]] = {name: {} for name in PAGES}
 
 def capacity(site: Site) -> int:
     """The bytes of an engine's cache."""
-    return site.page_bytes * next((PAGES[each] for each in site.options & PAGES.keys()), LARGE_PAGES)
+    return site.page_bytes * next(
+        (PAGES[each] for each in site.options & PAGES.keys()), LARGE_PAGES
+    )
 
 
 def _has_equal_sides(topology: Topology) -> bool:
@@ -43,7 +47,9 @@ class Offloading(_HostCache):
     options = {
         "shape": BLOCKS,
         "cache size": SIZES,
-        "tiers": {"file_tier": {"spec_name": "TieringOffloadingSpec", "secondary_tiers": [{"type": "fs"}]}},
+        "tiers": {
+            "file_tier": {"spec_name": "TieringOffloadingSpec", "secondary_tiers": [{"type": "fs"}]}
+        },
         "cache chunks": {"two_block_chunks": {"blocks_per_chunk": 2}},
         "cached text": {"offload_answers": {"offload_prompt_only": False}},
         "cache policy": {
@@ -52,13 +58,20 @@ class Offloading(_HostCache):
             "sync_loads": {"sync_load_budget_bytes": 1 << 15},
         },
     }
-    fields = {name: {"kv_transfer_params": {name: 40}} for name in ("max_load_tokens", "max_offload_tokens")}
+    fields = {
+        name: {"kv_transfer_params": {name: 40}}
+        for name in ("max_load_tokens", "max_offload_tokens")
+    }
     can_fail = True
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
         listed = self.extra.get("secondary_tiers", [])
-        tiers = {str(each.get("type")) for each in listed if isinstance(each, dict)} if isinstance(listed, list) else ()
+        tiers = (
+            {str(each.get("type")) for each in listed if isinstance(each, dict)}
+            if isinstance(listed, list)
+            else ()
+        )
         self.is_shared = "fs" in tiers
         for name in {"obj", "p2p", "kvcr"}.intersection(tiers):
             self.lacks = f"a stand-in for the service behind its tier {name!r}"
@@ -85,7 +98,9 @@ class Offloading(_HostCache):
         extra["cpu_bytes_to_use"] = capacity(site) * max(1, int(blocks) // 2)
         for number, tier in enumerate(extra.get("secondary_tiers", ())):
             if tier.get("type") == "fs":
-                tier.update(root_dir=f"{site.folder}/tier{number}", n_read_threads=2, n_write_threads=2)
+                tier.update(
+                    root_dir=f"{site.folder}/tier{number}", n_read_threads=2, n_write_threads=2
+                )
 
 
 class SimpleOffload(_HostCache):
@@ -93,7 +108,11 @@ class SimpleOffload(_HostCache):
 
     config = {NAME: "SimpleCPUOffloadConnector"}
     required = ("prefix_cache",)
-    options = {"shape": BLOCKS, "cache size": SIZES, "offload mode": {"lazy_offload": {"lazy_offload": True}}}
+    options = {
+        "shape": BLOCKS,
+        "cache size": SIZES,
+        "offload mode": {"lazy_offload": {"lazy_offload": True}},
+    }
 
     def __init__(self, given: Config) -> None:
         super().__init__(given)
@@ -107,7 +126,8 @@ class SimpleOffload(_HostCache):
     def configure(self, config: Config, site: Site) -> None:
         for key in ("cpu_bytes_to_use_per_rank", "num_cpu_blocks", "cpu_hugepage_block_size"):
             config[EXTRA].pop(key, None)
-        # A lazy cache that is smaller than the pool stores and evicts the same free blocks without end.
+        # A lazy cache that is smaller than the pool stores and evicts the same free blocks without
+        # end.
         least = (site.pages + 6) * site.page_bytes * bool(config[EXTRA].get("lazy_offload"))
         config[EXTRA]["cpu_bytes_to_use"] = max(capacity(site), least)
 
@@ -130,7 +150,9 @@ class SharedStorage(Cache):
 
 
 class MooncakeStore(Cache):
-    """MooncakeStoreConnector. Engines with other sizes can share a store only if ``store_tp_size`` is given."""
+    """MooncakeStoreConnector. Engines with other sizes can share a store only if ``store_tp_size``
+    is given.
+    """
 
     config = {NAME: "MooncakeStoreConnector"}
     libraries = {"mooncake.store": mooncake_store}
@@ -148,7 +170,9 @@ class MooncakeStore(Cache):
             self.lacks = f"a stand-in for the part of Mooncake behind {key}"
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
-        fits = _has_equal_sides(topology) or ("store_tp_size" in self.extra and topology.prefill.pp == 1)
+        fits = _has_equal_sides(topology) or (
+            "store_tp_size" in self.extra and topology.prefill.pp == 1
+        )
         return fits and ("mamba" not in options or "prefix_cache" in options)
 
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
@@ -158,6 +182,11 @@ class MooncakeStore(Cache):
         config[EXTRA]["lookup_rpc_port"] = site.port
 
     def environment(self, site: Site) -> Mapping[str, str]:
-        path, share = Path(site.folder, f"mooncake{site.port}.json"), capacity(site) // (site.tp * site.pp)
-        path.write_text(json.dumps({"protocol": "tcp", "global_segment_size": share}), encoding="utf-8")
+        path, share = (
+            Path(site.folder, f"mooncake{site.port}.json"),
+            capacity(site) // (site.tp * site.pp),
+        )
+        path.write_text(
+            json.dumps({"protocol": "tcp", "global_segment_size": share}), encoding="utf-8"
+        )
         return {"MOONCAKE_CONFIG_PATH": str(path)}

@@ -38,5 +38,7 @@ LACKING: Final = {
 
 
 def is_built_in(connector: type) -> bool:
-    """Whether a class is vLLM's or kvpoll's. Another package may use one of these names for another protocol."""
+    """Whether a class is vLLM's or kvpoll's. Another package may use one of these names for another
+    protocol.
+    """
     return connector.__module__.startswith(("vllm.", "kvpoll."))

@@ -11,7 +11,9 @@ VARIABLES: Final = {"VLLM_USE_V2_MODEL_RUNNER": "1", "VLLM_SERVER_DEV_MODE": "1"
 
 
 def serve_command(
-    arguments: Mapping[str, object], transfer: Mapping[str, object], variables: Mapping[str, str] | None = None
+    arguments: Mapping[str, object],
+    transfer: Mapping[str, object],
+    variables: Mapping[str, str] | None = None,
 ) -> list[str]:
     """arguments: fields of ``EngineArgs``. transfer: the ``--kv-transfer-config``."""
     words = [f"{name}={value}" for name, value in {**VARIABLES, **(variables or {})}.items()]
@@ -23,5 +25,7 @@ def serve_command(
         if isinstance(value, bool):
             words.append(f"--{flag}" if value else f"--no-{flag}")
         elif value is not None:
-            words.append(f"--{flag}={value if isinstance(value, str) else json.dumps(value, default=str)}")
+            words.append(
+                f"--{flag}={value if isinstance(value, str) else json.dumps(value, default=str)}"
+            )
     return words

@@ -22,7 +22,14 @@ from kvpoll.testing.fuzzing.case import CHUNK_TOKENS, PAGE_TOKENS, Case
 from kvpoll.testing.fuzzing.checks import tags
 from kvpoll.testing.fuzzing.vllm import flags, layers
 from kvpoll.testing.fuzzing.vllm.declaration import MODULE, NAME, Config, Site
-from kvpoll.testing.fuzzing.vllm.shapes import HEAD_SIZE, HEADS, architecture, groups_max, kv_heads, layer_count
+from kvpoll.testing.fuzzing.vllm.shapes import (
+    HEAD_SIZE,
+    HEADS,
+    architecture,
+    groups_max,
+    kv_heads,
+    layer_count,
+)
 
 DRAFTS: Final = 2
 
@@ -31,34 +38,59 @@ def connector_class(config: Config) -> type:
     """Import a connector. Raises BadInput."""
     keys, name = [each.name for each in dataclasses.fields(KVTransferConfig)], config[NAME]
     for key in config.keys() - keys:
-        raise BadInput(f"this vLLM's --kv-transfer-config has no key {key!r}{nearest(str(key), keys)}")
+        raise BadInput(
+            f"this vLLM's --kv-transfer-config has no key {key!r}{nearest(str(key), keys)}"
+        )
     known = [*KVConnectorFactory._registry, "KvpollConnector"]
     if name not in known and not config.get(MODULE):
-        raise BadInput(f"vLLM has no connector {name!r}, and no {MODULE} is given{nearest(name, known)}")
+        raise BadInput(
+            f"vLLM has no connector {name!r}, and no {MODULE} is given{nearest(name, known)}"
+        )
     sys.path.append(str(Path.cwd()))
     try:
         return KVConnectorFactory.get_connector_class(KVTransferConfig(**config))  # type: ignore[no-any-return]
     except (ValueError, AttributeError, ModuleNotFoundError) as error:
         problem = " ".join(str(error).partition("[type=")[0].split())
-        remedy = "install it, or run this in its folder" if isinstance(error, ImportError) else "correct that"
+        remedy = (
+            "install it, or run this in its folder"
+            if isinstance(error, ImportError)
+            else "correct that"
+        )
         raise BadInput(f"vLLM cannot load {name}: {problem}; {remedy}") from None
 
 
 @functools.cache
 def _model_folder() -> str:
     folder = tempfile.mkdtemp()
-    sizes = {"hidden_size": HEADS * HEAD_SIZE, "num_attention_heads": HEADS, "vocab_size": tags.VOCABULARY}
-    described = {"architectures": ["LlamaForCausalLM"], "model_type": "llama", "num_hidden_layers": 2, **sizes}
+    sizes = {
+        "hidden_size": HEADS * HEAD_SIZE,
+        "num_attention_heads": HEADS,
+        "vocab_size": tags.VOCABULARY,
+    }
+    described = {
+        "architectures": ["LlamaForCausalLM"],
+        "model_type": "llama",
+        "num_hidden_layers": 2,
+        **sizes,
+    }
     Path(folder, "config.json").write_text(json.dumps(described))
-    for name in ("LlamaForCausalLM", "EagleLlamaForCausalLM"):  # or vLLM inspects them in a subprocess
+    # or vLLM inspects them in a subprocess
+    for name in ("LlamaForCausalLM", "EagleLlamaForCausalLM"):
         ModelRegistry.register_model(name, layers.Model)
     return folder
 
 
 @functools.cache
 def _model(words: tuple[str, ...]) -> Any:
-    own = {"dtype": "bfloat16", "max_model_len": tags.TOKENS_MAX, "enforce_eager": True, "skip_tokenizer_init": True}
-    return EngineArgs(_model_folder(), **flags.parse(words) | own | {"hf_overrides": {}}).create_model_config()
+    own = {
+        "dtype": "bfloat16",
+        "max_model_len": tags.TOKENS_MAX,
+        "enforce_eager": True,
+        "skip_tokenizer_init": True,
+    }
+    return EngineArgs(
+        _model_folder(), **flags.parse(words) | own | {"hf_overrides": {}}
+    ).create_model_config()
 
 
 def _model_of(case: Case, side: str) -> Any:
@@ -67,20 +99,31 @@ def _model_of(case: Case, side: str) -> Any:
     text.num_key_value_heads = shape.total_num_kv_heads = kv_heads(options)
     text.num_hidden_layers = shape.total_num_hidden_layers = layer_count(case)
     shape.is_deepseek_mla = "mla" in options or "hybrid_mla" in options
-    shape.head_size *= 1 + shape.is_deepseek_mla  # a latent vector takes the place of a key and a value
+    # a latent vector takes the place of a key and a value
+    shape.head_size *= 1 + shape.is_deepseek_mla
     text.stage = architecture(case)
-    model._model_info = dataclasses.replace(model._model_info, is_hybrid=LINEAR in text.stage.layer_types)
+    model._model_info = dataclasses.replace(
+        model._model_info, is_hybrid=LINEAR in text.stage.layer_types
+    )
     return model
 
 
 def arguments(case: Case, site: Site) -> Config:
-    """An engine's ``EngineArgs`` besides its model and connector. The user's flags replace generated ones."""
-    options, pages, given = site.options, case.setup.pages(site.side), flags.parse(case.given.words(site.side))
+    """An engine's ``EngineArgs`` besides its model and connector. The user's flags replace
+    generated ones.
+    """
+    options, pages, given = (
+        site.options,
+        case.setup.pages(site.side),
+        flags.parse(case.given.words(site.side)),
+    )
     is_doubled = "kernel_blocks" in options or f"larger_{site.side}_blocks" in options
     block_size = given.get("block_size") or PAGE_TOKENS * (1 + is_doubled)
     blocks = -(-pages * PAGE_TOKENS // block_size) + (block_size > PAGE_TOKENS)
     is_chunked = "chunks" in options and given.get("enable_chunked_prefill", True)
-    batch = given.get("max_num_batched_tokens") or (CHUNK_TOKENS if is_chunked else 2 * tags.TOKENS_MAX)
+    batch = given.get("max_num_batched_tokens") or (
+        CHUNK_TOKENS if is_chunked else 2 * tags.TOKENS_MAX
+    )
     draft = {"method": "eagle", "model": _model_folder(), "num_speculative_tokens": DRAFTS}
     return {
         "tensor_parallel_size": site.tp,
@@ -95,14 +138,19 @@ def arguments(case: Case, site: Site) -> Config:
         "scheduling_policy": "priority" if "priorities" in options else "fcfs",
         "speculative_config": draft if "speculation" in options else None,
         **copy.deepcopy(given),
-        "max_model_len": min(given.get("max_model_len", tags.TOKENS_MAX), tags.TOKENS_MAX, (pages - 1) * PAGE_TOKENS),
+        "max_model_len": min(
+            given.get("max_model_len", tags.TOKENS_MAX), tags.TOKENS_MAX, (pages - 1) * PAGE_TOKENS
+        ),
     }
 
 
 def engine_config(case: Case, site: Site, transfer: Config, executor: type) -> Any:
     """The ``VllmConfig`` of one engine."""
     model = _model_of(case, site.side)
-    own = {"distributed_executor_backend": executor, "kv_transfer_config": KVTransferConfig(**transfer)}
+    own = {
+        "distributed_executor_backend": executor,
+        "kv_transfer_config": KVTransferConfig(**transfer),
+    }
     engine = EngineArgs(model.model, **arguments(case, site), **own)
     model.max_model_len, engine.create_model_config = engine.max_model_len, lambda: model
     config = engine.create_engine_config()

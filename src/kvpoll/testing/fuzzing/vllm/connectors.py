@@ -13,12 +13,26 @@ from kvpoll.testing.fuzzing.libraries import modules
 from kvpoll.testing.fuzzing.playing.cluster import cannot_run
 from kvpoll.testing.fuzzing.virtual import packages
 from kvpoll.testing.fuzzing.vllm import catalogue, shapes
-from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, HOST, MODULE, NAME, Cache, Config, Connector, Proxy, Site
+from kvpoll.testing.fuzzing.vllm.declaration import (
+    EXTRA,
+    HOST,
+    MODULE,
+    NAME,
+    Cache,
+    Config,
+    Connector,
+    Proxy,
+    Site,
+)
 from kvpoll.testing.fuzzing.vllm.transfer_connectors import Kvpoll, side_channels
 
 POLICY, MULTI = "kv_load_failure_policy", "MultiConnector"
 ROLES: Final = {"prefill": "kv_producer", "decode": "kv_consumer"}
-PARTNER: Final = {NAME: "SavingPartner", MODULE: "kvpoll.testing.fuzzing.vllm.partner", "kv_role": "kv_both"}
+PARTNER: Final = {
+    NAME: "SavingPartner",
+    MODULE: "kvpoll.testing.fuzzing.vllm.partner",
+    "kv_role": "kv_both",
+}
 
 IMPOSSIBLE: Final = (
     "mamba speculation async_scheduling", "mla one_head", "hybrid_mla no_mamba", "hybrid_mla window", "pp speculation",
@@ -52,17 +66,22 @@ def _refuse(name: str, lacks: str | None) -> None:
 class Connectors:
     """The connectors of both sides. own: the user's declarations. Raises BadInput.
 
-    given: the configuration of each side. After ``load``, classes: by name; declared: those of each side's connectors.
+    given: the configuration of each side. After ``load``, classes: by name; declared: those of each
+    side's connectors.
     """
 
-    def __init__(self, prefill: Config, decode: Config | None, own: Sequence[type[Connector]] = ()) -> None:
+    def __init__(
+        self, prefill: Config, decode: Config | None, own: Sequence[type[Connector]] = ()
+    ) -> None:
         self.given = {"prefill": copy.deepcopy(prefill), "decode": copy.deepcopy(decode or prefill)}
         self.configs = [each for config in self.given.values() for each in members(config)]
         self.classes: dict[str, type] = {}
         self.declared: dict[str, list[Connector]] = {}
         self._own = {each.config[NAME]: each for each in own}
         for name in self._own.keys() - {each[NAME] for each in self.configs if each[NAME] != MULTI}:
-            raise BadInput(f"the declaration of {name} is unused; declare the members of the configuration")
+            raise BadInput(
+                f"the declaration of {name} is unused; declare the members of the configuration"
+            )
         for each in self.configs:
             if each[NAME] == Kvpoll.config[NAME]:
                 each.setdefault(MODULE, Kvpoll.config[MODULE])
@@ -70,18 +89,28 @@ class Connectors:
                 _refuse(each[NAME], catalogue.LACKING.get(each[NAME]))
 
     def load(self, find: Callable[[Config], type]) -> None:
-        """Import the connectors over their stand-ins, and choose their declarations. Raises BadInput."""
+        """Import the connectors over their stand-ins, and choose their declarations. Raises
+        BadInput.
+        """
         for kind in (*dict.fromkeys(catalogue.DECLARED.values()), *self._own.values()):
-            modules.provide(kind.libraries)  # a class shows only after its import which connector it derives from
-        self.classes = {each[NAME]: find(each | {"kv_role": each.get("kv_role") or "kv_both"}) for each in self.configs}
-        self.declared = {side: list(map(self._declare, _leaves(self.given[side]))) for side in SIDES}
+            # a class shows only after its import which connector it derives from
+            modules.provide(kind.libraries)
+        self.classes = {
+            each[NAME]: find(each | {"kv_role": each.get("kv_role") or "kv_both"})
+            for each in self.configs
+        }
+        self.declared = {
+            side: list(map(self._declare, _leaves(self.given[side]))) for side in SIDES
+        }
         for each in self.all:
             _refuse(each.given[NAME], each.lacks)
         for each in {type(each): each for each in self.all}.values():
             each.prepare()
 
     def adopt_packages(self) -> None:
-        """Give each process its own state in the packages of outside connectors, but not in their stand-ins."""
+        """Give each process its own state in the packages of outside connectors, but not in their
+        stand-ins.
+        """
         outside = [each for each in self.classes.values() if not catalogue.is_built_in(each)]
         names = {each.__module__.partition(".")[0] for each in outside}
         shared = {type(each).__module__ for each in self.all}
@@ -116,7 +145,9 @@ class Connectors:
     @property
     def proxy(self) -> type[Proxy]:
         """That of the first transfer connector. A declared one comes before an unknown one."""
-        return min(self.all, key=lambda each: (isinstance(each, Cache), type(each) is Connector)).proxy
+        return min(
+            self.all, key=lambda each: (isinstance(each, Cache), type(each) is Connector)
+        ).proxy
 
     @property
     def title(self) -> str:
@@ -129,12 +160,20 @@ class Connectors:
 
     @property
     def may_lag(self) -> bool:
-        """Whether a pass may run after the hooks of its step, as on a GPU. Copies by torch would have to lag too."""
+        """Whether a pass may run after the hooks of its step, as on a GPU. Copies by torch would
+        have to lag too.
+        """
         return all(each.lags for each in self.all)
 
     def options(self, has_groups: bool) -> tuple[tuple[str, ...], ...]:
         """``Cluster.options``. has_groups: the connectors support several groups of caches."""
-        hybrids = ["window", "window", *(f"window+{each}" for each in WINDOWED), *["mamba"] * 3, "mamba+window"]
+        hybrids = [
+            "window",
+            "window",
+            *(f"window+{each}" for each in WINDOWED),
+            *["mamba"] * 3,
+            "mamba+window",
+        ]
         groups = {
             "model": hybrids * has_groups + ["mla"] * (1 + has_groups),
             **{name: [name] for name in ("prefix_cache", "chunks", "async_scheduling")},
@@ -152,20 +191,37 @@ class Connectors:
                 ]
                 fixed |= {name for name, extra in options.items() if extra.keys() & each.extra}
         shaped = [each.options.get("shape", {}) for each in self.all]
-        fixed |= {name for each in shaped for name in each if not all(name in other for other in shaped)}
-        return tuple(filter(None, (tuple(name for name in group if name not in fixed) for group in groups.values())))
+        fixed |= {
+            name for each in shaped for name in each if not all(name in other for other in shaped)
+        }
+        return tuple(
+            filter(
+                None,
+                (tuple(name for name in group if name not in fixed) for group in groups.values()),
+            )
+        )
 
     def accepts(self, topology: Topology, options: Collection[str]) -> bool:
         """False for what a connector refuses, and for what the model cannot do."""
         on = self.with_required(options)
-        return not shapes.has_any(IMPOSSIBLE, topology, on) and all(each.accepts(topology, on) for each in self.all)
+        return not shapes.has_any(IMPOSSIBLE, topology, on) and all(
+            each.accepts(topology, on) for each in self.all
+        )
 
     def site(self, case: Case, side: str, engine: int, restarts: int, folder: str) -> Site:
         """Where an engine runs after so many restarts."""
-        name, sizes = f"{side}{engine}-{self.given[side].get('engine_id') or restarts}", case.topology.engine(side)
-        port, options = 5600 + 200 * engine + 100 * (side == "decode"), self.with_required(case.setup.options)
+        name, sizes = (
+            f"{side}{engine}-{self.given[side].get('engine_id') or restarts}",
+            case.topology.engine(side),
+        )
+        port, options = (
+            5600 + 200 * engine + 100 * (side == "decode"),
+            self.with_required(case.setup.options),
+        )
         pool = case.setup.pages(side), shapes.page_bytes(case, side)
-        return Site(side, name, HOST, port, sizes.tp, sizes.pp, options, case.timeout_s, *pool, folder)
+        return Site(
+            side, name, HOST, port, sizes.tp, sizes.pp, options, case.timeout_s, *pool, folder
+        )
 
     def environment(self, site: Site) -> dict[str, str]:
         """The environment variables of an engine."""
@@ -189,7 +245,9 @@ class Connectors:
         for number, each in enumerate(members(config)):
             each.pop("engine_id", None)
             each["kv_buffer_device"] = "cpu"
-            each["kv_role"] = "kv_both" if is_alone or each.get("kv_role") == "kv_both" else ROLES[site.side]
+            each["kv_role"] = (
+                "kv_both" if is_alone or each.get("kv_role") == "kv_both" else ROLES[site.side]
+            )
             each.setdefault("kv_port", site.port + 40 + 10 * number)
         for each, declared in leaves:
             for group in declared.options.values():

@@ -1,4 +1,6 @@
-"""How a user, and the fuzzer itself, declare a vLLM connector. This module can be imported without vLLM."""
+"""How a user, and the fuzzer itself, declare a vLLM connector. This module can be imported without
+vLLM.
+"""
 
 from __future__ import annotations
 
@@ -45,7 +47,8 @@ class Site:
 class Call:
     """A client's call in the proxy, with the engines that it has chosen.
 
-    id: unique. An entry of a connector's table that contains it counts as a leak once the call has ended.
+    id: unique. An entry of a connector's table that contains it counts as a leak once the call has
+        ended.
     prompt: the token ids. salt: its ``cache_salt``. t: when it arrived, in seconds.
     """
 
@@ -58,7 +61,8 @@ class Call:
 
 
 class Proxy:
-    """Chooses the ``kv_transfer_params`` of both legs. This one passes prefill's answer on to decode.
+    """Chooses the ``kv_transfer_params`` of both legs. This one passes prefill's answer on to
+    decode.
 
     Each case has its own instance. is_concurrent: both legs are sent at once.
     """
@@ -71,19 +75,26 @@ class Proxy:
 
     def prefill(self, call: Call) -> Config | None:
         """The parameters of the prefill leg."""
-        unknown = dict.fromkeys(("remote_engine_id", "remote_block_ids", "remote_host", "remote_port"))
+        unknown = dict.fromkeys(
+            ("remote_engine_id", "remote_block_ids", "remote_host", "remote_port")
+        )
         return {"do_remote_decode": True, "do_remote_prefill": False, **unknown}
 
     def decode(self, call: Call, answer: Config | None) -> Config | None:
-        """The parameters of the decode leg. answer: those in prefill's response; None if ``is_concurrent``."""
+        """The parameters of the decode leg. answer: those in prefill's response; None if
+        ``is_concurrent``.
+        """
         return answer
 
     def finished(self, call: Call, output: list[int], answer: Config | None) -> None:
-        """Decode has served a call. output: the generated token ids. answer: the parameters in its response."""
+        """Decode has served a call. output: the generated token ids. answer: the parameters in its
+        response.
+        """
 
 
 class Connector:
-    """Declares how a vLLM connector is deployed. Give a subclass to ``fuzz``, or name it as ``FILE.py:CLASS``.
+    """Declares how a vLLM connector is deployed. Give a subclass to ``fuzz``, or name it as
+    ``FILE.py:CLASS``.
 
     * config: its ``--kv-transfer-config``.
     * proxy: a subclass of ``Proxy``.
@@ -93,15 +104,19 @@ class Connector:
     * required: options of the engine that are always on, such as "prefix_cache".
     * fields: by name, request fields that some generated requests get.
     * pipelines: prefill, or an engine that runs alone, may have several stages.
-    * lags: the device may run behind the host. Set it if the connector reads and writes KV only through a stand-in,
-      because torch's own operations happen at once.
-    * needs_cuda: ``torch.cuda.is_available`` is true for its packages. The KV cache stays on the CPU.
-    * paths: absolute folders that it writes to and that its configuration does not name. Each case gets its own.
+    * lags: the device may run behind the host. Set it if the connector reads and writes KV only
+      through a stand-in, because torch's own operations happen at once.
+    * needs_cuda: ``torch.cuda.is_available`` is true for its packages. The KV cache stays on the
+      CPU.
+    * paths: absolute folders that it writes to and that its configuration does not name. Each case
+      gets its own.
     * private_packages: those besides the connector's own of whose state each process needs a copy.
-    * shared_modules: modules in these packages that all processes share, such as a stand-in for a server.
+    * shared_modules: modules in these packages that all processes share, such as a stand-in for a
+      server.
     * lacks: why the fuzzer cannot run it. A search then ends with this reason.
 
-    An instance is made for each side. given: its configuration as the user gave it. extra: the extra part of that.
+    An instance is made for each side. given: its configuration as the user gave it. extra: the
+    extra part of that.
     """
 
     config: ClassVar[Config] = {}
@@ -123,7 +138,9 @@ class Connector:
         self.extra: Config = given[EXTRA]
 
     def prepare(self) -> None:
-        """Import or patch what the connector needs. This is called after its import, before any engine starts."""
+        """Import or patch what the connector needs. This is called after its import, before any
+        engine starts.
+        """
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
         """Whether it supports a deployment. The search leaves the others out."""
@@ -138,17 +155,21 @@ class Connector:
 
 
 class PlainProxy(Proxy):
-    """Sends a request to prefill and then to decode, without parameters. They meet only in a shared cache."""
+    """Sends a request to prefill and then to decode, without parameters. They meet only in a shared
+    cache.
+    """
 
     def prefill(self, call: Call) -> Config | None:
         return None
 
 
 class Cache(Connector):
-    """Declares a connector that stores KV and loads it for later requests. Cases repeat, evict and reset their texts.
+    """Declares a connector that stores KV and loads it for later requests. Cases repeat, evict and
+    reset their texts.
 
-    Without a transfer connector beside it, it runs in one engine. is_shared: engines can load what others have stored,
-    so it also runs in two. can_fail: its transfers go through a stand-in that can fail, and not only be slow.
+    Without a transfer connector beside it, it runs in one engine. is_shared: engines can load what
+    others have stored, so it also runs in two. can_fail: its transfers go through a stand-in that
+    can fail, and not only be slow.
     """
 
     proxy: type[Proxy] = PlainProxy
@@ -158,7 +179,7 @@ class Cache(Connector):
     def least_hit(self, site: Site, tokens: int, block_tokens: int) -> int:
         """How many tokens an idle cache must load of a new prompt that has just been served.
 
-        tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``. The default, 0, demands no
-        hit, because a correct cache may store lazily or only load.
+        tokens: the most that the engine could reuse, in whole blocks of ``block_tokens``. The
+        default, 0, demands no hit, because a correct cache may store lazily or only load.
         """
         return 0

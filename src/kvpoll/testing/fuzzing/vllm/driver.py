@@ -34,18 +34,37 @@ ENVIRONMENT: Final = {
     "VLLM_HOST_IP": HOST, "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST, "VLLM_SSM_CONV_STATE_LAYOUT": "DS", "no_proxy": "*",
 }  # fmt: skip
 
-FIELDS: Final[dict[str, Config]] = {"cache_salt": {}, "stop_token": {}, "prompt_logprobs": {"prompt_logprobs": 1}}
-IMPLIED: Final = {"--enable-prefix-caching": "prefix_cache", "--async-scheduling": "async_scheduling"}
-SCHEDULER: Final = ("sched", "kv_cache_manager", "kv_cache_coordinator", "single_type_kv_cache_manager", "block_pool")
+FIELDS: Final[dict[str, Config]] = {
+    "cache_salt": {},
+    "stop_token": {},
+    "prompt_logprobs": {"prompt_logprobs": 1},
+}
+IMPLIED: Final = {
+    "--enable-prefix-caching": "prefix_cache",
+    "--async-scheduling": "async_scheduling",
+}
+SCHEDULER: Final = (
+    "sched",
+    "kv_cache_manager",
+    "kv_cache_coordinator",
+    "single_type_kv_cache_manager",
+    "block_pool",
+)
 """The modules of ``vllm.v1.core`` that guide a search."""
 
 
 def vllm_over(
     config: Config, decode: Config | None = None, declared: Sequence[type[Connector]] = ()
 ) -> type[EngineCluster]:
-    """The driver for a ``--kv-transfer-config``. decode: that side's, if it differs. Raises BadInput."""
+    """The driver for a ``--kv-transfer-config``. decode: that side's, if it differs. Raises
+    BadInput.
+    """
     paths = paths_in(config, decode, [each.paths for each in declared])
-    return type("Driver", (VllmCluster,), {"connectors": Connectors(config, decode, declared), "paths": paths})
+    return type(
+        "Driver",
+        (VllmCluster,),
+        {"connectors": Connectors(config, decode, declared), "paths": paths},
+    )
 
 
 class VllmCluster(EngineCluster):
@@ -54,7 +73,8 @@ class VllmCluster(EngineCluster):
     connectors: ClassVar[Connectors]
     invariants = (*EngineCluster.invariants, "L2", "L6")
     targets = SIDES
-    faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")  # no engine starts with a peer
+    # no engine starts with a peer
+    faults = tuple(kind for kind in EngineCluster.faults if kind != "late_start")
     has_rooms, has_limits, implied = False, True, IMPLIED
     batch, lookup_s = 20, 20.0
 
@@ -87,20 +107,35 @@ class VllmCluster(EngineCluster):
             own = connectors.classes[declared.given[NAME]].__module__.partition(".")[0]
             platform.show_cuda((own, *declared.private_packages))
         cls.title = f"vLLM {vllm.__version__}, {connectors.title}"
-        cls.options = connectors.options(all(issubclass(each, SupportsHMA) for each in connectors.classes.values()))
+        cls.options = connectors.options(
+            all(issubclass(each, SupportsHMA) for each in connectors.classes.values())
+        )
         cls._declare(connectors)
         first = replace(plain(cls), steps=(Request(tokens=40),), given=Given())
-        importing = {"mamba", "speculation", "prefix_cache"} & {each for group in cls.options for each in group}
+        importing = {"mamba", "speculation", "prefix_cache"} & {
+            each for group in cls.options for each in group
+        }
         cls.warm_up = first, replace(first, setup=Setup(10, 10, 4, tuple(importing)))
 
     @classmethod
     def _declare(cls, connectors: Connectors) -> None:
         """Tell the generator what the declarations allow."""
         caches, is_concurrent = connectors.caches, connectors.proxy.is_concurrent
-        cls.is_prefill_first, cls.pipelines = not is_concurrent, all(each.pipelines for each in connectors.all)
-        cls.routes = "decode_lost", "decode_rejects", "local", *["prefill_lost", "prefill_rejects"] * is_concurrent
+        cls.is_prefill_first, cls.pipelines = (
+            not is_concurrent,
+            all(each.pipelines for each in connectors.all),
+        )
+        cls.routes = (
+            "decode_lost",
+            "decode_rejects",
+            "local",
+            *["prefill_lost", "prefill_rejects"] * is_concurrent,
+        )
         cls.fields = merged(FIELDS, *(each.fields for each in connectors.all))
-        cls.is_cache, cls.is_cache_shared = caches == connectors.all, any(each.is_shared for each in caches)
+        cls.is_cache, cls.is_cache_shared = (
+            caches == connectors.all,
+            any(each.is_shared for each in caches),
+        )
         failures = ("transfer_fail", "transfer_partial") * any(each.can_fail for each in caches)
         cls.cache_faults = ("transfer_slow", *failures) * bool(caches)
         if cls.is_cache:  # the engines do not know each other, so no failure has to reach the other
@@ -109,7 +144,11 @@ class VllmCluster(EngineCluster):
     @classmethod
     def traced_files(cls) -> Scope:
         packages = [name for each in cls.connectors.all for name in each.private_packages]
-        return scope_of(cls.connectors.classes.values(), packages, (f"vllm.v1.core.{each}" for each in SCHEDULER))
+        return scope_of(
+            cls.connectors.classes.values(),
+            packages,
+            (f"vllm.v1.core.{each}" for each in SCHEDULER),
+        )
 
     @classmethod
     def check(cls, given: Given) -> None:
@@ -122,7 +161,9 @@ class VllmCluster(EngineCluster):
 
     @classmethod
     def accepts(cls, topology: Topology) -> bool:
-        is_possible = topology.prefill.dp == topology.decode.dp == 1 and (topology.alone or topology.decode.pp == 1)
+        is_possible = topology.prefill.dp == topology.decode.dp == 1 and (
+            topology.alone or topology.decode.pp == 1
+        )
         return is_possible and super().accepts(topology)
 
     @classmethod
@@ -138,15 +179,24 @@ class VllmCluster(EngineCluster):
         os.environ.update(self.connectors.environment(site := self._site(*key)))
         if key not in self._engines:
             nodes = case.topology.ranks(node.side, engine=node.engine)
-            transfer, lags = self.connectors.complete(site, case.topology.alone), self.connectors.may_lag
-            shown = {key: value for key, value in transfer.items() if key != "engine_id" or not case.topology.alone}
+            transfer, lags = (
+                self.connectors.complete(site, case.topology.alone),
+                self.connectors.may_lag,
+            )
+            shown = {
+                key: value
+                for key, value in transfer.items()
+                if key != "engine_id" or not case.topology.alone
+            }
             command = serve_command(arguments(case, site), shown, self.connectors.variables(site))
             self.evidence.commands.setdefault(node.side, command)
             self._engines[key] = Engine(self, nodes, site, transfer, self._proxy, lags)
         return self._engines[key].start(node)
 
     def _site(self, side: str, engine: int) -> Site:
-        return self.connectors.site(self.case, side, engine, self._restarts[side, engine], self.folder)
+        return self.connectors.site(
+            self.case, side, engine, self._restarts[side, engine], self.folder
+        )
 
     def submit(self, side: str, job: Job) -> None:
         self._engines[side, job.engine(side)].submit(job, self._proxy.params(side, job))
@@ -156,12 +206,16 @@ class VllmCluster(EngineCluster):
             engine.abort(job)
 
     def command(self, side: str, kind: str, begins: bool) -> None:
-        """As ``/reset_prefix_cache``, and for "retract" also ``/pause?mode=keep`` and ``/resume``."""
+        """As ``/reset_prefix_cache``, and for "retract" also ``/pause?mode=keep``
+        and ``/resume``.
+        """
         engine = self._engines[side, 0]
         if begins:
             engine.call("reset_prefix_cache", kind == "retract")
         if kind == "retract":
-            engine.call("pause_scheduler", "keep", False) if begins else engine.call("resume_scheduler")
+            engine.call("pause_scheduler", "keep", False) if begins else engine.call(
+                "resume_scheduler"
+            )
 
     def reset(self, side: str, preempts: bool) -> None:
         """As ``/reset_prefix_cache?reset_external=true``."""
@@ -171,7 +225,9 @@ class VllmCluster(EngineCluster):
         found: list[Promise] = []
         for side in SIDES:
             if (engine := self._engines.get((side, 0))) and engine.core:
-                found += promises_of(self, self.connectors, side, self._site(side, 0), engine.core.scheduler)
+                found += promises_of(
+                    self, self.connectors, side, self._site(side, 0), engine.core.scheduler
+                )
         return found
 
     def forget(self, side: str) -> None:
@@ -181,12 +237,16 @@ class VllmCluster(EngineCluster):
 
     def turn(self) -> None:
         super().turn()
-        self.is_only_polling = self.kernel.clock.now > self.events[-1].t + self.case.timeout_s + 2 * OVERDUE_S
+        self.is_only_polling = (
+            self.kernel.clock.now > self.events[-1].t + self.case.timeout_s + 2 * OVERDUE_S
+        )
         if not self.kernel.is_busy:
             self._queues.look(self._engines.values())
 
     def holds_anything(self) -> bool:
-        """A connector can clear its tables only in a step, so idle engines take one now and then."""
+        """A connector can clear its tables only in a step, so idle engines take one now
+        and then.
+        """
         if (holds := super().holds_anything()) and self.kernel.clock.now >= self._wake_t:
             self._wake_t = self.kernel.clock.now + self.case.timeout_s + OVERDUE_S
             for engine in self._engines.values():
@@ -201,5 +261,7 @@ class VllmCluster(EngineCluster):
         for engine in () if any(found.values()) else engines:
             for worker in engine.workers.all:
                 found[worker.node.name] = leaks.tables(leaks.parts(worker.connector))
-            found[engine.nodes[0].name].update(leaks.tables(leaks.parts(engine.core.scheduler.connector)))
+            found[engine.nodes[0].name].update(
+                leaks.tables(leaks.parts(engine.core.scheduler.connector))
+            )
         return found

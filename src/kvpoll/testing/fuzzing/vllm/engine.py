@@ -1,4 +1,6 @@
-"""One engine: vLLM's core in the process of its first rank, and the part of the API server that talks to it."""
+"""One engine: vLLM's core in the process of its first rank, and the part of the API server that
+talks to it.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,9 @@ from kvpoll.testing.fuzzing.vllm.proxy import Legs
 from kvpoll.testing.fuzzing.vllm.worker import Worker
 
 LINGER: Final = 0.25
-"""In a case with an interleaving, the chance that input can arrive at a place where vLLM spends little time."""
+"""In a case with an interleaving, the chance that input can arrive at a place where vLLM spends
+little time.
+"""
 
 
 class _Core(EngineCoreProc):
@@ -49,11 +53,18 @@ class _Core(EngineCoreProc):
 class Engine:
     """One engine until it is killed. lags: see ``Worker``.
 
-    core: None until it has started. jobs: by request id. open: the parameters of the requests that a client waits for.
+    core: None until it has started. jobs: by request id. open: the parameters of the requests that
+    a client waits for.
     """
 
     def __init__(
-        self, cluster: EngineCluster, nodes: list[Node], site: Site, transfer: Config, proxy: Legs, lags: bool
+        self,
+        cluster: EngineCluster,
+        nodes: list[Node],
+        site: Site,
+        transfer: Config,
+        proxy: Legs,
+        lags: bool,
     ) -> None:
         self._cluster, self.nodes, self._transfer, self._proxy = cluster, nodes, transfer, proxy
         self._site, self._side, self._options = site, site.side, site.options
@@ -74,11 +85,22 @@ class Engine:
         if node != self.nodes[0]:
             wait(lambda: self.core, (self._started,))
             return None
-        config = configs.engine_config(self._cluster.case, self._site, self._transfer, VirtualExecutor)
-        self.core = _Core(config, True, "", type("Executor", (VirtualExecutor,), {"engine": self}), False)
+        config = configs.engine_config(
+            self._cluster.case, self._site, self._transfer, VirtualExecutor
+        )
+        self.core = _Core(
+            config, True, "", type("Executor", (VirtualExecutor,), {"engine": self}), False
+        )
         self.core.process_input_queue_block = False
-        Contract(self._cluster.calls, self.core.scheduler, [each.connector for each in self.workers.all], self.jobs)
-        self._cluster.token_limit = min(self._cluster.token_limit, config.model_config.max_model_len)
+        Contract(
+            self._cluster.calls,
+            self.core.scheduler,
+            [each.connector for each in self.workers.all],
+            self.jobs,
+        )
+        self._cluster.token_limit = min(
+            self._cluster.token_limit, config.model_config.max_model_len
+        )
         if self._cluster.is_cache:
             manager = self.core.scheduler.kv_cache_manager
             manager.allocate_slots = partial(self._allocate, manager.allocate_slots)
@@ -86,9 +108,13 @@ class Engine:
         return self._loop
 
     def _allocate(self, allocate: Callable[..., Any], *arguments: Any, **more: Any) -> Any:
-        """Note a hit in the connector's cache. A forward pass cannot tell it from one in the prefix cache."""
+        """Note a hit in the connector's cache. A forward pass cannot tell it from one in the prefix
+        cache.
+        """
         blocks = allocate(*arguments, **more)
-        self._cluster.has_loaded |= blocks is not None and more.get("num_external_computed_tokens", 0) > 0
+        self._cluster.has_loaded |= (
+            blocks is not None and more.get("num_external_computed_tokens", 0) > 0
+        )
         return blocks
 
     def _holders(self, number: int) -> list[Job] | None:
@@ -96,7 +122,11 @@ class Engine:
         block = manager.block_pool.blocks[number]
         if block.is_null or not block.ref_cnt:
             return [] if block.is_null else None
-        tables = [each for group in manager.coordinator.single_type_managers for each in group.req_to_blocks.items()]
+        tables = [
+            each
+            for group in manager.coordinator.single_type_managers
+            for each in group.req_to_blocks.items()
+        ]
         return [self.jobs[rid] for rid, blocks in tables if id(block) in map(id, blocks)]
 
     # -- the front end, outside the process
@@ -117,7 +147,9 @@ class Engine:
         """The client of a request hangs up."""
         if (rid := self._proxy.request_id(self._side, job)) in self.open:
             self._inbox.append(partial(self.core.aborts_queue.put, [rid]))
-            self._inbox.append(partial(self.core.input_queue.put, (EngineCoreRequestType.ABORT, [rid])))
+            self._inbox.append(
+                partial(self.core.input_queue.put, (EngineCoreRequestType.ABORT, [rid]))
+            )
             self._end(rid, "aborted")
 
     def call(self, method: str, *arguments: Any) -> None:
@@ -126,7 +158,9 @@ class Engine:
         self._inbox.append(partial(self.core.input_queue.put, message))
 
     def _end(self, rid: str, cause: str | None) -> None:
-        """If a call fails before its response begins, vLLM tells the connector by a request that it aborts at once."""
+        """If a call fails before its response begins, vLLM tells the connector by a request that it
+        aborts at once.
+        """
         params, job = self.open.pop(rid), self.jobs[rid]
         self._cluster.ended.append((self._side, job, cause))
         self._step(job, "Answered", "Bootstrapping", "Failed" if cause else "Success", cause)
@@ -148,19 +182,26 @@ class Engine:
     # -- the core's thread
 
     def _add(self, rid: str, prompt: list[int], count: int, params: Any, **more: Any) -> None:
-        body = merged({} if more else self._cluster.body(self.jobs[rid]), {"kv_transfer_params": params or {}})
+        body = merged(
+            {} if more else self._cluster.body(self.jobs[rid]), {"kv_transfer_params": params or {}}
+        )
         number = self.jobs[rid].number
-        arrival_t = time.time() + 1e-6 * list(self.jobs).index(rid)  # no two calls arrive at the same time
+        # no two calls arrive at the same time
+        arrival_t = time.time() + 1e-6 * list(self.jobs).index(rid)
         more["priority"] = -(number % 3) * ("priorities" in self._options)
         request = fields.core_request(rid, prompt, count, arrival_t, body, **more)
-        self.core.input_queue.put((EngineCoreRequestType.ADD, self.core.preprocess_add_request(request)))
+        self.core.input_queue.put(
+            (EngineCoreRequestType.ADD, self.core.preprocess_add_request(request))
+        )
 
     def _loop(self) -> None:
         """As ``run_busy_loop``, with one step in each turn."""
         core = self.core
         while True:
             if not self._has_waited or self._lingers():
-                self._cluster.await_turn(lambda: self._inbox or core.input_queue.queue or core.has_work())
+                self._cluster.await_turn(
+                    lambda: self._inbox or core.input_queue.queue or core.has_work()
+                )
             self._has_waited = False
             self._receive()
             core._process_input_queue()
@@ -176,7 +217,9 @@ class Engine:
             for rid in [each for each in self._unreleased if each not in core.scheduler.requests]:
                 self._unreleased.remove(rid)
                 for node in self.nodes:
-                    self._cluster.emit(trace.Released, node.name, "kv", self.jobs[rid].incarnation, (), 0)
+                    self._cluster.emit(
+                        trace.Released, node.name, "kv", self.jobs[rid].incarnation, (), 0
+                    )
 
     def _lingers(self) -> bool:
         kernel = self._cluster.kernel
@@ -201,7 +244,9 @@ class Engine:
     def after_step(self, outputs: list[Any]) -> None:
         """The workers have answered, and the core has not seen that yet."""
         reports = filter(None, (each.kv_connector_output for each in outputs))
-        self._cluster.is_active |= any(each.finished_sending or each.finished_recving for each in reports)
+        self._cluster.is_active |= any(
+            each.finished_sending or each.finished_recving for each in reports
+        )
         self._receive()
 
     def _answer(self, output: Any) -> None:

@@ -45,7 +45,11 @@ class Workers:
         }
         for name in GROUPS:
             ranks = members.get(name, [rank])
-            setattr(parallel_state, name, Group(ranks, rank, self._rounds.setdefault((name, *ranks), {})))
+            setattr(
+                parallel_state,
+                name,
+                Group(ranks, rank, self._rounds.setdefault((name, *ranks), {})),
+            )
         while rest(lambda: calls, self._called):
             method, arguments, answers = calls.popleft()
             answers.give(rank, getattr(worker, method)(*pickle.loads(arguments)))
@@ -86,9 +90,13 @@ class VirtualExecutor(Executor):
         groups.install()
         self.collective_rpc("load_model", args=(self.vllm_config,))
 
-    def collective_rpc(self, method: Any, timeout: Any = None, args: Any = (), *_: Any, **more: Any) -> Any:
+    def collective_rpc(
+        self, method: Any, timeout: Any = None, args: Any = (), *_: Any, **more: Any
+    ) -> Any:
         """The methods that ``Worker`` lacks concern only the model."""
-        return self.engine.workers.call(method, *args).take() if hasattr(Worker, str(method)) else []
+        return (
+            self.engine.workers.call(method, *args).take() if hasattr(Worker, str(method)) else []
+        )
 
     def execute_model(self, scheduler_output: Any, non_block: bool = False) -> Any:
         engine, has_pass = self.engine, scheduler_output.total_num_scheduled_tokens > 0

@@ -15,7 +15,9 @@ REFUSED: Final = (
     "kv_transfer_config", "kv_offloading", "distributed_executor", "worker_", "nnodes", "data_parallel",
     ".*_context_parallel", "spec", "mamba_(?!block_size|cache_mode)",
 )  # fmt: skip
-"""Patterns of the arguments that the fuzzer sets, or that its model and workers would not follow."""
+"""Patterns of the arguments that the fuzzer sets, or that its model and workers would
+not follow.
+"""
 
 
 @functools.cache

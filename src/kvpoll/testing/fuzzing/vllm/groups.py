@@ -38,7 +38,9 @@ class Answers:
 
 
 class Group(gaps.StandIn):
-    """One rank's ``GroupCoordinator``, and its process groups. rounds: shared by all ranks of the group."""
+    """One rank's ``GroupCoordinator``, and its process groups. rounds: shared by all ranks of the
+    group.
+    """
 
     real = parallel_state.GroupCoordinator
 
@@ -47,7 +49,9 @@ class Group(gaps.StandIn):
         self.rank = self.local_rank = rank
         self.first_rank, self.last_rank = ranks[0], ranks[-1]
         self.is_first_rank, self.is_last_rank = rank == ranks[0], rank == ranks[-1]
-        self.prev_rank, self.next_rank = (ranks[(self.rank_in_group + by) % len(ranks)] for by in (-1, 1))
+        self.prev_rank, self.next_rank = (
+            ranks[(self.rank_in_group + by) % len(ranks)] for by in (-1, 1)
+        )
         self._rounds, self._numbers = rounds, itertools.count()
         self.cpu_group = self.device_group = self
         self.device = torch.device("cpu")
@@ -60,7 +64,9 @@ class Group(gaps.StandIn):
     def broadcast_object(self, obj: Any = None, src: int = 0) -> Any:
         return self.all_gather_object(obj)[src]
 
-    def broadcast_object_list(self, obj_list: list[Any], src: int = 0, group: Any = None) -> list[Any]:
+    def broadcast_object_list(
+        self, obj_list: list[Any], src: int = 0, group: Any = None
+    ) -> list[Any]:
         obj_list[:] = self.broadcast_object(obj_list, src)
         return obj_list
 
@@ -84,10 +90,14 @@ def _or_world(group: Group | None) -> Group:
     return group or parallel_state.get_world_group()
 
 
-def all_reduce(tensor: Any, op: Any = torch.distributed.ReduceOp.SUM, group: Group | None = None) -> None:
+def all_reduce(
+    tensor: Any, op: Any = torch.distributed.ReduceOp.SUM, group: Group | None = None
+) -> None:
     """As in ``torch.distributed``."""
     values = torch.tensor(_or_world(group).all_gather_object(tensor.tolist()))
-    tensor.copy_(getattr(values, {"MIN": "amin", "MAX": "amax", "SUM": "sum", "PRODUCT": "prod"}[op.name])(0))
+    tensor.copy_(
+        getattr(values, {"MIN": "amin", "MAX": "amax", "SUM": "sum", "PRODUCT": "prod"}[op.name])(0)
+    )
 
 
 def all_gather_object(object_list: list[Any], obj: Any, group: Group | None = None) -> None:
@@ -116,4 +126,6 @@ COLLECTIVES: Final = (all_reduce, all_gather_object, broadcast, broadcast_object
 def install() -> None:
     """Replace the collectives of ``torch.distributed``."""
     vars(torch.distributed).update({each.__name__: each for each in COLLECTIVES})
-    vars(torch.distributed).update({name: gaps.missing(f"torch.distributed.{name}") for name in MISSING})
+    vars(torch.distributed).update(
+        {name: gaps.missing(f"torch.distributed.{name}") for name in MISSING}
+    )

@@ -1,4 +1,6 @@
-"""The layers of the model. They describe their caches by vLLM's own classes, and fill them with tags."""
+"""The layers of the model. They describe their caches by vLLM's own classes, and fill them with
+tags.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,9 @@ class Span:
     misreads: list[tuple[str, Any, Any]] = field(default_factory=list)
 
     def read(self, what: str, found: Any, expected: Any) -> None:
-        """Keep wrong tags until the end of the step, in which the connector may still report a failed load."""
+        """Keep wrong tags until the end of the step, in which the connector may still report a
+        failed load.
+        """
         if (found != expected).any():
             self.misreads.append((what, found.copy(), expected))
 
@@ -52,7 +56,12 @@ class Span:
 class _Latent(MLAAttention):
     """An MLA layer without weights."""
 
-    kv_cache_dtype, head_size, attn_backend, non_causal_multi_token_decode = "auto", 2 * HEAD_SIZE, Backend, False
+    kv_cache_dtype, head_size, attn_backend, non_causal_multi_token_decode = (
+        "auto",
+        2 * HEAD_SIZE,
+        Backend,
+        False,
+    )
     sliding_window = indexer = topk_buffer_width = impl = None
 
     def __init__(self) -> None:
@@ -76,11 +85,17 @@ class _Mixer(MambaBase):
     def get_kv_cache_spec(self, vllm_config: Any) -> Any:
         spec = super().get_kv_cache_spec(vllm_config)
         describe = getattr(mamba_utils, "create_conv_temporal_state_spec", None)
-        return describe(spec, {name: size // self._tp for name, size in PROJECTIONS.items()}) if describe else spec
+        return (
+            describe(spec, {name: size // self._tp for name, size in PROJECTIONS.items()})
+            if describe
+            else spec
+        )
 
 
 class Model(LlamaForCausalLM):
-    """The class that vLLM asks about the model when it sizes the caches. It is never instantiated."""
+    """The class that vLLM asks about the model when it sizes the caches. It is
+    never instantiated.
+    """
 
     @classmethod
     def get_mamba_state_shape_from_config(cls, vllm_config: Any) -> Any:
@@ -113,22 +128,33 @@ class Layer:
         for span in spans:
             first = max(span.begin // chunk * chunk, span.begin - window + 1)
             column, offset = np.divmod(np.arange(first, span.end), self.block_size)
-            block, (part, token) = np.array(span.tables[self.group])[column], np.divmod(offset, self.words.shape[3])
+            block, (part, token) = (
+                np.array(span.tables[self.group])[column],
+                np.divmod(offset, self.words.shape[3]),
+            )
             expected = (memory.tags(span.job)[first : span.end, None] + self.lanes)[:, :, None]
             new = slice(span.begin - first, None)
             self.words[block[new], part[new], :, token[new]] = expected[new]
             reads.append((span, (block, part, slice(None), token), expected))
         for span, index, expected in reads:
-            span.read("KV in a window" if min(window, chunk) < tags.TOKENS_MAX else "KV", self.words[index], expected)
+            span.read(
+                "KV in a window" if min(window, chunk) < tags.TOKENS_MAX else "KV",
+                self.words[index],
+                expected,
+            )
 
     def write_last_tokens(self, spans: list[Span], memory: Memory) -> None:
-        """Write each request's last position again, as a drafter does. Only a block's next owner sees a change."""
+        """Write each request's last position again, as a drafter does. Only a block's next owner
+        sees a change.
+        """
         for span in spans:
             position = span.end - 1
             column, offset = divmod(position, self.block_size)
             part, token = divmod(offset, self.words.shape[3])
             block = span.tables[self.group][column]
-            self.words[block, part, :, token] = (memory.tags(span.job)[position] + self.lanes)[:, None]
+            self.words[block, part, :, token] = (memory.tags(span.job)[position] + self.lanes)[
+                :, None
+            ]
 
 
 class StateLayer(Layer):
@@ -146,7 +172,9 @@ class StateLayer(Layer):
         self.write_last_tokens(spans, memory)
 
     def write_last_tokens(self, spans: list[Span], memory: Memory) -> None:
-        """Store each request's state, as a pass does, and as vLLM does again when it knows the accepted drafts."""
+        """Store each request's state, as a pass does, and as vLLM does again when it knows the
+        accepted drafts.
+        """
         states = self.words[:, 0, 0, 0, : len(self.lanes)]
         for span in spans:
             block = span.tables[self.group][(span.end - 1) // self.block_size]
@@ -155,7 +183,11 @@ class StateLayer(Layer):
 
 def build(config: Any, node: Node) -> dict[str, Layer]:
     """Add a rank's layers to its configuration."""
-    tp, model, layers = config.parallel_config.tensor_parallel_size, config.model_config, dict[str, Layer]()
+    tp, model, layers = (
+        config.parallel_config.tensor_parallel_size,
+        config.model_config,
+        dict[str, Layer](),
+    )
     count = model.hf_text_config.num_hidden_layers // config.parallel_config.pipeline_parallel_size
     stage = model.hf_text_config.stage
 
@@ -165,17 +197,24 @@ def build(config: Any, node: Node) -> dict[str, Layer]:
     for number in range(node.pp * count, (node.pp + 1) * count):
         name, heads = f"model.layers.{number}.attn", share(model.get_total_num_kv_heads())
         if (kind := stage.layer_types[number % len(stage.layer_types)]) == LINEAR:
-            parts = [np.repeat(share(HEADS) + HEADS * part, words) for part, words in enumerate(STATE_WORDS)]
+            parts = [
+                np.repeat(share(HEADS) + HEADS * part, words)
+                for part, words in enumerate(STATE_WORDS)
+            ]
             layers[name] = StateLayer(_Mixer(tp), tags.lane(number, np.concatenate(parts)))
         elif model.use_mla:
             layers[name] = Layer(_Latent(), tags.lane(number, share(1)))
         else:
             more = {"num_kv_heads": len(heads), "cache_config": config.cache_config, "prefix": name}
             if kind == CHUNKED:
-                module = ChunkedLocalAttention(HEADS // tp, HEAD_SIZE, 1.0, stage.attention_chunk_size, **more)
+                module = ChunkedLocalAttention(
+                    HEADS // tp, HEAD_SIZE, 1.0, stage.attention_chunk_size, **more
+                )
             else:
                 window = stage.sliding_window if kind == SLIDING else None
-                module = Attention(HEADS // tp, HEAD_SIZE, 1.0, per_layer_sliding_window=window, **more)
+                module = Attention(
+                    HEADS // tp, HEAD_SIZE, 1.0, per_layer_sliding_window=window, **more
+                )
             layers[name] = Layer(module, tags.lane(number, heads))
         config.compilation_config.static_forward_context[name] = layers[name].module
     return layers

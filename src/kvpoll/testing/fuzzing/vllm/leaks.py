@@ -16,18 +16,25 @@ def parts(connector: Any) -> list[Any]:
     found, packages = [connector], set[str]()
     for owner in found:
         if hasattr(type(owner), "build_connector_meta"):
-            packages |= {each.__module__.rsplit(".", 1)[0] for each in type(owner).__mro__} - {"builtins", "abc"}
+            packages |= {each.__module__.rsplit(".", 1)[0] for each in type(owner).__mro__} - {
+                "builtins",
+                "abc",
+            }
         prefixes = tuple(packages)
         for value in vars(owner).values():
             for each in value if type(value) is list else (value,):
-                is_own = type(each).__module__.startswith(prefixes) or hasattr(type(each), "build_connector_meta")
+                is_own = type(each).__module__.startswith(prefixes) or hasattr(
+                    type(each), "build_connector_meta"
+                )
                 if is_own and hasattr(each, "__dict__") and id(each) not in map(id, found):
                     found.append(each)
     return found
 
 
 def tables(owners: Iterable[Any]) -> Counter[str]:
-    """How many ids of requests each attribute of these objects has, as keys or as items that do not expire."""
+    """How many ids of requests each attribute of these objects has, as keys or as items that do not
+    expire.
+    """
     found = Counter[str]()
     for owner in owners:
         for name, count in requests_in(owner, is_request_id).items():
@@ -41,4 +48,10 @@ def of_scheduler(scheduler: Any) -> dict[str, int]:
     """The blocks in use, or else the requests that it still knows."""
     pool = scheduler.kv_cache_manager.block_pool
     blocks = len(pool.blocks) - 1 - pool.get_num_free_blocks()
-    return {"KV blocks": blocks} if blocks else {"requests": len(scheduler.requests)} if scheduler.requests else {}
+    return (
+        {"KV blocks": blocks}
+        if blocks
+        else {"requests": len(scheduler.requests)}
+        if scheduler.requests
+        else {}
+    )

@@ -14,7 +14,15 @@ import msgspec
 from kvpoll.testing.fuzzing.case import Case, Topology
 from kvpoll.testing.fuzzing.libraries import mori
 from kvpoll.testing.fuzzing.system.rebinding import around
-from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, NAME, Call, Config, Connector, Proxy, Site
+from kvpoll.testing.fuzzing.vllm.declaration import (
+    EXTRA,
+    NAME,
+    Call,
+    Config,
+    Connector,
+    Proxy,
+    Site,
+)
 from kvpoll.testing.fuzzing.vllm.transfer_connectors import at_most
 
 NOTIFY_PORT: Final = 20
@@ -31,7 +39,9 @@ MSGPACK: Final = {
 
 
 class WriteProxy(Proxy):
-    """Sends both legs at once, with the addresses of both engines in the request id, as vLLM's example proxy does."""
+    """Sends both legs at once, with the addresses of both engines in the request id, as vLLM's
+    example proxy does.
+    """
 
     is_concurrent = True
 
@@ -61,16 +71,25 @@ class ReadProxy(WriteProxy):
 
 def _params(call: Call, peer: Site) -> Config:
     roles = {f"do_remote_{side}": side == peer.side for side in ("prefill", "decode")}
-    remote = {"remote_engine_id": None, "remote_block_ids": None, "remote_dp_size": 1, "remote_tp_size": peer.tp}
+    remote = {
+        "remote_engine_id": None,
+        "remote_block_ids": None,
+        "remote_dp_size": 1,
+        "remote_tp_size": peer.tp,
+    }
     return {**roles, **remote, "transfer_id": f"tx-{call.id}"}
 
 
 def _as_on_rocm(allocate: Callable[..., object], *arguments: object) -> object:
-    """There the KV cache consists of whole pages of memory, which the connector of vLLM 0.32 relies on."""
+    """There the KV cache consists of whole pages of memory, which the connector of vLLM 0.32 relies
+    on.
+    """
     torch = import_module("torch")
 
     def zeros(size: int, dtype: object, device: object) -> object:
-        return torch.frombuffer(mmap.mmap(-1, size + -size % mmap.PAGESIZE, mmap.MAP_PRIVATE), dtype=dtype)
+        return torch.frombuffer(
+            mmap.mmap(-1, size + -size % mmap.PAGESIZE, mmap.MAP_PRIVATE), dtype=dtype
+        )
 
     with mock.patch.object(torch, "zeros", zeros):
         return allocate(*arguments)
@@ -92,11 +111,15 @@ class MoRIIO(Connector):
         """Prefill keeps unread blocks for an hour, which no setting changes."""
         common = import_module("vllm.distributed.kv_transfer.kv_connector.v1.moriio.moriio_common")
         common.MoRIIOConstants.VLLM_MORI_READ_ABORT_REQUEST_TIMEOUT = Case().timeout_s
-        around(import_module("kvpoll.testing.fuzzing.vllm.worker"), "allocate_kv_cache", _as_on_rocm)
+        around(
+            import_module("kvpoll.testing.fuzzing.vllm.worker"), "allocate_kv_cache", _as_on_rocm
+        )
 
     def accepts(self, topology: Topology, options: frozenset[str]) -> bool:
         """These are refused by the connector itself, some only at the first transfer."""
-        if ("window" in options and not self._reads) or ("speculation" in options and options & {"window", "mamba"}):
+        if ("window" in options and not self._reads) or (
+            "speculation" in options and options & {"window", "mamba"}
+        ):
             return False
         is_replicated = not options.isdisjoint(("mla", "one_head"))
         return topology.prefill.tp == topology.decode.tp or (
@@ -105,7 +128,11 @@ class MoRIIO(Connector):
 
     def configure(self, config: Config, site: Site) -> None:
         """Without ``proxy_ip`` it starts no process that registers with the proxy."""
-        ports = {"handshake_port": site.port, "notify_port": site.port + NOTIFY_PORT, "http_port": site.port + 39}
+        ports = {
+            "handshake_port": site.port,
+            "notify_port": site.port + NOTIFY_PORT,
+            "http_port": site.port + 39,
+        }
         for key, share in TIMEOUTS.items():
             config[EXTRA] = at_most(config[EXTRA], share * site.timeout_s, key)
         config[EXTRA] |= ports | {"host_ip": site.host, "proxy_ip": "", "proxy_ping_port": 0}

@@ -1,4 +1,6 @@
-"""Runs vLLM's offloading on the stand-in device. Only the native copy calls are replaced, and files get faults."""
+"""Runs vLLM's offloading on the stand-in device. Only the native copy calls are replaced, and files
+get faults.
+"""
 
 from __future__ import annotations
 
@@ -27,17 +29,27 @@ class _Cuda(Platform):
     """The platform that the offloading modules see."""
 
     _enum = PlatformEnum.CUDA
-    Stream, stream, current_stream = device.Stream, staticmethod(device.stream), staticmethod(device.current_stream)
+    Stream, stream, current_stream = (
+        device.Stream,
+        staticmethod(device.stream),
+        staticmethod(device.current_stream),
+    )
 
 
 class _Mapping(mmap.mmap):
-    """Host memory of which each case, being a fork, has its own copy. Virtual processes share a file's one mapping."""
+    """Host memory of which each case, being a fork, has its own copy. Virtual processes share a
+    file's one mapping.
+    """
 
     _files: ClassVar[dict[tuple[int, int], _Mapping]] = {}
 
     def __new__(cls, file: int, length: int, **_: int) -> _Mapping:
         made = super().__new__(cls, file, length, flags=mmap.MAP_PRIVATE)
-        return made if file < 0 else cls._files.setdefault((os.fstat(file).st_dev, os.fstat(file).st_ino), made)
+        return (
+            made
+            if file < 0
+            else cls._files.setdefault((os.fstat(file).st_dev, os.fstat(file).st_ino), made)
+        )
 
     def madvise(self, *_: Any) -> None:
         """MADV_DONTFORK would take it from the cases."""
@@ -94,16 +106,31 @@ def install() -> None:
     """Call this before a connector is created."""
     vars(_custom_ops)["swap_blocks_batch"] = _swap_blocks
     mapping = SimpleNamespace(**vars(mmap) | {"mmap": _Mapping})
-    replaced = {"current_platform": _Cuda(), "PIN_MEMORY": False, "HAS_TRITON": False, "_HAS_FSIO_C": False}
-    replaced |= {"mmap": mapping, "_resolve_batch_memcpy": lambda: (_batch_memcpy, 1), "_relax_stream_capture": bool}
+    replaced = {
+        "current_platform": _Cuda(),
+        "PIN_MEMORY": False,
+        "HAS_TRITON": False,
+        "_HAS_FSIO_C": False,
+    }
+    replaced |= {
+        "mmap": mapping,
+        "_resolve_batch_memcpy": lambda: (_batch_memcpy, 1),
+        "_relax_stream_capture": bool,
+    }
     parts = (
-        "spec gpu_worker worker shared_offload_region platforms.factory platforms.cuda engines.torch endpoints.local"
+        "spec gpu_worker worker shared_offload_region platforms.factory platforms.cuda "
+        "engines.torch endpoints.local"
     )
     names = [f"kv_offload.cpu.{each}" for each in parts.split()]
     names += [f"kv_offload.tiering.{each}" for each in ("spec", "fs.io", "fs.manager")]
     names += [f"simple_kv_offload.{each}" for each in ("worker", "host_buffer", "cuda_mem_ops")]
     for members in map(vars, _modules(*names)):
         members.update({name: replaced[name] for name in replaced.keys() & members})
-        members.update({name: _with_faults(members[name]) for name in members.keys() & {"_store_block", "_load_block"}})
+        members.update(
+            {
+                name: _with_faults(members[name])
+                for name in members.keys() & {"_store_block", "_load_block"}
+            }
+        )
         if handler := members.get("SingleDirectionOffloadingHandler"):
             handler.__init__ = _on_device(handler.__init__)

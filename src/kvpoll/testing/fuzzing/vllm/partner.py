@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Final
 
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorMetadata, SupportsHMA
+from vllm.distributed.kv_transfer.kv_connector.v1.base import (
+    KVConnectorBase_V1,
+    KVConnectorMetadata,
+    SupportsHMA,
+)
 
 SAVE_STEPS: Final = 2
 
@@ -15,7 +19,9 @@ class NoOrders(KVConnectorMetadata):
 
 
 class SavingPartner(KVConnectorBase_V1, SupportsHMA):
-    """Like a cache store, it keeps the blocks of each request for a few steps after its end, and while ``is_slow``."""
+    """Like a cache store, it keeps the blocks of each request for a few steps after its end, and
+    while ``is_slow``.
+    """
 
     is_slow = False
 
@@ -33,7 +39,9 @@ class SavingPartner(KVConnectorBase_V1, SupportsHMA):
     def request_finished(self, request: Any, block_ids: Any) -> tuple[bool, None]:
         return True, None
 
-    def get_num_new_matched_tokens(self, request: Any, num_computed_tokens: int) -> tuple[int, bool]:
+    def get_num_new_matched_tokens(
+        self, request: Any, num_computed_tokens: int
+    ) -> tuple[int, bool]:
         return 0, False
 
     def build_connector_meta(self, scheduler_output: Any) -> NoOrders:
@@ -43,4 +51,6 @@ class SavingPartner(KVConnectorBase_V1, SupportsHMA):
         """It loads nothing, and its saves copy nothing."""
 
     request_finished_all_groups, set_xfer_handshake_metadata_pp_aware = request_finished, _ignore
-    start_load_kv = wait_for_layer_load = save_kv_layer = wait_for_save = update_state_after_alloc = _ignore
+    start_load_kv = wait_for_layer_load = save_kv_layer = wait_for_save = (
+        update_state_after_alloc
+    ) = _ignore

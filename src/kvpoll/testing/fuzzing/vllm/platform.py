@@ -58,10 +58,14 @@ class Platform(CpuPlatform):
 
     @classmethod
     def update_block_size_for_backend(cls, vllm_config: Any) -> None:
-        """vLLM fits the pages of attention and Mamba together. With MLA its blocks would be longer than any prompt."""
+        """vLLM fits the pages of attention and Mamba together. With MLA its blocks would be longer
+        than any prompt.
+        """
         model, cache = vllm_config.model_config, vllm_config.cache_config
         if model.is_hybrid and model.use_mla:
-            cache.mamba_page_size_padded = cache.block_size * model.get_head_size() * model.dtype.itemsize
+            cache.mamba_page_size_padded = (
+                cache.block_size * model.get_head_size() * model.dtype.itemsize
+            )
         else:
             super().update_block_size_for_backend(vllm_config)
 
@@ -83,7 +87,9 @@ class Backend(CPUAttentionBackend):
 
     @staticmethod
     def get_supported_kernel_block_sizes(*_: Any, **more: Any) -> list[Any]:
-        return [PAGE_TOKENS if SPLITTING.intersection(Platform.options) else MultipleOf(PAGE_TOKENS)]
+        return [
+            PAGE_TOKENS if SPLITTING.intersection(Platform.options) else MultipleOf(PAGE_TOKENS)
+        ]
 
 
 def install() -> None:
@@ -92,13 +98,17 @@ def install() -> None:
     torch.set_num_threads(1)
     vars(torch.accelerator).update(current_device_index=_device_index, set_device_index=_nothing)
     device.install()
-    for name in ("__enter__", "__exit__"):  # torch keeps this mode by native thread, which all ranks share
+    # torch keeps this mode by native thread, which all ranks share
+    for name in ("__enter__", "__exit__"):
         setattr(torch.inference_mode, name, _nothing)
     vars(torch.distributed)["all_gather_object"] = groups.all_gather_object
-    vars(parallel_state)["in_the_same_node_as"] = lambda group, source_rank=0: [True] * group.world_size
+    vars(parallel_state)["in_the_same_node_as"] = lambda group, source_rank=0: (
+        [True] * group.world_size
+    )
     vars(core).update(freeze_gc_heap=_nothing, enable_envs_cache=_nothing)
     vars(vllm_config)["HAS_TRITON"] = True  # or it refuses the model runner that GPUs use
-    vars(ssl)["create_default_context"] = functools.cache(ssl.create_default_context)  # slow, for each HTTP client
+    # slow, for each HTTP client
+    vars(ssl)["create_default_context"] = functools.cache(ssl.create_default_context)
     envs.disable_envs_cache()
     for name in GROUPS:
         private.variable(parallel_state, name)
@@ -114,7 +124,9 @@ def show_cuda(packages: tuple[str, ...]) -> None:
     def is_available() -> bool:
         return sys._getframe(1).f_globals.get("__name__", "").partition(".")[0] in _with_cuda
 
-    vars(torch.cuda).update(is_available=is_available, current_device=_device_index, set_device=_nothing)
+    vars(torch.cuda).update(
+        is_available=is_available, current_device=_device_index, set_device=_nothing
+    )
 
 
 def adopt(connector: type) -> None:

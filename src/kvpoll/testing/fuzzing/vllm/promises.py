@@ -1,4 +1,6 @@
-"""Works out which hits the caches of a deployment owe, from their roles, declarations and block sizes."""
+"""Works out which hits the caches of a deployment owe, from their roles, declarations and block
+sizes.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +16,22 @@ from kvpoll.testing.fuzzing.vllm.contract import MATCHING
 from kvpoll.testing.fuzzing.vllm.declaration import NAME, Cache, Site
 
 TOKENS, TAIL = 64, 4
-"""The prompt has whole blocks for up to so many tokens, and then a few more: the engine computes at least one."""
+"""The prompt has whole blocks for up to so many tokens, and then a few more: the engine computes at
+least one.
+"""
 
-BYPASSING: Final = frozenset({"prompt_logprobs", "skip_reading_prefix_cache", "kv_transfer_params", "vllm_xargs"})
+BYPASSING: Final = frozenset(
+    {"prompt_logprobs", "skip_reading_prefix_cache", "kv_transfer_params", "vllm_xargs"}
+)
 """The request fields with which a user may turn off a store or a load."""
 
 
-def promises_of(cluster: Cluster, connectors: Connectors, side: Side, site: Site, scheduler: Any) -> Iterator[Promise]:
-    """Those of one engine's caches. With a draft model, vLLM computes the last block of a hit again."""
+def promises_of(
+    cluster: Cluster, connectors: Connectors, side: Side, site: Site, scheduler: Any
+) -> Iterator[Promise]:
+    """Those of one engine's caches. With a draft model, vLLM computes the last block of a hit
+    again.
+    """
     topology, block = cluster.case.topology, scheduler.block_size
     whole = min(TOKENS, cluster.token_limit - 2 * TAIL) // block * block
     reusable = whole - block * ("speculation" in site.options)
@@ -40,7 +50,9 @@ def promises_of(cluster: Cluster, connectors: Connectors, side: Side, site: Site
 
 
 def _shares(cluster: Cluster, connectors: Connectors) -> bool:
-    """Whether decode must find what prefill has stored. Any difference between them may be a part of the keys."""
+    """Whether decode must find what prefill has stored. Any difference between them may be a part
+    of the keys.
+    """
     topology, given = cluster.case.topology, cluster.case.given
     is_alike = topology.prefill == topology.decode and given.prefill_flags == given.decode_flags
     return (

@@ -19,13 +19,17 @@ def call_id(job: Job) -> str:
 
 
 class Legs:
-    """Remembers the parameters of each leg, because a retry repeats them. site: of an engine, by side and number."""
+    """Remembers the parameters of each leg, because a retry repeats them. site: of an engine, by
+    side and number.
+    """
 
     def __init__(self, proxy: Proxy, site: Callable[[str, int], Site]) -> None:
         self._proxy, self._site = proxy, site
         self._calls: dict[str, tuple[Call, dict[str, Config | None]]] = {}
         self.discarded: set[int] = set()
-        """The numbers of the jobs whose answer from prefill came second, after a retry. Decode never gets it."""
+        """The numbers of the jobs whose answer from prefill came second, after a retry. Decode
+        never gets it.
+        """
 
     def request_id(self, side: str, job: Job) -> str:
         """The id in an engine, whose front end adds a suffix of its own."""
@@ -49,7 +53,9 @@ class Legs:
     def _planned(self, job: Job) -> tuple[Call, dict[str, Config | None]]:
         if (name := call_id(job)) not in self._calls:
             prefill, decode = (self._site(side, job.engine(side)) for side in ("prefill", "decode"))
-            call = Call(name, tags.prompt(job), prefill, decode, tags.salt(job), running.kernel.clock.now)
+            call = Call(
+                name, tags.prompt(job), prefill, decode, tags.salt(job), running.kernel.clock.now
+            )
             legs = {} if job.request.route == "local" else {"prefill": self._proxy.prefill(call)}
             if legs and self._proxy.is_concurrent:
                 legs["decode"] = self._proxy.decode(call, None)

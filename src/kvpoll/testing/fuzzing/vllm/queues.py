@@ -1,4 +1,6 @@
-"""Watches how long requests stay in vLLM's schedulers while little happens. Their answers do not show that."""
+"""Watches how long requests stay in vLLM's schedulers while little happens. Their answers do not
+show that.
+"""
 
 from __future__ import annotations
 
@@ -32,38 +34,60 @@ class Queues:
         self._excused: set[str] = set()
         self._noticed: set[str] = set()
         self._needed_t: dict[str, float] = {}
-        self._loaded: dict[str, tuple[float, int, int]] = {}  # the time, and the engine's steps and passes by then
+        # the time, and the engine's steps and passes by then
+        self._loaded: dict[str, tuple[float, int, int]] = {}
 
     def look(self, engines: Collection[Engine]) -> None:
         """Call this between steps."""
         for engine in engines:
             if engine.core and engine.core.scheduler.requests:
                 self._excuse_queued(engine)
-                self._check_kept(engine, engines) if engine.nodes[0].side == "prefill" else self._check_loaded(engine)
+                self._check_kept(engine, engines) if engine.nodes[
+                    0
+                ].side == "prefill" else self._check_loaded(engine)
 
     def _excuse_queued(self, engine: Engine) -> None:
-        """A connector may keep the blocks of an ended request until a timeout, and others may have to wait for them."""
+        """A connector may keep the blocks of an ended request until a timeout, and others may have
+        to wait for them.
+        """
         requests = engine.core.scheduler.requests
         for rid in requests if requests.keys() - engine.open.keys() else ():
             if requests[rid].status.name in ("WAITING", "PREEMPTED") and rid not in self._excused:
                 self._excused.add(rid)
-                self._cluster.emit(trace.GivenUp, engine.nodes[0].name, engine.jobs[rid].pair, "waits for kept blocks")
+                self._cluster.emit(
+                    trace.GivenUp,
+                    engine.nodes[0].name,
+                    engine.jobs[rid].pair,
+                    "waits for kept blocks",
+                )
 
     def _check_loaded(self, decode: Engine) -> None:
         scheduler, now = decode.core.scheduler, (self._clock.now, decode.steps, decode.passes)
-        for rid in sorted(scheduler.finished_recving_kv_req_ids - scheduler.failed_recving_kv_req_ids):
+        for rid in sorted(
+            scheduler.finished_recving_kv_req_ids - scheduler.failed_recving_kv_req_ids
+        ):
             since_t, steps, passes = self._loaded.setdefault(rid, now)
-            if passes != decode.passes or rid not in decode.open or scheduler.pause_state.name != "UNPAUSED":
+            if (
+                passes != decode.passes
+                or rid not in decode.open
+                or scheduler.pause_state.name != "UNPAUSED"
+            ):
                 del self._loaded[rid]
             elif self._clock.now > since_t + IDLE_S and decode.steps >= steps + IDLE_STEPS:
                 self._loaded[rid] = math.inf, steps, passes
                 self._report(decode, "loaded requests that do not run")
 
     def _check_kept(self, prefill: Engine, engines: Collection[Engine]) -> None:
-        """Report a request that prefill keeps beyond its timeout, although no leg or transfer needs it."""
+        """Report a request that prefill keeps beyond its timeout, although no leg or transfer needs
+        it.
+        """
         now, limit_s = self._clock.now, self._cluster.case.timeout_s + OVERDUE_S
         needed = {each.jobs[rid].room for each in engines for rid in each.open}
-        needed |= {each.write.job.room for each in self._cluster.fabric.flying if each.write and each.write.job}
+        needed |= {
+            each.write.job.room
+            for each in self._cluster.fabric.flying
+            if each.write and each.write.job
+        }
         for rid in prefill.core.scheduler.requests:
             if prefill.jobs[rid].room in needed:
                 self._needed_t.pop(rid, None)
@@ -77,18 +101,35 @@ class Queues:
                 self._check_notice(prefill, prefill.jobs[rid])
 
     def _check_notice(self, prefill: Engine, job: Job) -> None:
-        """Report a request that only its timeout will free, although decode could have told prefill."""
+        """Report a request that only its timeout will free, although decode could have told
+        prefill.
+        """
         if job.number in self._discarded:
             return
         events = self._cluster.events
-        if not any(isinstance(each, trace.FaultBegan) and each.kind not in ("slow_link", "flush") for each in events):
-            answers = [each for each in events if isinstance(each, trace.Stepped) and each.fact == "Answered"]
-            ends = [each for each in answers if each.role == "receiver" and each.incarnation == job.incarnation]
+        if not any(
+            isinstance(each, trace.FaultBegan) and each.kind not in ("slow_link", "flush")
+            for each in events
+        ):
+            answers = [
+                each
+                for each in events
+                if isinstance(each, trace.Stepped) and each.fact == "Answered"
+            ]
+            ends = [
+                each
+                for each in answers
+                if each.role == "receiver" and each.incarnation == job.incarnation
+            ]
             for end in ends[:1]:
-                self._report(prefill, f"requests that decode has {'given up' if end.cause else 'served'}")
+                self._report(
+                    prefill, f"requests that decode has {'given up' if end.cause else 'served'}"
+                )
 
     def _hindered_t(self) -> float:
-        """The last time at which a fault may have held up a thread. A write that has failed may still read."""
+        """The last time at which a fault may have held up a thread. A write that has failed may
+        still read.
+        """
         ends = {}
         for event in self._cluster.events:
             if isinstance(event, trace.FaultBegan | trace.FaultEnded) and event.kind != "slow_link":

@@ -7,7 +7,15 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from kvpoll.testing.fuzzing.architecture import FULL, LINEAR, OPTIONS, SLIDING, Architecture, Kind, chosen
+from kvpoll.testing.fuzzing.architecture import (
+    FULL,
+    LINEAR,
+    OPTIONS,
+    SLIDING,
+    Architecture,
+    Kind,
+    chosen,
+)
 from kvpoll.testing.fuzzing.case import PAGE_TOKENS, Case, Topology
 
 HEADS, HEAD_SIZE = 4, 32
@@ -26,25 +34,34 @@ def architecture(case: Case) -> Architecture:
 
 
 def groups_max(case: Case) -> int:
-    """The most cache groups that vLLM makes of the layers. They share one pool, which is sized by this."""
+    """The most cache groups that vLLM makes of the layers. They share one pool, which is sized by
+    this.
+    """
     counts = Counter(architecture(case).layer_types).values()
     return sum(-(-count // min(counts)) for count in counts)
 
 
 def layer_count(case: Case) -> int:
     """Those of the whole model."""
-    return len(architecture(case).layer_types) * max(case.topology.prefill.pp, case.topology.decode.pp)
+    return len(architecture(case).layer_types) * max(
+        case.topology.prefill.pp, case.topology.decode.pp
+    )
 
 
 def page_bytes(case: Case, side: str) -> int:
     """The KV of one page of tokens, in all layers and on all ranks of an engine."""
     options = case.setup.options
-    heads = max(1 if {"mla", "hybrid_mla"} & {*options} else kv_heads(options), case.topology.engine(side).tp)
+    heads = max(
+        1 if {"mla", "hybrid_mla"} & {*options} else kv_heads(options),
+        case.topology.engine(side).tp,
+    )
     return layer_count(case) * heads * PAGE_TOKENS * HEAD_SIZE * 4
 
 
 def has_any(combinations: Iterable[str], topology: Topology, options: Collection[str]) -> bool:
-    """Whether a deployment has all words of one of the combinations. A word is an option, or one of the traits here."""
+    """Whether a deployment has all words of one of the combinations. A word is an option, or one of
+    the traits here.
+    """
     prefill, decode, heads = topology.prefill.tp, topology.decode.tp, kv_heads(options)
     is_split = "mla" not in options and ("mamba" not in options or "window" in options)
     traits = {

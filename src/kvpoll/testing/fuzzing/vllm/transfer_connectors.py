@@ -9,7 +9,17 @@ from typing import Final
 from kvpoll.testing.fuzzing.case import Topology
 from kvpoll.testing.fuzzing.libraries.device import current_stream
 from kvpoll.testing.fuzzing.playing.engine_cluster import kvpoll_options, kvpoll_paths
-from kvpoll.testing.fuzzing.vllm.declaration import EXTRA, MODULE, NAME, Call, Config, Connector, Options, Proxy, Site
+from kvpoll.testing.fuzzing.vllm.declaration import (
+    EXTRA,
+    MODULE,
+    NAME,
+    Call,
+    Config,
+    Connector,
+    Options,
+    Proxy,
+    Site,
+)
 from kvpoll.testing.fuzzing.vllm.shapes import has_any
 
 BLOCKS: Final[dict[str, Config]] = {"kernel_blocks": {}, "blocks_first": {}}
@@ -23,9 +33,13 @@ OF_THE_SITE: Final = (
 
 
 def at_most(given: Config, limit_s: float, *keys: str) -> Config:
-    """Set timeouts, unless shorter ones are given. A longer one would look like a hang or a leak."""
+    """Set timeouts, unless shorter ones are given. A longer one would look like a hang or
+    a leak.
+    """
     found = {key: given.get(key, limit_s) for key in keys}
-    return given | {key: min(each, limit_s) for key, each in found.items() if isinstance(each, int | float)}
+    return given | {
+        key: min(each, limit_s) for key, each in found.items() if isinstance(each, int | float)
+    }
 
 
 class _Transfer(Connector):
@@ -44,7 +58,9 @@ class _Transfer(Connector):
 
 
 class ConversationProxy(Proxy):
-    """Tells prefill where decode keeps the previous turn of a conversation, for half of the timeout."""
+    """Tells prefill where decode keeps the previous turn of a conversation, for half of the
+    timeout.
+    """
 
     def __init__(self) -> None:
         self._turns: list[tuple[Call, list[int], Config]] = []
@@ -60,7 +76,9 @@ class ConversationProxy(Proxy):
 
     def finished(self, call: Call, output: list[int], answer: Config | None) -> None:
         if answer and answer.get("remote_num_tokens"):
-            self._turns.append((call, (call.prompt + output)[: answer["remote_num_tokens"]], answer))
+            self._turns.append(
+                (call, (call.prompt + output)[: answer["remote_num_tokens"]], answer)
+            )
 
 
 class ConcurrentProxy(Proxy):
@@ -69,7 +87,11 @@ class ConcurrentProxy(Proxy):
     is_concurrent = True
 
     def prefill(self, call: Call) -> Config:
-        return {"do_remote_decode": True, "do_remote_prefill": False, "transfer_id": f"xfer-{call.id}"}
+        return {
+            "do_remote_decode": True,
+            "do_remote_prefill": False,
+            "transfer_id": f"xfer-{call.id}",
+        }
 
     def decode(self, call: Call, answer: Config | None) -> Config:
         ids = {"remote_engine_id": call.prefill.engine_id, "transfer_id": f"xfer-{call.id}"}
@@ -105,7 +127,9 @@ class _Nixl(_Transfer):
     def configure(self, config: Config, site: Site) -> None:
         super().configure(config, site)
         config.setdefault("enable_permute_local_kv", "permuted" in site.options)
-        config[EXTRA] = at_most(config[EXTRA], site.timeout_s, "kv_lease_duration", "decoder_kv_blocks_ttl")
+        config[EXTRA] = at_most(
+            config[EXTRA], site.timeout_s, "kv_lease_duration", "decoder_kv_blocks_ttl"
+        )
 
 
 class Nixl(_Nixl):
@@ -115,7 +139,10 @@ class Nixl(_Nixl):
     proxy = ConversationProxy
     options = {
         "shape": BLOCKS | {"larger_decode_blocks": {}, "larger_prefill_blocks": {}, "permuted": {}},
-        "mode": {"saving_partner": {}, "bidirectional": {"bidirectional_kv_xfer": True, "kv_recompute_threshold": 8}},
+        "mode": {
+            "saving_partner": {},
+            "bidirectional": {"bidirectional_kv_xfer": True, "kv_recompute_threshold": 8},
+        },
     }
     refused = (
         "pp", "gathers_copies", "bidirectional scatters_copies", "host_buffer mamba",
@@ -150,7 +177,9 @@ class Kvpoll(_Transfer):
         self.options = {**self.options, "path": {each: {} for each in kvpoll_paths(self.extra)}}
 
     def prepare(self) -> None:
-        """Have the connector record its events, which it would skip because the caches are in host memory."""
+        """Have the connector record its events, which it would skip because the caches are in host
+        memory.
+        """
         connector = import_module("kvpoll.engines.vllm.connector").KvpollConnector
         connector._event = lambda self: current_stream().record_event()
 
@@ -161,12 +190,19 @@ class Kvpoll(_Transfer):
             if numbers["bootstrap_timeout_s"] == site.timeout_s:
                 numbers = at_most(numbers, 0.95 * site.timeout_s, "admission_timeout_s")
         port = site.port + 30
-        own = {"numbers": numbers, "host": site.host, "name": f"decode{port}", "bootstrap": f"{site.host}:{port}"}
+        own = {
+            "numbers": numbers,
+            "host": site.host,
+            "name": f"decode{port}",
+            "bootstrap": f"{site.host}:{port}",
+        }
         config[EXTRA] = kvpoll_options(site.options, config[EXTRA] | own)
 
 
 def side_channels(site: Site) -> Mapping[str, str]:
-    """vLLM's variables for these connectors. Every engine gets them, because undeclared forks read them too."""
+    """vLLM's variables for these connectors. Every engine gets them, because undeclared forks read
+    them too.
+    """
     return {
         "VLLM_NIXL_SIDE_CHANNEL_PORT": str(site.port),
         "VLLM_MOONCAKE_BOOTSTRAP_PORT": str(site.port + MOONCAKE_PORT),

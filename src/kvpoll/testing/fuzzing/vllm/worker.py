@@ -1,4 +1,6 @@
-"""A worker: calls the connector's hooks in the order of vLLM's GPU model runner, around a pass that writes tags."""
+"""A worker: calls the connector's hooks in the order of vLLM's GPU model runner, around a pass that
+writes tags.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +39,10 @@ def _parameters(function: Any) -> Collection[str]:
 
 def _call(function: Any, *arguments: Any, **offered: Any) -> Any:
     """Call a function with those of the offered arguments that it has in this release."""
-    return function(*arguments, **{name: value for name, value in offered.items() if name in _parameters(function)})
+    return function(
+        *arguments,
+        **{name: value for name, value in offered.items() if name in _parameters(function)},
+    )
 
 
 class _AttentionMetadata(gaps.StandIn):
@@ -50,15 +55,23 @@ class _AttentionMetadata(gaps.StandIn):
 class Worker:
     """The executor calls the public methods by name.
 
-    jobs: by request id. lags: a kernel runs only when the host waits for it, as a GPU runs behind its host.
+    jobs: by request id. lags: a kernel runs only when the host waits for it, as a GPU runs behind
+    its host.
     """
 
     def __init__(
-        self, node: Node, options: Collection[str], memory: Memory, holders: Holders, jobs: dict[str, Job], lags: bool
+        self,
+        node: Node,
+        options: Collection[str],
+        memory: Memory,
+        holders: Holders,
+        jobs: dict[str, Job],
+        lags: bool,
     ) -> None:
         self.node, self._options, self._memory = node, options, memory
         self._holders, self._jobs, self._lags = holders, jobs, lags
-        self._requests: dict[str, tuple[list[list[int]], int]] = {}  # the blocks, and the length before sampling
+        # the blocks, and the length before sampling
+        self._requests: dict[str, tuple[list[list[int]], int]] = {}
         # Each with the end of its pass, what completes it, and what that pass computes.
         self._outputs: deque[tuple[Any, Event, Any, list[Span]]] = deque()
         self._failed: dict[str, int] = {}  # by request: the end of its pass after a failed load
@@ -74,10 +87,15 @@ class Worker:
             Platform.update_block_size_for_backend(config)
 
     def get_kv_cache_spec(self) -> dict[str, Any]:
-        return {name: each.module.get_kv_cache_spec(self._config) for name, each in self._layers.items()}
+        return {
+            name: each.module.get_kv_cache_spec(self._config) for name, each in self._layers.items()
+        }
 
     def get_kv_cache_layer_configs(self) -> dict[str, Any]:
-        return {name: each.module.get_kv_cache_config(self._config) for name, each in self._layers.items()}
+        return {
+            name: each.module.get_kv_cache_config(self._config)
+            for name, each in self._layers.items()
+        }
 
     def get_supported_kv_cache_layouts(self) -> list[str]:
         if "permuted" in self._options and self.node.side == "decode":
@@ -94,22 +112,44 @@ class Worker:
         return 1 << 24
 
     def initialize_from_config(self, configs: list[Any]) -> None:
-        config, cache, own = self._config, self._config.cache_config, configs[self._config.parallel_config.rank]
+        config, cache, own = (
+            self._config,
+            self._config.cache_config,
+            configs[self._config.parallel_config.rank],
+        )
         self._blocks = cache.num_gpu_blocks = own.num_blocks
-        for name in {"hash_block_size", "cache_hit_alignment_tokens"} & vars(own).keys() & vars(cache).keys():
+        for name in (
+            {"hash_block_size", "cache_hit_alignment_tokens"}
+            & vars(own).keys()
+            & vars(cache).keys()
+        ):
             setattr(cache, name, getattr(own, name))
-        sizes = [getattr(each, "block_size", None) or each.kv_cache_spec.block_size for each in own.kv_cache_groups]
-        groups = {name: at for at, each in enumerate(own.kv_cache_groups) for name in each.layer_names}
-        split = {groups[name] for name, each in self._layers.items() if not isinstance(each, layers.StateLayer)}
+        sizes = [
+            getattr(each, "block_size", None) or each.kv_cache_spec.block_size
+            for each in own.kv_cache_groups
+        ]
+        groups = {
+            name: at for at, each in enumerate(own.kv_cache_groups) for name in each.layer_names
+        }
+        split = {
+            groups[name]
+            for name, each in self._layers.items()
+            if not isinstance(each, layers.StateLayer)
+        }
         split = split if SPLITTING.intersection(self._options) else set()
         kernel_sizes = [PAGE_TOKENS if at in split else size for at, size in enumerate(sizes)]
         with set_current_vllm_config(config):
             ensure_kv_transfer_initialized(config, own)
-            caches = allocate_kv_cache(own, torch.device("cpu"), cache.get_resolved_kv_cache_layout(), kernel_sizes)
+            caches = allocate_kv_cache(
+                own, torch.device("cpu"), cache.get_resolved_kv_cache_layout(), kernel_sizes
+            )
             for name, layer in self._layers.items():
                 layer.bind(caches[name], groups[name], sizes[groups[name]], self._blocks)
             more = {"kv_cache_config": own, "kv_caches_dict": caches, "output_copy_stream": None}
-            self.connector, self._hooks = get_kv_transfer_group(), _call(ActiveKVConnector, config, **more)
+            self.connector, self._hooks = (
+                get_kv_transfer_group(),
+                _call(ActiveKVConnector, config, **more),
+            )
         self._caches = list(caches.values())
         hosted = [getattr(each, "host_xfer_buffers", {}) for each in leaks.parts(self.connector)]
         self._watch(self._caches + [tensor for each in hosted for tensor in each.values()])
@@ -152,7 +192,12 @@ class Worker:
                 self._run_layer(name, partial(layer.forward, spans, self._memory), attention[name])
         getattr(hooks, "finish_forward", bool)()
         places = {rid: at for at, rid in enumerate(ids)}
-        output = _call(ModelRunnerOutput, ids, req_id_to_index=places, sampled_token_ids=[*self._sampled.values()])
+        output = _call(
+            ModelRunnerOutput,
+            ids,
+            req_id_to_index=places,
+            sampled_token_ids=[*self._sampled.values()],
+        )
         done, take = stream.record_event(), getattr(hooks, "transfer_results_taker", lambda: None)()
         output.kv_connector_output = self._finish_step(step, spans)
         if "speculation" in self._options and getattr(hooks, "requires_step_completion", False):
@@ -161,7 +206,9 @@ class Worker:
         return None
 
     def _finish_step(self, step: Any, spans: list[Span]) -> Any:
-        """Queue the drafter, if there is one, among the connector's last hooks. Returns the connector's output."""
+        """Queue the drafter, if there is one, among the connector's last hooks. Returns the
+        connector's output.
+        """
         hooks = self._hooks
         if "speculation" not in self._options:
             return hooks.post_forward(step.finished_req_ids)
@@ -175,11 +222,15 @@ class Worker:
 
     def _queue_drafter(self, spans: list[Span]) -> None:
         for layer in self._layers.values():
-            current_stream().launch(partial(layer.write_last_tokens, spans, self._memory), lags=self._lags)
+            current_stream().launch(
+                partial(layer.write_last_tokens, spans, self._memory), lags=self._lags
+            )
 
     def _run_layer(self, name: str, forward: Callable[[], None], attention: Any) -> None:
         layer = self._layers[name]
-        has_hooks = not isinstance(layer, layers.StateLayer) and self.connector.has_connector_metadata()
+        has_hooks = (
+            not isinstance(layer, layers.StateLayer) and self.connector.has_connector_metadata()
+        )
         if has_hooks:
             self.connector.wait_for_layer_load(name)
         current_stream().launch(forward, lags=True)
@@ -198,9 +249,12 @@ class Worker:
         return output
 
     def _check(self, output: Any, spans: list[Span]) -> None:
-        """After a failed synchronous load, vLLM discards the pass, and the next one if it has scheduled that ahead."""
+        """After a failed synchronous load, vLLM discards the pass, and the next one if it has
+        scheduled that ahead.
+        """
         invalid, failed = (
-            set(getattr(output.kv_connector_output, name, ())) for name in ("invalid_block_ids", "failed_recving")
+            set(getattr(output.kv_connector_output, name, ()))
+            for name in ("invalid_block_ids", "failed_recving")
         )
         for rid, span in zip(output.req_ids, spans, strict=True):
             if rid in failed or any(map(invalid.intersection, span.tables)):
@@ -211,7 +265,9 @@ class Worker:
 
     def take_draft_token_ids(self) -> Any:
         count = self._config.speculative_config.num_speculative_tokens
-        return DraftTokenIds(list(self._sampled), [each[:1] * count for each in self._sampled.values()])
+        return DraftTokenIds(
+            list(self._sampled), [each[:1] * count for each in self._sampled.values()]
+        )
 
     def _prepare_blocks(self, step: Any) -> None:
         for layer in self._layers.values() if step.new_block_ids_to_zero else ():
@@ -220,13 +276,18 @@ class Worker:
             copy_kv_cache_blocks_inplace(self._caches, self._blocks, step.kv_cache_block_copies)
 
     def _spans(self, step: Any) -> list[Span]:
-        """Update the block tables, and sample. With asynchronous scheduling all drafts are accepted, otherwise none."""
+        """Update the block tables, and sample. With asynchronous scheduling all drafts are
+        accepted, otherwise none.
+        """
         cached, spans = step.scheduled_cached_reqs, []
         begins = dict(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
         for rid in (*step.finished_req_ids, *(step.preempted_req_ids or ())):
             self._requests.pop(rid, None)
         for new in step.scheduled_new_reqs:
-            self._requests[new.req_id] = [list(each) for each in new.block_ids], len(new.prefill_token_ids)
+            self._requests[new.req_id] = (
+                [list(each) for each in new.block_ids],
+                len(new.prefill_token_ids),
+            )
             begins[new.req_id] = new.num_computed_tokens
         for rid, blocks in zip(cached.req_ids, cached.new_block_ids, strict=True):
             for table, more in zip(self._requests[rid][0], blocks or (), strict=False):
