@@ -38,8 +38,9 @@ if TYPE_CHECKING:
     from kvpoll.sim.simulator.run import Outcome, Run
 
 __all__ = [
-    "Counterexample", "ExploreResult", "Options", "Outcome", "Run", "RunResult", "Scenario", "ShrinkResult",
-    "Violation", "explore", "find", "load_scenario", "names_available", "run", "shrink",
+    "Counterexample", "ExploreResult", "Options", "Outcome", "Run", "RunResult", "Scenario",
+    "ShrinkResult", "Violation", "explore", "find", "load_scenario", "names_available", "run",
+    "shrink",
 ]  # fmt: skip
 
 _HOMES = {

@@ -20,13 +20,21 @@ RULES: Final[dict[str, dict[str, str | None]]] = {
     "endpoint_patience": {"as_topology": None, "none": "endpoint-is-asked-for-once"},
     "liveness_probe": {"rank_epoch": None, "server_health": "only-the-server-is-probed"},
     "page_count": {"agreed": None, "unchecked": "page-count-is-unchecked"},
-    "prefill_failure_notice": {"always": None, "transfer_errors_only": "prefill-failures-stay-on-prefill"},
+    "prefill_failure_notice": {
+        "always": None,
+        "transfer_errors_only": "prefill-failures-stay-on-prefill",
+    },
     "prefill_transfer_deadline": {"armed": None, "none": "no-deadline-for-the-transfer"},
     "ready_means": {"distinct_ranks": None, "count_of_puts": "ready-after-enough-puts"},
-    "register_exhausted": {"unhealthy_keep_trying": None, "continue_unregistered": "serves-unregistered"},
+    "register_exhausted": {
+        "unhealthy_keep_trying": None,
+        "continue_unregistered": "serves-unregistered",
+    },
     "registration_watch": {"epoch": None, "none": "server-restart-is-unnoticed"},
     "release_requires_quiescence": {
-        "proof": None, "proof_or_timeout": "pages-reused-after-timeout", "never": "pages-reused-at-once",
+        "proof": None,
+        "proof_or_timeout": "pages-reused-after-timeout",
+        "never": "pages-reused-at-once",
     },
     "resend_on_reconnect": {"yes": None, "no": "lost-messages-stay-lost"},
     "router_join": {"first_failure_cancels": None, "waits_for_both": "router-waits-for-both-legs"},
@@ -34,7 +42,7 @@ RULES: Final[dict[str, dict[str, str | None]]] = {
     "source_release": {"proof": None, "at_once": "source-pages-reused-at-once"},
     "success_is_final": {"yes": None, "no": "abort-undoes-success"},
     "topology_patience": {"own": None, "shared": "topology-attempts-are-shared"},
-}  # fmt: skip
+}
 """Rule -> value -> the defect that the value stands for; None for the reference's value."""
 
 STILL_DECISIONS: Final = {

@@ -73,10 +73,10 @@ DRAINING: Final = "endpoint_draining"
 """The cause of a request that comes during a drain."""
 
 MESSAGES: Final = (
-    "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success", "Status Failed",
-    "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus", "Step", "Agreed",
-    "Heartbeat", "HeartbeatAck", "Release",
-    "WriteRequest", "WriteGrant", "Ping", "Missed",
+    "Request", "Cancel", "FirstToken", "Error", "Metadata", "Abort", "AbortAck", "Status Success",
+    "Status Failed", "Drain", "KeepAlive", "KeepAliveAck", "Leaving", "Goodbye", "StageStatus",
+    "Step", "Agreed", "Heartbeat", "HeartbeatAck", "Release", "WriteRequest", "WriteGrant", "Ping",
+    "Missed",
 )  # fmt: skip
 """Control messages as traces name them."""
 

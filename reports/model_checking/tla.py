@@ -17,8 +17,10 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 
 HEAD = """\
 ---- MODULE Tables ----
-(* Profile {profile}. Role.State.Fact is the rows that are tried, in order; Role.Poll.Lease those of a pair of states.
-   guards: <<name, must it hold?>>. to: "" stays. fails: a first cause is remembered. orders: <<action, argument>>. *)
+(* Profile {profile}. Role.State.Fact is the rows that are tried, in order;
+   Role.Poll.Lease those of a pair of states.
+   guards: <<name, must it hold?>>. to: "" stays.
+   fails: a first cause is remembered. orders: <<action, argument>>. *)
 """
 
 

@@ -332,17 +332,19 @@ PREFACE: Final = f"""# Protocol reference
 
 <!-- Generated from spec/ by `{COMMAND}`; edit the files there and run it again. -->
 
-[spec/protocol.toml](../spec/protocol.toml) defines the transitions. This page lists the [invariants](#invariants)
-and the known [defects](#defects), and draws the [state machines](#machines). The [glossary](glossary.md) explains the
-terms."""
+[spec/protocol.toml](../spec/protocol.toml) defines the transitions. This page lists the
+[invariants](#invariants) and the known [defects](#defects), and draws the [state
+machines](#machines). The [glossary](glossary.md) explains the terms."""
 
-LEGEND: Final = """A box is a state, and its number is the KVPoll value. A double frame marks a terminal state, and
-a dot the initial one. Each transition is labelled with the facts that trigger it, with guards in brackets. Transitions
-into the same state share a color. Facts listed under "stays on" are handled without leaving the state."""
+LEGEND: Final = """A box is a state, and its number is the KVPoll value. A double frame marks a
+terminal state, and a dot the initial one. Each transition is labelled with the facts that trigger
+it, with guards in brackets. Transitions into the same state share a color. Facts listed under
+"stays on" are handled without leaving the state."""
 
 DEFECTS: Final = """A defect is a diff of the protocol, stored in [spec/defects](../spec/defects). A
-[profile](races.md#profiles) is a list of defects, and `kvpoll run NAME --defect DEFECT` adds one to a run. Some defects
-violate an invariant only in combination with others, because the reference protocol has several safeguards."""
+[profile](races.md#profiles) is a list of defects, and `kvpoll run NAME --defect DEFECT` adds one to
+a run. Some defects violate an invariant only in combination with others, because the reference
+protocol has several safeguards."""
 
 
 def page(protocol: Protocol) -> str:

@@ -34,9 +34,12 @@ SHORT: Final = {
     "a right answer, with another token at a tie": "tie",
 }  # fmt: skip
 LOOKS: Final = {
-    "sound": (style.GREEN, style.PAPER), "told": (style.SKY, style.INK), "held": (style.ORANGE, style.INK),
-    "bad": (style.VERMILLION, style.PAPER), "none": (style.BAND, style.QUIET),
-}  # fmt: skip
+    "sound": (style.GREEN, style.PAPER),
+    "told": (style.SKY, style.INK),
+    "held": (style.ORANGE, style.INK),
+    "bad": (style.VERMILLION, style.PAPER),
+    "none": (style.BAND, style.QUIET),
+}
 MEANS: Final = {
     "sound": "right answers, memory free", "told": "error with a cause, memory free",
     "held": "memory held after a second", "bad": "no answer, wrong tokens, or lasting damage",

@@ -12,13 +12,14 @@ PREFACE: Final = f"""# What the invariants check and exempt
 
 <!-- Generated from spec/exemptions.toml by `make docs`; edit that file and run it again. -->
 
-A result [counts](testing.md#see-what-was-checked) the requests that each [invariant](protocol.md#invariants) checked,
-and the exemptions that applied. An *exempted* request is not checked. A *relaxed* one is checked with a later deadline,
-or only in part. The times, such as `end_s`, are set in [spec/protocol.toml](../spec/protocol.toml).
+A result [counts](testing.md#see-what-was-checked) the requests that each
+[invariant](protocol.md#invariants) checked, and the exemptions that applied. An *exempted* request
+is not checked. A *relaxed* one is checked with a later deadline, or only in part. The times, such
+as `end_s`, are set in [spec/protocol.toml](../spec/protocol.toml).
 
-For all invariants, a stopped process owes nothing, a deadline after the end of the trace is not checked, and a monitor
-may forget a request after about {REMEMBERED:,} later ones. An invariant about one rank counts requests by that rank's
-attempt numbers."""
+For all invariants, a stopped process owes nothing, a deadline after the end of the trace is not
+checked, and a monitor may forget a request after about {REMEMBERED:,} later ones. An invariant
+about one rank counts requests by that rank's attempt numbers."""
 
 
 def page() -> str:

@@ -45,8 +45,8 @@ TROUBLE: Final = (
     trace.Misread,
 )
 ROUTINE: Final = (
-    trace.CollectiveEntered, trace.Queued, trace.HealthReported, trace.Marked, trace.Stalled, trace.Computed,
-    trace.Addressed, trace.Surveyed,
+    trace.CollectiveEntered, trace.Queued, trace.HealthReported, trace.Marked, trace.Stalled,
+    trace.Computed, trace.Addressed, trace.Surveyed,
 )  # fmt: skip
 
 

@@ -55,7 +55,7 @@ class GroupEvent(Generic[T]):
     | Kind | What the group has done | What the engine does |
     |---|---|---|
     | "ready" | | ``send`` or ``publish``, now or in a later step |
-    | "succeeded" | Prefill: ``release``. Decode: ``commit``. | Decode: generate, then ``release`` on every rank |
+    | "succeeded" | ``release``; on decode, ``commit`` | Decode: generate, then ``release`` |
     | "failed" | ``abort`` and ``release`` | Answer the client, and keep the pages |
     | "free" | Forgotten the request | Reuse its pages |
 

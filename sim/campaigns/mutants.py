@@ -86,7 +86,9 @@ SMALL: dict[str, str] = {
     "two windows": ONE + "[topology.groups]\nnear = { tokens = 512 }\nfar = { tokens = 512 }\n",
     "two data-parallel replicas": ONE + "[topology.prefill]\ndp = 2\n",
     "a late write, and its request is given up": TWO + LATE_WRITE,
-    "a late write of one of two stages": TWO.replace("kv_pages = 12", "pp = 2\nkv_pages = 12", 1).replace(
+    "a late write of one of two stages": TWO.replace(
+        "kv_pages = 12", "pp = 2\nkv_pages = 12", 1
+    ).replace(
         "decode]\nkv_pages = 12", "decode]\nkv_pages = 24"
     ) + LATE_WRITE.replace('"P0"', '"P0/pp1"'),
     "rooms are used again while they are alive": """
@@ -124,8 +126,10 @@ peer = "D0"
 at_s = 0.5
 """,
     "a late read, and its request is given up": TWO + LATE_WRITE.replace("2.0", "0.7") + LATE_READS,
-    "a read ends before prefill's failure is known": ONE + LATE_WRITE.replace("2.0", "0.5") + LATE_READS + SLOW_PREFILL,
-    "a grant is lost": ONE + LOSS.format("D0", "WriteGrant") + '[topology]\ntransport = "unfenced"\n',
+    "a read ends before prefill's failure is known": ONE + LATE_WRITE.replace("2.0", "0.5")
+    + LATE_READS + SLOW_PREFILL,
+    "a grant is lost": ONE + LOSS.format("D0", "WriteGrant")
+    + '[topology]\ntransport = "unfenced"\n',
     "the bootstrap server forgets a DP rank": ONE + """
 [topology]
 load_balance = "total_requests"
@@ -227,8 +231,10 @@ at_s = 0.5
 for_s = 5
 slow_s = 2
 """,
-    "decode has no memory for two minutes": TWO.replace("= 200", "= 4500") + "[timing]\nhostile_s = 160\n",
-    "decode has no memory for an hour": TWO.replace("= 200", "= 120_000") + "[timing]\nhostile_s = 4000\n",
+    "decode has no memory for two minutes": TWO.replace("= 200", "= 4500")
+    + "[timing]\nhostile_s = 160\n",
+    "decode has no memory for an hour": TWO.replace("= 200", "= 120_000")
+    + "[timing]\nhostile_s = 4000\n",
     "decode aborts thousands of requests that prefill never gets": """
 [topology]
 adapter = "sglang"
@@ -536,7 +542,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
         "decode is paused for longer than prefill's tombstone"
 ),
      RANKS + "attempt_numbers.AttemptNumbers.remember", nothing),
-    ("S5", "one prefill rank's Success completes the room", "one of two prefill ranks has a slow link",
+    ("S5", "one prefill rank's Success completes the room",
+     "one of two prefill ranks has a slow link",
      "guard response_completes", lambda state, detail, profile: detail[1] == "Success"),
     ("S5", (
         "decode commits a read that prefill has not confirmed"
@@ -551,7 +558,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
     ("S5", "cache groups are matched by position", "two windows",
      "statemachine.groups.partners", lambda prefill, decode: [*range(len(prefill))]),
     ("S6", "decode looks on the next DP rank", "two data-parallel replicas",
-     "update resolve_by_room", lambda state, detail: state._replace(rank=(detail[2] + 1) % detail[0])),
+     "update resolve_by_room",
+     lambda state, detail: state._replace(rank=(detail[2] + 1) % detail[0])),
     ("S7", "a stage drops what has failed with itself", "sglang-34572",
      "sim.schedulers.scheduler.Scheduler.take_verdicts", see_own_failures),
     ("S8", "a page is lost with every release", "one request",
@@ -580,7 +588,8 @@ _ROWS: tuple[tuple[str, str, str, str, Callable[..., Any]], ...] = (
         "prefill fails a request for which decode has no memory"
 ),
      "statemachine.decode.backoff.Backoff.schedule", nothing),
-    ("L2", "an abort that nobody has received is forgotten", "a partition outlasts decode's tombstone",
+    ("L2", "an abort that nobody has received is forgotten",
+     "a partition outlasts decode's tombstone",
      "statemachine.decode.endings.DecodeEndings.keeps_room", no),
     ("L3", "a request that was computed ahead of decode never gives way", "sglang-31473",
      "sim.simulator.mechanisms.prefill.DetailedPrefill._yield", nothing),

@@ -329,7 +329,8 @@ little.
 """
 
 BEFORE_S: Final = (
-    -0.1, -0.01, 0.001, 0.002, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.3, 0.5, 1.0, 2.0,
+    -0.1, -0.01, 0.001, 0.002, 0.005, 0.01, 0.015, 0.02, 0.03, 0.05, 0.07, 0.1, 0.15, 0.2, 0.3, 0.5,
+    1.0, 2.0,
 )  # fmt: skip
 """How long before a fault's start or end to try a request, so that the fault hits it in different
 states.

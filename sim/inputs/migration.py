@@ -27,10 +27,16 @@ first two formats.
 """
 
 FAULTS: Final = {
-    "slowness": "slow_rank", "disconnect": "message_drop", "write_fail": "write_partial",
-    "route_failure": "bootstrap_error", "http_error": "bootstrap_error", "answer_lost": "bootstrap_slow",
-    "bootstrap_crash": "bootstrap_amnesia", "prefill_crash": "rank_crash", "decode_crash": "rank_crash",
-}  # fmt: skip
+    "slowness": "slow_rank",
+    "disconnect": "message_drop",
+    "write_fail": "write_partial",
+    "route_failure": "bootstrap_error",
+    "http_error": "bootstrap_error",
+    "answer_lost": "bootstrap_slow",
+    "bootstrap_crash": "bootstrap_amnesia",
+    "prefill_crash": "rank_crash",
+    "decode_crash": "rank_crash",
+}
 """Fault of a model -> the kind that does the same today, where the name has changed."""
 
 MODEL_KEYS: Final[dict[str, dict[str, type]]] = {
@@ -42,9 +48,14 @@ MODEL_KEYS: Final[dict[str, dict[str, type]]] = {
 """Kind of model -> the keys that it needs."""
 
 OPTIONAL_KEYS: Final = {
-    "story": str, "exercises": list, "sometimes": list, "checked": bool, "writes": str, "dp_attention": bool,
+    "story": str,
+    "exercises": list,
+    "sometimes": list,
+    "checked": bool,
+    "writes": str,
+    "dp_attention": bool,
     "register_attempts": int,
-}  # fmt: skip
+}
 REQUEST_KEYS: Final = {
     "rid": str,
     "room": int,

@@ -15,7 +15,8 @@ ON_DECODE: Final = ("cached_tokens", "min_batch", "staging_slots", "async_steps"
 """Switches that one rank decides on its own, so they need a replica of a single rank."""
 
 PULL_SETTINGS: Final = (
-    "transfer", "lease_renewal", "lease_check", "lease_reaper", "early_release", "rejection_notice", "kv_lease_s",
+    "transfer", "lease_renewal", "lease_check", "lease_reaper", "early_release", "rejection_notice",
+    "kv_lease_s",
 )  # fmt: skip
 """The settings of ``spec/engine.toml`` that belong to the pull protocol."""
 

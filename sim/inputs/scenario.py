@@ -369,15 +369,38 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
 
 
 KEYS: Final = {
-    "title": str, "story": str, "upstream": str, "race": str, "profile": str, "seed": int, "topology": dict,
-    "workload": dict, "timing": dict, "faults": dict, "order": list, "fault": tuple, "expect": tuple, "defect": dict,
-    "analogue": str, "model": dict, "format": int, "logs": list, "fixed_in": str,
-}  # fmt: skip
+    "title": str,
+    "story": str,
+    "upstream": str,
+    "race": str,
+    "profile": str,
+    "seed": int,
+    "topology": dict,
+    "workload": dict,
+    "timing": dict,
+    "faults": dict,
+    "order": list,
+    "fault": tuple,
+    "expect": tuple,
+    "defect": dict,
+    "analogue": str,
+    "model": dict,
+    "format": int,
+    "logs": list,
+    "fixed_in": str,
+}
 FAULT: Final = {"kind": str, "target": str, "at_s": float, "for_s": float, "trigger": dict}
 EXPECTATION: Final = {
-    "profile": str, "defects": list, "decisions": dict, "numbers": dict, "shows": list, "follows": list, "marks": list,
-    "causes": list, "label": str,
-}  # fmt: skip
+    "profile": str,
+    "defects": list,
+    "decisions": dict,
+    "numbers": dict,
+    "shows": list,
+    "follows": list,
+    "marks": list,
+    "causes": list,
+    "label": str,
+}
 
 
 def _scalars(kind: type[Any]) -> dict[str, type]:
@@ -665,13 +688,18 @@ WORKLOADS: Final[dict[str, dict[str, type]]] = {
     "requests": {"requests": tuple},
     "poisson": {"rate_per_s": float, "input_tokens": int, "output_tokens": int, "until_s": float},
     "bursts": {
-        "rate_per_s": float, "burst_rate_per_s": float, "burst_s": float, "period_s": float, "input_tokens": int,
-        "output_tokens": int, "until_s": float,
+        "rate_per_s": float,
+        "burst_rate_per_s": float,
+        "burst_s": float,
+        "period_s": float,
+        "input_tokens": int,
+        "output_tokens": int,
+        "until_s": float,
     },
     "synthetic": {},
     "file": {"path": str, "time_unit": str, "fields": str},
     "mooncake": {"path": str, "time_unit": str},  # the released name of "file"
-}  # fmt: skip
+}
 REQUEST: Final = {
     "at_s": float,
     "input_tokens": int,

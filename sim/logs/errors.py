@@ -20,12 +20,14 @@ warning: a failure that is logged as a warning or without a level, as all of SGL
 """
 
 ANCHORS: Final = (
-    "error", "exception", "fatal", "critical", "fail", "signal", "segmentation", "segfault", "core dumped", "killed",
-    "what():", "terminate called", "panicked", "assert", "exit code", ", line ", ".cpp:", ".cc:", "sigsegv", "sigabrt",
-    "fired up", "startup complete", "traceback", "stopiteration", "queue.", ".timeout", "httpx.", "double free", "(): ",
-    "sigbus", "illegal instruction", "keyboardinterrupt", "corrupted size", "cannot ", "could not ", "unable to ",
-    "timed out", "mismatch", "conflict", "refused", "sigterm", "shut", "server_args=", "non-default args",
-    ".h:", ".hpp:", ".cu:", "ucx ", "nccl warn", "[warning] ", "libibverbs", "libfabric:",
+    "error", "exception", "fatal", "critical", "fail", "signal", "segmentation", "segfault",
+    "core dumped", "killed", "what():", "terminate called", "panicked", "assert", "exit code",
+    ", line ", ".cpp:", ".cc:", "sigsegv", "sigabrt", "fired up", "startup complete", "traceback",
+    "stopiteration", "queue.", ".timeout", "httpx.", "double free", "(): ", "sigbus",
+    "illegal instruction", "keyboardinterrupt", "corrupted size", "cannot ", "could not ",
+    "unable to ", "timed out", "mismatch", "conflict", "refused", "sigterm", "shut", "server_args=",
+    "non-default args", ".h:", ".hpp:", ".cu:", "ucx ", "nccl warn", "[warning] ", "libibverbs",
+    "libfabric:",
 )  # fmt: skip
 """Each line that matters here contains one of these in lower case."""
 

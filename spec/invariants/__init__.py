@@ -24,6 +24,6 @@ from kvpoll.spec.invariants.ranks import AGREEMENT_WINDOW
 from kvpoll.spec.invariants.watch import RECORDED, InvariantError, Watch, judge
 
 __all__ = [
-    "AGREEMENT_WINDOW", "INVARIANTS", "PAUSE", "RECORDED", "REMEMBERED", "Bounds", "Coverage", "Invariant",
-    "InvariantError", "Klass", "Monitor", "Recent", "TimedMonitor", "Watch", "judge",
+    "AGREEMENT_WINDOW", "INVARIANTS", "PAUSE", "RECORDED", "REMEMBERED", "Bounds", "Coverage",
+    "Invariant", "InvariantError", "Klass", "Monitor", "Recent", "TimedMonitor", "Watch", "judge",
 ]  # fmt: skip

@@ -266,8 +266,8 @@ def handshakes(rounds: Rounds) -> Iterator[Row]:
                 pair.per_s(window)  # warms up and counts for nothing
                 pair.latency_s[window].clear()
             speeds = rounds.medians(
-                {name: lambda pair=pair: pair.per_s(window) for name, pair in subjects.items()}
-            )  # noqa: B023
+                {name: lambda pair=pair: pair.per_s(window) for name, pair in subjects.items()}  # noqa: B023
+            )
             yield from (
                 Row(name, speeds[name], "/s", note=pair.note(window))
                 for name, pair in subjects.items()

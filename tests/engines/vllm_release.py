@@ -55,9 +55,9 @@ def download(requirement: str, folder: str) -> Path:
 
 
 def adapt(wheel: zipfile.ZipFile, version: str, folder: Path) -> None:
-    is_source = lambda name: (
+    is_source = lambda name: (  # noqa: E731
         name.startswith("vllm/") and not name.endswith((".so", ".cubin", "vllm-rs"))
-    )  # noqa: E731
+    )
     wheel.extractall(folder, filter(is_source, wheel.namelist()))
     for library in Path(find_spec("vllm").origin).parent.glob("*.so"):
         (folder / "vllm" / library.name).symlink_to(library)

@@ -70,11 +70,11 @@ import requests  # noqa: E402
 import torch  # noqa: E402
 from sglang.srt.disaggregation.base.conn import KVArgs, KVPoll  # noqa: E402
 from sglang.srt.disaggregation.common.conn import CommonKVBootstrapServer  # noqa: E402
-from sglang.srt.disaggregation.mooncake.conn import (
+from sglang.srt.disaggregation.mooncake.conn import (  # noqa: E402
     MooncakeKVManager,
     MooncakeKVReceiver,
     MooncakeKVSender,
-)  # noqa: E402
+)
 from sglang.srt.disaggregation.utils import DisaggregationMode, MetadataBuffers  # noqa: E402
 from sglang.srt.runtime_context import get_context, get_device, get_parallel  # noqa: E402
 

@@ -246,7 +246,8 @@ def _show_consequences(groups: list[Group], errors: list[Sighting], screen: Scre
             message.is_symptom or message.is_error
         )
         screen.wrap(
-            f"{message.name}{_occurrences(group)}{f': {group.example}' if message.cause else otherwise}",
+            f"{message.name}{_occurrences(group)}"
+            + (f": {group.example}" if message.cause else otherwise),
             4,
             6,
         )

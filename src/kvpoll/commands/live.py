@@ -41,8 +41,8 @@ ZERO: Final = "\u00b7" if (sys.stdout.encoding or "utf").lower().startswith("utf
 STATES: Final = {"up": "green", "starting": "yellow", "stopped": "yellow", "down": "bold red"}
 POLLS: Final = sorted(POLL_NUMBERS, key=lambda poll: POLL_NUMBERS[poll] or len(POLL_NUMBERS))
 COLUMNS: Final = (
-    "\nprocess", "\npid", "\nepoch", "\nstate", "poll 1\nboot", "2\nwait", "3\nmove", "4\nok", "0\nfail", "\nMB",
-    "pages\nfree", "\nheld", "quaran-\ntined",
+    "\nprocess", "\npid", "\nepoch", "\nstate", "poll 1\nboot", "2\nwait", "3\nmove", "4\nok",
+    "0\nfail", "\nMB", "pages\nfree", "\nheld", "quaran-\ntined",
 )  # fmt: skip
 """The table's headings. MB: what this prefill instance has written, or what decode has read back
 and verified.

@@ -17,24 +17,28 @@ from kvpoll.commands.verbs import EXAMPLES, EXIT_STATUSES, VERBS, parser_of
 HEAD: Final = """\
 # Command reference
 
-<!-- Generated from the argument parsers by `make docs`. Edit src/kvpoll/commands/ and run it again. -->
+<!-- Generated from the argument parsers by `make docs`. Edit src/kvpoll/commands/ and run it again.
+-->
 
-Run `kvpoll SUBCOMMAND --help` for the same text in a terminal. `python -m kvpoll` is equivalent to `kvpoll`.
+Run `kvpoll SUBCOMMAND --help` for the same text in a terminal. `python -m kvpoll` is equivalent to
+`kvpoll`.
 """
 
 COMMON: Final = """\
 ## Common behaviour
 
-Every subcommand accepts `--json`, which prints one JSON object on standard output instead of text. Progress and
-errors go to standard error. The last line of a run's text output is the command that repeats it.
+Every subcommand accepts `--json`, which prints one JSON object on standard output instead of text.
+Progress and errors go to standard error. The last line of a run's text output is the command that
+repeats it.
 
 | environment variable | effect |
 |---|---|
 | `KVPOLL_DEBUG=1` | print the traceback of an internal error |
 | `FORCE_COLOR=1` | use colours and progress indicators even when the output is not a terminal |
 
-Files are written as UTF-8. Scenario and defect files may be UTF-8, or UTF-16 with a byte order mark, with any line
-ending. Under an ASCII locale such as `LC_ALL=C`, `kvpoll` treats arguments, file names and its output as UTF-8.
+Files are written as UTF-8. Scenario and defect files may be UTF-8, or UTF-16 with a byte order
+mark, with any line ending. Under an ASCII locale such as `LC_ALL=C`, `kvpoll` treats arguments,
+file names and its output as UTF-8.
 """
 
 

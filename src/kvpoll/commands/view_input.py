@@ -32,10 +32,15 @@ from kvpoll.spec.trace import Surveyed
 TRACE_SUFFIXES: Final = (".jsonl", ".json", ".gz")
 
 SIMULATION_ONLY: Final = {
-    "trace": "--trace", "time_unit": "--time-unit", "minutes": "--minutes", "faults": "--faults or --swarm",
+    "trace": "--trace",
+    "time_unit": "--time-unit",
+    "minutes": "--minutes",
+    "faults": "--faults or --swarm",
     "trace_fields": "--trace-fields",
-    "seed": "--seed", "checks": "--check", "hooks": "--hooks",
-}  # fmt: skip
+    "seed": "--seed",
+    "checks": "--check",
+    "hooks": "--hooks",
+}
 
 
 class Subject(NamedTuple):

@@ -26,14 +26,26 @@ from kvpoll.spec.tables import PAIRS
 Table = dict[str, Any]
 
 WORDS: Final = {
-    "abort_was_early": "abort_was_asked", "abort_is_owed": "abort_was_asked", "has_no_owner": "not is_owned",
-    "destinations_were_complete": "destinations_are_complete", "has_no_routes": "not has_routes",
-    "not_all_have_drained": "not all_have_drained", "a_sibling_lives": "other_ranks_live",
-    "remembers_failure": "not remembers_success", "a_later_life_is_listed": "newer_process_is_listed",
-    "own": "mark_owned", "adopt": "share_room", "expect": "note_expected", "no_attempt": "reset_attempts",
-    "meet_server": "await_new_server", "enter_rank": "list_rank", "remove_rank": "unlist_rank",
-    "enter_dp_rank": "note_dp_rank", "believe_epoch": "note_epoch", "enter_collective": "note_entry",
-}  # fmt: skip
+    "abort_was_early": "abort_was_asked",
+    "abort_is_owed": "abort_was_asked",
+    "has_no_owner": "not is_owned",
+    "destinations_were_complete": "destinations_are_complete",
+    "has_no_routes": "not has_routes",
+    "not_all_have_drained": "not all_have_drained",
+    "a_sibling_lives": "other_ranks_live",
+    "remembers_failure": "not remembers_success",
+    "a_later_life_is_listed": "newer_process_is_listed",
+    "own": "mark_owned",
+    "adopt": "share_room",
+    "expect": "note_expected",
+    "no_attempt": "reset_attempts",
+    "meet_server": "await_new_server",
+    "enter_rank": "list_rank",
+    "remove_rank": "unlist_rank",
+    "enter_dp_rank": "note_dp_rank",
+    "believe_epoch": "note_epoch",
+    "enter_collective": "note_entry",
+}
 """Guards and updates that have been renamed."""
 
 PROSE: Final = ("title", "source", "defect", "transition", "joint")

@@ -33,15 +33,17 @@ JSON_COLUMNS: Final = ("counts", "faults", "fired", "causes", "rules", "plan")
 
 TABLES: Final = f"""
 CREATE TABLE IF NOT EXISTS campaigns (
-    id INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, scenario TEXT NOT NULL, scenario_digest TEXT NOT NULL,
-    spec_digest TEXT NOT NULL, code_digest TEXT NOT NULL, profile TEXT NOT NULL, rules TEXT NOT NULL,
-    swarm INTEGER NOT NULL, minutes REAL NOT NULL, workload TEXT NOT NULL, plan TEXT NOT NULL
+    id INTEGER PRIMARY KEY, key TEXT NOT NULL UNIQUE, scenario TEXT NOT NULL,
+    scenario_digest TEXT NOT NULL, spec_digest TEXT NOT NULL, code_digest TEXT NOT NULL,
+    profile TEXT NOT NULL, rules TEXT NOT NULL, swarm INTEGER NOT NULL, minutes REAL NOT NULL,
+    workload TEXT NOT NULL, plan TEXT NOT NULL
 );
 CREATE TABLE IF NOT EXISTS runs (
-    campaign INTEGER NOT NULL REFERENCES campaigns (id), seed INTEGER NOT NULL, digest TEXT, verdict TEXT NOT NULL,
-    invariant TEXT, node TEXT, t REAL, text TEXT, counts TEXT NOT NULL, draw TEXT NOT NULL, faults TEXT NOT NULL,
-    fired TEXT NOT NULL, causes TEXT NOT NULL, requests INTEGER NOT NULL, succeeded INTEGER NOT NULL,
-    events INTEGER NOT NULL, simulated_s REAL NOT NULL, seconds REAL NOT NULL, repeat TEXT NOT NULL,
+    campaign INTEGER NOT NULL REFERENCES campaigns (id), seed INTEGER NOT NULL, digest TEXT,
+    verdict TEXT NOT NULL, invariant TEXT, node TEXT, t REAL, text TEXT, counts TEXT NOT NULL,
+    draw TEXT NOT NULL, faults TEXT NOT NULL, fired TEXT NOT NULL, causes TEXT NOT NULL,
+    requests INTEGER NOT NULL, succeeded INTEGER NOT NULL, events INTEGER NOT NULL,
+    simulated_s REAL NOT NULL, seconds REAL NOT NULL, repeat TEXT NOT NULL,
     PRIMARY KEY (campaign, seed)
 ) WITHOUT ROWID;
 PRAGMA application_id = {APPLICATION_ID};

@@ -59,8 +59,8 @@ class Entry:
     """
 
     __slots__ = (
-        "ack_frames", "chunks", "concluded", "failure", "frames", "last", "line", "pending", "reports", "room", "shown",
-        "trusted",
+        "ack_frames", "chunks", "concluded", "failure", "frames", "last", "line", "pending",
+        "reports", "room", "shown", "trusted",
     )  # fmt: skip
 
     def __init__(self, room: Room) -> None:

@@ -41,10 +41,17 @@ LOOKUPS, LOOKUP_GAP_S = 15, 1.0
 """How often, and how far apart, SGLang's decode scheduler asks for a prefill engine's sizes."""
 
 MODEL: Final = {
-    "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": HEADS * HEAD_DIM,
-    "num_attention_heads": HEADS, "num_key_value_heads": HEADS, "num_hidden_layers": LAYERS, "intermediate_size": 64,
-    "vocab_size": 256, "max_position_embeddings": 128, "torch_dtype": "float16",
-}  # fmt: skip
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "hidden_size": HEADS * HEAD_DIM,
+    "num_attention_heads": HEADS,
+    "num_key_value_heads": HEADS,
+    "num_hidden_layers": LAYERS,
+    "intermediate_size": 64,
+    "vocab_size": 256,
+    "max_position_embeddings": 128,
+    "torch_dtype": "float16",
+}
 
 
 class Place(NamedTuple):

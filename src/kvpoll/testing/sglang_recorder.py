@@ -21,8 +21,8 @@ from kvpoll.spec.vocabulary import POLL_NUMBERS
 
 POLLS: Final[dict[Any, str]] = {number: name for name, number in POLL_NUMBERS.items()}
 METHODS: Final = (
-    "add_transfer_request", "conclude_transfer", "apply_prefill_status", "record_failure", "_send_abort_ack",
-    "note_abort_ack", "_handle_node_failure",
+    "add_transfer_request", "conclude_transfer", "apply_prefill_status", "record_failure",
+    "_send_abort_ack", "note_abort_ack", "_handle_node_failure",
 )  # fmt: skip
 ARGUMENTS: Final = (
     "bootstrap_room",

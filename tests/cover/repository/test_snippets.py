@@ -182,9 +182,9 @@ def test_the_tutorials_step_serves_both_sides(tutorial: SimpleNamespace) -> None
         for end in ends:
             end.abort("left")
         until(
-            lambda: not any([tutorial.step(group, scheduler) or len(group) for group in groups]),
+            lambda: not any([tutorial.step(group, scheduler) or len(group) for group in groups]),  # noqa: C419
             "the last event",
-        )  # noqa: C419
+        )
     assert (
         sorted(seen, key=str)
         == [("1", "free")] * 2 + [("1", 40)] + [("2", "free")] * 2 + [("2", "left")] * 2

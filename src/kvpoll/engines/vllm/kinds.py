@@ -40,20 +40,35 @@ KINDS: Final = (
     Kind("FullAttentionSpec", ("AttentionSpec under FullAttentionManager",), "prompt", "heads"),
     Kind(
         "MLAAttentionSpec",
-        ("MLAAttentionSpec under FullAttentionManager", "SelfAddressedMLASpec under FullAttentionManager"),
-        "prompt", "latent",
+        (
+            "MLAAttentionSpec under FullAttentionManager",
+            "SelfAddressedMLASpec under FullAttentionManager",
+        ),
+        "prompt",
+        "latent",
     ),
     Kind(
         "SlidingWindowSpec",
-        ("AttentionSpec under SlidingWindowManager", "AttentionSpec under DFlashSlidingWindowManager"),
-        "window", "heads",
+        (
+            "AttentionSpec under SlidingWindowManager",
+            "AttentionSpec under DFlashSlidingWindowManager",
+        ),
+        "window",
+        "heads",
     ),
-    Kind("SlidingWindowMLASpec", ("MLAAttentionSpec under SlidingWindowManager",), "window", "latent"),
-    Kind("ChunkedLocalAttentionSpec", ("AttentionSpec under ChunkedLocalAttentionManager",), "window", "heads"),
+    Kind(
+        "SlidingWindowMLASpec", ("MLAAttentionSpec under SlidingWindowManager",), "window", "latent"
+    ),
+    Kind(
+        "ChunkedLocalAttentionSpec",
+        ("AttentionSpec under ChunkedLocalAttentionManager",),
+        "window",
+        "heads",
+    ),
     Kind("CircularBufferSpec", ("AttentionSpec under CircularBufferManager",), "state", "heads"),
     Kind("MambaSpec", ("MambaSpec under MambaManager",), "state", "segments"),
     Kind("EncoderOnlyAttentionSpec", (), "prompt", "heads"),
-)  # fmt: skip
+)
 
 BY_NAME: Final = {name: kind for kind in KINDS for name in (kind.name, *kind.managed)}
 

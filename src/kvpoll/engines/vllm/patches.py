@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple
 from kvpoll.engines.patching import LOAD_WEIGHTS, Patch, Patches
 
 FOLLOWED: Final = (
-    "reload_weights", "init_weight_transfer_engine", "start_weight_update", "start_draft_weight_update",
-    "update_weights", "finish_weight_update", "sleep", "wake_up",
+    "reload_weights", "init_weight_transfer_engine", "start_weight_update",
+    "start_draft_weight_update", "update_weights", "finish_weight_update", "sleep", "wake_up",
 )  # fmt: skip
 """Methods of the worker, each of which runs through the method of ``weights.Updates`` with its
 name.

@@ -186,32 +186,39 @@ INTERNALS: Final = Internals(
     "vllm",
     ("0.31", "0.32", "0.33", "0.34", "0.35", "0.36"),
     {
-        **_members("v1.request:Request", (
-            "request_id kv_transfer_params status prompt_token_ids num_prompt_tokens"
-)),
-        **_members("v1.request:Request", (
-            "arrival_time client_index num_computed_tokens num_tokens"
-)),
-        **_members("v1.request:RequestStatus", (
-            "FINISHED_LENGTH_CAPPED FINISHED_STOPPED FINISHED_ERROR"
-)),
-        **_members("v1.core.sched.interface:SchedulerInterface", "finish_requests update_from_output"),
+        **_members(
+            "v1.request:Request",
+            ("request_id kv_transfer_params status prompt_token_ids num_prompt_tokens"),
+        ),
+        **_members(
+            "v1.request:Request", ("arrival_time client_index num_computed_tokens num_tokens")
+        ),
+        **_members(
+            "v1.request:RequestStatus", ("FINISHED_LENGTH_CAPPED FINISHED_STOPPED FINISHED_ERROR")
+        ),
+        **_members(
+            "v1.core.sched.interface:SchedulerInterface", "finish_requests update_from_output"
+        ),
         **_members("v1.core.block_pool:BlockPool", "blocks null_block touch free_blocks"),
         **_members("v1.core.kv_cache_utils:KVCacheBlock", "block_id block_hash is_null"),
         **_members("v1.core.kv_cache_manager:KVCacheBlocks", "blocks"),
-        **_members("v1.core.sched.output:SchedulerOutput", "num_scheduled_tokens total_num_scheduled_tokens"),
-        **_members("v1.outputs:KVConnectorOutput", (
-            "kv_connector_worker_meta finished_recving failed_recving"
-)),
-        **_members((
-            "distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults"
-), "failed_recving"),
+        **_members(
+            "v1.core.sched.output:SchedulerOutput",
+            "num_scheduled_tokens total_num_scheduled_tokens",
+        ),
+        **_members(
+            "v1.outputs:KVConnectorOutput",
+            ("kv_connector_worker_meta finished_recving failed_recving"),
+        ),
+        **_members(
+            ("distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults"),
+            "failed_recving",
+        ),
         **_members("config:VllmConfig", "lora_config speculative_config"),
         **_members("config:ModelConfig", "is_multimodal_model enable_prompt_embeds"),
         **_members(
-            "config:ParallelConfig", (
-                "data_parallel_index decode_context_parallel_size prefill_context_parallel_size"
-)
+            "config:ParallelConfig",
+            ("data_parallel_index decode_context_parallel_size prefill_context_parallel_size"),
         ),
         **_members("v1.kv_cache_interface:KVCacheConfig", "kv_cache_groups num_blocks"),
         f"{_GROUP}.manager_config|{_GROUP}Spec.kv_cache_spec": (),
@@ -224,18 +231,35 @@ INTERNALS: Final = Internals(
         },
     },
     features=(
-        MEDIA, EMBEDDINGS, LORA, SHORTENING, STATES, SPECULATION, TENSOR_PARALLEL, CONTEXT_PARALLEL, REGISTERING,
-        PAUSES, WAKING, BALANCING, DUPLICATES, INPUT_THREAD, HEALTH, METRICS,
+        MEDIA,
+        EMBEDDINGS,
+        LORA,
+        SHORTENING,
+        STATES,
+        SPECULATION,
+        TENSOR_PARALLEL,
+        CONTEXT_PARALLEL,
+        REGISTERING,
+        PAUSES,
+        WAKING,
+        BALANCING,
+        DUPLICATES,
+        INPUT_THREAD,
+        HEALTH,
+        METRICS,
     ),
     uses=USES,
-)  # fmt: skip
+)
 
 NEWER_HOOKS: Final = frozenset(
     {
-        "get_loaded_kv_cache_group_ids", "kv_cache_access", "unregister_kv_caches", "restore_kv_caches",
+        "get_loaded_kv_cache_group_ids",
+        "kv_cache_access",
+        "unregister_kv_caches",
+        "restore_kv_caches",
         "supports_transfer_polling",
     }
-)  # fmt: skip
+)
 """Hooks of the connector that older releases do not have."""
 
 DISPENSABLE_HOOKS: Final = frozenset(

@@ -67,11 +67,30 @@ QUIET: Final = {
 
 PAGE_TOKENS: Final = 16
 CPU: Final = [
-    "--device", "cpu", "--dtype", "float32", "--host", "127.0.0.1", "--page-size", str(PAGE_TOKENS),
-    "--max-total-tokens", "4096", "--max-running-requests", "8", "--attention-backend", "torch_native",
-    "--sampling-backend", "pytorch", "--grammar-backend", "none", "--cuda-graph-backend-decode", "disabled",
-    "--cuda-graph-backend-prefill", "disabled", "--sleep-on-idle",
-]  # fmt: skip
+    "--device",
+    "cpu",
+    "--dtype",
+    "float32",
+    "--host",
+    "127.0.0.1",
+    "--page-size",
+    str(PAGE_TOKENS),
+    "--max-total-tokens",
+    "4096",
+    "--max-running-requests",
+    "8",
+    "--attention-backend",
+    "torch_native",
+    "--sampling-backend",
+    "pytorch",
+    "--grammar-backend",
+    "none",
+    "--cuda-graph-backend-decode",
+    "disabled",
+    "--cuda-graph-backend-prefill",
+    "disabled",
+    "--sleep-on-idle",
+]
 """The flags of a small server on any CPU."""
 
 MODES: Final = {

@@ -93,7 +93,8 @@ class Given(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
             found = None
         if not isinstance(found, dict):
             raise BadInput(
-                """the request fields are not a JSON object; quote them as in '{"cache_salt": "a"}'"""
+                "the request fields are not a JSON object; "
+                """quote them as in '{"cache_salt": "a"}'"""
             )
         return found
 

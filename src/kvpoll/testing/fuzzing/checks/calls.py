@@ -113,4 +113,5 @@ def brief(value: object) -> str:
 
 def signature(name: str, arguments: Sequence[object], named: Mapping[str, object]) -> str:
     """A call as it would be written."""
-    return f"{name}({', '.join([*map(brief, arguments), *(f'{key}={brief(each)}' for key, each in named.items())])})"
+    keywords = [f"{key}={brief(value)}" for key, value in named.items()]
+    return f"{name}({', '.join([*map(brief, arguments), *keywords])})"

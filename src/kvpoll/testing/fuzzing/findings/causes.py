@@ -31,10 +31,15 @@ from kvpoll.testing.fuzzing.checks.tags import FROM_FREED
 from kvpoll.testing.fuzzing.playing.player import Run
 
 FAMILIES: Final = {
-    "bootstrap": "^bootstrap ", "error": "_(fail|partial|late)$", "abort": "(abort|rejects)$",
-    "delay": "(slow|block|pause|starve|delay|busy)$", "loss": "(lost|drop|very late|late_start|override)$",
-    "repeat": "retry$|^room ", "crash": "crash$", "command": "(retract|flush|reset)$",
-}  # fmt: skip
+    "bootstrap": "^bootstrap ",
+    "error": "_(fail|partial|late)$",
+    "abort": "(abort|rejects)$",
+    "delay": "(slow|block|pause|starve|delay|busy)$",
+    "loss": "(lost|drop|very late|late_start|override)$",
+    "repeat": "retry$|^room ",
+    "crash": "crash$",
+    "command": "(retract|flush|reset)$",
+}
 """Disturbances that often reach the same mistake, as patterns of ingredients."""
 
 DISTURBED, FAILED, SEVERAL = "a disturbance", "a failed request", "several requests"

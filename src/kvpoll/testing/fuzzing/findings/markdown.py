@@ -91,8 +91,8 @@ OPTIONS: Final = {
 """The options of a case that the flags do not show."""
 
 SHOWN: Final = (
-    trace.Called, trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.WriteLanded, trace.WriteSettled,
-    trace.Lost, trace.Resulted, trace.GivenUp,
+    trace.Called, trace.FaultBegan, trace.FaultEnded, trace.NodeStopped, trace.WriteLanded,
+    trace.WriteSettled, trace.Lost, trace.Resulted, trace.GivenUp,
 )  # fmt: skip
 
 

@@ -18,20 +18,36 @@ Card = TypeVar("Card")
 
 ONE, TP2, TP4, DP2, PP2 = Engine(), Engine(tp=2), Engine(tp=4), Engine(dp=2), Engine(pp=2)
 SMALL: Final = (
-    *[Topology()] * 3, Topology(TP2), *[Topology(ONE, TP2)] * 2, Topology(TP2), Topology(PP2), Topology(DP2),
+    *[Topology()] * 3,
+    Topology(TP2),
+    *[Topology(ONE, TP2)] * 2,
+    Topology(TP2),
+    Topology(PP2),
+    Topology(DP2),
     Topology(DP2, TP2, "round_robin"),
-)  # fmt: skip
+)
 """The least that has each kind of race: between the sides, between writers, between readers, and
 between stages.
 """
 
 VARIED: Final = (
-    *[Topology(), Topology(TP2), Topology(ONE, TP2)] * 3, *[Topology(TP2, TP2), Topology(PP2)] * 2,
-    Topology(TP4), Topology(ONE, TP4), Topology(TP4, TP2), Topology(TP2, TP4),
-    Topology(PP2, PP2), Topology(PP2, TP2), Topology(Engine(tp=2, pp=2)), Topology(Engine(dp=2, pp=2)),
-    Topology(DP2, DP2, "round_robin"), Topology(TP2, DP2), Topology(Engine(2, 2)), Topology(ONE, Engine(2, 2)),
-    Topology(second="prefill"), Topology(second="decode"),
-)  # fmt: skip
+    *[Topology(), Topology(TP2), Topology(ONE, TP2)] * 3,
+    *[Topology(TP2, TP2), Topology(PP2)] * 2,
+    Topology(TP4),
+    Topology(ONE, TP4),
+    Topology(TP4, TP2),
+    Topology(TP2, TP4),
+    Topology(PP2, PP2),
+    Topology(PP2, TP2),
+    Topology(Engine(tp=2, pp=2)),
+    Topology(Engine(dp=2, pp=2)),
+    Topology(DP2, DP2, "round_robin"),
+    Topology(TP2, DP2),
+    Topology(Engine(2, 2)),
+    Topology(ONE, Engine(2, 2)),
+    Topology(second="prefill"),
+    Topology(second="decode"),
+)
 
 ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (ONE, ONE, ONE, TP2))
 LARGE_ALONE: Final = tuple(Topology(decode=each, alone=True) for each in (TP4, PP2))

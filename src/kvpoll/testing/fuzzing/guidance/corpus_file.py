@@ -75,7 +75,8 @@ def save_corpus(path: Path, title: str, cases: Sequence[Case]) -> None:
     """
     plain = dict.fromkeys(msgspec.structs.replace(each, given=Given()) for each in cases)
     lines = ",".join(f"\n{msgspec.json.encode(each).decode()}" for each in plain)
-    text = f'{{"kvpoll_corpus": {FORMAT}, "tested": {json.dumps(_name(title))}, "cases": [{lines}\n]}}\n'
+    tested = json.dumps(_name(title))
+    text = f'{{"kvpoll_corpus": {FORMAT}, "tested": {tested}, "cases": [{lines}\n]}}\n'
     try:
         new = path.resolve().with_name(f"{path.name}.{os.getpid()}")
         new.write_text(text, "utf-8")

@@ -49,8 +49,8 @@ class Device:
     def advance(self) -> None:
         """Do what has become possible on all streams."""
         while not self.process.is_dead and any(
-            [each.run(each.queued, False) for each in self.streams]
-        ):  # noqa: C419
+            [each.run(each.queued, False) for each in self.streams]  # noqa: C419
+        ):
             pass
         self.changed.notify()
 

@@ -246,9 +246,9 @@ class Api:
     def recv(self, *arguments: Any, **more: Any) -> None:
         self.irecv(*arguments, **more).wait()
 
-    def P2POp(
+    def P2POp(  # noqa: N802
         self, op: Callable[..., Work], tensor: Any, peer: int, group: Any = None, tag: int = 0
-    ) -> Any:  # noqa: N802
+    ) -> Any:
         return SimpleNamespace(tensor=tensor, post=functools.partial(op, tensor, peer, group, tag))
 
     def batch_isend_irecv(self, operations: list[Any]) -> list[Work]:

@@ -34,13 +34,15 @@ from kvpoll.testing.fuzzing.virtual import private
 from kvpoll.testing.fuzzing.virtual.kernel import running
 
 PRELOADED: Final = (
-    "managers.scheduler", "managers.tp_worker", "managers.disagg_service", "model_executor.model_runner",
-    "layers.attention.torch_native_backend", "disaggregation.mooncake.conn", "disaggregation.nixl.conn",
+    "managers.scheduler", "managers.tp_worker", "managers.disagg_service",
+    "model_executor.model_runner", "layers.attention.torch_native_backend",
+    "disaggregation.mooncake.conn", "disaggregation.nixl.conn",
 )  # fmt: skip
 PRIVATE: Final = (
     "server_args", "distributed.parallel_state", "distributed.bootstrap", "layers.dp_attention",
-    "distributed.device_communicators.mooncake_transfer_engine", "eplb.expert_location", "eplb.expert_distribution",
-    "disaggregation.common.conn", "disaggregation.mooncake.conn", "disaggregation.nixl.conn",
+    "distributed.device_communicators.mooncake_transfer_engine", "eplb.expert_location",
+    "eplb.expert_distribution", "disaggregation.common.conn", "disaggregation.mooncake.conn",
+    "disaggregation.nixl.conn",
 )  # fmt: skip
 """The modules whose globals differ between processes."""
 

@@ -31,29 +31,51 @@ WINDOWED: Final = "WindowedForCausalLM"
 MAMBA_HEADS, MAMBA_HEAD_DIM = 4, 2
 
 LLAMA: Final[dict[str, Any]] = {
-    "architectures": ["LlamaForCausalLM"], "model_type": "llama", "hidden_size": 32, "head_dim": 8,
-    "num_attention_heads": 4, "num_key_value_heads": 2, "num_hidden_layers": 4, "intermediate_size": 64,
-    "vocab_size": tags.VOCABULARY, "max_position_embeddings": CONTEXT_TOKENS, "torch_dtype": "bfloat16",
-}  # fmt: skip
+    "architectures": ["LlamaForCausalLM"],
+    "model_type": "llama",
+    "hidden_size": 32,
+    "head_dim": 8,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "num_hidden_layers": 4,
+    "intermediate_size": 64,
+    "vocab_size": tags.VOCABULARY,
+    "max_position_embeddings": CONTEXT_TOKENS,
+    "torch_dtype": "bfloat16",
+}
 MODELS: Final[dict[str, dict[str, Any]]] = {
     "window": {
-        "architectures": [WINDOWED], "model_type": "gpt_oss",
+        "architectures": [WINDOWED],
+        "model_type": "gpt_oss",
         "layer_types": ["sliding_attention", "full_attention"] * 2,
     },
     "mamba": {
-        "architectures": ["Qwen3NextForCausalLM"], "model_type": "qwen3_next", "full_attention_interval": 2,
-        "linear_num_key_heads": MAMBA_HEADS, "linear_num_value_heads": MAMBA_HEADS, "linear_conv_kernel_dim": 5,
-        "linear_key_head_dim": MAMBA_HEAD_DIM, "linear_value_head_dim": MAMBA_HEAD_DIM,
+        "architectures": ["Qwen3NextForCausalLM"],
+        "model_type": "qwen3_next",
+        "full_attention_interval": 2,
+        "linear_num_key_heads": MAMBA_HEADS,
+        "linear_num_value_heads": MAMBA_HEADS,
+        "linear_conv_kernel_dim": 5,
+        "linear_key_head_dim": MAMBA_HEAD_DIM,
+        "linear_value_head_dim": MAMBA_HEAD_DIM,
     },
     "mamba+window": {
-        "architectures": [WINDOWED], "model_type": "qwen3_next", "layer_types": None,
-        "kinds": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"] * 4,
+        "architectures": [WINDOWED],
+        "model_type": "qwen3_next",
+        "layer_types": None,
+        "kinds": ["linear_attention", "sliding_attention", "linear_attention", "full_attention"]
+        * 4,
     },
     "mla": {
-        "architectures": ["DeepseekV3ForCausalLM"], "model_type": "deepseek_v3", "num_key_value_heads": 4,
-        "kv_lora_rank": 8, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 8,
+        "architectures": ["DeepseekV3ForCausalLM"],
+        "model_type": "deepseek_v3",
+        "num_key_value_heads": 4,
+        "kv_lora_rank": 8,
+        "qk_rope_head_dim": 8,
+        "qk_nope_head_dim": 8,
+        "v_head_dim": 8,
     },
-}  # fmt: skip
+}
 """How each model differs from ``LLAMA``. Every head and convolution channel has a whole number of
 64-bit words.
 """
@@ -87,19 +109,30 @@ FEATURES: Final = {
     "query_dp_rank": Feature(variable="SGLANG_DISAGGREGATION_FORCE_QUERY_PREFILL_DP_RANK"),
 }
 GROUPS: Final = (
-    (*MODELS, "mamba", "mla", "window+small_window_pool", "window+half_window_pool", "window+more_windows"),
+    (
+        *MODELS,
+        "mamba",
+        "mla",
+        "window+small_window_pool",
+        "window+half_window_pool",
+        "window+more_windows",
+    ),
     ("prefix_cache", "prefix_cache", "prefix_cache+hicache", "prefix_cache+hicache+write_back"),
     ("decode_cache", "decode_cache+decode_hicache"),
-    ("chunks",), ("async_scheduling", "async_scheduling+device_lag"), ("page_size_1",),
+    ("chunks",),
+    ("async_scheduling", "async_scheduling+device_lag"),
+    ("page_size_1",),
     ("one_kv_head", "logprobs"),
     ("optimistic_prefill", "late_allocation", "polling_interval", "aux_over_tcp", "query_dp_rank"),
-)  # fmt: skip
+)
 FLAGS: Final = (
-    "--device=cpu", "--dtype=bfloat16", "--host=127.0.0.1", f"--page-size={PAGE_TOKENS}", "--load-format=dummy",
-    "--attention-backend=torch_native", "--sampling-backend=pytorch", "--grammar-backend=none", "--random-seed=0",
-    "--cuda-graph-backend-decode=disabled", "--cuda-graph-backend-prefill=disabled", "--skip-tokenizer-init",
-    "--num-reserved-decode-tokens=4", "--watchdog-timeout=1e9", "--log-level=warning", "--mem-fraction-static=0.9",
-    f"--context-length={CONTEXT_TOKENS}", "--disable-custom-all-reduce",
+    "--device=cpu", "--dtype=bfloat16", "--host=127.0.0.1", f"--page-size={PAGE_TOKENS}",
+    "--load-format=dummy", "--attention-backend=torch_native", "--sampling-backend=pytorch",
+    "--grammar-backend=none", "--random-seed=0", "--cuda-graph-backend-decode=disabled",
+    "--cuda-graph-backend-prefill=disabled", "--skip-tokenizer-init",
+    "--num-reserved-decode-tokens=4", "--watchdog-timeout=1e9", "--log-level=warning",
+    "--mem-fraction-static=0.9", f"--context-length={CONTEXT_TOKENS}",
+    "--disable-custom-all-reduce",
 )  # fmt: skip
 IMPLIED: Final = {
     FEATURES["decode_cache"].decode: "decode_cache",
@@ -107,13 +140,28 @@ IMPLIED: Final = {
     HICACHE: "prefix_cache",
 }
 REFUSED: Final = (
-    "model_path", "load_format", "device", "dtype", "kv_cache_dtype", "quantization", "host", "port",
-    ".*attention_backend", (
-        "disaggregation_(mode|transfer_backend|bootstrap_port)"
-), "max_total_tokens", "nnodes",
-    "(attn_)?(d|c|dc)p_size", "data_parallel", "enable_dp_attention", "load_balance", "speculative", ".*lora",
-    "enable_(hisparse|lmcache|unified_memory)", ".*offload", "hicache_size",
-)  # fmt: skip
+    "model_path",
+    "load_format",
+    "device",
+    "dtype",
+    "kv_cache_dtype",
+    "quantization",
+    "host",
+    "port",
+    ".*attention_backend",
+    ("disaggregation_(mode|transfer_backend|bootstrap_port)"),
+    "max_total_tokens",
+    "nnodes",
+    "(attn_)?(d|c|dc)p_size",
+    "data_parallel",
+    "enable_dp_attention",
+    "load_balance",
+    "speculative",
+    ".*lora",
+    "enable_(hisparse|lmcache|unified_memory)",
+    ".*offload",
+    "hicache_size",
+)
 """Patterns of the arguments that the fuzzer sets, or that its model would not follow."""
 
 SUPPORTED: Final = {"--hicache-io-backend": "direct", "--hicache-storage-backend": "file"}

@@ -37,15 +37,17 @@ if TYPE_CHECKING:
 QUEUES: Final = {
     "prefill_bootstrap": ("disagg_prefill_bootstrap_queue.queue",),
     "prefill_inflight": ("disagg_prefill_inflight_queue", "disagg_prefill_transfer_queue"),
-    "decode_prealloc": ("disagg_decode_prealloc_queue.queue", "disagg_decode_prealloc_queue.pending_reqs"),
+    "decode_prealloc": (
+        "disagg_decode_prealloc_queue.queue",
+        "disagg_decode_prealloc_queue.pending_reqs",
+    ),
     "decode_retracted": (
-        "disagg_decode_prealloc_queue.retracted_queue", (
-            "disagg_decode_prealloc_queue.held_rebootstrap_reqs"
-),
+        "disagg_decode_prealloc_queue.retracted_queue",
+        ("disagg_decode_prealloc_queue.held_rebootstrap_reqs"),
     ),
     "decode_transfer": ("disagg_decode_transfer_queue.queue",),
     "waiting": ("waiting_queue",),
-}  # fmt: skip
+}
 """The attributes of a scheduler that hold requests, in any release."""
 
 SETTLING_STEPS: Final = 3

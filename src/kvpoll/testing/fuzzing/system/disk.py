@@ -76,7 +76,8 @@ class Disk:
             upper, *lower = (f"{depth}/{number}" for depth in range(self._depth, 0, -1))
             Path(upper).mkdir()
             Path(f"{upper}-work").mkdir()
-            options = f"lowerdir={':'.join([*lower, str(folder)])},upperdir={upper},workdir={upper}-work,userxattr"
+            layers = ":".join([*lower, str(folder)])
+            options = f"lowerdir={layers},upperdir={upper},workdir={upper}-work,userxattr"
             if _mount("overlay", folder, "overlay", 0, options):
                 self._covered.append(folder)
         if kept:

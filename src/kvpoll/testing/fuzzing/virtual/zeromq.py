@@ -27,8 +27,9 @@ RETRY_S: Final = 0.1
 NEVER_BLOCK: Final = (zmq.ROUTER, zmq.REP, zmq.PUB, zmq.XPUB)
 MORE, DONTWAIT = int(zmq.SNDMORE), int(zmq.DONTWAIT)
 INHERITED: Final = (
-    "send_string", "recv_string", "send_pyobj", "recv_pyobj", "send_json", "recv_json", "_deserialize",
-    "setsockopt_string", "getsockopt_string", "set_string", "get_string", "subscribe",
+    "send_string", "recv_string", "send_pyobj", "recv_pyobj", "send_json", "recv_json",
+    "_deserialize", "setsockopt_string", "getsockopt_string", "set_string", "get_string",
+    "subscribe",
 )  # fmt: skip
 """The methods that pyzmq builds from others."""
 
@@ -183,7 +184,8 @@ class Socket(File):
     def bind(self, address: str) -> None:
         kernel, (host, _, port) = self.process.kernel, address.rpartition(":")
         if address.startswith("tcp://"):
-            address = f"{host.replace('*', '0.0.0.0')}:{next(kernel.ports) if port in ('*', '0') else port}"
+            bound_port = next(kernel.ports) if port in ("*", "0") else port
+            address = f"{host.replace('*', '0.0.0.0')}:{bound_port}"
         if kernel.listeners.setdefault(key := self.key_of(address), self) is not self:
             raise zmq.ZMQError(zmq.EADDRINUSE)
         self.options[zmq.LAST_ENDPOINT] = address.encode()

@@ -35,7 +35,8 @@ PARTNER: Final = {
 }
 
 IMPOSSIBLE: Final = (
-    "mamba speculation async_scheduling", "mla one_head", "hybrid_mla no_mamba", "hybrid_mla window", "pp speculation",
+    "mamba speculation async_scheduling", "mla one_head", "hybrid_mla no_mamba",
+    "hybrid_mla window", "pp speculation",
 )  # fmt: skip
 """The combinations that the model cannot run."""
 

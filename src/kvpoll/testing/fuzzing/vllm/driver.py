@@ -30,9 +30,15 @@ if TYPE_CHECKING:
     from kvpoll.testing.fuzzing.vllm.engine import Engine
 
 ENVIRONMENT: Final = {
-    "HF_HUB_OFFLINE": "1", "VLLM_NO_USAGE_STATS": "1", "OMP_NUM_THREADS": "1", "VLLM_USE_V2_MODEL_RUNNER": "1",
-    "VLLM_HOST_IP": HOST, "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST, "VLLM_SSM_CONV_STATE_LAYOUT": "DS", "no_proxy": "*",
-}  # fmt: skip
+    "HF_HUB_OFFLINE": "1",
+    "VLLM_NO_USAGE_STATS": "1",
+    "OMP_NUM_THREADS": "1",
+    "VLLM_USE_V2_MODEL_RUNNER": "1",
+    "VLLM_HOST_IP": HOST,
+    "VLLM_NIXL_SIDE_CHANNEL_HOST": HOST,
+    "VLLM_SSM_CONV_STATE_LAYOUT": "DS",
+    "no_proxy": "*",
+}
 
 FIELDS: Final[dict[str, Config]] = {
     "cache_salt": {},

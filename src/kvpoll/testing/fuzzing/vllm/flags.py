@@ -11,9 +11,10 @@ from vllm.utils.argparse_utils import FlexibleArgumentParser
 from kvpoll.testing.fuzzing.given import parse_flags
 
 REFUSED: Final = (
-    "model$", "dtype", "hf_(?!overrides)", "quantization", "kv_cache_dtype", "num_gpu_blocks_override",
-    "kv_transfer_config", "kv_offloading", "distributed_executor", "worker_", "nnodes", "data_parallel",
-    ".*_context_parallel", "spec", "mamba_(?!block_size|cache_mode)",
+    "model$", "dtype", "hf_(?!overrides)", "quantization", "kv_cache_dtype",
+    "num_gpu_blocks_override", "kv_transfer_config", "kv_offloading", "distributed_executor",
+    "worker_", "nnodes", "data_parallel", ".*_context_parallel", "spec",
+    "mamba_(?!block_size|cache_mode)",
 )  # fmt: skip
 """Patterns of the arguments that the fuzzer sets, or that its model and workers would
 not follow.

@@ -13,8 +13,9 @@ from kvpoll.testing.fuzzing.checks import gaps
 from kvpoll.testing.fuzzing.virtual.kernel import Signal, rest
 
 MISSING: Final = (
-    "all_gather", "all_gather_into_tensor", "all_to_all", "all_to_all_single", "gather", "gather_object", "irecv",
-    "isend", "new_group", "recv", "reduce", "reduce_scatter", "reduce_scatter_tensor", "scatter", "send",
+    "all_gather", "all_gather_into_tensor", "all_to_all", "all_to_all_single", "gather",
+    "gather_object", "irecv", "isend", "new_group", "recv", "reduce", "reduce_scatter",
+    "reduce_scatter_tensor", "scatter", "send",
 )  # fmt: skip
 """The functions of ``torch.distributed`` that have no stand-in."""
 

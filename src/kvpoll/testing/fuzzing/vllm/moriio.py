@@ -50,7 +50,8 @@ class WriteProxy(Proxy):
             f"host:{each.host},handshake:{each.port},notify:{each.port + NOTIFY_PORT}"
             for each in (call.prefill, call.decode)
         )
-        return f"___prefill_addr_{prefill}___decode_addr_{decode}_{call.id.encode().hex():0>32}-{call.id}"
+        hex_id = call.id.encode().hex()
+        return f"___prefill_addr_{prefill}___decode_addr_{decode}_{hex_id:0>32}-{call.id}"
 
     def prefill(self, call: Call) -> Config:
         return _params(call, call.decode)

@@ -27,7 +27,8 @@ MOONCAKE_PORT: Final = 20
 """That of its bootstrap server, above an engine's first."""
 
 OF_THE_SITE: Final = (
-    "advertise", "port", "metrics_port", "metrics_host", "ready_port", "trace", "bootstrap_server_address",
+    "advertise", "port", "metrics_port", "metrics_host", "ready_port", "trace",
+    "bootstrap_server_address",
 )  # fmt: skip
 """The keys that name the user's machines and files."""
 
@@ -146,9 +147,10 @@ class Nixl(_Nixl):
     }
     refused = (
         "pp", "gathers_copies", "bidirectional scatters_copies", "host_buffer mamba",
-        "host_buffer larger_decode_blocks", "larger_decode_blocks gathers", "larger_decode_blocks bidirectional",
-        "larger_prefill_blocks no_mamba", "larger_prefill_blocks prefix_cache",
-        "permuted bidirectional", "permuted window", "permuted mamba",
+        "host_buffer larger_decode_blocks", "larger_decode_blocks gathers",
+        "larger_decode_blocks bidirectional", "larger_prefill_blocks no_mamba",
+        "larger_prefill_blocks prefix_cache", "permuted bidirectional", "permuted window",
+        "permuted mamba",
     )  # fmt: skip
 
 
