@@ -1,7 +1,7 @@
 """What a bootstrap server knows: its ranks, and which DP rank runs a request.
 
 What is ready, known or stale is decided by the ``registry`` machine and by
-``statemachine.dp_table``. This file keeps what they do not look at: addresses, the sizes that all
+``statemachine.hosting.dp_table``. This file keeps what they do not look at: addresses, the sizes that all
 ranks of one engine must agree on, and size limits.
 """
 
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from kvpoll.runtime.bootstrap.rows import Coordinate, Endpoint, RankInfo, Refused, Topology
 from kvpoll.spec.protocol import Profile, Protocol
-from kvpoll.statemachine.dp_table import Asked, DpTable
+from kvpoll.statemachine.hosting.dp_table import Asked, DpTable
 from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.roles import Machines, Registry
 

@@ -15,7 +15,7 @@ under load, and delays none beyond the end of the loop's turn.
 
 A channel keeps its order. Serials rise, and a message that was overtaken, as can happen on a
 reconnect, is dropped like a duplicate. Both ends notice a loss: a gap in the serials
-(``statemachine/serials.py``) inserts a ``Missed`` before the message that revealed it, and sends
+(``statemachine/hosting/serials.py``) inserts a ``Missed`` before the message that revealed it, and sends
 one to the peer.
 
 All tables are bounded, and so are ZeroMQ's queues for each connection. Every plane derives its key
@@ -70,7 +70,7 @@ from kvpoll.runtime.system.logs import Moments, is_due
 from kvpoll.runtime.system.port_limits import BACKLOG, CONTROL
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.source import BadInput
-from kvpoll.statemachine.serials import Serials
+from kvpoll.statemachine.hosting.serials import Serials
 
 CLOSE_BOUND_S: Final = 2.0
 """``close`` ends within this time: sockets do not linger."""

@@ -23,9 +23,9 @@ from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.decisions import MISMATCH, probes_ranks, watches_server
+from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill.sender import Sender
-from kvpoll.statemachine.probes import ServerWatch
 from kvpoll.statemachine.ranks.host import Listing, Plan, Problem, Reply
 from kvpoll.statemachine.ranks.rank import Rank
 

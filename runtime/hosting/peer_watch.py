@@ -17,7 +17,7 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec import RELEASE
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.protocol import Profile
-from kvpoll.statemachine.probes import QuickRetries
+from kvpoll.statemachine.hosting.probes import QuickRetries
 from kvpoll.statemachine.ranks.host import PeerInstance, Problem, engine_of
 from kvpoll.statemachine.ranks.rank import Rank
 

@@ -13,10 +13,10 @@ from kvpoll.sim.simulator.ordered import GAP, Ask, submit, without_memory
 from kvpoll.spec.trace import WriteSettled
 from kvpoll.spec.vocabulary import WriteOutcome
 from kvpoll.statemachine.decode.reads import frees_source
+from kvpoll.statemachine.hosting.serials import Serials
 from kvpoll.statemachine.ranks.host import Request, engine_of
 from kvpoll.statemachine.ranks.messages import Status
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.serials import Serials
 
 # -- pending calls
 

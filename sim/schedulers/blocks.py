@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from kvpoll.sim.schedulers.memory import KVMemory
 from kvpoll.spec.vocabulary import Incarnation
-from kvpoll.statemachine.pins import FailedLoads, Pins
+from kvpoll.statemachine.scheduling.pins import FailedLoads, Pins
 
 PinReport = tuple[list[Incarnation], list[Incarnation]]
 

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine.agreement import Report, Ring
-from kvpoll.statemachine.verdicts import Verdict
+from kvpoll.statemachine.scheduling.verdicts import Verdict
 
 Commands = tuple[tuple[Any, ...], ...]
 Changes = tuple[tuple[str, Verdict], ...]

@@ -35,7 +35,7 @@ from kvpoll.statemachine.prefill.sender import Sender
 from kvpoll.statemachine.ranks.host import Request
 from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import LIVE
-from kvpoll.statemachine.verdicts import UNDECIDED, Verdict
+from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict
 
 NOTHING = Step((), Ring(), ())
 

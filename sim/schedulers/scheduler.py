@@ -32,7 +32,7 @@ from kvpoll.statemachine.agreement import (
 from kvpoll.statemachine.decisions import agrees_by_request_id
 from kvpoll.statemachine.machine import Machine
 from kvpoll.statemachine.ranks.host import Request
-from kvpoll.statemachine.verdicts import UNDECIDED, Verdict, Verdicts
+from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, Verdicts
 
 NOTHING_TO_DO: Final = frozenset(
     {"Absent", "Announced", "Bootstrapping", "Transferring", "Retired"}

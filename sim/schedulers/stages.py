@@ -1,11 +1,11 @@
-"""A simulated request as ``statemachine.verdicts`` sees it."""
+"""A simulated request as ``statemachine.scheduling.verdicts`` sees it."""
 
 from __future__ import annotations
 
 from kvpoll.sim.schedulers.worker import Job, Worker
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED
-from kvpoll.statemachine.verdicts import UNDECIDED, Verdict, own_verdict
+from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, own_verdict
 
 
 class StagedJob:

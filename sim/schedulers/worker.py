@@ -23,7 +23,7 @@ from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import Destination, Host, Request
 from kvpoll.statemachine.ranks.messages import AnyMessage
 from kvpoll.statemachine.ranks.rank import Rank
-from kvpoll.statemachine.room_choice import RoomChoice
+from kvpoll.statemachine.scheduling.room_choice import RoomChoice
 
 UNQUEUED: Final = roles.Queued()
 ROOM_IN_USE: Final = "room_in_use"

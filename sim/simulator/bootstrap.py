@@ -9,7 +9,7 @@ from typing import Any
 
 from kvpoll.sim.simulator.world import World
 from kvpoll.spec.trace import Answered, NodeStarted, NodeStopped, Requested
-from kvpoll.statemachine.dp_table import Asked, DpTable
+from kvpoll.statemachine.hosting.dp_table import Asked, DpTable
 from kvpoll.statemachine.roles import Registry
 
 Reply = Callable[[int | str, Any], None]

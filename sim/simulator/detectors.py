@@ -5,7 +5,7 @@ disturbance.
 from __future__ import annotations
 
 from kvpoll.sim.schedulers.simulated import Simulated
-from kvpoll.statemachine.probes import QuickRetries, ServerWatch
+from kvpoll.statemachine.hosting.probes import QuickRetries, ServerWatch
 from kvpoll.statemachine.ranks.host import PeerInstance
 from kvpoll.statemachine.ranks.rank import Rank
 

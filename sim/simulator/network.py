@@ -12,7 +12,7 @@ from kvpoll.sim.schedulers.simulated import Simulated
 from kvpoll.spec.trace import Delivered, Lost, Sent, covers, engine_of
 from kvpoll.spec.vocabulary import NOBODY, Incarnation
 from kvpoll.statemachine.decisions import sends_again
-from kvpoll.statemachine.serials import Serials
+from kvpoll.statemachine.hosting.serials import Serials
 
 SIDES: Final = ("PD", "DP")
 """The first letters of the two ends of a channel between prefill and decode. Only those channels
@@ -41,7 +41,7 @@ class Network:
 
     A channel keeps order (TCP); nothing orders two channels. A severed channel loses what is in
     flight on it and what is sent into it. The next message that arrives reveals the loss
-    (``statemachine/serials.py``), and both ends are notified (``on_gap``: the rank, and its peer).
+    (``statemachine/hosting/serials.py``), and both ends are notified (``on_gap``: the rank, and its peer).
     Heartbeats are sent only where they would reveal something.
 
     losing: functions that decide whether a message (sender, name) is lost. refusing: the severed

@@ -35,6 +35,8 @@ GROUPED: Final = {
         "own_invariants released scenario topology triggers workload workload_formats workload_rows"
     ),
     "sim.simulator": "bootstrap cluster collector detectors engines run transport world",
+    "statemachine.scheduling": "pins room_choice verdicts",
+    "statemachine.hosting": "dp_table probes serials",
     "sim.schedulers": "simulated",
     "sim.campaigns": (
         "campaign mutants plan races ray_campaign replay seed_file seed_store shrink swarm"
@@ -124,7 +126,7 @@ MODULES: Final = {
     "kvpoll.statemachine.ranks.epochs": "kvpoll.statemachine.prefill.epoch_check",
     "kvpoll.statemachine.ranks.proofs": "kvpoll.statemachine.decode.path_proofs",
     "kvpoll.statemachine.ranks.claims": "kvpoll.statemachine.decode.mapping_claims",
-    "kvpoll.statemachine.ranks.probes": "kvpoll.statemachine.probes",
+    "kvpoll.statemachine.ranks.probes": "kvpoll.statemachine.hosting.probes",
     "kvpoll.statemachine.ranks.router": "kvpoll.sim.schedulers.router",
     "kvpoll.statemachine.ranks.uses": "kvpoll.statemachine.ranks.attempt_numbers",
     "kvpoll.statemachine.ranks.rejections": "kvpoll.statemachine.prefill.conflict_relay",

@@ -9,7 +9,7 @@ from kvpoll.spec import trace
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.protocol import load
 from kvpoll.statemachine.decode.successors import Successors
-from kvpoll.statemachine.dp_table import DpTable
+from kvpoll.statemachine.hosting.dp_table import DpTable
 from kvpoll.statemachine.ranks import attempt_numbers
 from kvpoll.statemachine.roles import Machines
 from kvpoll.testing import assert_holds

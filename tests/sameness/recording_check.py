@@ -11,7 +11,7 @@ from sameness import measure
 
 PROGRAM = """
 import os, signal, threading, time
-from kvpoll.statemachine.room_choice import RoomChoice
+from kvpoll.statemachine.scheduling.room_choice import RoomChoice
 
 if os.fork() == 0:
     threading.Thread(target=RoomChoice().claim, args=(1, "a")).start()

@@ -14,16 +14,16 @@ from kvpoll.spec.protocol import load
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, SUCCESS, WAITING
 from kvpoll.statemachine.decode.reads import FENCED, REVOKED, Reads
-from kvpoll.statemachine.dp_table import DpTable
+from kvpoll.statemachine.hosting.dp_table import DpTable
+from kvpoll.statemachine.hosting.probes import QuickRetries
+from kvpoll.statemachine.hosting.serials import FORMER_S, Serials
 from kvpoll.statemachine.machine import Machine
-from kvpoll.statemachine.pins import FailedLoads, Pins
-from kvpoll.statemachine.probes import QuickRetries
 from kvpoll.statemachine.ranks.host import Listing, PeerInstance
 from kvpoll.statemachine.ranks.timers import SLICE, Timers
 from kvpoll.statemachine.roles import Peer, Registry
-from kvpoll.statemachine.room_choice import Arrival, RoomChoice, RoomOwners
-from kvpoll.statemachine.serials import FORMER_S, Serials
-from kvpoll.statemachine.verdicts import Verdicts, own_verdict
+from kvpoll.statemachine.scheduling.pins import FailedLoads, Pins
+from kvpoll.statemachine.scheduling.room_choice import Arrival, RoomChoice, RoomOwners
+from kvpoll.statemachine.scheduling.verdicts import Verdicts, own_verdict
 
 PROFILE = load().changed(load().profile("reference"), (), {"heartbeat_retry_s": 1})
 

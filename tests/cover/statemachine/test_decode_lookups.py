@@ -10,8 +10,8 @@ from support.lone_rank import OWN, Decode, profile_with
 from kvpoll.spec.trace import Stalled
 from kvpoll.statemachine.decisions import MISMATCH
 from kvpoll.statemachine.decode.finder import QUICK_PER_S
+from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
-from kvpoll.statemachine.probes import ServerWatch
 from kvpoll.statemachine.ranks.host import Listing, Problem
 from kvpoll.statemachine.ranks.timers import SLICE
 

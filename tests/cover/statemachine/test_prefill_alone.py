@@ -6,9 +6,9 @@ import pytest
 from support.lone_rank import OWN, PAGES, Prefill, profile_with
 
 from kvpoll.statemachine.groups import Group
+from kvpoll.statemachine.hosting.probes import ServerWatch
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.prefill import backlog
-from kvpoll.statemachine.probes import ServerWatch
 from kvpoll.statemachine.ranks.messages import WriteGrant
 
 GROUP = ("D0/tp0", "D0/tp1")

@@ -7,8 +7,8 @@ from support.sim_stage import Played
 
 from kvpoll.sim.inputs.scenario import find
 from kvpoll.spec.trace import Released, Stepped, WriteSettled
-from kvpoll.statemachine.pins import FailedLoads, Pins
-from kvpoll.statemachine.room_choice import KNOWN_MAX, Arrival, RoomChoice, RoomOwners
+from kvpoll.statemachine.scheduling.pins import FailedLoads, Pins
+from kvpoll.statemachine.scheduling.room_choice import KNOWN_MAX, Arrival, RoomChoice, RoomOwners
 
 
 def test_a_rank_pins_the_blocks_of_a_failed_load_until_they_are_free() -> None:

@@ -8,8 +8,8 @@ from support.part_models import Clock
 
 from kvpoll.spec.trace import Stepped
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED
+from kvpoll.statemachine.hosting.probes import QuickRetries
 from kvpoll.statemachine.mapping import Sizes
-from kvpoll.statemachine.probes import QuickRetries
 from kvpoll.statemachine.ranks import attempt_numbers, device_waits, peers, timers
 from kvpoll.statemachine.ranks.host import Listing, Problem
 from kvpoll.statemachine.ranks.messages import Leaving, WriteGrant

@@ -15,7 +15,7 @@ from kvpoll.spec.source import BadInput
 from kvpoll.statemachine import agreement, decisions, groups
 from kvpoll.statemachine.agreement import SUCCESS, Decision, Report, Ring
 from kvpoll.statemachine.decode.reads import frees_source
-from kvpoll.statemachine.dp_table import DpTable
+from kvpoll.statemachine.hosting.dp_table import DpTable
 from kvpoll.statemachine.machine import IllegalFact, Local, Machine, Room, RoomMachine
 from kvpoll.statemachine.mapping import Sizes, map_ranks
 from kvpoll.statemachine.ranks.endings import Endings

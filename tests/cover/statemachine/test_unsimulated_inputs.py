@@ -10,14 +10,14 @@ from support.peer_stage import Observer
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.agreement import FAILED, SUCCESS, Report, given_up
 from kvpoll.statemachine.decode.reads import Reads
+from kvpoll.statemachine.hosting.probes import QuickRetries
+from kvpoll.statemachine.hosting.serials import FORMER_S, Serials
 from kvpoll.statemachine.prefill.backlog import Backlog
-from kvpoll.statemachine.probes import QuickRetries
 from kvpoll.statemachine.ranks.fence import protection
 from kvpoll.statemachine.ranks.host import Listing, Path, PeerInstance
 from kvpoll.statemachine.ranks.messages import Abort
 from kvpoll.statemachine.ranks.timers import Timers
-from kvpoll.statemachine.room_choice import RoomChoice
-from kvpoll.statemachine.serials import FORMER_S, Serials
+from kvpoll.statemachine.scheduling.room_choice import RoomChoice
 
 
 def peer_table():

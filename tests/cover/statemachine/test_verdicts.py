@@ -9,7 +9,7 @@ from kvpoll.sim.campaigns.mutants import SMALL
 from kvpoll.spec.protocol import load
 from kvpoll.spec.trace import Released, WriteSettled
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, SUCCESS, TRANSFERRING, WAITING
-from kvpoll.statemachine.verdicts import UNDECIDED, Verdict, Verdicts, own_verdict
+from kvpoll.statemachine.scheduling.verdicts import UNDECIDED, Verdict, Verdicts, own_verdict
 
 REFERENCE = load().profile("reference")
 QUIET = Verdict(FAILED, True)

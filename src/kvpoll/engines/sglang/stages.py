@@ -1,4 +1,4 @@
-"""Carries the verdicts of ``statemachine.verdicts`` between the pipeline stages of an SGLang
+"""Carries the verdicts of ``statemachine.scheduling.verdicts`` between the pipeline stages of an SGLang
 server.
 
 Each stage has its own endpoint, and SGLang would let it act on its own poll. Reports reach stage 0
@@ -27,7 +27,7 @@ from kvpoll.engines.containment import logged
 from kvpoll.engines.sglang import releases
 from kvpoll.runtime import KVPoll
 from kvpoll.spec.protocol import REFERENCE, load
-from kvpoll.statemachine.verdicts import Staged, Verdict, Verdicts
+from kvpoll.statemachine.scheduling.verdicts import Staged, Verdict, Verdicts
 
 CARRIER: Final = "kvpoll-verdicts"
 """Verdicts travel as the abort of a request with this id, which SGLang relays and otherwise

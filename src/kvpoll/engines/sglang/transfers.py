@@ -21,7 +21,7 @@ from kvpoll.runtime import KVPoll
 from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.agreement import needs_quarantine
 from kvpoll.statemachine.decode.receiver import OTHER_PROMPT
-from kvpoll.statemachine.verdicts import Verdict, own_verdict
+from kvpoll.statemachine.scheduling.verdicts import Verdict, own_verdict
 
 logger = logging.getLogger(__name__)
 

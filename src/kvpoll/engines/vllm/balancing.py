@@ -2,7 +2,7 @@
 load.
 
 vLLM balances each sample, each prompt of a list and each notice of a rejection separately, although
-they all carry the same ``kv_transfer_params``. The rule is ``statemachine.room_choice.RoomOwners``.
+they all carry the same ``kv_transfer_params``. The rule is ``statemachine.scheduling.room_choice.RoomOwners``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvpoll.engines.containment import contained
 from kvpoll.engines.vllm import params, releases
 from kvpoll.engines.vllm.patches import PATCHES
 from kvpoll.spec.source import BadInput
-from kvpoll.statemachine.room_choice import Arrival, RoomOwners
+from kvpoll.statemachine.scheduling.room_choice import Arrival, RoomOwners
 
 KEY: Final = "kv_transfer_params"
 

@@ -82,7 +82,7 @@ from kvpoll.runtime.system.own_host import next_epoch
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.mapping import Sizes
-from kvpoll.statemachine.room_choice import RoomChoice
+from kvpoll.statemachine.scheduling.room_choice import RoomChoice
 
 dynamo.register("KvpollConnector")
 health.join_route()

@@ -19,8 +19,8 @@ from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import Orders
 from kvpoll.spec.bounded import put_newest
 from kvpoll.spec.vocabulary import DECLINED
-from kvpoll.statemachine.pins import Pins
-from kvpoll.statemachine.room_choice import KNOWN_MAX, ROOM_IN_USE, RoomChoice
+from kvpoll.statemachine.scheduling.pins import Pins
+from kvpoll.statemachine.scheduling.room_choice import KNOWN_MAX, ROOM_IN_USE, RoomChoice
 
 
 class Stage(Enum):

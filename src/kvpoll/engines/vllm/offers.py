@@ -24,7 +24,7 @@ from kvpoll.engines.vllm import checksums, kinds, params, prompts, releases
 from kvpoll.engines.vllm.scheduler import Scheduler
 from kvpoll.engines.vllm.workers import Orders
 from kvpoll.spec.bounded import put_newest
-from kvpoll.statemachine.room_choice import KNOWN_MAX, RoomChoice
+from kvpoll.statemachine.scheduling.room_choice import KNOWN_MAX, RoomChoice
 
 DONE: Final = (RequestStatus.FINISHED_LENGTH_CAPPED, RequestStatus.FINISHED_STOPPED)
 """The statuses with which a request ends on prefill when its KV is complete."""

@@ -24,8 +24,8 @@ from kvpoll.engines.vllm.weights import Adapter, Mark, Updates
 from kvpoll.runtime import DecodeEndpoint, KVPoll, PrefillEndpoint, Settings
 from kvpoll.runtime.pools.aux_row import Stamp
 from kvpoll.spec.vocabulary import DECLINED
-from kvpoll.statemachine.pins import FailedLoads
-from kvpoll.statemachine.room_choice import ROOM_IN_USE
+from kvpoll.statemachine.scheduling.pins import FailedLoads
+from kvpoll.statemachine.scheduling.room_choice import ROOM_IN_USE
 
 logger = init_logger("vllm.kvpoll")
 
@@ -93,7 +93,7 @@ NO_ORDERS: Final = Orders()
 @dataclass
 class Quarantine(KVConnectorWorkerMetadata):
     """From decode's workers to the scheduler: the blocks to pin and to unpin
-    (``statemachine.pins``).
+    (``statemachine.scheduling.pins``).
 
     duplicates: see ``Scheduler.duplicates``.
     """

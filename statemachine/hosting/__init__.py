@@ -1,0 +1,1 @@
+"""Rules for the hosts of a rank: the control plane, health checks and the bootstrap server."""
