@@ -27,6 +27,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from kvpoll.reports.drawing import style
+from kvpoll.reports.drawing.legend import ARROW_COLOURS, BAR, MARKS, Legend, draw_legend
 from kvpoll.reports.drawing.reading import (
     Arrow,
     Fault,
@@ -40,16 +41,13 @@ from kvpoll.reports.drawing.reading import (
 from kvpoll.reports.drawing.style import (
     LINE,
     MARGIN,
-    SWATCH,
     Box,
-    Picture,
     Places,
     Segment,
     Sheet,
     Warp,
     centred,
     clock,
-    flow,
 )
 from kvpoll.spec.trace import Pair
 
@@ -78,8 +76,6 @@ ExtraRow = Callable[[Axes, Panel], None]
 _GUTTER: Final = 18.0
 _HEADROOM: Final = 18.0
 _PITCH: Final = 46.0
-_BAR: Final = 6.5
-"""Half the height of a poll bar; text inside it is 8 point."""
 _LEASE: Final = (8.0, 12.0)
 """Top and bottom of the lease bar, below the middle of its lane."""
 _EDGE: Final = 9.0
@@ -98,37 +94,8 @@ seen.
 """
 _STUB: Final = 14.0
 """How far an arrow that never arrives leans to the right."""
-
-
-class _MarkLook(NamedTuple):
-    marker: str
-    colour: str
-    size_pt: float
-    above: bool
-
-
-_MARKS: Final[dict[str, _MarkLook]] = {
-    "admitted": _MarkLook("o", style.PAPER, 7, False),
-    "answered": _MarkLook("o", style.GREEN, 7, False),
-    "refused": _MarkLook("o", style.VERMILLION, 7, False),
-    "agreed: admit": _MarkLook("v", style.GREEN, 6, True),
-    "agreed: conclude": _MarkLook("^", style.GREEN, 6, True),
-    "agreed: drop": _MarkLook("v", style.VERMILLION, 6, True),
-    "decoding starts": _MarkLook("*", style.GREEN, 9, True),
-    "illegal fact": _MarkLook("D", style.ORANGE, 5.5, True),
-    "loop stopped": _MarkLook("s", style.ALARM, 7, False),
-    "stopped": _MarkLook("X", style.BLACK, 8, False),
-    "started": _MarkLook(">", style.GREEN, 8, False),
-}
 _NOTED: Final = ("loop stopped", "illegal fact", "refused")
 """Marks whose label is worth a line of text below the panel."""
-
-_ARROW_COLOURS: Final = {"message": style.INK, "request": "#5A4FB0", "write": style.BLUE}
-_LEGEND_WORDS: Final = {
-    "message": "message",
-    "request": "HTTP, there and back",
-    "write": "one-sided write",
-}
 
 
 Corner = tuple[float, float, float]
@@ -154,23 +121,6 @@ class _Frame:
 
     def y(self, node: str) -> float:
         return self.top + _HEADROOM + _PITCH * (self.lane_names.index(node) + 0.5)
-
-
-class _Legend:
-    """The symbols that the figure uses, for its legend. Labels that did not fit are replaced by
-    numbers.
-    """
-
-    def __init__(self) -> None:
-        self.polls: set[str] = set()
-        self.leases: set[str] = set()
-        self.arrows: set[str] = set()
-        self.marks: set[str] = set()
-        self.has_cuts = False
-        self.numbers: dict[str, tuple[int, str]] = {}
-
-    def number(self, label: str, colour: str) -> int:
-        return self.numbers.setdefault(label, (len(self.numbers) + 1, colour))[0]
 
 
 def draw(
@@ -207,7 +157,7 @@ def compose(
     """The figure that ``draw`` saves, for callers that want it unsaved. Call inside
     ``style.dressed()``.
     """
-    sheet, legend = Sheet(), _Legend()
+    sheet, legend = Sheet(), Legend()
     stories = [story(panel.events, panel.focus) for panel in panels]
     roles = {lane: role for told in stories for lane, role in told.roles.items()}
     names = sorted(roles, key=lambda lane: lane_order(lane, roles[lane]))
@@ -236,7 +186,7 @@ def compose(
     y = max(_findings(frame) for frame in frames)
     for row in extra:
         y = _extra(sheet, row, panels, columns, y, width)
-    return sheet.finish(_explain(sheet, legend, y) + MARGIN)
+    return sheet.finish(draw_legend(sheet, legend, y) + MARGIN)
 
 
 def _title(sheet: Sheet, title: str) -> float:
@@ -269,7 +219,7 @@ def _lane_labels(frame: _Frame, roles: dict[str, str], width: float) -> None:
         frame.sheet.text(x, y + 6, roles[name], style.QUIET, ha="right")
 
 
-def _panel(frame: _Frame, legend: _Legend) -> None:
+def _panel(frame: _Frame, legend: Legend) -> None:
     """Draw one panel except for its arrow labels. What must be legible claims its space first."""
     for _, path in frame.segments:
         for segment in path:
@@ -390,7 +340,7 @@ def _ticks(frame: _Frame) -> list[tuple[float, str]]:
     return [(t, clock(t, gap)) for t, gap in zip(chosen, beside, strict=True)]
 
 
-def _bars(frame: _Frame, legend: _Legend) -> None:
+def _bars(frame: _Frame, legend: Legend) -> None:
     ends = ("Success", "Failed")
     passing_last = sorted(
         frame.told.bars, key=lambda bar: (bar.begin_s == bar.end_s, bar.state in ends)
@@ -401,7 +351,7 @@ def _bars(frame: _Frame, legend: _Legend) -> None:
             continue
         (legend.polls if bar.machine == "poll" else legend.leases).add(bar.state)
         y = frame.y(bar.node)
-        low, high = (-_BAR, _BAR) if bar.machine == "poll" else _LEASE
+        low, high = (-BAR, BAR) if bar.machine == "poll" else _LEASE
         begin = frame.x(bar.begin_s)
         box = (
             begin,
@@ -451,16 +401,16 @@ def _uncut(frame: _Frame, begin: float, end: float) -> list[tuple[float, float]]
     ]
 
 
-def _marks_on(frame: _Frame, legend: _Legend) -> None:
+def _marks_on(frame: _Frame, legend: Legend) -> None:
     for mark in frame.told.marks:
-        look = _MARKS.get(mark.kind, _MARKS["admitted"])
-        x, y = frame.x(mark.at_s), frame.y(mark.node) - (_BAR + 5 if look.above else 0)
+        look = MARKS.get(mark.kind, MARKS["admitted"])
+        x, y = frame.x(mark.at_s), frame.y(mark.node) - (BAR + 5 if look.above else 0)
         frame.sheet.mark(x, y, look.marker, look.colour, look.size_pt)
         frame.places.claim(centred(x, y, look.size_pt + 1, look.size_pt + 1))
         legend.marks.add(mark.kind)
 
 
-def _beats_on(frame: _Frame, legend: _Legend) -> None:
+def _beats_on(frame: _Frame, legend: Legend) -> None:
     """Draw collectives as ticks below the lease bar. Those that are too close together share a
     tick.
     """
@@ -482,7 +432,7 @@ def _violation_flags(frame: _Frame) -> None:
             continue
         flagged.add((event.invariant, event.node))
         x, width = frame.x(event.t), style.text_width_pt(event.invariant, weight="bold") + 7
-        y = frame.y(event.node) - _BAR - 8 if event.node in frame.lane_names else frame.top + 9
+        y = frame.y(event.node) - BAR - 8 if event.node in frame.lane_names else frame.top + 9
         steps = [
             (side * part * (width + 1) / 2, dy)
             for part in range(12)
@@ -524,7 +474,7 @@ def _fault_bands(frame: _Frame) -> None:
 def _fault_name(frame: _Frame, fault: Fault, x0: float, y: float) -> None:
     words = fault.kind.replace("_", " ")
     width = style.text_width_pt(words) + 3
-    rows = (y - _PITCH / 2 + 7, y + _PITCH / 2 - 6, y - _BAR - 6)
+    rows = (y - _PITCH / 2 + 7, y + _PITCH / 2 - 6, y - BAR - 6)
     boxes = [
         (x, row - 5, x + width, row + 5)
         for row in rows
@@ -584,7 +534,7 @@ def _rim(frame: _Frame, node: str, below: bool) -> float:
     y = frame.y(node)
     if node[:1] in ("R", "B"):
         return y + 3 if below else y - 3
-    return y + _LEASE[1] if below else y - _BAR
+    return y + _LEASE[1] if below else y - BAR
 
 
 def _arrow(frame: _Frame, arrow: Arrow, path: list[Segment]) -> None:
@@ -606,11 +556,11 @@ def _arrow(frame: _Frame, arrow: Arrow, path: list[Segment]) -> None:
 def _arrow_colour(arrow: Arrow) -> str:
     if not arrow.own:
         return style.VERMILLION if arrow.kind == "write" else style.NEUTRAL
-    return _ARROW_COLOURS[arrow.kind]
+    return ARROW_COLOURS[arrow.kind]
 
 
 def _arrow_labels(
-    frame: _Frame, places: Places, wordless: set[str], legend: _Legend | None
+    frame: _Frame, places: Places, wordless: set[str], legend: Legend | None
 ) -> set[str]:
     """Label each bundle of arrows: with text where it fits, else with a number that the legend
     explains.
@@ -669,7 +619,7 @@ def _word_boxes(arrow: Arrow, segment: Segment) -> list[Box]:
 
 
 def _number_arrow(
-    frame: _Frame, places: Places, arrow: Arrow, path: Segment, legend: _Legend | None
+    frame: _Frame, places: Places, arrow: Arrow, path: Segment, legend: Legend | None
 ) -> None:
     shares = [0.5 + sign * step / 20 for step in range(9) for sign in (1, -1)]
     discs = [centred(*_along(path, share), 11.6, 11.6) for share in shares]
@@ -722,83 +672,3 @@ def _extra(
         if max(ends) <= _ALIKE * min(ends):
             axes.set_xlim(axes.get_xlim()[0], max(ends))
     return y + _EXTRA_ROW
-
-
-# --- the legend -----------------------------------------------------------------------------------
-
-Item = tuple[str, Picture]
-
-
-def _explain(sheet: Sheet, legend: _Legend, y: float) -> float:
-    """The legend, one row a theme, broken where the sheet ends. Returns the y below it."""
-    y += 4
-    sheet.line([MARGIN, sheet.width - MARGIN], [y, y], style.RULE, 0.8)
-    y += 10
-    themes = _themes(sheet, legend)
-    indent = MARGIN + max(style.text_width_pt(name, weight="bold") for name, _ in themes) + 12
-    for name, items in themes:
-        if items:
-            y = flow(sheet, name, items, y, indent)
-    return y
-
-
-def _themes(sheet: Sheet, legend: _Legend) -> list[tuple[str, list[Item]]]:
-    polls = [state for state in style.POLL_LOOKS if state in legend.polls]
-    leases = [state for state in style.LEASE_LOOKS if state in legend.leases]
-    polls += sorted(legend.polls - set(polls))
-    leases += sorted(legend.leases - set(leases))
-    numbered = sorted((number, label, colour) for label, (number, colour) in legend.numbers.items())
-    drawn: list[Item] = [
-        (words, _sample(sheet, kind))
-        for kind, words in _LEGEND_WORDS.items()
-        if kind in legend.arrows
-    ]
-    drawn += [(kind, _symbol(sheet, look)) for kind, look in _MARKS.items() if kind in legend.marks]
-    beats = [kind for kind in ("collective", "collective of unlike shape") if kind in legend.marks]
-    drawn += [(kind, _beat_sample(sheet, kind)) for kind in beats]
-    return [
-        ("poll (thick bar)", [(s, _swatch(sheet, style.poll_look(s), _BAR - 1.5)) for s in polls]),
-        ("lease (thin bar)", [(s, _swatch(sheet, style.lease_look(s), 2.2)) for s in leases]),
-        (
-            "drawn as",
-            [*drawn, ("idle time cut short", _cut_sample(sheet))] if legend.has_cuts else drawn,
-        ),
-        (
-            "numbers",
-            [(label, _number(sheet, number, colour)) for number, label, colour in numbered],
-        ),
-    ]
-
-
-def _swatch(sheet: Sheet, look: style.Look | None, half: float) -> Picture:
-    shown = look or style.neutral_look("")
-    how = {"hatch": shown.hatch, "edgecolor": style.NEUTRAL, "linewidth": 0.4}
-    return lambda x, y: sheet.rectangle((x, y - half, x + SWATCH, y + half), shown.fill, **how)
-
-
-def _sample(sheet: Sheet, kind: str) -> Picture:
-    width, alpha = {"write": (4.5, 0.38), "request": (0.8, 0.9)}.get(kind, (1.1, 1.0))
-    return lambda x, y: sheet.arrow((x, y, x + SWATCH, y), _ARROW_COLOURS[kind], width, alpha=alpha)
-
-
-def _symbol(sheet: Sheet, look: _MarkLook) -> Picture:
-    return lambda x, y: sheet.mark(x + SWATCH - 5, y, look.marker, look.colour, look.size_pt)
-
-
-def _beat_sample(sheet: Sheet, kind: str) -> Picture:
-    colour, width = (style.QUIET, 0.5) if kind == "collective" else (style.ALARM, 1.4)
-    return lambda x, y: sheet.line([x + SWATCH - 5] * 2, [y - 2.5, y + 2.5], colour, width)
-
-
-def _number(sheet: Sheet, number: int, colour: str) -> Picture:
-    return lambda x, y: sheet.badge(x + SWATCH - 6, y, number, colour)
-
-
-def _cut_sample(sheet: Sheet) -> Picture:
-    def cut(x: float, y: float) -> None:
-        sheet.line([x, x + SWATCH], [y, y], style.QUIET, 0.8)
-        for side in (-2.2, 2.2):
-            middle = x + SWATCH / 2 + side
-            sheet.line([middle - 2, middle + 2], [y + 4, y - 4], style.INK, 1.1)
-
-    return cut

@@ -317,8 +317,8 @@ def cell(found: Sequence[Mapping[str, Any]], invariant: str, notes: dict[str, in
     return f"- [{notes.setdefault(reasons[0], len(notes) + 1)}]"
 
 
-def page(matrix: Mapping[str, Any]) -> str:
-    """The matrix as Markdown."""
+def _results_by_column(matrix: Mapping[str, Any]) -> dict[str, list[Any]]:
+    """Sort the results by profile or adapter. Profiles with equal tables share their results."""
     by_profile: dict[str, list[Any]] = defaultdict(list)
     profiles = matrix["spec"]
     for each in (
@@ -329,6 +329,13 @@ def page(matrix: Mapping[str, Any]) -> str:
             by_profile[name].append(each)
     for each in (each for each in matrix["found"] if each.get("adapter")):
         by_profile[_as(each["adapter"])].append(each)
+    return by_profile
+
+
+def page(matrix: Mapping[str, Any]) -> str:
+    """The matrix as Markdown."""
+    by_profile = _results_by_column(matrix)
+    profiles = matrix["spec"]
     columns = [REFERENCE, *map(_as, ADAPTERS), *(name for name in profiles if name != REFERENCE)]
     explored = [each for each in matrix["found"] if each["how"] == "explored"]
     clocked = names_available("clock")

@@ -204,6 +204,14 @@ def _run(shown: Shown) -> dict[str, Any]:
         "events": columns,
         "notes": list(notes),
         "details": list(details),
+        **_shapes(shown, lane, request),
+    }
+
+
+def _shapes(shown: Shown, lane: dict[str, int], request: dict[Pair | None, int]) -> dict[str, Any]:
+    """Return the bars, arrows and shading of a run, given the indices of its lanes and requests."""
+    timeline = shown.timeline
+    return {
         "spans": [
             [
                 lane[span.node],

@@ -15,8 +15,8 @@ under load, and delays none beyond the end of the loop's turn.
 
 A channel keeps its order. Serials rise, and a message that was overtaken, as can happen on a
 reconnect, is dropped like a duplicate. Both ends notice a loss: a gap in the serials
-(``statemachine/hosting/serials.py``) inserts a ``Missed`` before the message that revealed it, and sends
-one to the peer.
+(``statemachine/hosting/serials.py``) inserts a ``Missed`` before the message that revealed it, and
+sends one to the peer.
 
 All tables are bounded, and so are ZeroMQ's queues for each connection. Every plane derives its key
 pair from the cluster's secret, so a process without it fails the handshake (CurveZMQ) in either
@@ -30,12 +30,10 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import hashlib
 import itertools
 import logging
 import math
 import os
-import re
 import resource
 import sys
 import threading
@@ -45,14 +43,11 @@ from urllib.parse import urlsplit
 
 import zmq
 from msgspec.structs import replace
-from zmq.utils import z85
 
 from kvpoll.runtime.control.channel import Channel, FamilySearch, unwatch, watch
 from kvpoll.runtime.control.incoming import IncomingConnections
 from kvpoll.runtime.control.messages import (
-    ENDPOINT,
     MESSAGE_BYTES_MAX,
-    NAME_CHARS_MAX,
     REASONS,
     Envelope,
     MalformedMessage,
@@ -62,6 +57,13 @@ from kvpoll.runtime.control.messages import (
     Pong,
     decode,
     encode,
+)
+from kvpoll.runtime.control.socket_setup import (
+    check_settings,
+    configure_socket,
+    is_endpoint,
+    key_pair,
+    zmq_endpoint,
 )
 from kvpoll.runtime.system import clock as runtime_clock
 from kvpoll.runtime.system import threads, wakeups
@@ -110,8 +112,6 @@ RECEIVE_BYTES: Final = 1 << 20
 FRAME_MESSAGES: Final = 8
 """Fewer would cost more system calls, more would keep the peer idle until its turn comes."""
 
-SECRET_BYTES_MAX: Final = 64
-
 RECEIVED_DROPS: Final = (
     *REASONS,
     "stranger",
@@ -138,7 +138,6 @@ DROPPED: Final = (*RECEIVED_DROPS, *SENT_DROPS)
 BOUNDS: Final = ("too_many_rooms", "queue_full", "too_many_peers")
 
 _log = logging.getLogger(__name__)
-_is_endpoint = re.compile(ENDPOINT).match
 
 
 class _WakeFile(int):
@@ -182,7 +181,7 @@ class ControlPlane:
         * channels_max: by default as many as the limit of file descriptors allows.
         * clock: returns seconds. By default it is the protocol time of ``system/clock.py``.
         """
-        _check(node, epoch, secret, host, port, advertise)
+        check_settings(node, epoch, secret, host, port, advertise)
         self.node = node
         self.epoch = epoch
         self.defects = threads.Defects(node)
@@ -191,7 +190,7 @@ class ControlPlane:
         self.missed = 0
         self.dropped: dict[str, int] = dict.fromkeys(DROPPED, 0)
         self._dropped: dict[str, float] = {}  # when last
-        self._keys = None if secret is None else _key_pair(secret)
+        self._keys = None if secret is None else key_pair(secret)
         self._say = Moments(node, epoch)
         self._logged: dict[str, float] = {}
         self._queue_messages = queue_messages
@@ -213,12 +212,23 @@ class ControlPlane:
         self._is_woken = False
         wake = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         self._wake: _WakeFile | None = _WakeFile(wake)
+        self._open_port(host, port)
+        self.endpoint = zmq_endpoint(advertise or host, self._port)
+        self._poller = zmq.Poller()
+        self._poller.register(wake, zmq.POLLIN)
+        self._waits_for: list[ControlPlane] = []
+        self.wait_for(self)
+
+    # -- sockets
+
+    def _open_port(self, host: str, port: int) -> None:
+        """Start to receive at this address. After a failure, nothing is left open."""
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, self._context.get(zmq.SOCKET_LIMIT))
         try:
             self._pull = self._context.socket(zmq.PULL)
             self._incoming = IncomingConnections(
-                self._pull, has_secret=secret is not None, connections_max=_handshakes_for_files
+                self._pull, has_secret=self._keys is not None, connections_max=_handshakes_for_files
             )
             ip, self._port = self._listen(host, port)
             self._incoming.start(self._port, self.defects)
@@ -227,18 +237,11 @@ class ControlPlane:
             self._context.destroy(linger=0)
             raise
         self._forget_port = keep_port_from_children(ip, self._port)
-        self.endpoint = _endpoint(advertise or host, self._port)
-        self._poller = zmq.Poller()
-        self._poller.register(wake, zmq.POLLIN)
-        self._waits_for: list[ControlPlane] = []
-        self.wait_for(self)
-
-    # -- sockets
 
     def _listen(self, host: str, port: int) -> tuple[str, int]:
         """Bind the PULL socket, and return its IP address and port."""
         pull = self._pull
-        _settle(pull, self._keys)
+        configure_socket(pull, self._keys)
         pull.setsockopt(zmq.CURVE_SERVER, self._keys is not None)
         pull.setsockopt(zmq.RCVHWM, self._queue_messages)
         pull.setsockopt(zmq.MAXMSGSIZE, MESSAGE_BYTES_MAX)  # beyond it the connection is cut
@@ -246,7 +249,7 @@ class ControlPlane:
         pull.setsockopt(zmq.IPV6, ":" in host)
         pull.setsockopt(zmq.BACKLOG, BACKLOG)
         try:
-            pull.bind(_endpoint(host, port or "*"))
+            pull.bind(zmq_endpoint(host, port or "*"))
         except zmq.ZMQError as error:
             cause = zmq.strerror(error.errno or 0)
             fix = (
@@ -254,7 +257,9 @@ class ControlPlane:
                 if port
                 else "give a host address of this machine"
             )
-            raise BadInput(f"{_endpoint(host, port)}: cannot listen here: {cause}; {fix}") from None
+            raise BadInput(
+                f"{zmq_endpoint(host, port)}: cannot listen here: {cause}; {fix}"
+            ) from None
         bound = urlsplit(pull.getsockopt_string(zmq.LAST_ENDPOINT))
         return bound.hostname or "", bound.port or 0
 
@@ -265,7 +270,7 @@ class ControlPlane:
         channel = self._channels.get(endpoint)
         if channel is not None:
             return channel
-        if not _is_endpoint(endpoint):
+        if not is_endpoint(endpoint):
             return "unusable_endpoint"
         if (
             len(self._channels) >= (self._channels_max or _channels_for_files())
@@ -294,7 +299,7 @@ class ControlPlane:
             return "too_many_peers"
         monitor = None
         try:
-            _settle(socket, self._keys)
+            configure_socket(socket, self._keys)
             if self._keys is not None:
                 socket.setsockopt(zmq.CURVE_SERVERKEY, self._keys[0])
             socket.setsockopt(zmq.SNDHWM, self._queue_messages)
@@ -664,64 +669,3 @@ def _handshakes_for_files() -> int:
     descriptors free.
     """
     return min(SILENT_MAX, _channels_for_files())
-
-
-def _key_pair(secret: bytes) -> tuple[bytes, bytes]:
-    """Derive the public and the private key from the secret. Neither is ever disclosed."""
-    private = z85.encode(hashlib.blake2b(secret, digest_size=32, person=b"kvpoll control").digest())
-    return zmq.curve_public(private), private
-
-
-def _settle(socket: zmq.Socket[bytes], keys: tuple[bytes, bytes] | None) -> None:
-    """Set the options of both socket types: the cluster's keys, no lingering, and TCP and ZMTP
-    keep-alives. The keep-alives are slower than any failure detector; they only free the
-    connections of dead peers.
-    """
-    if keys is not None:
-        socket.setsockopt(zmq.CURVE_PUBLICKEY, keys[0])
-        socket.setsockopt(zmq.CURVE_SECRETKEY, keys[1])
-    for option, value in (
-        (zmq.LINGER, 0),
-        (zmq.TCP_KEEPALIVE, 1),
-        (zmq.TCP_KEEPALIVE_IDLE, 30),
-        (zmq.TCP_KEEPALIVE_INTVL, 10),
-        (zmq.TCP_KEEPALIVE_CNT, 3),
-        (zmq.HEARTBEAT_IVL, 10_000),
-        (zmq.HEARTBEAT_TIMEOUT, 30_000),
-    ):
-        socket.setsockopt(option, value)
-
-
-def _check(
-    node: str, epoch: int, secret: bytes | None, host: str, port: int, advertise: str | None
-) -> None:
-    for is_wrong, problem in (
-        (
-            not 0 < len(node) <= NAME_CHARS_MAX,
-            f"a node name must have 1 to {NAME_CHARS_MAX} characters; shorten it",
-        ),
-        (not 0 <= epoch < 2**63, f"epoch {epoch} must have 63 bits; count from 0"),
-        (isinstance(secret, str), "the secret is text; give bytes, such as secret.encode()"),
-        (
-            secret is not None and not 0 < len(secret) <= SECRET_BYTES_MAX,
-            f"the secret has {len(secret or b'')} bytes; give 1 to {SECRET_BYTES_MAX}",
-        ),
-        (
-            not 0 <= port < 65_536,
-            f"port {port} does not exist; choose one up to 65535, or 0 for any",
-        ),
-        (
-            host in ("0.0.0.0", "::", "*") and advertise is None,
-            f"host {host} is no address to answer to; say which one to advertise",
-        ),
-        (
-            not _is_endpoint(_endpoint(advertise or host, 1)),
-            f"{advertise or host!r} is not a host name or address; give one",
-        ),
-    ):
-        if is_wrong:
-            raise BadInput(f"control plane of {node}: {problem}")
-
-
-def _endpoint(host: str, port: int | str) -> str:
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"

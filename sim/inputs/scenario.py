@@ -10,11 +10,10 @@ import copy
 import dataclasses
 import hashlib
 import math
-import operator
 import random
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final
@@ -32,17 +31,20 @@ from kvpoll.sim.inputs.message_fields import FIELDS, problem_with
 from kvpoll.sim.inputs.migration import upgraded
 from kvpoll.sim.inputs.model import PULL_SETTINGS, Model
 from kvpoll.sim.inputs.order import is_known
+from kvpoll.sim.inputs.scenario_checks import read_kind, require_above_0
+from kvpoll.sim.inputs.scenario_workload import REQUEST as REQUEST
+from kvpoll.sim.inputs.scenario_workload import WORKLOADS as WORKLOADS
+from kvpoll.sim.inputs.scenario_workload import read_workload
 from kvpoll.sim.inputs.topology import CHOICES, TRANSPORTS, WITHOUT_AGENTS, Topology, settings_of
 from kvpoll.sim.inputs.triggers import check_trigger
-from kvpoll.sim.inputs.workload import Arrival, WorkloadFile, bursts, fixed, poisson, synthetic
-from kvpoll.sim.inputs.workload_formats import TIME_UNITS, TOKENS_MAX
+from kvpoll.sim.inputs.workload import Arrival
 from kvpoll.sim.schedulers import cache_groups
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.spec.adapters import ADAPTERS
 from kvpoll.spec.defects import Defect
 from kvpoll.spec.protocol import REFERENCE, Profile, Protocol, changes_of, labelled
 from kvpoll.spec.source import BadInput, Place, Source, nearest
-from kvpoll.spec.vocabulary import MESSAGES, ROOM_MAX
+from kvpoll.spec.vocabulary import MESSAGES
 from kvpoll.statemachine.mapping import Sizes
 from kvpoll.statemachine.ranks.engine import EngineShape
 
@@ -334,7 +336,7 @@ def parse_scenario(source: Source, protocol: Protocol, name: str) -> Scenario:
         for n, entry in enumerate(data.get("fault", ()))
     )
     workload, is_listed = (
-        _workload(source, data["workload"]),
+        read_workload(source, data["workload"]),
         data["workload"]["kind"] == "requests",
     )
     return Scenario(
@@ -481,7 +483,7 @@ def _topology(source: Source) -> Topology:
         source.require_known((*place, name), [entry.get(name, choices[0])], choices, name)
     proofs = WITHOUT_AGENTS | TRANSPORTS[entry.pop("transport")] if "transport" in entry else {}
     entry = (settings_of(entry["adapter"]) if entry.get("adapter") else {}) | proofs | entry
-    _require_above_0(source, place, entry, MAY_BE_ZERO)
+    require_above_0(source, place, entry, MAY_BE_ZERO)
     topology = Topology(prefill, decode, **entry)
     if problem := topology.check():
         raise source.error(place, f"invalid topology: {problem}")
@@ -510,20 +512,12 @@ def _model(source: Source) -> Model:
     return Model(**entry)
 
 
-def _require_above_0(
-    source: Source, place: Place, entry: Mapping[str, Any], but: Collection[str]
-) -> None:
-    for name, value in entry.items():
-        if value == 0 and value is not False and name not in but:
-            raise source.error((*place, name), f"{name} must be above 0")
-
-
 def _shape(source: Source, side: str, entry: Mapping[str, Any]) -> EngineShape:
     place = ("topology", side)
     source.require_forms(
         place, entry, {**_scalars(EngineShape), **dict.fromkeys(Sizes._fields, int)}
     )
-    _require_above_0(source, place, entry, MAY_BE_ZERO)
+    require_above_0(source, place, entry, MAY_BE_ZERO)
     sizes = {name: value for name, value in entry.items() if name in Sizes._fields}
     shape = EngineShape(
         sizes=Sizes(**sizes), **{name: entry[name] for name in entry.keys() - sizes}
@@ -547,7 +541,7 @@ def _fault(
 ) -> Fault:
     place: Place = ("fault", index)
     known = kinds() | engine_kinds()
-    kind = known[_kind(source, place, entry, known, "fault")]
+    kind = known[read_kind(source, place, entry, known, "fault")]
     needed = [name for name, default in kind.parameters.items() if default == "required"]
     source.require_forms(place, entry, FAULT | kind.forms, needed, f"fault {kind.name!r}")
     parameters = {name: entry.get(name, default) for name, default in kind.parameters.items()}
@@ -594,16 +588,6 @@ def _check_message(source: Source, place: Place, parameters: Mapping[str, Any]) 
             raise source.error(
                 (*place, "value"), f"the value of `{name}` must be {wanted}, got {value!r}"
             )
-
-
-def _kind(
-    source: Source, place: Place, entry: Mapping[str, Any], valid: Iterable[str], what: str
-) -> str:
-    """The ``kind`` of an entry. Raises BadInput unless it is one of ``valid``."""
-    if "kind" not in entry:
-        raise source.error(place, f"a {what} is missing `kind`")
-    source.require_known((*place, "kind"), [str(entry["kind"])], valid, what)
-    return str(entry["kind"])
 
 
 def _require_victim(
@@ -680,109 +664,3 @@ def _expectation(
     shows, follows = tuple(entry.get("shows", ())), tuple(entry.get("follows", ()))
     marks, causes = tuple(entry.get("marks", ())), tuple(entry.get("causes", ()))
     return Expectation(profile, shows, shows + follows, marks, causes, entry.get("label", ""))
-
-
-# ---------------------------------------------------------------------------------------- workloads
-
-WORKLOADS: Final[dict[str, dict[str, type]]] = {
-    "requests": {"requests": tuple},
-    "poisson": {"rate_per_s": float, "input_tokens": int, "output_tokens": int, "until_s": float},
-    "bursts": {
-        "rate_per_s": float,
-        "burst_rate_per_s": float,
-        "burst_s": float,
-        "period_s": float,
-        "input_tokens": int,
-        "output_tokens": int,
-        "until_s": float,
-    },
-    "synthetic": {},
-    "file": {"path": str, "time_unit": str, "fields": str},
-    "mooncake": {"path": str, "time_unit": str},  # the released name of "file"
-}
-REQUEST: Final = {
-    "at_s": float,
-    "input_tokens": int,
-    "output_tokens": int,
-    "leaves_at_s": float,
-    "room": int,
-}
-
-
-def _workload(
-    source: Source, entry: Mapping[str, Any]
-) -> Callable[[random.Random, float], list[Arrival]]:
-    place = ("workload",)
-    kind = _kind(source, place, entry, WORKLOADS, "workload")
-    forms = {"kind": str, **WORKLOADS[kind]}
-    source.require_forms(
-        place, entry, forms, forms.keys() - {"until_s", "time_unit", "fields"}, f"workload {kind!r}"
-    )
-    _require_above_0(source, place, entry, ("rate_per_s",) if kind == "bursts" else ())
-    _require_token_limit(source, place, entry)
-    if kind == "requests":
-        return _listed(source, entry["requests"])
-    if kind == "synthetic":
-        return synthetic
-    if "path" in entry:
-        if not Path(entry["path"]).is_file():
-            raise source.error(
-                (*place, "path"), f"path {entry['path']!r} is not a file; give a workload file"
-            )
-        source.require_known(
-            (*place, "time_unit"), [entry.get("time_unit", "s")], TIME_UNITS, "time unit"
-        )
-        return WorkloadFile(entry["path"], entry.get("time_unit"), entry.get("fields"))
-    lengths, rate = fixed(entry["input_tokens"], entry["output_tokens"]), entry["rate_per_s"]
-    if kind == "bursts" and entry["period_s"] <= entry["burst_s"]:
-        raise source.error(
-            (*place, "period_s"), f"period_s must be above burst_s ({entry['burst_s']!r})"
-        )
-
-    def draw(rng: random.Random, until_s: float) -> list[Arrival]:
-        until_s = min(until_s, entry.get("until_s", math.inf))
-        with source.blames((*place, "rate_per_s")):
-            if kind == "poisson":
-                return poisson(rng, rate, until_s, lengths)
-            return bursts(
-                rng,
-                rate,
-                entry["burst_rate_per_s"],
-                entry["burst_s"],
-                entry["period_s"],
-                until_s,
-                lengths,
-            )
-
-    return draw
-
-
-def _require_token_limit(source: Source, place: Place, entry: Mapping[str, Any]) -> None:
-    for name in ("input_tokens", "output_tokens"):
-        if entry.get(name, 0) > TOKENS_MAX:
-            raise source.error(
-                (*place, name), f"{name} is {entry[name]:,}; at most {TOKENS_MAX:,} are simulated"
-            )
-
-
-def _listed(
-    source: Source, entries: list[Mapping[str, Any]]
-) -> Callable[[random.Random, float], list[Arrival]]:
-    """The workload of a file that lists its requests."""
-    arrivals = []
-    for index, entry in enumerate(entries):
-        place = ("workload", "requests", index)
-        source.require_forms(
-            place, entry, REQUEST, ("at_s", "input_tokens", "output_tokens"), "a request"
-        )
-        _require_above_0(source, place, entry, ("at_s", "leaves_at_s"))
-        _require_token_limit(source, place, entry)
-        if entry.get("room", 0) > ROOM_MAX:
-            raise source.error((*place, "room"), "room must be below 2**64")
-        if entry.get("leaves_at_s", math.inf) < entry["at_s"]:
-            raise source.error((*place, "leaves_at_s"), "leaves_at_s must not be before at_s")
-        lengths = entry["input_tokens"], entry["output_tokens"]
-        arrivals.append(
-            Arrival(float(entry["at_s"]), *lengths, entry.get("room"), entry.get("leaves_at_s"))
-        )
-    return lambda rng, until_s: sorted(arrivals, key=operator.attrgetter("t"))

@@ -244,6 +244,19 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
         raise BadInput(f"{path}:1: the file has no rows; give a workload with one request a row")
     if problem := meaning.problem(found.inputs, found.outputs, bool(found.follows)):
         raise BadInput(f"{path}: {problem}")
+    _settle_times(path, found, clock, known, time_unit, is_ragpulse)
+    return found
+
+
+def _settle_times(
+    path: Path,
+    found: Requests,
+    clock: _Clock,
+    known: Format,
+    time_unit: str | None,
+    is_ragpulse: bool,
+) -> None:
+    """Set the format and the time unit of the requests, which need all rows. Raises BadInput."""
     if clock.doubtful and not clock.has_decimal_comma:
         problem = f"the time {clock.doubtful!r} may have a decimal comma or a thousands separator"
         raise BadInput(f"{path}: {problem}; write times with a decimal point and no separator")
@@ -265,7 +278,6 @@ def read_requests(path: Path, time_unit: str | None = None, fields: str | None =
         )
         found.unit_note = f"{found.unit_note}. {note}" if found.is_unit_doubtful else note
         found.is_unit_doubtful = True
-    return found
 
 
 def _is_ragpulse(row: Fields) -> bool:

@@ -223,13 +223,8 @@ def full_attention(layers: list[str], shape: dict[str, Any]) -> Any:
     )
 
 
-@pytest.mark.ci_newest
-@pytest.mark.ci
-def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
-    """Attention on a GPU takes any layout, and vLLM's first choice is one whose pages are not in
-    one piece. Some of it divides vLLM's blocks, or has another axis in place of the heads; some
-    layers have two caches, or another's.
-    """
+def gpu_caches():
+    """Returns a model's configuration, and a function that allocates its caches as on a GPU."""
     import torch
     from vllm.config import CacheConfig, KVTransferConfig
     from vllm.v1.attention.backends.utils import (
@@ -239,7 +234,6 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
 
     from kvpoll.engines.identity import Identity
     from kvpoll.engines.vllm.caches import Caches
-    from kvpoll.runtime.pools.layout import mismatch
 
     transfer = KVTransferConfig(
         "KvpollConnector", kv_connector_module_path="kvpoll.engines.vllm", kv_role="kv_both"
@@ -282,6 +276,20 @@ def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
             num_blocks=8 * 16 // block, kv_cache_groups=[full_attention(list(tensors), shape)]
         )
         return Caches(tensors, config, groups, Identity("", ()), (0, tp))
+
+    return model, caches
+
+
+@pytest.mark.ci_newest
+@pytest.mark.ci
+def test_kv_caches_as_gpus_have_them_fit_or_are_refused() -> None:
+    """Attention on a GPU takes any layout, and vLLM's first choice is one whose pages are not in
+    one piece. Some of it divides vLLM's blocks, or has another axis in place of the heads; some
+    layers have two caches, or another's.
+    """
+    from kvpoll.runtime.pools.layout import mismatch
+
+    model, caches = gpu_caches()
 
     def differs(*sides: Any) -> str:
         return mismatch(*(each.pool().layout for each in sides)) or ""

@@ -34,7 +34,7 @@ from kvpoll.runtime import (
     PrefillEndpoint,
     Settings,
 )
-from kvpoll.runtime.control import messages, plane
+from kvpoll.runtime.control import messages, socket_setup
 from kvpoll.spec.protocol import load
 
 LAYOUT = Layout((0, 1), pages=64, page_tokens=4, heads=2, head_dim=16, rows=8)
@@ -234,8 +234,8 @@ def test_damaged_bytes_change_nothing(
 def post(port: int, letters: list[bytes]) -> None:
     """All on one connection, with the key of the cluster."""
     with zmq.Context() as context, context.socket(zmq.PUSH) as push:
-        keys = plane._key_pair(SECRET)
-        plane._settle(push, keys)
+        keys = socket_setup.key_pair(SECRET)
+        socket_setup.configure_socket(push, keys)
         push.curve_serverkey = keys[0]
         push.linger = int(1000 * LIMIT_S)
         push.connect(f"tcp://127.0.0.1:{port}")

@@ -97,6 +97,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--options", metavar="JSON", help="with --peer or --hosts: the transport's options"
     )
+    _add_hosts_options(parser)
+
+
+def _add_hosts_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--hosts",
         nargs=2,

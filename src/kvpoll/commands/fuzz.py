@@ -56,6 +56,10 @@ def add(parser: argparse.ArgumentParser) -> None:
     mode.add_argument("--schedulers", action="store_true", help=says)
     says = "call an SGLang backend directly, in real processes over its real transfer library"
     mode.add_argument("--no-schedulers", action="store_true", help=says)
+    _add_search_options(parser)
+
+
+def _add_search_options(parser: argparse.ArgumentParser) -> None:
     length = parser.add_mutually_exclusive_group()
     length.add_argument(
         "--budget",
@@ -244,6 +248,17 @@ def _search(api: Any, backend: Any, arguments: argparse.Namespace, screen: Scree
             [cause for finding in report.findings for cause in finding.causes],
             report.outcomes,
         )
+    return _conclude(report, paths, variants, arguments, screen)
+
+
+def _conclude(
+    report: Report,
+    paths: list[Path],
+    variants: dict[Path, list[Path]],
+    arguments: argparse.Namespace,
+    screen: Screen,
+) -> int:
+    """Print the result of a search, whose findings are saved at these paths. Returns the status."""
     if arguments.json:
         findings = [
             _as_json(finding, path)

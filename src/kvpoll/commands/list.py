@@ -284,6 +284,10 @@ def entries(section: str, protocol: Protocol, profile: Profile) -> list[dict[str
                 }
                 for each in INVARIANTS.values()
             ]
+    return _faults()
+
+
+def _faults() -> list[dict[str, Any]]:
     from kvpoll.sim.inputs.faults import TOOLS, table
 
     return [

@@ -86,6 +86,20 @@ class Verdict:
         return self.first is None and not self.broken
 
 
+def _checks_for(
+    trace: Trace | Traces, bounds: Bounds, only: Collection[str] | None
+) -> tuple[set[str], Bounds]:
+    """Return the invariants that this kind of trace can show, and their time bounds."""
+    part = trace.header.get("part", False)
+    checked = set(INVARIANTS if only is None else only) & set(SEEN[part] or only or INVARIANTS)
+    if "kvpoll_fuzz" in trace.header:
+        decided, bounds = _of_fuzzer(trace)
+        checked &= decided
+    if isinstance(stall_s := trace.header.get("stall_s"), int | float) and 0 < stall_s < 1e9:
+        bounds = bounds._replace(stall_s=stall_s)
+    return checked, bounds
+
+
 def judge(
     trace: Trace | Traces,
     protocol: Protocol,
@@ -109,13 +123,7 @@ def judge(
     if collect is not None:
         stream.subscribe_all(collect)
     part = trace.header.get("part", False)
-    checked = set(INVARIANTS if only is None else only) & set(SEEN[part] or only or INVARIANTS)
-    bounds = protocol.bounds_of(profile)
-    if "kvpoll_fuzz" in trace.header:
-        decided, bounds = _of_fuzzer(trace)
-        checked &= decided
-    if isinstance(stall_s := trace.header.get("stall_s"), int | float) and 0 < stall_s < 1e9:
-        bounds = bounds._replace(stall_s=stall_s)
+    checked, bounds = _checks_for(trace, protocol.bounds_of(profile), only)
     watch = Watch(stream, bounds, checked)
 
     def violated(event: Violated) -> None:

@@ -148,6 +148,9 @@ def unusual_calls():
         for leg in (P(by=at + 0.05, room=room), D(by=at + 0.05, room=room, device_s=at))
     ]
     yield Case("a busy device does not delay an idle one", legs)
+
+
+def explanations():
     taken = {"at": 1, "by": 1.2, "room": 4, "ends": "page_in_use"}
     legs = [*served(0, 0, hold_s=5), *served(0.5, 2, hold_s=5), P(**taken)]
     yield Case(
@@ -306,6 +309,9 @@ def peer_names():
             calls=calls,
             facts=[counted("D0", "probes", 1, 2.4)],
         )
+
+
+def ended_peers():
     legs = [
         *served(0, 0),
         P("decode_lost", 2.3, at=2, room=2, reason="needs a new epoch"),
@@ -413,6 +419,9 @@ def second_uses():
             limits={"prefill.backlog.EARLY_MAX": 0},
             facts=[counted("P0", "attempt_ahead", 0)],
         )
+
+
+def uses_during_an_abort():
     for name, counting in COUNTING.items():
         holder = [P("aborted", 1.1, free_by=2), D("aborted", 1.1, abort_at=1, free_by=2)]
         legs = [
@@ -606,11 +615,14 @@ def features_off():
 FAMILIES = (
     caches,
     unusual_calls,
+    explanations,
     batches,
     lost_for_good,
     peer_names,
+    ended_peers,
     other_instances,
     second_uses,
+    uses_during_an_abort,
     uncounted_uses,
     server_load,
     features_off,

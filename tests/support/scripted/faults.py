@@ -375,6 +375,9 @@ def starvation():
         calls=renew,
         facts=closed,
     )
+
+
+def prefill_starvation():
     legs, unsettled = (
         served(0, 0, ends="transfer_.*", free_by=21, pages=2),
         [fault("write_unsettled", "P0", 0, 1, share=1.0)],
@@ -533,6 +536,7 @@ FAMILIES = (
     failed_writes,
     mixed_writers,
     starvation,
+    prefill_starvation,
     bootstrap_outages,
     drains,
     unusable_peers,

@@ -105,6 +105,9 @@ def successors():
             [fault("drain", engine, 1, 9)],
             facts=knows,
         )
+
+
+def late_writes_of_predecessors():
     for transport, free_by in (("shm", 24), ("tcp", 3.3), ("nixl", 9), ("nvlink", 9)):
         faults = [
             fault("write_late", "P0", 0, 0.5, share=1.0, late_s=10.0),
@@ -301,4 +304,11 @@ def clock_jumps():
         )
 
 
-FAMILIES = (successors, sudden_stops, listings, full_tables, clock_jumps)
+FAMILIES = (
+    successors,
+    late_writes_of_predecessors,
+    sudden_stops,
+    listings,
+    full_tables,
+    clock_jumps,
+)

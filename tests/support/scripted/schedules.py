@@ -12,6 +12,7 @@ from support.scripted.corners import LOOKUP, TWO, UNCOUNTED, counted, late, on
 from support.scripted.engines import FIRST_ROOM, Leg
 from support.scripted.faults import cut, served, serves
 from support.scripted.instances import MOVES, TCP
+from support.scripted.rivals import announcers, early_rivals, rival_replicas, rivals, wrong_partners
 
 GET, QUERY, REGISTER = "GET /route", "POST /query_dp_ranks", "POST /register_dp_rank"
 ROOM = (FIRST_ROOM, 0)
@@ -26,19 +27,26 @@ def kept_until(t):
     ]
 
 
+ABORTED_EARLY = D("aborted", 2.1, at=1.5, abort_at=2)
+ABORTED_LEGS = [P(".*", 130, gap_s=99), D("aborted", 2.1, abort_at=2)]
+OUTAGE = [fault("bootstrap_crash", "B0", 1, 500)]
+WITHOUT_L2 = {"breaks": ["L2"]}
+
+
 def tombstones():
     """Decode keeps a room for 20 s; for 120 s while prefill may hold the request; for 280 s while
     it may yet come.
     """
-    aborted, outage = (
-        D("aborted", 2.1, at=1.5, abort_at=2),
-        [fault("bootstrap_crash", "B0", 1, 500)],
-    )
-    both, anyhow = [P(".*", 130, gap_s=99), D("aborted", 2.1, abort_at=2)], {"breaks": ["L2"]}
     one_stage = [fault("partition", "P0/pp0", 1, 500, peer="D0")]
     for name, until, legs, topology, faults in (
-        ("an abort that is answered", 22, both, SHAPES["pp"], []),
-        ("an abort that one stage does not answer", 122, both, SHAPES["pp"] | TCP, one_stage),
+        ("an abort that is answered", 22, ABORTED_LEGS, SHAPES["pp"], []),
+        (
+            "an abort that one stage does not answer",
+            122,
+            ABORTED_LEGS,
+            SHAPES["pp"] | TCP,
+            one_stage,
+        ),
         (
             "a failure that prefill has reported",
             22,
@@ -48,15 +56,15 @@ def tombstones():
         ),
         ("a success with a dummy rank", 20, served(0, 0), SHAPES["mla"], []),
         ("a success with a silent dummy rank", 120, served(0, 0), SHAPES["mla"], [cut(1, 500)]),
-        ("a lookup of the topology", 122, [aborted], {}, outage),
+        ("a lookup of the topology", 122, [ABORTED_EARLY], {}, OUTAGE),
         (
             "a lookup of an endpoint",
             122,
-            [P(room=1, dp=1), D(room=1), aborted],
+            [P(room=1, dp=1), D(room=1), ABORTED_EARLY],
             SHAPES["dp by room"],
-            outage,
+            OUTAGE,
         ),
-        ("a lookup of a DP rank", 282, [aborted], LOOKUP, []),
+        ("a lookup of a DP rank", 282, [ABORTED_EARLY], LOOKUP, []),
         ("a lookup that cannot succeed", 20, [D("dp_conflict", named_dp=5)], LOOKUP, []),
     ):
         yield Case(
@@ -67,8 +75,11 @@ def tombstones():
             {"dp_query_retry_s": 2},
             facts=kept_until(until),
             sends=[("D0", GET, until + 1, 400, 0)],
-            **anyhow,
+            **WITHOUT_L2,
         )
+
+
+def late_aborts():
     for cause, until in (("client_left", 122), ("engine_crashed", 22)):
         calls, asked = (
             [on("D0", 2, lambda rank, cause=cause: rank.abort(ROOM, cause))],
@@ -78,7 +89,7 @@ def tombstones():
             f"a lookup after {cause}",
             [D(cause, 2.1, at=1.5)],
             {},
-            outage,
+            OUTAGE,
             calls=calls,
             facts=kept_until(until),
             sends=asked,
@@ -94,16 +105,16 @@ def tombstones():
         )
     yield Case(
         "no late lookup if that is turned off",
-        [aborted],
+        [ABORTED_EARLY],
         {},
-        outage,
+        OUTAGE,
         {"late_search": "no"},
         facts=kept_until(22),
         sends=[("D0", GET, 3, 99, 0)],
     )
     yield Case(
         "an answered abort is not repeated",
-        both,
+        ABORTED_LEGS,
         {},
         [cut(3, 5)],
         sends=[("D0", "Abort", 0, 99, 1)],
@@ -289,6 +300,9 @@ def registrations():
         errors,
         {"topology_refused_attempts": 2},
     )
+
+
+def conflict_checks():
     by_room = SHAPES["dp by room"]
     legs = [D(by=2.4), P(at=2.2, by=2.4), D(at=2.3, by=2.9, room=2), P(at=2.7, by=2.9, room=2)]
     errors = [fault("bootstrap_error", "B0", 1.2, 0.5, share=1.0)]
@@ -469,126 +483,6 @@ def moved_prefills():
     )
 
 
-def rivals():
-    holder = [P(by=5.3, gap_s=5), D(by=5.3)]
-    legs = [*holder, D("room_in_use", 1.1, at=1, attempt=1)]
-    yield Case(
-        "a duplicate's abort waits for the holder's end",
-        legs,
-        UNCOUNTED,
-        sends=[("D0", "Abort", 0, 5, 0), ("D0", "Abort", 5, 5.3, 1)],
-    )
-    legs = [*holder, *served(1, 0, ends="room_in_use", attempt=1), *served(5.5, 0, 0.2, attempt=2)]
-    yield Case("a retry right after a duplicate is served at once", legs, UNCOUNTED)
-    for name, counting in COUNTING.items():
-        legs = [
-            D("decode_lost", 1.1),
-            Leg("D1", at=1, by=2.2, attempt=1),
-            P(at=2, by=2.2, attempt=1),
-        ]
-        closing = [on("P0", 0.5, lambda rank: rank.peers.closing("D0", 0))]
-        if name == "uncounted":
-            yield Case(
-                "a replaced announcer is dismissed by a use",
-                legs,
-                counting | TWO,
-                calls=closing,
-                breaks=["R1"],
-            )
-            legs = [legs[0], P(at=1, by=2.2, attempt=1), Leg("D1", at=1.5, by=2.2, attempt=1)]
-            yield Case(
-                "a replaced announcer is dismissed by a request",
-                legs,
-                counting | TWO,
-                calls=closing,
-                breaks=["R1"],
-            )
-        legs = [
-            D("aborted", abort_at=0.1),
-            D(at=0.5, by=1.2, attempt=1),
-            P(at=1, by=1.2, attempt=1),
-        ]
-        loss = [fault("message_loss", "D0", 0, 1, message="Abort")]
-        yield Case(
-            f"a retry overtakes a lost abort, {name}",
-            legs,
-            counting | TCP,
-            loss,
-            sends=[("P0", "Status Failed", 0, 9, 0)],
-        )
-        legs = [D("", room=2), D(at=9, by=10.2, room=4), P(at=10, by=10.2, room=4)]
-        yield Case(
-            f"a dead decode's announcement frees its quota, {name}",
-            legs,
-            counting | TWO,
-            [fault("rank_crash", "D0", 1, 1)],
-            limits={"prefill.backlog.UNOPENED_MAX": 1},
-        )
-        legs = [
-            D(by=5.2),
-            P(at=5, by=5.2),
-            P("aborted", 2.1, at=1, room=2, gap_s=9),
-            D("aborted", 2.1, at=1.1, room=2, abort_at=2),
-        ]
-        yield Case(
-            f"a full quota does not touch admitted rooms, {name}",
-            legs,
-            counting,
-            limits={"prefill.backlog.UNOPENED_MAX": 1},
-        )
-        legs = [D(""), D(at=3, by=4.3, attempt=1), P(at=4, by=4.3, attempt=1)]
-        yield Case(
-            f"a restarted group is no epoch conflict, {name}",
-            legs,
-            counting | SHAPES["tp 1 to 2"],
-            [fault("rank_crash", "D0", 0.5, 0.1)],
-        )
-        legs = [
-            P(room=2),
-            Leg("D1", room=2),
-            D(at=1, by=3.3),
-            Leg("D1", "room_in_use", 2.2, at=2),
-            P(at=3, by=3.3),
-        ]
-        yield Case(
-            f"two groups with two epochs are no epoch conflict, {name}",
-            legs,
-            counting | {"decode": {"count": 2, "tp": 2}},
-            [fault("rank_crash", "D1", -2, 0.1)],
-            breaks=["L2"],
-        )
-
-
-def wrong_partners():
-    for lag_s in (0.1, 0.9):
-        legs = [
-            D("prefill has computed.*", 1.6),
-            P(at=1, by=1.6, attempt=1),
-            Leg("D1", "never_opened", 4.5, at=1 + lag_s, attempt=1),
-        ]
-        slow = [fault("message_delay", "D0", 0.9, 2, delay_s=0.2)]
-        yield Case(
-            f"a use learns that its KV has gone elsewhere, {lag_s}",
-            legs,
-            UNCOUNTED | TWO | TCP,
-            slow,
-            breaks=["L2"],
-        )
-    legs = [
-        *served(0, 0, ends="aborted", abort_at=0.1, gap_s=9),
-        D(at=0.5, by=5.2, attempt=1),
-        P(at=5, by=5.2, attempt=1),
-    ]
-    yield Case("the abort of a failure disowns nothing", legs, UNCOUNTED)
-    legs = [
-        *served(0, 0),
-        P("aborted", 1.2, at=1, abort_at=1.1, attempt=1),
-        D(at=1.3, by=1.8, attempt=2),
-        P(at=1.6, by=1.8, attempt=2),
-    ]
-    yield Case("a use just after a later orphan waits for its own request", legs, UNCOUNTED)
-
-
 def odd_moments():
     hangs, legs = (
         [on("P0", 0, lambda rank: rank.progressed())],
@@ -646,35 +540,22 @@ def odd_moments():
         limits={"ranks.timers.SLICE": 1},
         breaks=["R1"],
     )
-    legs = [
-        P("aborted", 1.1, gap_s=9),
-        D("aborted", 1.1, abort_at=1),
-        D("room_in_use", 1.02, at=1.001, attempt=1),
-    ]
-    yield Case("no retry waits for a request that the engine still holds", legs)
-    legs = [*served(0), D(at=1, by=4.3), Leg("D1", "room_in_use", 2.2, at=2), P(at=4, by=4.3)]
-    faults = [
-        fault("rank_crash", "D1", -2, 0.1),
-        fault("message_delay", "D0/tp1", 0.9, 1, delay_s=2.0),
-    ]
-    yield Case(
-        "another group's rank comes before a slow sibling",
-        legs,
-        {"decode": {"count": 2, "tp": 2}},
-        faults,
-        breaks=["L2"],
-    )
 
 
 FAMILIES = (
     odd_moments,
+    early_rivals,
     tombstones,
+    late_aborts,
     deleted_rooms,
     keep_alives,
     registrations,
+    conflict_checks,
     routes,
     exits,
     moved_prefills,
     rivals,
+    rival_replicas,
+    announcers,
     wrong_partners,
 )

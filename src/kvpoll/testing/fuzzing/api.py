@@ -53,6 +53,13 @@ _Update = tuple[Report, list[Finding], list[Any]]
 """A report without its findings, the new findings, and what has changed in the earlier ones."""
 
 
+def _check_counts(jobs: int, cases: int | None) -> None:
+    if not 1 <= jobs <= JOBS_MAX:
+        raise BadInput(f"jobs must be from 1 to {JOBS_MAX}, not {jobs}")
+    if cases is not None and cases < 1:
+        raise BadInput(f"cases must be at least 1, not {cases}")
+
+
 def fuzz(
     backend: Any,
     *,
@@ -89,10 +96,7 @@ def fuzz(
     Ctrl-C ends the search and returns its report. Raises BadInput if the backend cannot be
     imported, if it transfers no KV, or if no case has run.
     """
-    if not 1 <= jobs <= JOBS_MAX:
-        raise BadInput(f"jobs must be from 1 to {JOBS_MAX}, not {jobs}")
-    if cases is not None and cases < 1:
-        raise BadInput(f"cases must be at least 1, not {cases}")
+    _check_counts(jobs, cases)
     began, driver, report = time.monotonic(), driver_of(backend), Report()
     limits: tuple[float, float] = (budget_s, math.inf) if cases is None else (math.inf, cases)
     causes = None if known is None else load_known(Path(known))

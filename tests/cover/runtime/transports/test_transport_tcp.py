@@ -22,10 +22,11 @@ from support.own_process import listening
 from support.raw_clients import RawClients, has_ended, trickle_until_ended
 from support.waiting import LIMIT_S, until
 
+from cover.runtime.transports.tcp_writes import NBYTES, ROOM, Owner, answer, one, transport
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.runtime.pools.published import Published
 from kvpoll.runtime.system.port_limits import TCP
-from kvpoll.runtime.transports.interface import DONE, Copies, Progress, Region, Tag, TransportError
+from kvpoll.runtime.transports.interface import DONE, Progress, Region, Tag, TransportError
 from kvpoll.runtime.transports.plans import memcpy
 from kvpoll.runtime.transports.shm.memory import allocate, as_array
 from kvpoll.runtime.transports.tcp import TcpTransport
@@ -33,44 +34,6 @@ from kvpoll.runtime.transports.tcp import owner as wire
 from kvpoll.runtime.transports.tcp import transport as tcp
 from kvpoll.runtime.transports.writing import posting as descriptors
 from kvpoll.spec.vocabulary import Incarnation
-
-NBYTES = 1 << 16
-ROOM = Incarnation(1, 0, 1)
-
-
-def transport(node: str, epoch: int = 1, **options: object) -> TcpTransport:
-    return TcpTransport(node, epoch, lambda: None, lambda *life: None, **options)  # type: ignore[arg-type]
-
-
-class Owner:
-    """A real owner of 64 KiB of zeros."""
-
-    def __init__(self) -> None:
-        self.transport = transport("decode0")
-        self.pool = allocate(NBYTES)
-        self.descriptor = self.transport.register([self.pool])
-        self.body = descriptors.decode("tcp", self.descriptor, wire.Descriptor, "decode0", 1)
-        assert self.transport._receiver is not None
-        self.cookie = self.transport._receiver.cookie
-        for room in (ROOM, ROOM._replace(attempt=1), Incarnation(9, 0, 1)):
-            self.transport.accept(
-                room, lambda target, nbytes: bool((target + nbytes <= NBYTES).all())
-            )
-
-    @property
-    def changed(self) -> int:
-        return int((as_array(self.pool) != 0).sum())
-
-    def knock(self) -> socket.socket:
-        """A raw connection to its port."""
-        return socket.create_connection((self.body.host, self.body.port), LIMIT_S)
-
-    def greeted(self, epoch: int = 1) -> socket.socket:
-        """A connection of a writer that has been welcomed."""
-        raw = self.knock()
-        raw.sendall(wire.pack(descriptors.Hello("prefill0", epoch, self.cookie)))
-        assert answer(raw) == wire.Answer(None)
-        return raw
 
 
 @pytest.fixture
@@ -104,12 +67,6 @@ def test_a_peer_cannot_write_to_the_pages_of_another(owner: Owner) -> None:
         raw.close()
 
 
-def answer(raw: socket.socket) -> wire.Answer:
-    length = raw.recv(4, socket.MSG_WAITALL)
-    told = bytearray(length + raw.recv(int.from_bytes(length, "little"), socket.MSG_WAITALL))
-    return next(wire.answers(told))
-
-
 def frame(*rows: tuple[int, int], number: int = 7, room: Incarnation = ROOM) -> bytes:
     """A frame with these (target, nbytes)."""
     target, nbytes = (np.array(column, np.int64).tobytes() for column in zip(*rows, strict=True))
@@ -137,10 +94,6 @@ def serves(owner: Owner) -> bool:
     )
     writer.close()
     return done and owner.changed == 100
-
-
-def one(at: int, nbytes: int) -> Copies:
-    return Copies(np.array([at]), np.array([at]), np.array([nbytes]))
 
 
 # --- strangers ------------------------------------------------------------------------------------
@@ -503,156 +456,6 @@ def test_a_long_write_ends_when_both_of_its_connections_are_through(
     ]
 
 
-# --- silence --------------------------------------------------------------------------------------
-
-
-class SilentOwner:
-    """Welcomes writers and then says nothing; knows every connection that it got."""
-
-    def __init__(self) -> None:
-        self.listener = socket.create_server(("127.0.0.1", 0))
-        self.connections: list[socket.socket] = []
-        self.descriptor = descriptors.encode(
-            "tcp",
-            wire.Descriptor(
-                "decode0", 1, "127.0.0.1", self.listener.getsockname()[1], b"A" * 32, [NBYTES]
-            ),
-        )
-        self.welcomes = threading.Semaphore(0)
-        self.greeted = 0
-        threading.Thread(target=self._run, daemon=True).start()
-
-    def _run(self) -> None:
-        while True:
-            try:
-                connection, _ = self.listener.accept()
-            except OSError:
-                return
-            self.connections.append(connection)
-            self.welcomes.acquire()
-            connection.sendall(wire.pack(wire.Answer(None)))
-            self.greeted += 1
-
-    def has_frame(self) -> bool:
-        """Whether anything has arrived after the hello, so that a write is under way."""
-        unread = self.connections[0].recv(NBYTES, socket.MSG_PEEK)
-        return len(unread) > 4 + int.from_bytes(unread[:4], "little")
-
-    def close(self) -> None:
-        self.listener.shutdown(socket.SHUT_RDWR)
-        self.listener.close()
-        for connection in self.connections:
-            connection.close()
-
-
-@pytest.fixture
-def silent() -> Iterator[SilentOwner]:
-    made = SilentOwner()
-    yield made
-    made.close()
-
-
-def writer_to(silent: SilentOwner) -> tuple[TcpTransport, int]:
-    """A writer whose whole memory is posted, and taken up by its thread."""
-    writer = transport("prefill0")
-    writer.register([allocate(NBYTES)])
-    handle = writer.post(
-        writer.connect(silent.descriptor, "decode0", 1), one(0, NBYTES), Tag(ROOM, 1)
-    )
-    assert until(lambda: len(silent.connections) == 1)
-    silent.welcomes.release()
-    assert until(lambda: silent.greeted == 1)
-    return writer, handle
-
-
-@pytest.fixture
-def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The writer waits on its socket, so these limits are wall time."""
-    for name, limit_s in (("_TICK_S", 0.02), ("_ABORT_LIMIT_S", 0.1), ("_LINGER_S", 0.1)):
-        monkeypatch.setattr(f"kvpoll.runtime.transports.tcp.transport.{name}", limit_s)
-
-
-def test_silence_ends_the_connection_and_who_is_let_go_has_no_thread(
-    silent: SilentOwner, short_waits: None, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    writer, handle = writer_to(silent)
-    monkeypatch.setattr(wire, "STALL_S", 0.3)
-    assert until(lambda: writer.poll(handle).drained)
-    assert "no progress" in str(writer.poll(handle).reason)
-    writer.let_go("decode0")
-    assert until(
-        lambda: "kvpoll-tcp-to-decode0" not in {thread.name for thread in threading.enumerate()}
-    )
-    writer.close()
-
-
-def test_an_owner_that_stands_still_keeps_an_aborted_write_for_a_moment_only(
-    silent: SilentOwner, short_waits: None
-) -> None:
-    """Its source pages and aux row are wanted by others, who would wait for as long as a connection
-    may stall.
-    """
-    writer, handle = writer_to(silent)
-    assert until(silent.has_frame)
-    writer.abort(handle)
-    assert until(lambda: writer.poll(handle).drained)
-    writer.close()
-
-
-def test_an_abort_fails_at_once_and_waits_for_the_owner_s_word(silent: SilentOwner) -> None:
-    writer, handle = writer_to(silent)
-    assert until(silent.has_frame)
-    writer.abort(handle)
-    assert writer.poll(handle) == Progress("failed", False, "aborted by its user")
-    # of a write that nobody waits for
-    silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle + 1)))
-    silent.connections[0].sendall(wire.pack(wire.Answer("stopped", handle)))
-    assert until(lambda: writer.poll(handle).drained)
-    assert writer.peers[0]._answers == {}, "an owner could fill the writer's memory with them"
-    writer.close()
-
-
-def test_the_end_of_the_connection_drains(silent: SilentOwner) -> None:
-    writer, handle = writer_to(silent)
-    assert until(silent.has_frame)
-    silent.connections[0].close()
-    assert until(lambda: writer.poll(handle).drained) and writer.poll(handle).state == "failed"
-    writer.close()
-
-
-def test_an_answer_that_is_none_ends_the_connection(silent: SilentOwner) -> None:
-    writer, handle = writer_to(silent)
-    assert until(silent.has_frame)
-    silent.connections[0].sendall(b"HTTP/1.1 400 Bad Request")
-    assert until(lambda: writer.poll(handle).drained) and "malformed response" in str(
-        writer.poll(handle).reason
-    )
-    writer.close()
-
-
-def test_close_does_not_wait_for_the_silent(silent: SilentOwner, short_waits: None) -> None:
-    writer, handle = writer_to(silent)
-    assert until(silent.has_frame)
-    writer.close()
-    progress = writer.poll(handle)
-    assert progress.state == "failed" and progress.drained, "its thread has ended"
-    assert not [
-        thread for thread in threading.enumerate() if thread.name == "kvpoll-tcp-to-decode0"
-    ]
-
-
-def test_nobody_at_the_address_fails_the_write_with_nothing_sent() -> None:
-    gone = Owner()
-    gone.transport.close()
-    writer = transport("prefill0")
-    writer.register([allocate(NBYTES)])
-    handle = writer.post(writer.connect(gone.descriptor, "decode0", 1), one(0, 8), Tag(ROOM, 1))
-    assert until(lambda: writer.poll(handle).state == "failed")
-    progress = writer.poll(handle)
-    assert progress.drained and "decode0 epoch 1 at 127.0.0.1" in str(progress.reason)
-    writer.close()
-
-
 # --- options and lives ----------------------------------------------------------------------------
 
 
@@ -698,20 +501,4 @@ def test_one_descriptor_is_one_peer_until_its_instance_is_disconnected(owner: Ow
         and "was disconnected" in str(progress.reason)
     )
     assert writer.peers == [successor]
-    writer.close()
-
-
-def test_a_full_queue_fails_the_write_and_blocks_nobody(
-    silent: SilentOwner, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("kvpoll.runtime.transports.writing.writer_thread.QUEUE_MAX", 3)
-    writer = transport("prefill0")
-    writer.register([allocate(NBYTES)])
-    # it is not welcomed, so nothing leaves the queue
-    peer = writer.connect(silent.descriptor, "decode0", 1)
-    # of which the thread may have one
-    handles = [writer.post(peer, one(0, 8), Tag(ROOM, n)) for n in range(5)]
-    assert [writer.poll(handle).state for handle in handles[:3]] == ["pending"] * 3
-    assert writer.poll(handles[-1]).state == "failed"
-    assert "queued" in str(writer.poll(handles[-1]).reason) and writer.poll(handles[-1]).drained
     writer.close()

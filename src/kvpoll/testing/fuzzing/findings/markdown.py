@@ -96,6 +96,22 @@ SHOWN: Final = (
 )  # fmt: skip
 
 
+def _replay_lines(finding: Finding, backend: str) -> list[str]:
+    """Return the commands that replay a finding without any other file."""
+    case = json.dumps({"kvpoll_fuzz": FORMATS[-1], "case": msgspec.to_builtins(finding.case)})
+    return [
+        "In the engine's environment, with kvpoll. "
+        "Add `--real-time` for the real clock and transfer library.",
+        *_block(
+            "sh",
+            [
+                f"echo {shlex.quote(case)} > case.json",
+                f"kvpoll fuzz {backend} --replay case.json",
+            ],
+        ),
+    ]
+
+
 def report(finding: Finding, backend: str) -> str:
     """The report of a finding that has violations. backend: the arguments of ``kvpoll fuzz`` that
     name its code.
@@ -114,7 +130,6 @@ def report(finding: Finding, backend: str) -> str:
         if is_alone
         else "P0 is prefill, D0 is decode, and R is the proxy"
     )
-    case = json.dumps({"kvpoll_fuzz": FORMATS[-1], "case": msgspec.to_builtins(finding.case)})
     versions = (
         f"Python {platform.python_version()}; found by the fuzzer of kvpoll {RELEASE}, on a CPU"
     )
@@ -155,17 +170,7 @@ def report(finding: Finding, backend: str) -> str:
             "text", (f"{where} on {text}" for where, text in finding.logged.items())
         ),
         "Other symptoms, probably of the same cause": list(_other_symptoms(finding)),
-        "To reproduce": [
-            "In the engine's environment, with kvpoll. "
-            "Add `--real-time` for the real clock and transfer library.",
-            *_block(
-                "sh",
-                [
-                    f"echo {shlex.quote(case)} > case.json",
-                    f"kvpoll fuzz {backend} --replay case.json",
-                ],
-            ),
-        ],
+        "To reproduce": _replay_lines(finding, backend),
     }
     parts = [
         f"## {name}\n\n" + "\n".join(lines).strip() for name, lines in sections.items() if lines
