@@ -23,7 +23,10 @@ pytestmark = pytest.mark.ci
 PATHS = [(), ("reads",), ("mooncake",), ("mooncake", "reads")]
 DRAFTING = [("speculation",), ("speculation", "mamba"), ("speculation", "reads")]
 RECIPE = {"kv_connector": "NixlConnector", "kv_role": "kv_both", "kv_buffer_device": "cuda"}
-OFFLOADING = {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"cpu_bytes_to_use": 10**11}}
+OFFLOADING = {
+    "kv_connector": "OffloadingConnector",
+    "kv_connector_extra_config": {"cpu_bytes_to_use": 10**11},
+}
 MEMBERS = {"connectors": [OFFLOADING, {"kv_connector": "KvpollConnector"}]}
 CONNECTORS = {
     "pull": RECIPE,
@@ -37,12 +40,18 @@ CONNECTORS = {
 @pytest.mark.parametrize("name", CONNECTORS)
 def test_decode_runs_on_the_bytes_of_both_prefill_ranks(name: str) -> None:
     setup = Setup(options=("async_scheduling", "chunks", "window"))
-    found = replay(CONNECTORS[name], Case(Topology(Engine(tp=2)), (Request(tokens=70),), setup=setup))
+    found = replay(
+        CONNECTORS[name], Case(Topology(Engine(tp=2)), (Request(tokens=70),), setup=setup)
+    )
     assert not found.violations
     own = [each for each in found.events if getattr(each, "incarnation", (0,))[0] == 7001]
-    writes = {(each.node, each.target) for each in own if isinstance(each, trace.WritePosted)}  # a cache has some too
+    writes = {
+        (each.node, each.target) for each in own if isinstance(each, trace.WritePosted)
+    }  # a cache has some too
     assert {node for node, target in writes if target == "D0" != node} == {"P0/tp0", "P0/tp1"}
-    assert [each.chunk for each in own if isinstance(each, trace.Computed) and each.node == "D0"] == [2]
+    assert [
+        each.chunk for each in own if isinstance(each, trace.Computed) and each.node == "D0"
+    ] == [2]
 
 
 def reusing_blocks(options: tuple[str, ...]) -> Case:
@@ -54,18 +63,30 @@ def reusing_blocks(options: tuple[str, ...]) -> Case:
 @pytest.fixture(scope="module")
 def ours() -> dict[Any, Any]:
     """The runs of kvpoll's connector, which share one warm-up."""
-    steps = Fault("message_drop", "decode", 3), Request(), Wait(until="transfer"), Fault("crash", "prefill", 0)
-    cases: dict[Any, Any] = {each: Case(steps=(Request(tokens=40),), setup=Setup(options=each)) for each in PATHS}
+    steps = (
+        Fault("message_drop", "decode", 3),
+        Request(),
+        Wait(until="transfer"),
+        Fault("crash", "prefill", 0),
+    )
+    cases: dict[Any, Any] = {
+        each: Case(steps=(Request(tokens=40),), setup=Setup(options=each)) for each in PATHS
+    }
     cases |= {options: reusing_blocks(options) for options in DRAFTING}
     cases["brief waits"] = Case(steps=steps, setup=Setup(options=("async_scheduling",)))
-    cases["overtaken"] = Case(steps=(Request(), Retry("prefill")), setup=Setup(options=("priorities",)))
+    cases["overtaken"] = Case(
+        steps=(Request(), Retry("prefill")), setup=Setup(options=("priorities",))
+    )
     cases["stuck write"] = Path(__file__).parents[2] / "reports/fuzz/kvpoll-slow-write.jsonl"
     return dict(zip(cases, replay_all("KvpollConnector", list(cases.values())), strict=True))
 
 
 def test_kvpoll_reads_exactly_in_the_cases_with_that_option(ours: dict[Any, Any]) -> None:
     runs = [ours[each] for each in PATHS]
-    assert [(each.broken, "reads from P0" in str(each.events)) for each in runs] == [([], False), ([], True)] * 2
+    assert [(each.broken, "reads from P0" in str(each.events)) for each in runs] == [
+        ([], False),
+        ([], True),
+    ] * 2
 
 
 def test_a_finished_requests_drafter_overwrites_a_load_only_if_nobody_waits(
@@ -74,8 +95,11 @@ def test_a_finished_requests_drafter_overwrites_a_load_only_if_nobody_waits(
     assert [ours[options].broken for options in DRAFTING] == [[]] * len(DRAFTING)
 
     monkeypatch.setattr(QueuedKernels, "plan_step", lambda self, step, loads: set())
-    vllm_waits = Version(releases.version()).release >= (0, 36)
-    for run in replay_all("KvpollConnector", [reusing_blocks(options) for options in DRAFTING]):
+    release = Version(releases.version()).release[:2]
+    vllm_waits = release >= (0, 36)
+    # On 0.35, the case with Mamba layers does not reach the race.
+    racing = [options for options in DRAFTING if release != (0, 35) or "mamba" not in options]
+    for run in replay_all("KvpollConnector", [reusing_blocks(options) for options in racing]):
         assert run.broken == ([] if vllm_waits else ["S5"])
 
 
@@ -90,7 +114,9 @@ def test_a_read_of_freed_blocks_and_a_blocked_step_are_reported() -> None:
     assert [each.broken for each in replay_all(RECIPE, cases)] == [[], late_read, ["L6"]]
 
 
-def test_blocks_whose_answer_the_proxy_has_discarded_may_wait_for_their_timeout(ours: dict[Any, Any]) -> None:
+def test_blocks_whose_answer_the_proxy_has_discarded_may_wait_for_their_timeout(
+    ours: dict[Any, Any],
+) -> None:
     assert not ours["overtaken"].broken and "bootstrap_timeout" in str(ours["overtaken"].logged)
 
 
@@ -98,7 +124,9 @@ def test_brief_waits_in_many_steps_are_no_blocked_step(ours: dict[Any, Any]) -> 
     assert not ours["brief waits"].broken
 
 
-def test_a_stuck_write_to_a_decode_that_has_restarted_keeps_no_other_blocks(ours: dict[Any, Any]) -> None:
+def test_a_stuck_write_to_a_decode_that_has_restarted_keeps_no_other_blocks(
+    ours: dict[Any, Any],
+) -> None:
     assert not ours["stuck write"].broken
 
 
@@ -118,7 +146,9 @@ def test_a_planted_bug_is_found_in_a_connector_from_the_working_directory(
 
     def is_planted(finding: Any) -> bool:
         has_wrong_kv = any(each.invariant == "S5" for each in finding.violations)
-        return has_wrong_kv and all(each.invariant != "S5" for each in replay(RECIPE, finding.case).violations)
+        return has_wrong_kv and all(
+            each.invariant != "S5" for each in replay(RECIPE, finding.case).violations
+        )
 
     assert any(map(is_planted, fuzz(config, seed=2, cases=80, until=is_planted).findings))
 
@@ -129,10 +159,15 @@ def test_a_planted_bug_is_found_in_a_connector_from_the_working_directory(
         ({"kv_connector": "NixConnector"}, "NixlConnector"),
         ({**RECIPE, "kv_connector_extra": {}}, "kv_connector_extra_config"),
         ({**RECIPE, "kv_load_failure_policy": "retry"}, "'recompute' or 'fail'"),
-        ({"kv_connector": "Mine", "kv_connector_module_path": "no_such_module"}, "run this in its folder"),
+        (
+            {"kv_connector": "Mine", "kv_connector_module_path": "no_such_module"},
+            "run this in its folder",
+        ),
         ({"kv_connector": "MultiConnector"}, '"connectors"'),
     ],
 )
-def test_a_wrong_configuration_is_refused_with_a_remedy(config: dict[str, Any], remedy: str) -> None:
+def test_a_wrong_configuration_is_refused_with_a_remedy(
+    config: dict[str, Any], remedy: str
+) -> None:
     with pytest.raises(BadInput, match=remedy):
         fuzz(config, cases=1)
