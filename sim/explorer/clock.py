@@ -17,21 +17,18 @@ from typing import Any, Final, NamedTuple
 
 from kvpoll.sim.explorer import acts, clock_host
 from kvpoll.sim.explorer.clock_host import LINKS, ClockedHost
-from kvpoll.sim.explorer.faults import ALWAYS_TRIED
 from kvpoll.sim.explorer.host import Lives, State, Write
 from kvpoll.sim.explorer.judges import TimePassed
 from kvpoll.sim.explorer.moves import LIVES, Cluster
 from kvpoll.sim.explorer.system import Move, Outcome
 from kvpoll.sim.inputs.scenario import TOTAL, Scenario
 from kvpoll.sim.simulator.ordered import Ask, partition_began, partition_ended
+from kvpoll.spec.fault_traits import kinds_with
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.ranks.host import engine_of
 
-FAULTS: Final = (
-    "client_abort", "prefill_abort", "decode_abort", "abort_storm", "pp_abort", "engine_call", "allocation_failure",
-    "partition", "message_drop", "message_loss", "message_duplicate", "write_fail", "write_partial", "quick_restart",
-    "dp_override", "room_reuse", "drain", *ALWAYS_TRIED,
-)  # fmt: skip
+FAULTS: Final = kinds_with("with_clock")
 
 
 def check_clock(scenario: Scenario, profile: Profile) -> None:
@@ -140,7 +137,11 @@ class ClockedCluster(Cluster):
 
     def add_own_fault(self, kind: str) -> bool:
         if kind == "partition" and self.faults[kind]:
-            links = [(left, right) for left, right in self.links() if left[0] != right[0]]
+            links = [
+                (left, right)
+                for left, right in self.links()
+                if NodeName.parse(left).role != NodeName.parse(right).role
+            ]
             cells = [f"{left} > {right}" for left, right in links]
             self.add("a partition begins", kind, "R", self._cut)
             # not by ``add``, which would wait for a message on the last channel
@@ -160,7 +161,7 @@ class ClockedCluster(Cluster):
                 (part, (acts.disturb, each))
                 for part in self.parts
                 for each in self.engines
-                if each[0] != part[0]
+                if NodeName.parse(each).role != NodeName.parse(part).role
             ]
             yield Outcome(
                 (router, _with_links(lives, False)), "", tuple(probes), (partition_began(now_s),)

@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from kvpoll.sim.explorer.host import POLL_MAX_S, Host, Lives, Process, Timers
 from kvpoll.sim.simulator.ordered import name_of
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
 
 LINKS: Final = "links"
@@ -55,7 +56,7 @@ class ClockedHost(Host):
         )
 
     def is_silent(self, node: str, other: str) -> bool:
-        return not self.alive.get(LINKS, True) and other[0] != "B"
+        return not self.alive.get(LINKS, True) and not NodeName.parse(other).is_bootstrap
 
     def emit(self, event: Any) -> None:
         super().emit(event._replace(t=self.process.now_s))

@@ -18,16 +18,18 @@ from kvpoll.sim.explorer.moves import LIVES, Cluster, Room
 from kvpoll.sim.explorer.system import Move, Outcome, has_news
 from kvpoll.sim.schedulers.simulated import is_refused
 from kvpoll.sim.simulator.ordered import GAP, write_name
+from kvpoll.spec.fault_traits import kinds_with
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import FaultBegan
 from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import engine_of
 
-ALWAYS_TRIED: Final = ("message_delay", "message_reorder", "slow_link")
+ALWAYS_TRIED: Final = kinds_with("always_tried")
 """Fault kinds that need no move, because the search delivers messages and writes in every
 interleaving anyway.
 """
 
-AT_START: Final = ("bootstrap_late",)
+AT_START: Final = kinds_with("at_start")
 """Fault kinds that are part of the initial state instead of being moves."""
 
 
@@ -81,7 +83,7 @@ def pp_abort(cluster: Cluster) -> None:
                     yield cluster.outcome(step, f"{worker.node} {job.request.rid}")
 
     for part in cluster.parts:
-        if part[0] == "P":
+        if NodeName.parse(part).is_prefill:
             cluster.add(f"a stage of {part} gives up", "pp_abort", part, act)
 
 
@@ -119,7 +121,7 @@ def message_duplicate(cluster: Cluster) -> None:
             yield outcome._replace(after=(*outcome.after[:-1], channel))
 
     for left, right in cluster.links():
-        if left[0] != right[0]:
+        if NodeName.parse(left).role != NodeName.parse(right).role:
             name, channel = f"{right} hears {left} twice", f"{left} > {right}"
             cluster.add(
                 name,
@@ -138,7 +140,7 @@ def message_loss(cluster: Cluster) -> None:
             yield Outcome((((GAP, sender), *channel[1:]),), str(channel[0][0]))
 
     for left, right in cluster.links() if cluster.faults.get("message_loss", 0) else ():
-        if left[0] != right[0]:
+        if NodeName.parse(left).role != NodeName.parse(right).role:
             name = f"the link from {left} to {right} loses"
             cluster.moves.append(
                 budget.fault(name, "message_loss", (f"{left} > {right}",), partial(act, left))
@@ -161,7 +163,8 @@ def _link_breaks(kind: str, cluster: Cluster) -> None:
             )
 
     for left, right in cluster.links():
-        if (left[0], right[0]) == ("P", "D") and cluster.faults.get(kind, 0):
+        is_to_decode = NodeName.parse(left).is_prefill and NodeName.parse(right).is_decode
+        if is_to_decode and cluster.faults.get(kind, 0):
             scope = (f"{left} > {right}", f"{right} > {left}")
             name = f"{left} and {right} are cut off"
             cluster.moves.append(budget.fault(name, kind, scope, partial(act, left, right)))
@@ -186,7 +189,7 @@ def _write(kind: str, state_after: str, cluster: Cluster) -> None:
             yield cluster.outcome(step, name)
 
     for part in cluster.parts:
-        if part[0] == "P":
+        if NodeName.parse(part).is_prefill:
             cluster.add(f"a write of {part} {how}", kind, part, act)
 
 
@@ -229,7 +232,11 @@ def false_suspicion(cluster: Cluster, kind: str = "false_suspicion") -> None:
             yield cluster.outcome(step, "")
 
     for part in cluster.parts:
-        for engine in [each for each in cluster.engines if each[0] != part[0]]:
+        for engine in [
+            each
+            for each in cluster.engines
+            if NodeName.parse(each).role != NodeName.parse(part).role
+        ]:
             cluster.add(f"{part} falsely suspects {engine}", kind, part, partial(act, engine))
 
 
@@ -263,7 +270,7 @@ def stale_resume(cluster: Cluster) -> None:
             yield cluster.with_news(Outcome((state, after, *others), ""), lives, state.name)
 
     for engine in (
-        [each for each in cluster.engines if each[0] == "P"]
+        [each for each in cluster.engines if NodeName.parse(each).is_prefill]
         if cluster.faults["stale_resume"]
         else ()
     ):

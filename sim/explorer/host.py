@@ -24,6 +24,7 @@ from kvpoll.sim.simulator import cluster
 from kvpoll.sim.simulator.engines import places_of, process_name
 from kvpoll.sim.simulator.ordered import name_of
 from kvpoll.spec.invariants import Watch
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import Pair, Requested, Stream, WritePosted, WriteSettled
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
@@ -573,7 +574,7 @@ class Host(Simulated):
         self, node: str, engine: str, route: str, detail: Any, repeat: int, reply: Any
     ) -> None:
         """Send an HTTP request."""
-        server = f"B{engine[1:]}"
+        server = NodeName.parse(engine).bootstrap_server
         self.emit(Requested(self.now, node, server, route, repeat))
         epoch = self.epochs[server] if self.alive[server] else None
         self.process.calls.append((server, epoch, node, route, detail, reply))

@@ -46,6 +46,8 @@ from kvpoll.sim.schedulers.simulated import is_fenced, is_refused
 from kvpoll.sim.simulator.bootstrap import BootstrapServer
 from kvpoll.sim.simulator.engines import DecodeEngine, Engine, Place, PrefillEngine
 from kvpoll.sim.simulator.ordered import GAP, Ask, call_name, write_name
+from kvpoll.spec.fault_traits import kinds_with
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.trace import FaultBegan, Healed, WriteLanded
 from kvpoll.spec.vocabulary import Incarnation
@@ -57,7 +59,7 @@ HEAL: Final = "the faults are over"
 sent.
 """
 
-STOPPING: Final = ("rank_crash", "quick_restart", "drain")
+STOPPING: Final = kinds_with("stops_engine")
 """Faults after which an engine is down."""
 
 LIVES: Final = "lives"
@@ -131,9 +133,11 @@ class Cluster:
         for left, own in self.host.process_of.items():
             for right, other in self.host.process_of.items():
                 is_pipeline = (
-                    left[0] == "P" and own != other and engine_of(left) == engine_of(right)
+                    NodeName.parse(left).is_prefill
+                    and own != other
+                    and engine_of(left) == engine_of(right)
                 )
-                if left[0] != right[0] or is_pipeline:
+                if NodeName.parse(left).role != NodeName.parse(right).role or is_pipeline:
                     yield left, right
 
     def channels(self) -> list[str]:
@@ -143,9 +147,9 @@ class Cluster:
 
     def make_engine(self, engine: str, place: Place) -> Engine:
         """Create the process that runs the engine's ranks at ``place``."""
-        return (PrefillEngine if engine[0] == "P" else DecodeEngine)(
-            self.host, int(engine[1:]), place
-        )
+        name = NodeName.parse(engine)
+        engine_class = PrefillEngine if name.is_prefill else DecodeEngine
+        return engine_class(self.host, name.engine_number, place)
 
     def _boot(self) -> tuple[dict[str, State], tuple[Any, ...], Lives]:
         host, states = self.host, dict[str, State]()
@@ -466,7 +470,9 @@ class Cluster:
         server, the others.
         """
         first, *others = [part for part in self.parts if engine_of(part) == engine]
-        servers = ["B" + engine[1:]] if engine[0] == "P" else []
+        servers = (
+            [NodeName.parse(engine).bootstrap_server] if NodeName.parse(engine).is_prefill else []
+        )
         return first, act, *servers, *others
 
     def die(self, state: State, lives: Lives, *others: State) -> Iterator[Outcome]:
@@ -496,7 +502,7 @@ class Cluster:
 
     def of_transfers(self, engine: str) -> None:
         """Add the moves of the writes that a process posts."""
-        if engine[0] != "P":
+        if not NodeName.parse(engine).is_prefill:
             return
         for name, kind, which in (("a write", "step", "posted"), ("a late write", "late", "late")):
             ends = partial(self._end_writes, which)

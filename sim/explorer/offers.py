@@ -14,14 +14,16 @@ from kvpoll.sim.explorer import acts
 from kvpoll.sim.explorer.host import Lives, Process, State, Step, Write
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.system import Outcome
+from kvpoll.sim.inputs.faults import table
 from kvpoll.sim.schedulers.reader import Answer, Read, Reader, offer_name
 from kvpoll.sim.simulator.ordered import write_name
+from kvpoll.spec.fault_traits import kinds_with
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import WriteLanded
 
 FAILURES: Final = {
-    "write_fail": "fails",
-    "write_partial": "fails",
-    "write_unsettled": "fails unconfirmed",
+    kind: "fails" if table()[kind].parameters.get("confirmed", True) else "fails unconfirmed"
+    for kind in sorted(kinds_with("fails_reads"))
 }
 """The faults that make a running read fail. Before its offer has arrived, they strike the offer
 (``faults.py``).
@@ -32,7 +34,11 @@ Event = Callable[[Process, int, Write], Answer]
 
 def add_moves(cluster: Cluster) -> None:
     """Add the moves of the offers between each two processes, if decode reads."""
-    for prefill in [each for each in cluster.parts if each[0] == "P" and cluster.topology.mapped]:
+    for prefill in [
+        each
+        for each in cluster.parts
+        if NodeName.parse(each).is_prefill and cluster.topology.mapped
+    ]:
         moves: list[tuple[str, str, Event, tuple[str, ...]]] = [
             (f"{prefill} goes on", "step", _arrive, ("posted",)),
             (f"{prefill} goes on later", "late", _arrive, ("late", "dropped", "orphan")),
@@ -45,7 +51,7 @@ def add_moves(cluster: Cluster) -> None:
                 for kind, how in FAILURES.items()
             ),
         ]
-        for decode in [each for each in cluster.parts if each[0] == "D"]:
+        for decode in [each for each in cluster.parts if NodeName.parse(each).is_decode]:
             for name, kind, event, states in moves:
                 cluster.add(
                     name,

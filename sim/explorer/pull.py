@@ -13,7 +13,6 @@ from functools import partial
 from typing import Any, Final
 
 from kvpoll.sim.explorer import pull_host
-from kvpoll.sim.explorer.faults import ALWAYS_TRIED
 from kvpoll.sim.explorer.host import Lives, State, time_of
 from kvpoll.sim.explorer.moves import Cluster
 from kvpoll.sim.explorer.pull_host import CLOCK, CalmStage, ExploredHolder, ExploredReader, PullHost
@@ -23,15 +22,14 @@ from kvpoll.sim.inputs.scenario import TOTAL, Scenario
 from kvpoll.sim.simulator.engines import Engine, Place
 from kvpoll.sim.simulator.mechanisms.pull import HEARTBEATS_PER_LEASE
 from kvpoll.sim.simulator.ordered import name_of, write_name
+from kvpoll.spec.fault_traits import kinds_with
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.statemachine.ranks.host import engine_of
 
 PAUSES: Final = ("pause", "rank_pause", "slow_rank")
-FAULTS: Final = (
-    "client_abort", "prefill_abort", "decode_abort", "abort_storm", "message_drop", "partition", "message_duplicate",
-    "write_fail", "rank_crash", "quick_restart", "room_reuse", *PAUSES, *ALWAYS_TRIED,
-)  # fmt: skip
+FAULTS: Final = kinds_with("with_pull")
 
 
 def check_pull(scenario: Scenario, profile: Profile) -> None:
@@ -65,9 +63,9 @@ class PullCluster(Cluster):
         self.add("time passes", "deadline", first, self._pass_time, *others)
 
     def make_engine(self, engine: str, place: Place) -> Engine:
-        if engine[0] == "P":
-            return ExploredHolder(self.stage, int(engine[1:]), place)
-        return ExploredReader(self.stage, self.host, int(engine[1:]), place)
+        if NodeName.parse(engine).is_prefill:
+            return ExploredHolder(self.stage, NodeName.parse(engine).engine_number, place)
+        return ExploredReader(self.stage, self.host, NodeName.parse(engine).engine_number, place)
 
     def of_transfers(self, engine: str) -> None:
         self.add(f"{engine} wakes", "step", engine, self._wake)
@@ -89,7 +87,11 @@ class PullCluster(Cluster):
         return kind in (*PAUSES, "write_fail")
 
     def _holders(self, engine: str) -> list[str]:
-        return [part for part in self.parts if (engine[0], part[0]) == ("D", "P")]
+        return [
+            part
+            for part in self.parts
+            if NodeName.parse(engine).is_decode and NodeName.parse(part).is_prefill
+        ]
 
     # -- time
 

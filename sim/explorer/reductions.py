@@ -18,6 +18,7 @@ from kvpoll.sim.explorer.system import Outcome
 from kvpoll.sim.schedulers.prefill import TAKEN_BY_TURNS
 from kvpoll.sim.simulator.detectors import ServerDetector
 from kvpoll.sim.simulator.ordered import Ask
+from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.trace import CollectiveEntered
 from kvpoll.statemachine.decode.receiver import Receiver
@@ -70,11 +71,7 @@ alike. So where a scenario has one fault, every fault that ends a request with o
 INJECTED instead, and what follows is explored once. Any other failure keeps its cause.
 """
 
-KEEP_LINKS: Final = frozenset({
-    "total", "client_abort", "prefill_abort", "decode_abort", "abort_storm", "pp_abort", "allocation_failure",
-    "slow_rank", "write_fail", "write_partial", "write_late", "bootstrap_late", "bootstrap_crash", "bootstrap_amnesia",
-    "bootstrap_error", "bootstrap_slow",
-})  # fmt: skip
+KEEP_LINKS: Final = frozenset({"total", *kinds_with("keeps_links")})
 """Faults after which no rank exits, and none sends anything again because a link is back."""
 
 

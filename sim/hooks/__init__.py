@@ -33,6 +33,23 @@ from kvpoll.spec.trace import Pair
 from kvpoll.statemachine.ranks.host import Request
 
 __all__ = [
-    "AuxRow", "Chunk", "DecodeHooks", "HookWarning", "Hooks", "Job", "KVPoll", "Message", "Outcome", "Pages", "Pair",
-    "Poll", "PrefillHooks", "Request", "RouterHooks", "SchedulerHooks", "Side", "TransportHooks", "Write",
-]  # fmt: skip
+    "AuxRow",
+    "Chunk",
+    "DecodeHooks",
+    "HookWarning",
+    "Hooks",
+    "Job",
+    "KVPoll",
+    "Message",
+    "Outcome",
+    "Pages",
+    "Pair",
+    "Poll",
+    "PrefillHooks",
+    "Request",
+    "RouterHooks",
+    "SchedulerHooks",
+    "Side",
+    "TransportHooks",
+    "Write",
+]

@@ -20,6 +20,7 @@ from kvpoll.sim.hooks.steps import (
 )
 from kvpoll.sim.hooks.values import Chunk, Message, Pages, Write
 from kvpoll.sim.schedulers.worker import Job
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Pair
 from kvpoll.statemachine.ranks.host import Request
 
@@ -48,7 +49,7 @@ class SharedSocket(TransportHooks):
 
     def send(self, message: Message) -> None:
         super().send(message)
-        if message.sender[0] + message.receiver[0] == "PD":
+        if NodeName.parse(message.sender).is_prefill and NodeName.parse(message.receiver).is_decode:
             sent_s, before = self.latest.get(message.receiver, (0.0, message))
             self.latest[message.receiver] = self.now, message
             if self.now - sent_s < SEND_S and before.room != message.room:

@@ -11,18 +11,26 @@ from __future__ import annotations
 import functools
 import math
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
-from pathlib import Path
 from typing import Any, Final
 
 from kvpoll.sim.inputs.topology import Topology
-from kvpoll.spec.source import Source
+from kvpoll.spec import fault_traits
+from kvpoll.spec.node_name import NodeName
 
 FORMS: Final[dict[str, type]] = {
-    "peer": str, "side": str, "stage": int, "count": int, "shift": int, "offset_s": complex, "message": str,
-    "activity": str, "field": str, "value": object,
-}  # fmt: skip
+    "peer": str,
+    "side": str,
+    "stage": int,
+    "count": int,
+    "shift": int,
+    "offset_s": complex,
+    "message": str,
+    "activity": str,
+    "field": str,
+    "value": object,
+}
 """The type of each parameter that is not a non-negative number."""
 
 FOR_EVER_S: Final = 1e9
@@ -31,13 +39,6 @@ FOR_EVER_S: Final = 1e9
 ACTIVITIES: Final = ("scheduler", "listener", "transfer")
 """What can be paused in a process while the rest of it runs."""
 
-EFFECT_NAMES: Final = (
-    "process_down", "pause", "pause_activity", "server_slow", "server_errors", "delay_messages", "duplicate_messages",
-    "sever", "refuse_connections", "lose_messages", "strike_writes", "slow_rank", "slow_link", "fail_allocations",
-    "abort_requests", "stage_abort", "override_dp", "reuse_rooms", "jump_clock", "suspect_falsely", "replace_process",
-    "drain", "call_early", "reject_legs",
-)  # fmt: skip
-"""The effects that a kind of fault may name. ``sim.simulator.injector.EFFECTS`` implements them."""
 
 CONSULTED: Final = "consulted"
 """The effect of a fault that does nothing by itself: one of the optional mechanisms checks whether
@@ -53,7 +54,9 @@ TOOLS: Final = {
 }
 """The commands that inject faults, by their name in the table."""
 
-FAULTS_PATH = Path(__file__).parents[2] / "spec" / "faults.toml"
+FAULTS_PATH = fault_traits.FAULTS_PATH
+
+FUZZ_KEYS: Final = ("alias", "step", "simpler", "link")
 
 
 @dataclass(frozen=True)
@@ -61,12 +64,13 @@ class Kind:
     """One kind of fault.
 
     says: its description.
-    effect: one of ``EFFECT_NAMES``, or ``CONSULTED``.
+    effect: a key of ``sim.simulator.injector.EFFECTS``, or ``CONSULTED``.
     parameters: name -> default, or "required".
     severs: it makes its target unreachable.
     draw: the targets and ranges from which a seed draws it.
     tools: those of ``TOOLS`` that can inject it.
-    fuzz: its ``step`` in the description of a fuzzer's case, and its released ``alias`` there.
+    fuzz: its properties in the fuzzer, by ``FUZZ_KEYS``.
+    traits: its properties among those that the table's ``[trait]`` explains.
     """
 
     name: str
@@ -76,7 +80,8 @@ class Kind:
     severs: bool = False
     draw: Mapping[str, Any] = field(default_factory=dict)
     tools: Sequence[str] = ("run",)
-    fuzz: Mapping[str, str] = field(default_factory=dict)
+    fuzz: Mapping[str, Any] = field(default_factory=dict)
+    traits: Sequence[str] = ()
 
     @property
     def forms(self) -> dict[str, type]:
@@ -118,16 +123,23 @@ class Fault:
 @functools.lru_cache(maxsize=1)
 def table() -> dict[str, Kind]:
     """The fault kinds of all tools, by name."""
-    source, found = Source(FAULTS_PATH), {}
+    source = fault_traits.read_faults(FAULTS_PATH)
+    keys = [attribute.name for attribute in fields(Kind) if attribute.name != "name"]
+    found = {}
     for name, entry in source.data["fault"].items():
-        source.require_known(
-            ("fault", name), entry, [each.name for each in fields(Kind)][1:], "key"
-        )
+        source.require_known(("fault", name), entry, keys, "key")
         source.require_known(("fault", name, "tools"), entry["tools"], TOOLS, "tool")
+        source.require_known(("fault", name, "fuzz"), entry.get("fuzz", ()), FUZZ_KEYS, "key")
         found[name] = Kind(name, **{"effect": CONSULTED, "parameters": {}, **entry})
-        if found[name].effect not in (*EFFECT_NAMES, CONSULTED):
-            raise source.error(("fault", name, "effect"), f"unknown effect {entry['effect']!r}")
     return found
+
+
+def require_effects(implemented: Container[str]) -> None:
+    """Raise BadInput if the table names an effect that has no handler."""
+    source = fault_traits.read_faults(FAULTS_PATH)
+    for name, entry in source.data["fault"].items():
+        if "effect" in entry and entry["effect"] not in implemented:
+            raise source.error(("fault", name, "effect"), f"unknown effect {entry['effect']!r}")
 
 
 @functools.lru_cache(maxsize=1)
@@ -220,12 +232,12 @@ def _link(rng: random.Random, topology: Topology) -> tuple[str, str]:
 def _target(rng: random.Random, what: str, topology: Topology) -> str:
     prefill, decode = _link(rng, topology)
     choices = {
-        "server": ["B" + prefill[1:]],
+        "server": [NodeName.parse(prefill).bootstrap_server],
         "prefill_engine": [prefill],
         "decode_engine": [decode],
         "any_engine": [prefill, decode],
-        "prefill_rank": [rank for rank in topology.ranks if rank[0] == "P"],
-        "decode_rank": [rank for rank in topology.ranks if rank[0] == "D"],
+        "prefill_rank": [rank for rank in topology.ranks if NodeName.parse(rank).is_prefill],
+        "decode_rank": [rank for rank in topology.ranks if NodeName.parse(rank).is_decode],
         "any_rank": topology.ranks,
         "router": ["R"],
         "everyone": ["*"],

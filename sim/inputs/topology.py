@@ -13,6 +13,7 @@ from typing import Any, Final
 from kvpoll.sim.schedulers.cache_groups import CacheGroup
 from kvpoll.spec.adapters import adapter_named
 from kvpoll.spec.invariants import Bounds
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import covers
 from kvpoll.statemachine.mapping import Mapping, map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
@@ -189,7 +190,7 @@ class Topology:
     def processes(self) -> set[str]:
         """Every node name that events can have: router, bootstrap servers, engines and ranks."""
         servers = (f"B{number}" for number in range(self.prefill.count))
-        return {"R", *servers, *self.ranks, *(rank.partition("/")[0] for rank in self.ranks)}
+        return {"R", *servers, *self.ranks, *(NodeName.parse(rank).engine for rank in self.ranks)}
 
     def mapping(self, decode_tp: int) -> Mapping:
         """The prefill ranks that the decode rank with this TP index contacts."""

@@ -11,8 +11,8 @@ from kvpoll.spec.trace import Admitted, GivenUp, Resulted
 from kvpoll.spec.vocabulary import DECLINED, DRAINING
 from kvpoll.statemachine.mapping import map_ranks
 from kvpoll.statemachine.ranks.engine import EngineShape
-from kvpoll.statemachine.ranks.host import Host, Request, contacts, replica_names
-from kvpoll.statemachine.roles import Routed
+from kvpoll.statemachine.ranks.host import Request, contacts, replica_names
+from kvpoll.statemachine.roles import Machines, Routed
 
 ROOM_BITS = 63
 """The bits of a room that this router draws, as SGLang's does. A scenario may name any room up to
@@ -20,6 +20,25 @@ ROOM_BITS = 63
 """
 
 SIDES = ("prefill", "decode")
+
+
+class RouterHost(Protocol):
+    """What a router needs from the simulator, the explorer or a cluster of real processes."""
+
+    machines: Machines
+
+    @property
+    def now(self) -> float:
+        """The seconds since the start of the run."""
+
+    def after(self, delay_s: float, function: Callable[..., None], /, *arguments: Any) -> object:
+        """Call a function later."""
+
+    def emit(self, event: Admitted | GivenUp | Resulted, /) -> None:
+        """Trace an event."""
+
+    def mark(self, node: str, mark: str) -> None:
+        """Count a mark that a scenario may expect."""
 
 
 class Fleet(Protocol):
@@ -70,7 +89,7 @@ class Router:
 
     FORGETTABLE: ClassVar = {"causes", "succeeded", "ttft_s"}
 
-    def __init__(self, host: Host, fleet: Fleet) -> None:
+    def __init__(self, host: RouterHost, fleet: Fleet) -> None:
         self.host = host
         self.fleet = fleet
         self.active: dict[str, tuple[Request, Routed]] = {}

@@ -1,41 +1,41 @@
-"""Injects the faults of a schedule into a cluster. ``EFFECTS`` implements the effects that fault
-kinds name.
+"""Injects the faults of a schedule into a simulated or real cluster.
+
+``EFFECTS`` has the handler of each effect that ``spec/faults.toml`` names. A handler's signature
+says what it needs from the cluster (``fault_targets``).
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
-from kvpoll.sim.inputs.faults import CONSULTED, Fault
+from kvpoll.sim.inputs.faults import CONSULTED, Fault, require_effects
 from kvpoll.sim.schedulers.direct import DirectWorker
 from kvpoll.sim.schedulers.scheduler import Scheduler
+from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.sim.simulator.fault_targets import (
+    FaultCluster,
+    FaultRouter,
+    RoutedCluster,
+    SlowableCluster,
+)
 from kvpoll.spec.invariants.monitor import SCHEDULER_PAUSE
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import EVENTS, FaultBegan, FaultEnded, covers, engine_of
 from kvpoll.statemachine.decisions import follows_wall_clock
 from kvpoll.statemachine.ranks.host import Request
+from kvpoll.statemachine.ranks.timers import Timers
 
 if TYPE_CHECKING:
     from kvpoll.sim.simulator.cluster import Cluster
     from kvpoll.sim.simulator.transport import Transport, Write
 
-ABRUPT: Final = (
-    "process_down",
-    "pause",
-    "jump_clock",
-    "replace_process",
-    "drain",
-    "suspect_falsely",
-    "pause_activity",
-)
-"""Effects that a trigger starts only after the process has finished handling the
-triggering event.
-"""
+Cluster_co = TypeVar("Cluster_co", bound=FaultCluster, covariant=True)
 
-OF_ENGINES: Final = ("process_down", "replace_process", "drain")
-"""Effects on the whole engine of their target."""
+RECENT_ROOMS: Final = 64
+"""A reused room is drawn from this many of the latest ones."""
 
 DRAIN_CHECK_S: Final = 0.05
 """The interval at which a draining engine is checked for completion."""
@@ -48,10 +48,16 @@ def _traced_kind(fault: Fault) -> str:
     return SCHEDULER_PAUSE if fault.pauses_scheduler else fault.kind.name
 
 
-class Injector:
-    """Carries out a fault schedule on a cluster."""
+class Injector(Generic[Cluster_co]):
+    """Carries out a fault schedule on a cluster.
 
-    def __init__(self, cluster: Cluster, faults: list[Fault]) -> None:
+    active: each active fault and its suspended handler, by fault id.
+    acted: the ids of the faults that have had an effect.
+    deferred: the calls that wait for the end of a pause, by fault id.
+    healed: the phase with faults is over.
+    """
+
+    def __init__(self, cluster: Cluster_co, faults: list[Fault]) -> None:
         self.cluster = cluster
         self.world = cluster.world
         self.faults = faults
@@ -70,16 +76,21 @@ class Injector:
                 self._await(fault)
 
     def _await(self, fault: Fault) -> None:
-        trigger, pending = fault.trigger, [True]
+        """Begin a fault at the first event that matches its trigger."""
+        trigger = fault.trigger
+        is_pending = True
         assert trigger is not None
 
         def watch(event: Any) -> None:
-            if pending and event.fits(trigger):
-                pending.clear()
-                if fault.at_s or fault.kind.effect in ABRUPT:
-                    self.world.after(fault.at_s, self.begin, fault)
-                else:
-                    self.begin(fault)  # at once, so that the event's own consequences are affected
+            nonlocal is_pending
+            if not is_pending or not event.fits(trigger):
+                return
+            is_pending = False
+            if fault.at_s or "abrupt" in fault.kind.traits:
+                self.world.after(fault.at_s, self.begin, fault)
+            else:
+                # Begin at once, so that the event's own consequences are affected.
+                self.begin(fault)
 
         stream = self.world.stream
         stream.subscribe(EVENTS[trigger["event"]], watch)
@@ -89,21 +100,15 @@ class Injector:
         """Start a fault and schedule its end. Does nothing after ``heal``."""
         if self.healed:
             return
-        whole = (
-            engine_of(fault.target)
-            if fault.kind.effect in OF_ENGINES or fault.pauses_scheduler
-            else fault.target
-        )
-        severs = (whole,) if fault.kind.severs else ()
+        hits_engine = "whole_engine" in fault.kind.traits or fault.pauses_scheduler
+        affected = engine_of(fault.target) if hits_engine else fault.target
+        severs = (affected,) if fault.kind.severs else ()
         world = self.world
         world.emit(
             FaultBegan(world.now, fault.target, fault.id, _traced_kind(fault), severs, fault.peer)
         )
-        effect = (
-            iter([None])
-            if fault.kind.effect == CONSULTED
-            else EFFECTS[fault.kind.effect](self, fault)
-        )
+        handler = _consulted if fault.kind.effect == CONSULTED else EFFECTS[fault.kind.effect]
+        effect = handler(self, fault)
         next(effect)
         self.active[fault.id] = (fault, effect)
         world.after(fault.for_s, self.end, fault)
@@ -134,13 +139,6 @@ class Injector:
             self.fired(fault)
         self.deferred.setdefault(fault.id, []).append(call)
 
-    def struck(self, fault: Fault) -> list[Any]:
-        """The workers of the ranks that a fault targets."""
-        workers = [
-            worker for engine in self.cluster.engines() for worker in engine.workers.values()
-        ]
-        return [worker for worker in workers if covers(fault.target, worker.node)]
-
     @property
     def unfired(self) -> list[str]:
         """Ids of the faults that have done nothing."""
@@ -158,14 +156,27 @@ class Injector:
 # ------------------------------------------------------------------------------------------ effects
 # Each effect is a generator that yields once. The code after the yield runs when the fault ends.
 
-Effect = Callable[["Injector", Fault], Iterator[None]]
+Effect = Callable[[Injector[Any], Fault], Iterator[None]]
 
 
-def _process_down(injector: Injector, fault: Fault) -> Iterator[None]:
+def _targeted_workers(cluster: Cluster, fault: Fault) -> list[Worker]:
+    """Return the workers of the ranks that a fault targets."""
+    workers = [worker for engine in cluster.engines() for worker in engine.workers.values()]
+    return [worker for worker in workers if covers(fault.target, worker.node)]
+
+
+def _consulted(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
+    """No-op: an optional mechanism checks whether the fault is active."""
+    yield
+
+
+def _process_down(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
     """Kill a process tree. A prefill engine hosts its bootstrap server, so that dies too."""
-    cluster, name = injector.cluster, fault.target.partition("/")[0]
-    engine = None if name.startswith("B") else cluster.engine(name)
-    servers = [] if name.startswith("D") else [cluster.servers[int(name[1:])]]
+    cluster = injector.cluster
+    target = NodeName.parse(fault.target)
+    name = target.engine
+    engine = None if target.is_bootstrap else cluster.engine(name)
+    servers = [] if target.is_decode else [cluster.servers[target.engine_number]]
     for server in servers:
         server.stop()
         cluster.disturb(server.name)
@@ -176,67 +187,68 @@ def _process_down(injector: Injector, fault: Fault) -> Iterator[None]:
     if _is_held_down(injector, name):
         return
     for server in servers:
-        if not _is_held_down(injector, server.name) and (
-            engine is not None or cluster.prefill[int(name[1:])].up
-        ):
-            server.start(engine is not None or bool(fault.parameters["amnesia"]))
+        has_host = engine is not None or cluster.prefill[target.engine_number].up
+        if has_host and not _is_held_down(injector, server.name):
+            server.start(amnesia=engine is not None or bool(fault.parameters["amnesia"]))
             cluster.disturb(server.name)
     if engine is not None:
         engine.start()
         cluster.disturb(name)
 
 
-def _is_held_down(injector: Injector, name: str) -> bool:
+def _is_held_down(injector: Injector[FaultCluster], name: str) -> bool:
     """Whether another active fault keeps this process down. The last one to end restarts it."""
     return any(
-        other.target.partition("/")[0] == name and other.kind.effect == "process_down"
+        engine_of(other.target) == name and other.kind.effect == "process_down"
         for other, _ in injector.active.values()
     )
 
 
-def _pause(injector: Injector, fault: Fault) -> Iterator[None]:
-    """SIGSTOP, and later SIGCONT."""
+def _pause(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
+    """Pause a process, as SIGSTOP does, and resume it at the end."""
     resume = injector.cluster.pause(fault.target)
     injector.fired(fault)
     yield
     resume()
 
 
-def _pause_activity(injector: Injector, fault: Fault) -> Iterator[None]:
-    """The listener and the transfer thread defer their own work while the fault is active
-    (``Stage.defers``).
-    """
-    yield from _pause_schedulers(injector, fault) if fault.pauses_scheduler else [None]
+def _pause_activity(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
+    """Pause one activity of a process, and catch up on its work at the end."""
+    if fault.pauses_scheduler:
+        yield from _pause_schedulers(injector, fault)
+    else:
+        # The listener and the transfer thread defer their own work (``Stage.defers``).
+        yield
     for call in injector.deferred.pop(fault.id, ()):
         call()
 
 
-def _pause_schedulers(injector: Injector, fault: Fault) -> Iterator[None]:
+def _pause_schedulers(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
     """Pause all schedulers of an engine, since one that hangs blocks the others in their next
     collective.
     """
     engine = injector.cluster.engine(engine_of(fault.target))
     workers = engine.workers.values() if engine is not None and engine.up else ()
-    schedulers = [each for each in workers if isinstance(each, Scheduler)]
-    for each in schedulers:
-        each.pause()
+    schedulers = [worker for worker in workers if isinstance(worker, Scheduler)]
+    for worker in schedulers:
+        worker.pause()
     if schedulers:
         injector.fired(fault)
     yield
-    for each in schedulers:
-        each.resume()
+    for worker in schedulers:
+        worker.resume()
 
 
-def _server_slow(injector: Injector, fault: Fault) -> Iterator[None]:
-    server = injector.cluster.servers[int(fault.target[1:])]
+def _server_slow(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
+    server = injector.cluster.servers[NodeName.parse(fault.target).engine_number]
     server.slow_s += fault.parameters["slow_s"]
     injector.fired(fault)
     yield
     server.slow_s = max(0.0, server.slow_s - fault.parameters["slow_s"])
 
 
-def _server_errors(injector: Injector, fault: Fault) -> Iterator[None]:
-    server = injector.cluster.servers[int(fault.target[1:])]
+def _server_errors(injector: Injector[RoutedCluster], fault: Fault) -> Iterator[None]:
+    server = injector.cluster.servers[NodeName.parse(fault.target).engine_number]
     server.error_share = fault.parameters["share"]
     injector.fired(fault)
     yield
@@ -248,25 +260,30 @@ def _server_errors(injector: Injector, fault: Fault) -> Iterator[None]:
     server.error_share = others[-1] if others else 0.0  # an overlapping fault stays in effect
 
 
-def _sever(injector: Injector, fault: Fault) -> Iterator[None]:
-    network, pair = injector.world.network, (fault.target, fault.parameters["peer"])
-    network.severed.append(pair)
+def _sever(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
+    network, link = injector.world.network, (fault.target, fault.parameters["peer"])
+    network.severed.append(link)
     injector.cluster.disturb(fault.target)
     injector.fired(fault)
     yield
-    network.restore(*pair)
+    network.restore(*link)
     injector.cluster.disturb(fault.target)
 
 
-def _refuse_connections(injector: Injector, fault: Fault) -> Iterator[None]:
-    refusing, pair = injector.world.network.refusing, (fault.target, fault.parameters["peer"])
-    refusing.append(pair)
-    for _ in _sever(injector, fault):
-        yield
-        refusing.remove(pair)
+def _refuse_connections(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
+    refusing, link = (
+        injector.cluster.world.network.refusing,
+        (fault.target, fault.parameters["peer"]),
+    )
+    refusing.append(link)
+    severing = _sever(injector, fault)
+    next(severing)
+    yield
+    refusing.remove(link)
+    next(severing, None)
 
 
-def _lose_messages(injector: Injector, fault: Fault) -> Iterator[None]:
+def _lose_messages(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
     lost: list[str] = []
 
     def strikes(node: str, message: str) -> bool:
@@ -277,48 +294,64 @@ def _lose_messages(injector: Injector, fault: Fault) -> Iterator[None]:
             return True
         return False
 
-    injector.world.network.losing.append(strikes)
+    injector.cluster.world.network.losing.append(strikes)
     yield
-    injector.world.network.losing.remove(strikes)
+    injector.cluster.world.network.losing.remove(strikes)
 
 
-def _listed(places: Callable[[Injector], Iterable[list[Any]]], *names: str) -> Effect:
-    """An effect that adds (target, *parameters) to the lists from ``places`` while the fault is
-    active.
-    """
-
-    def effect(injector: Injector, fault: Fault) -> Iterator[None]:
-        entry = (fault.target, *(fault.parameters.get(name, False) for name in names))
-        lists = list(places(injector))
-        for entries in lists:
-            entries.append(entry)
-        injector.fired(fault)
-        yield
-        for entries in lists:
-            entries.remove(entry)
-
-    return effect
+def _delay_messages(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
+    delay = (fault.target, fault.parameters["delay_s"], fault.parameters.get("random", False))
+    injector.world.network.delays.append(delay)
+    injector.fired(fault)
+    yield
+    injector.world.network.delays.remove(delay)
 
 
-def _slow_link(injector: Injector, fault: Fault) -> Iterator[None]:
+def _duplicate_messages(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
+    duplication = (fault.target, fault.parameters["share"])
+    injector.world.network.duplicating.append(duplication)
+    injector.fired(fault)
+    yield
+    injector.world.network.duplicating.remove(duplication)
+
+
+def _slow_rank(injector: Injector[SlowableCluster], fault: Fault) -> Iterator[None]:
+    slowdown = (fault.target, fault.parameters["factor"])
+    for engine in injector.cluster.engines():
+        engine.slowdowns.append(slowdown)
+    injector.fired(fault)
+    yield
+    for engine in injector.cluster.engines():
+        engine.slowdowns.remove(slowdown)
+
+
+def _slow_link(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
     """Slow down writes until the fault ends."""
     transport = injector.cluster.transport
-    yield from _listed(lambda injector: [transport.slow], "factor")(injector, fault)
+    slowdown = (fault.target, fault.parameters["factor"])
+    transport.slow.append(slowdown)
+    injector.fired(fault)
+    yield
+    transport.slow.remove(slowdown)
     transport.hurry()
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Strike:
     """A write fault, which the transport applies to a ``share`` of the writes of ``target``."""
 
-    injector: Injector
+    injector: Injector[FaultCluster]
     fault: Fault
     target: str
     share: float
 
+    def fired(self) -> None:
+        """Record that the fault has hit a write."""
+        self.injector.fired(self.fault)
+
     def strike(self, transport: Transport, write: Write, duration_s: float) -> None:
         """Make a write that would take ``duration_s`` finish late, or land in part and fail."""
-        self.injector.fired(self.fault)
+        self.fired()
         late_s = self.fault.parameters["late_s"]
         end = transport.finish if late_s else functools.partial(self._fail, transport)
         transport.end_struck(write, duration_s + late_s, end)
@@ -331,24 +364,24 @@ class _Strike:
             world.after(parameters["settle_s"] * 0.5, transport.land, write, placed)
 
 
-def _strike_writes(injector: Injector, fault: Fault) -> Iterator[None]:
+def _strike_writes(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
     strike = _Strike(injector, fault, fault.target, fault.parameters["share"])
     injector.cluster.transport.faults.append(strike)
     yield
     injector.cluster.transport.faults.remove(strike)
 
 
-def _fail_allocations(injector: Injector, fault: Fault) -> Iterator[None]:
+def _fail_allocations(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
     fail = functools.partial(injector.fired, fault)
-    for worker in injector.struck(fault):
+    for worker in _targeted_workers(injector.cluster, fault):
         worker.kv.fail_next += [fail] * int(fault.parameters["count"])
     yield
-    for worker in injector.struck(fault):
-        worker.kv.fail_next = [each for each in worker.kv.fail_next if each is not fail]
+    for worker in _targeted_workers(injector.cluster, fault):
+        worker.kv.fail_next = [failure for failure in worker.kv.fail_next if failure is not fail]
 
 
 def _each_dispatch(
-    injector: Injector, fault: Fault, give_up: Callable[[Request], None]
+    injector: Injector[FaultCluster], fault: Fault, give_up: Callable[[Request], None]
 ) -> Iterator[None]:
     """Call ``give_up`` for a share of the requests, some time after their dispatch."""
     parameters, rng = fault.parameters, injector.rng
@@ -364,7 +397,7 @@ def _each_dispatch(
     hooks.remove(hook)
 
 
-def _abort_requests(injector: Injector, fault: Fault) -> Iterator[None]:
+def _abort_requests(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
     router, side = injector.cluster.router, fault.parameters["side"]
 
     def give_up(request: Request) -> None:
@@ -379,7 +412,7 @@ def _abort_requests(injector: Injector, fault: Fault) -> Iterator[None]:
     return _each_dispatch(injector, fault, give_up)
 
 
-def _reject_legs(injector: Injector, fault: Fault) -> Iterator[None]:
+def _reject_legs(injector: Injector[RoutedCluster], fault: Fault) -> Iterator[None]:
     router, world = injector.cluster.router, injector.world
 
     def hook(request: Request) -> None:
@@ -399,16 +432,16 @@ def _reject_legs(injector: Injector, fault: Fault) -> Iterator[None]:
     router.before_dispatch.remove(hook)
 
 
-def _stage_abort(injector: Injector, fault: Fault) -> Iterator[None]:
+def _stage_abort(injector: Injector[RoutedCluster], fault: Fault) -> Iterator[None]:
     """One pipeline stage fails a request by itself, as a worker error or a rank-local
     check does.
     """
 
     def give_up(request: Request) -> None:
         engine = injector.cluster.prefill[request.prefill]
-        if not engine.up or (
-            fault.target.startswith("P") and engine_of(fault.target) != engine.name
-        ):
+        target = NodeName.parse(fault.target)
+        targets_other_engine = target.is_prefill and target.engine != engine.name
+        if not engine.up or targets_other_engine:
             return
         for node in engine.groups[request.prefill_dp, int(fault.parameters["stage"])]:
             if engine.workers[node].give_up(request, "stage_abort"):
@@ -417,31 +450,35 @@ def _stage_abort(injector: Injector, fault: Fault) -> Iterator[None]:
     return _each_dispatch(injector, fault, give_up)
 
 
-def _instead(
-    router: Any, name: str, answer: Callable[..., int | None], usual: Callable[..., int | None]
+def _override_choice(
+    router: FaultRouter,
+    name: str,
+    answer: Callable[..., int | None],
+    usual: Callable[..., int | None],
 ) -> Iterator[None]:
     """Override a choice of the router with ``answer``. If that returns None, an earlier fault or
     ``usual`` decides.
 
     Overlapping overrides may end in any order: one that has ended passes every call on.
     """
-    before, acting = getattr(router, name), [True]
+    before = getattr(router, name)
+    is_active = True
 
     def asked(*arguments: Any) -> int | None:
-        found = answer(*arguments) if acting else None
+        found = answer(*arguments) if is_active else None
         return found if found is not None else (before or usual)(*arguments)
 
     setattr(router, name, asked)
     yield
-    acting.clear()
+    is_active = False
     if getattr(router, name) is asked:
         setattr(router, name, before)
 
 
-def _override_dp(injector: Injector, fault: Fault) -> Iterator[None]:
+def _override_dp(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
     router, dp = injector.cluster.router, injector.cluster.topology.prefill.sizes.dp
 
-    def astray(request: Request) -> int | None:
+    def misroute(request: Request) -> int | None:
         if injector.rng.random() >= fault.parameters["share"]:
             return None
         chosen = (request.prefill_dp + int(fault.parameters["shift"])) % dp
@@ -449,37 +486,38 @@ def _override_dp(injector: Injector, fault: Fault) -> Iterator[None]:
             injector.fired(fault)
         return chosen
 
-    return _instead(router, "override", astray, lambda request: request.prefill_dp)
+    return _override_choice(router, "override", misroute, lambda request: request.prefill_dp)
 
 
-def _reuse_rooms(injector: Injector, fault: Fault) -> Iterator[None]:
+def _reuse_rooms(injector: Injector[FaultCluster], fault: Fault) -> Iterator[None]:
     rooms: list[int] = []
 
     def used() -> int | None:
         if not rooms or injector.rng.random() >= fault.parameters["share"]:
             return None
         injector.fired(fault)
-        return injector.rng.choice(rooms[-64:])
+        return injector.rng.choice(rooms[-RECENT_ROOMS:])
 
     def hook(request: Request) -> None:
         rooms.append(request.pair[0])
 
     hooks = injector.cluster.router.before_dispatch
     hooks.append(hook)
-    yield from _instead(injector.cluster.router, "reuse_room", used, lambda: None)
+    yield from _override_choice(injector.cluster.router, "reuse_room", used, lambda: None)
     hooks.remove(hook)
 
 
-def _jump_clock(injector: Injector, fault: Fault) -> Iterator[None]:
+def _jump_clock(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
     """Move the wall clock. The decision ``deadline_clock`` determines whether timers follow it."""
     injector.fired(fault)
-    if follows_wall_clock(injector.world.profile):
-        for worker in injector.struck(fault):
+    if follows_wall_clock(injector.cluster.world.profile):
+        for worker in _targeted_workers(injector.cluster, fault):
+            assert isinstance(worker.rank.timers, Timers)
             worker.rank.timers.jump(fault.parameters["offset_s"])
     yield
 
 
-def _suspect_falsely(injector: Injector, fault: Fault) -> Iterator[None]:
+def _suspect_falsely(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
     """Every rank of the other side loses the heartbeats of a live engine, while its messages and
     writes go on.
     """
@@ -490,32 +528,29 @@ def _suspect_falsely(injector: Injector, fault: Fault) -> Iterator[None]:
     yield
 
 
-def _replace_process(injector: Injector, fault: Fault) -> Iterator[None]:
+def _replace_process(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
     """Pause a prefill engine and start its successor. At the end the old process finishes its
     writes and exits.
     """
     cluster = injector.cluster
-    engine = cluster.prefill[int(engine_of(fault.target)[1:])]
-    is_struck = engine.up and engine.name not in injector.world.survivors
+    engine = cluster.prefill[NodeName.parse(fault.target).engine_number]
+    is_struck = engine.up and engine.name not in cluster.world.survivors
     if is_struck:
         cluster.replace(engine)
         injector.fired(fault)
     yield
     if is_struck:
-        for write in [
-            each
-            for each in cluster.transport.orphans.values()
-            if covers(engine.name, each.source.node)
-        ]:
-            cluster.transport.resume(write)
+        for write in list(cluster.transport.orphans.values()):
+            if covers(engine.name, write.source.node):
+                cluster.transport.resume(write)
         cluster.bury(engine.name)
 
 
-def _drain(injector: Injector, fault: Fault) -> Iterator[None]:
+def _drain(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
     """Drain an engine. It exits when it is done and its messages have arrived, and starts again at
     the end.
     """
-    cluster, world = injector.cluster, injector.world
+    cluster, world = injector.cluster, injector.cluster.world
     engine = cluster.engine(engine_of(fault.target))
     assert engine is not None
     epoch = engine.epoch
@@ -539,17 +574,21 @@ def _drain(injector: Injector, fault: Fault) -> Iterator[None]:
         cluster.restart(engine)
 
 
-def _call_early(injector: Injector, fault: Fault) -> Iterator[None]:
+def _call_early(injector: Injector[Cluster], fault: Fault) -> Iterator[None]:
     """A direct engine aborts, releases or declines a request at a moment when that is legal but not
     due.
     """
 
     def call(request: Request) -> None:
-        workers = [each for each in injector.struck(fault) if isinstance(each, DirectWorker)]
+        workers = [
+            candidate
+            for candidate in _targeted_workers(injector.cluster, fault)
+            if isinstance(candidate, DirectWorker)
+        ]
         calls = [
-            (each, name)
-            for each in workers
-            for name in each.legal_calls()
+            (candidate, name)
+            for candidate in workers
+            for name in candidate.legal_calls()
             if name.endswith(f" {request.rid}")
         ]
         if calls:
@@ -566,17 +605,13 @@ EFFECTS: Final[dict[str, Effect]] = {
     "pause_activity": _pause_activity,
     "server_slow": _server_slow,
     "server_errors": _server_errors,
-    "delay_messages": _listed(
-        lambda injector: [injector.world.network.delays], "delay_s", "random"
-    ),
-    "duplicate_messages": _listed(lambda injector: [injector.world.network.duplicating], "share"),
+    "delay_messages": _delay_messages,
+    "duplicate_messages": _duplicate_messages,
     "sever": _sever,
     "refuse_connections": _refuse_connections,
     "lose_messages": _lose_messages,
     "strike_writes": _strike_writes,
-    "slow_rank": _listed(
-        lambda injector: [engine.slowdowns for engine in injector.cluster.engines()], "factor"
-    ),
+    "slow_rank": _slow_rank,
     "slow_link": _slow_link,
     "fail_allocations": _fail_allocations,
     "abort_requests": _abort_requests,
@@ -590,3 +625,6 @@ EFFECTS: Final[dict[str, Effect]] = {
     "drain": _drain,
     "call_early": _call_early,
 }
+
+
+require_effects(EFFECTS)

@@ -21,6 +21,7 @@ from kvpoll.sim.inputs.scenario import Scenario, Timing
 from kvpoll.sim.inputs.workload import Arrival, Turn
 from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.collector import collecting_rarely
+from kvpoll.sim.simulator.fault_targets import FaultCluster
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.mechanisms.cluster import DetailedCluster
 from kvpoll.sim.simulator.mechanisms.stage import MESSAGE_FIELD
@@ -208,7 +209,11 @@ class Run:
         )
 
     def _play_to_end(
-        self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]
+        self,
+        world: World,
+        cluster: Cluster,
+        injector: Injector[FaultCluster],
+        arrivals: list[Arrival],
     ) -> bool:
         """Execute the run. Returns whether Ctrl-C ended it."""
         try:
@@ -225,7 +230,7 @@ class Run:
             raise
         return False
 
-    def _blame_altered_field(self, error: Exception, injector: Injector) -> None:
+    def _blame_altered_field(self, error: Exception, injector: Injector[FaultCluster]) -> None:
         """Raises BadInput if a fault has put a value into a message that the simulator has no
         meaning for.
         """
@@ -240,7 +245,7 @@ class Run:
                     ("fault", index), f"{problem} ({error!r}); choose another"
                 ) from error
 
-    def _cluster(self, world: World, chains: Chains) -> tuple[Cluster, Injector]:
+    def _cluster(self, world: World, chains: Chains) -> tuple[Cluster, Injector[FaultCluster]]:
         """The plain cluster, unless the run uses optional mechanisms. Raises BadInput if it cannot
         have them.
         """
@@ -289,7 +294,11 @@ class Run:
         }
 
     def _play(
-        self, world: World, cluster: Cluster, injector: Injector, arrivals: list[Arrival]
+        self,
+        world: World,
+        cluster: Cluster,
+        injector: Injector[FaultCluster],
+        arrivals: list[Arrival],
     ) -> None:
         timing = self.scenario.timing
         injector.schedule()
@@ -359,7 +368,7 @@ class Run:
 def settle(
     world: World,
     cluster: Cluster,
-    injector: Injector,
+    injector: Injector[FaultCluster],
     timing: Timing,
     advance: Callable[[float], None],
 ) -> None:

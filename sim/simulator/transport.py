@@ -17,8 +17,9 @@ brings bytes of no request.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import NamedTuple, Protocol
 
+from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.schedulers.reader import Answer, Read, Reader, offer_name
 from kvpoll.sim.schedulers.simulated import GENERATION_S, is_fenced, is_refused
 from kvpoll.sim.schedulers.worker import Worker
@@ -52,6 +53,20 @@ class Write(NamedTuple):
         return Read(self.destination.incarnation, self.destination.generation, self.serial)
 
 
+class WriteFault(Protocol):
+    """An active fault that hits ``share`` of the writes of ``target``."""
+
+    fault: Fault
+    target: str
+    share: float
+
+    def fired(self) -> None:
+        """Record that the fault has hit a write."""
+
+    def strike(self, transport: Transport, write: Write, duration_s: float) -> None:
+        """Decide how a simulated write ends that would otherwise take ``duration_s``."""
+
+
 class _Offer:
     """An offer in flight. The step of its arrival is named after ``node`` in an order."""
 
@@ -77,12 +92,12 @@ class Transport:
         self._failed: dict[int, Write] = {}
         self._offers: set[int] = set()  # that have not arrived
         self.slow: list[tuple[str, float]] = []
-        self.faults: list[Any] = []
+        self.faults: list[WriteFault] = []
         self.refused: set[tuple[str, Incarnation]] = set()
         self._busy: dict[str, float] = {}
         self._flying: dict[int, tuple[Write, float]] = {}
         # with the end that it would have had, and the fault
-        self._struck: dict[int, tuple[Write, float, Any]] = {}
+        self._struck: dict[int, tuple[Write, float, WriteFault]] = {}
         self._serial = 0
         self._draw = world.random("writes")
         topology = world.topology
@@ -129,7 +144,7 @@ class Transport:
         else:
             self._strike(write, fault)
 
-    def _strike(self, write: Write, fault: Any) -> None:
+    def _strike(self, write: Write, fault: WriteFault) -> None:
         """Let a fault decide how a write ends, given its duration at the current speed of the
         links.
         """
@@ -143,7 +158,9 @@ class Transport:
         """
         self.world.after(delay_s, self._end_struck, self._struck[write.serial], end)
 
-    def _end_struck(self, struck: tuple[Write, float, Any], end: Callable[[Write], None]) -> None:
+    def _end_struck(
+        self, struck: tuple[Write, float, WriteFault], end: Callable[[Write], None]
+    ) -> None:
         write = struck[0]
         if self._struck.get(write.serial) is struck:
             del self._struck[write.serial]
@@ -182,7 +199,7 @@ class Transport:
                 factor *= slowdown
         return topology.latency_s + factor * size / topology.link_bytes_per_s
 
-    def _fault_for(self, node: str) -> Any:
+    def _fault_for(self, node: str) -> WriteFault | None:
         for fault in self.faults:
             if covers(fault.target, node) and self._draw.random() < fault.share:
                 return fault

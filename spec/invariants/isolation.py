@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.invariants.monitor import (
     DRAIN,
     Cut,
@@ -18,17 +19,7 @@ from kvpoll.spec.invariants.monitor import (
 )
 from kvpoll.spec.trace import Pair, covers, engine_of
 
-OF_REQUESTS: Final = frozenset(
-    {
-        "abort_storm",
-        "client_abort",
-        "decode_abort",
-        "engine_call",
-        "prefill_abort",
-        "prefill_rejection",
-        "room_reuse",
-    }
-)
+OF_REQUESTS: Final = frozenset(kinds_with("per_request"))
 """Kinds of faults that act on single requests, which the trace names. They excuse no
 other request.
 """

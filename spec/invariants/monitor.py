@@ -14,6 +14,7 @@ from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 
+from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.invariants.coverage import Tally
 from kvpoll.spec.source import nearest
 from kvpoll.spec.trace import (
@@ -47,7 +48,7 @@ REJECTION: Final = "RejectRequest"
 
 PAUSE: Final = "pause"
 SCHEDULER_PAUSE: Final = "scheduler_pause"
-PAUSES: Final = (PAUSE, "rank_pause", SCHEDULER_PAUSE, "activity_pause")
+PAUSES: Final = kinds_with("pauses")
 """Kinds of the faults that pause the processes of a node (SIGSTOP), or one of their activities, for
 a while.
 """

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from typing import Any, Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.invariants.monitor import (
     HELD_BACK,
     LIVE_POLLS,
@@ -22,7 +23,7 @@ from kvpoll.spec.invariants.monitor import (
 )
 from kvpoll.spec.trace import Pair, engine_of
 
-SLOWING: Final = ("slow_rank", "message_delay", "message_reorder")
+SLOWING: Final = kinds_with("slows")
 """Kinds of faults under which their target may take any time."""
 
 

@@ -17,6 +17,7 @@ from kvpoll.spec.trace import Pair, Waited, covers
 if TYPE_CHECKING:
     from kvpoll.sim.hooks.chain import Chains
     from kvpoll.sim.inputs.faults import Fault
+    from kvpoll.sim.simulator.fault_targets import FaultCluster
     from kvpoll.sim.simulator.injector import Injector
 
 MESSAGE_FIELD: Final = "message_field"
@@ -30,7 +31,7 @@ class Stage:
     """
 
     chains: Chains
-    injector: Injector
+    injector: Injector[FaultCluster]
 
     def __init__(self, world: World, model: Model) -> None:
         self.world = world

@@ -13,10 +13,11 @@ from prometheus_client import start_http_server
 from prometheus_client.core import CollectorRegistry, CounterMetricFamily, GaugeMetricFamily
 from prometheus_client.registry import Collector
 
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.cluster.launcher import Launcher
 
-SIDES: Final = {"P": "prefill", "D": "decode"}
+SIDES: Final = ("prefill", "decode")
 
 
 class ClusterMetrics(Collector):
@@ -60,7 +61,9 @@ class ClusterMetrics(Collector):
 
         for node, member in launcher.members.items():
             add("kvpoll_process_up", float(member.pid is not None and member.has_begun), node=node)
-            stats, rank = member.stats, {"node": node, "side": SIDES.get(node[0], "")}
+            stats = member.stats
+            role = NodeName.parse(node).role or ""
+            rank = {"node": node, "side": role if role in SIDES else ""}
             if "polls" not in stats or member.pid is None:
                 continue
             for queue, requests in stats["queues"].items():
@@ -72,7 +75,7 @@ class ClusterMetrics(Collector):
                 ("quarantined", stats["quarantined"]),
             ):
                 add(f"kvpoll_kv_pages_{name}", pages, **rank)
-            if node[0] == "P":
+            if role == "prefill":
                 add("kvpoll_kv_bytes_sent", stats["bytes"], CounterMetricFamily, **rank)
                 add(
                     "sglang:kv_transfer_speed_gb_s", self._speed(node, stats["bytes"]) / 1e9, **rank

@@ -18,6 +18,7 @@ from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.faults import Fault, table
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.topology import Topology
+from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.protocol import REFERENCE, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.staging.incident import MOMENT, SIDES, Incident, Inside, Result
@@ -36,9 +37,7 @@ PACKAGES: Final = {
 ENGINES: Final = {"vllm": "VLLMPair", "sglang": "SGLangPair"}
 
 
-STAGEABLE: Final = frozenset(
-    {"process_down", "pause", "abort_requests", "reuse_rooms", "override_dp", "slow_rank"}
-)
+STAGEABLE: Final = frozenset(table()[name].effect for name in kinds_with("from_outside"))
 """The fault effects that can be injected from outside the servers."""
 
 

@@ -33,6 +33,7 @@ from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.sim.inputs.faults import Fault
 from kvpoll.sim.inputs.scenario import Scenario
 from kvpoll.sim.inputs.workload import Arrival, Turn
+from kvpoll.sim.simulator.fault_targets import SlowableCluster
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.spec.trace import FaultBegan, FaultEnded, Reserved, Stream, decode, encode
 from kvpoll.spec.vocabulary import NOBODY
@@ -175,7 +176,7 @@ class Inside:
 
 
 class Clients:
-    """The HTTP clients, with the interface that a fault injector expects of a router."""
+    """The HTTP clients, which are the injector's ``FaultRouter``."""
 
     def __init__(self, pair: Pair, name: Callable[[str], str]) -> None:
         self.pair, self._name = pair, name
@@ -199,9 +200,7 @@ class Clients:
 
 
 class Incident:
-    """One run of a scenario. To a fault injector it looks like the simulator's ``Cluster`` and its
-    world.
-    """
+    """One run of a scenario. It is the injector's ``SlowableCluster`` and its ``FaultWorld``."""
 
     def __init__(
         self,
@@ -217,7 +216,7 @@ class Incident:
         self.router = Clients(pair, self._rid)
         self.prefill, self.decode = [Engine(self, "P0")], [Engine(self, "D0")]
         self.servers = [Remote(pair.folder)]
-        self.injector = Injector(self, list(faults))  # type: ignore[arg-type]
+        self.injector: Injector[SlowableCluster] = Injector(self, list(faults))
         self._awaited = [fault.trigger for fault in faults if fault.trigger not in (None, MOMENT)]
         self._waits = any(fault.trigger == MOMENT for fault in faults)
         self._began_s = 0.0
@@ -323,8 +322,9 @@ class Incident:
             self.servers[0].stop()
             fresh.add("P0")
         for engine in map(self.engine, fresh):
-            engine.crash()  # type: ignore[union-attr]
-            engine.start()  # type: ignore[union-attr]
+            assert engine is not None
+            engine.crash()
+            engine.start()
         if is_unlisted:  # prefill is ready only once it has registered
             await asyncio.to_thread(self.pair.prefill.wait_live)
             await asyncio.to_thread(self.pair.decode.wait_ready)
@@ -377,8 +377,9 @@ class Incident:
         result.held = await self._look()
         self.injector.heal()
         result.ended = [engine.name for engine in self.engines() if engine.server.has_ended()]
-        for name in result.ended:
-            self.engine(name).start()  # type: ignore[union-attr]
+        for engine in self.engines():
+            if engine.name in result.ended:
+                engine.start()
         await asyncio.to_thread(self.pair.wait_ready)
         for number in range(len(arrivals), len(arrivals) + self.scenario.timing.probes):
             result.probes.append(await self._ask(f"probe{number - len(arrivals)}", number, *PROBE))

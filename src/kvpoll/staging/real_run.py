@@ -23,6 +23,7 @@ from kvpoll.sim.campaigns.plan import Prepared
 from kvpoll.sim.inputs.faults import Fault, table
 from kvpoll.sim.inputs.scenario import Timing
 from kvpoll.sim.inputs.workload import Arrival, Turn
+from kvpoll.sim.simulator.fault_targets import RoutedCluster
 from kvpoll.sim.simulator.injector import Injector
 from kvpoll.sim.simulator.run import (
     PROBE,
@@ -84,7 +85,7 @@ class Stage:
         look: Callable[[], None] = lambda: None,
     ) -> None:
         self.launcher, self.timing, self.look = launcher, timing, look
-        self.injector = Injector(launcher, list(faults))  # type: ignore[arg-type]
+        self.injector: Injector[RoutedCluster] = Injector(launcher, list(faults))
         self.phase = "starting"
         self.ended_s = 0.0
         self.is_ending = False

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from kvpoll.runtime.pools.layout import Layout
 from kvpoll.sim.schedulers.cache_groups import CacheGroup, rank_cache
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol, load
 from kvpoll.statemachine.ranks.engine import EngineShape
 from kvpoll.statemachine.ranks.host import rank_name
@@ -127,4 +128,4 @@ class RankConfig(ProcessConfig):
 
 def place(node: str) -> str:
     """A rank's position in its replica: "pp0/tp1" for ``P0/dp1/pp0/tp1``, "" for ``P0``."""
-    return "/".join(part for part in node.split("/")[1:] if not part.startswith("dp"))
+    return NodeName.parse(node).position_in_replica

@@ -7,9 +7,9 @@ their callbacks.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from functools import partial
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 from kvpoll.runtime.api.transfer import KVPoll, Transfer, TransferError
 from kvpoll.runtime.hosting.loop import Loop
@@ -20,6 +20,28 @@ from kvpoll.statemachine.agreement import Report
 from kvpoll.statemachine.decisions import waits_for_http
 from kvpoll.statemachine.ranks.client import Client, Entry
 from kvpoll.statemachine.ranks.host import Request
+
+
+class RouteLookups(Protocol):
+    """What a scheduler uses of a rank's ``finder``."""
+
+    def blocks(self, resume: Callable[[], None]) -> bool:
+        """Return whether the scheduler must wait for an HTTP call. If so, call ``resume`` later."""
+
+
+class AuxRows(Protocol):
+    """What a scheduler uses of a rank's ``aux``."""
+
+    @property
+    def free(self) -> Sized:
+        """The free aux rows."""
+
+
+class OverdueTimers(Protocol):
+    """What a scheduler uses of a rank's ``timers``."""
+
+    def overdue(self) -> int:
+        """Count the timers that should have fired by now."""
 
 
 class EndpointRank:
@@ -36,7 +58,10 @@ class EndpointRank:
         self.epoch = endpoint.epoch
         self.transfers: dict[Pair, Any] = {}
         self.entries: dict[Pair, Entry] = {}
-        self.finder = self.aux = self.timers = self
+        # The real parts belong to the endpoint's thread, so this object answers for them.
+        self.finder: RouteLookups = self
+        self.aux: AuxRows = self
+        self.timers: OverdueTimers = self
         self.is_able = self.has_stopped = False
         self.tables: dict[str, int] = {}
         self.late_timers = 0

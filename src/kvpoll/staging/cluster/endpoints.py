@@ -17,6 +17,7 @@ from kvpoll.runtime.api.settings import Settings
 from kvpoll.runtime.api.transfer import Transfer
 from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.spec import protocol as spec
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import Assigned, Pair
 from kvpoll.spec.vocabulary import Incarnation
@@ -156,7 +157,7 @@ def open_endpoint(
     """The endpoint of one rank: at the address of its former instance, or elsewhere if that was
     taken.
     """
-    plan, is_prefill = config.plan, config.engine[0] == "P"
+    plan, is_prefill = config.plan, NodeName.parse(config.engine).is_prefill
     shape = plan.prefill if is_prefill else plan.decode
     kind: type[StagedPrefill | StagedDecode] = StagedPrefill if is_prefill else StagedDecode
     settings = Settings(

@@ -1,8 +1,8 @@
 """Starts a cluster of real processes, routes requests to it, kills and restarts parts of it, and
 shuts it down.
 
-The launcher is the cluster's router (node ``R``). To a fault injector it looks like the simulator's
-``Cluster``, except that ``engine(name).crash()`` sends SIGKILL. A rank that dies by itself takes
+The launcher is the cluster's router (node ``R``). It is also the fault injector's
+``RoutedCluster``, where ``engine(name).crash()`` sends SIGKILL. A rank that dies by itself takes
 its engine with it, as in SGLang, and is recorded in ``unexpected``.
 """
 
@@ -23,6 +23,7 @@ from kvpoll.runtime.hosting.loop import Loop
 from kvpoll.runtime.observability.trace_file import TraceFile
 from kvpoll.runtime.system.own_host import own_secret
 from kvpoll.sim.schedulers.router import Router
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import (
@@ -199,7 +200,10 @@ class Engine:
             return
         self.up = True
         launcher = self.launcher
-        servers = {f"P{server.name[1:]}": f"127.0.0.1:{server.port}" for server in launcher.servers}
+        servers = {
+            NodeName.parse(server.name).served_engine: f"127.0.0.1:{server.port}"
+            for server in launcher.servers
+        }
         configs = tuple(
             rank.born(
                 RankConfig, engine=self.name, **rank.place, servers=servers, plan=launcher.plan
@@ -268,7 +272,7 @@ class Launcher:
         self.members: dict[str, Member] = {server.node: server for server in self.servers}
         for engine in self.engines():
             self.members |= engine.ranks
-        self.router = Router(self, Fleet(self))  # type: ignore[arg-type]
+        self.router = Router(self, Fleet(self))
         self.network = self.transport = Faults()
         for happened in (FaultBegan, FaultEnded):
             self.stream.subscribe(happened, lambda event: self.loop.soon(self.tell_faults))
@@ -305,7 +309,7 @@ class Launcher:
 
     def server_of(self, engine: str) -> Server:
         """The bootstrap server of a prefill engine."""
-        return self.servers[int(engine[1:])]
+        return self.servers[NodeName.parse(engine).engine_number]
 
     def disturb(self, target: str) -> None:
         """No-op: real failure detectors notice a fault by themselves."""

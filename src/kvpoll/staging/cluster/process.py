@@ -34,6 +34,7 @@ from kvpoll.sim.schedulers.lockstep import Group
 from kvpoll.sim.schedulers.prefill import PrefillScheduler
 from kvpoll.sim.schedulers.scheduler import Scheduler
 from kvpoll.sim.schedulers.worker import Worker
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput
 from kvpoll.spec.trace import WITH_ASSIGNED, Pair
@@ -275,7 +276,11 @@ class Member:
     ) -> None:
         self.config, self.loop = config, loop
         self.name, self.epoch = config.engine, config.epoch
-        plan, lengths, is_prefill = config.plan, config.plan.lengths, config.engine[0] == "P"
+        plan, lengths, is_prefill = (
+            config.plan,
+            config.plan.lengths,
+            NodeName.parse(config.engine).is_prefill,
+        )
         self.shape = plan.prefill if is_prefill else plan.decode
         self.dp_attention, self.follows_room = lengths.dp_attention, lengths.follows_room
         self.prefill_first, self.counts_attempts = lengths.prefill_first, lengths.counts_attempts

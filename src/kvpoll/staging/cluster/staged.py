@@ -27,6 +27,7 @@ from kvpoll.statemachine.ranks.host import Request, engine_of
 if TYPE_CHECKING:
     from kvpoll.runtime.control.plane import ControlPlane
     from kvpoll.runtime.hosting.host import Host
+    from kvpoll.sim.simulator.transport import WriteFault
 
 ORDERS_S: Final = 5.0
 """The longest wait for the launcher at an event that triggers a fault."""
@@ -53,16 +54,14 @@ def request_in(content: Any) -> Request:
 
 
 class Faults:
-    """The active message and write faults, in the lists that an injector expects of the simulator's
-    network and transport.
-    """
+    """The active faults, as the injector's ``FaultNetwork`` and ``FaultTransport``."""
 
     def __init__(self) -> None:
         self.severed: list[tuple[str, str]] = []
         self.delays: list[tuple[str, float, bool]] = []
         self.duplicating: list[tuple[str, float]] = []
         self.slow: list[tuple[str, float]] = []
-        self.faults: list[Any] = []
+        self.faults: list[WriteFault] = []
         self._is_known = False
 
     def restore(self, left: str, right: str) -> None:
@@ -76,7 +75,7 @@ class Faults:
         """Record that this fault has hit a write."""
         for strike in self.faults:
             if strike.fault.id == fault:
-                strike.injector.fired(strike.fault)
+                strike.fired()
 
     def told(
         self, s_per_token: float, name: Callable[[str], str] = lambda node: node

@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Meta
 
 from kvpoll.sim.inputs.faults import table
+from kvpoll.spec.fault_traits import kinds_with
 from kvpoll.spec.source import nearest
 from kvpoll.testing.fuzzing.given import Given
 
@@ -37,21 +38,22 @@ PROMPT_MAX, ANSWER_MAX = 100, 36
 LATE_S: Final = 8.0
 """A request with a leg that is later than this need not succeed."""
 
-ALIASES: Final = {
+ALIASES: Final[dict[str, str]] = {
     name: kind.fuzz.get("alias", name) for name, kind in table().items() if "fuzz" in kind.tools
 }
 """The fuzzer's kinds in ``spec/faults.toml``, with the released names that a ``Fault`` holds."""
 
-FAULTS: Final = {alias: table()[name].fuzz["step"] for name, alias in ALIASES.items()}
-COMMANDS: Final = ("retract", "flush")
+KINDS: Final = {alias: table()[name] for name, alias in ALIASES.items()}
+"""The table's entries, by those released names."""
+
+FAULTS: Final[dict[str, str]] = {alias: kind.fuzz["step"] for alias, kind in KINDS.items()}
+COMMANDS: Final = tuple(ALIASES[name] for name in kinds_with("command"))
 """The faults that are an operator's commands to a whole engine."""
 
-LIBRARY_FAULTS: Final = tuple(
-    kind for kind in FAULTS if kind.startswith(("transfer", "notify", "connect"))
-)
+LIBRARY_FAULTS: Final = tuple(ALIASES[name] for name in kinds_with("in_library"))
 """The faults that wait for a call of the transfer library, at either end of which their rank is."""
 
-START_FAULTS: Final = ("init_fail", "register_fail", "start_block", "start_crash")
+START_FAULTS: Final = tuple(ALIASES[name] for name in kinds_with("in_setup"))
 """The faults that restart an engine, and then wait for a call with which their rank sets up its
 library.
 """

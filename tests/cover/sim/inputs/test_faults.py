@@ -20,6 +20,7 @@ from kvpoll.sim.simulator.cluster import Cluster
 from kvpoll.sim.simulator.injector import EFFECTS, Injector
 from kvpoll.sim.simulator.run import Run
 from kvpoll.spec import trace
+from kvpoll.spec.fault_traits import kinds_with, read_faults
 from kvpoll.spec.source import BadInput
 from kvpoll.testing.fuzzing import case
 from kvpoll.testing.fuzzing.playing.engine_cluster import EngineCluster
@@ -81,7 +82,7 @@ def fault_text(kind: faults.Kind, **more: Any) -> str:
 
 
 def test_every_kind_of_the_file_has_an_effect_and_every_effect_a_kind() -> None:
-    assert {kind.effect for kind in kinds().values()} == EFFECTS.keys() == set(faults.EFFECT_NAMES)
+    assert {kind.effect for kind in kinds().values()} == EFFECTS.keys()
     assert len(kinds()) == 37
     for kind in kinds().values():
         assert kind.says and kind.draw
@@ -117,7 +118,7 @@ def test_a_vocabulary_that_names_no_effect_is_refused(
     monkeypatch.setattr(faults, "FAULTS_PATH", path)
     line = text.split("\n").index('effect = "server"') + 1
     with pytest.raises(BadInput) as error:
-        faults.table.__wrapped__()
+        faults.require_effects(EFFECTS)
     assert str(error.value) == f"{path}:{line}: unknown effect 'server'"
 
 
@@ -619,3 +620,13 @@ def test_what_a_fault_leaves_behind_ends_with_it(text: str) -> None:
     """
     read = scenario(text)
     assert Run(PROTOCOL, read, PROTOCOL.profile("reference"), faults=read.faults)().violations == {}
+
+
+def test_a_misspelt_trait_is_refused_in_the_table_and_in_a_lookup(tmp_path: Path) -> None:
+    assert kinds_with("stops_engine") == ("rank_crash", "quick_restart", "drain")
+    with pytest.raises(BadInput, match="stops_engine"):
+        kinds_with("stop_engine")
+    path = tmp_path / "faults.toml"
+    path.write_text(FAULTS_PATH.read_text().replace('"abrupt"', '"abrubt"'))
+    with pytest.raises(BadInput, match="abrubt"):
+        read_faults(path)

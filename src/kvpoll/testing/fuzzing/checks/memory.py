@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 import numpy as np
 
 from kvpoll.spec import trace
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.testing.fuzzing.case import CHUNK_TOKENS
 from kvpoll.testing.fuzzing.checks import tags
@@ -58,7 +59,7 @@ class Memory:
         self._tags: dict[int, Any] = {}
         self._pairs: dict[int, trace.Pair] = {}
         self._begun: set[tuple[str, int]] = set()
-        self._reused: dict[tuple[str, int], int] = {}
+        self._reused: dict[tuple[str | None, int], int] = {}
 
     def watch(self, pool: str, holders: Holders, buffers: Iterable[tuple[int, int, int]]) -> None:
         """Register a pool of the calling process, such as "kv" or "aux".
@@ -107,12 +108,11 @@ class Memory:
         are known.
         """
         node, request = current().name, job.request
-        self._reused[node[0], job.number] = min(
-            begin, self._reused.get((node[0], job.number), begin)
-        )
+        key = (NodeName.parse(node).role, job.number)
+        self._reused[key] = min(begin, self._reused.get(key, begin))
         if begin < request.tokens:
             self._cluster.emit(trace.Computed, node, job.incarnation, begin // CHUNK_TOKENS, ())
-        if node[0] == "D" and (node, job.number) not in self._begun:
+        if NodeName.parse(node).is_decode and (node, job.number) not in self._begun:
             self._begun.add((node, job.number))
             self._cluster.has_loaded |= begin > request.shared + request.answered
             self._cluster.emit(trace.Committed, node, job.incarnation, (), None, job.pair)
@@ -124,7 +124,7 @@ class Memory:
 
     def reused(self, side: str, job: Job) -> int:
         """How many tokens of a served request this side has not computed itself."""
-        return self._reused.get((side[0].upper(), job.number), job.request.tokens)
+        return self._reused.get((NodeName.parse(side.upper()).role, job.number), job.request.tokens)
 
     def check(self, job: Job, what: str, found: Any, expected: Any) -> None:
         """Compare the tags that a pass reads with the right ones, which broadcast to them. what:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from kvpoll.spec import trace
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import POLL_NUMBERS, TERMINAL_POLLS
 from kvpoll.testing.backend_cluster import NAMES
 from kvpoll.testing.fuzzing.playing.cluster import Cluster, Job
@@ -54,7 +55,9 @@ class Polls:
             if NAMES[self._polled.get(owner, 1)] not in TERMINAL_POLLS:
                 self._move(owner, "StatusStored", NAMES[poll])
         elif latest := [number for number, job in self._jobs.items() if job.room == room][-1:]:
-            is_destination = NAMES[poll] == "WaitingForInput" and self._node[0] == "P"
+            is_destination = (
+                NAMES[poll] == "WaitingForInput" and NodeName.parse(self._node).is_prefill
+            )
             self._move(
                 latest[0],
                 "DestinationRegistered" if is_destination else "StatusStored",
@@ -98,7 +101,10 @@ class Polls:
             self._states[number] = after
             if before in ("Absent", "Announced") and after not in ("Absent", "Announced"):
                 fact = "RequestOpened"
-            role, lease = "sender" if self._node[0] == "P" else "receiver", "Unreserved"
+            role, lease = (
+                "sender" if NodeName.parse(self._node).is_prefill else "receiver",
+                "Unreserved",
+            )
             self._cluster.emit(
                 trace.Stepped,
                 self._node,

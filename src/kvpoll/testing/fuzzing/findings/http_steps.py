@@ -10,6 +10,7 @@ from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 from kvpoll.testing.fuzzing.case import (
+    KINDS,
     ROOM_BASE,
     Abort,
     Case,
@@ -58,11 +59,9 @@ SAMPLING: Final = ("stop_token_ids",)
 """The generated fields that SGLang takes inside ``sampling_params``."""
 
 HOLDING, RESETTING = "drop", "meta l4proto tcp reject with tcp reset"
+LINK_ACTIONS: Final = {"hold": HOLDING, "reset": RESETTING}
 LINK_RULES: Final = {
-    **dict.fromkeys(("transfer_slow", "message_delay"), HOLDING),
-    **dict.fromkeys(
-        ("transfer_fail", "transfer_partial", "notify_fail", "connect_fail"), RESETTING
-    ),
+    name: LINK_ACTIONS[kind.fuzz["link"]] for name, kind in KINDS.items() if "link" in kind.fuzz
 }
 """The nftables rules that come closest to a fault, if the library runs over TCP. They hit all
 traffic to the peer.

@@ -17,6 +17,7 @@ import msgspec
 
 from kvpoll.reports.viewer import wording
 from kvpoll.spec import RELEASE, trace
+from kvpoll.spec.node_name import NodeName
 from kvpoll.testing.fuzzing.case import ROOM_BASE, WINDOW_TOKENS, describe, ingredients
 from kvpoll.testing.fuzzing.checks.calls import STORE
 from kvpoll.testing.fuzzing.checks.sources import without_line
@@ -223,7 +224,9 @@ def _headline(finding: Finding) -> str:
     side = (
         ""
         if case.topology.alone
-        else {"P": " on prefill", "D": " on decode"}.get(first.node[0], "")
+        else {"prefill": " on prefill", "decode": " on decode"}.get(
+            NodeName.parse(first.node).role or "", ""
+        )
     )
     has = " ".join(f"{each};" for each in ingredients(case))
     triggers = [name for pattern, name in TRIGGERS.items() if re.search(pattern, has)]
@@ -253,9 +256,10 @@ def _title(violated: trace.Violated) -> str:
 def _node(name: str, is_alone: bool) -> str:
     if is_alone:
         return "the client" if name == "R" else f"the server ({name})"
-    return {"P": f"prefill ({name})", "D": f"decode ({name})", "B": "the bootstrap server"}.get(
-        name[0], "the proxy"
-    )
+    node = NodeName.parse(name)
+    if node.is_prefill or node.is_decode:
+        return f"{node.role} ({name})"
+    return "the bootstrap server" if node.is_bootstrap else "the proxy"
 
 
 def _timeline(finding: Finding) -> Iterator[str]:

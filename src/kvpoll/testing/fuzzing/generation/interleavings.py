@@ -14,6 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvpoll.spec import trace
+from kvpoll.spec.node_name import NodeName
 from kvpoll.testing.fuzzing.case import Case, late_starts
 
 REPEATS: Final = 3
@@ -32,7 +33,7 @@ def overlaps(events: Iterable[object]) -> int:
     """How many kinds of ending, on each side, have met a transfer of their own request
     in flight.
     """
-    flying, found = dict[int, trace.Pair](), set[tuple[type, str]]()
+    flying, found = dict[int, trace.Pair](), set[tuple[type, str | None]]()
     for event in events:
         if isinstance(event, trace.WritePosted):
             flying[event.write] = event.incarnation.pair
@@ -41,7 +42,7 @@ def overlaps(events: Iterable[object]) -> int:
         elif flying and isinstance(event, trace.GivenUp | trace.Released | trace.Stepped):
             pair = event.pair if isinstance(event, trace.GivenUp) else event.incarnation.pair
             if pair in flying.values() and getattr(event, "poll_after", "Failed") == "Failed":
-                found.add((type(event), event.node[0]))
+                found.add((type(event), NodeName.parse(event.node).role))
     return len(found)
 
 

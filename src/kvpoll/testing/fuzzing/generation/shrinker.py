@@ -12,10 +12,10 @@ from typing import Any, Final
 from msgspec.structs import fields, replace
 
 from kvpoll.testing.fuzzing.case import (
+    KINDS,
     PAGE_TOKENS,
     ROOM_BASE,
     SIDES,
-    START_FAULTS,
     Abort,
     Case,
     Fault,
@@ -28,20 +28,6 @@ from kvpoll.testing.fuzzing.case import (
     Wait,
 )
 from kvpoll.testing.fuzzing.generation.steps import DURATIONS_S, TURNS
-
-SIMPLER: Final = {
-    "crash": START_FAULTS,
-    "pause": ("slow", "starve"),
-    "transfer_slow": (
-        "transfer_block",
-        "transfer_fail",
-        "transfer_partial",
-        "transfer_late",
-        "connect_fail",
-    ),
-    "transfer_fail": ("transfer_partial", "transfer_late", "connect_fail"),
-}
-"""Ordinary faults, with those that they can often replace, so that their findings become one."""
 
 SHORT: Final = {
     name: getattr(Request(), name)
@@ -192,7 +178,8 @@ def _simpler_values(
         yield {"turns": min(step.turns, 0 if step.until else 1)}
     elif isinstance(step, Fault):
         yield from [{"for_s": 0.0}] * step.kind.endswith(("_fail", "_partial"))
-        yield from ({"kind": kind} for kind, others in SIMPLER.items() if step.kind in others)
+        # An ordinary fault can often replace a special one, so that their findings become one.
+        yield from ({"kind": kind} for kind in KINDS[step.kind].fuzz.get("simpler", ()))
         yield from ({"rank": 0}, {"spared": 0}, {"part": None})
     elif isinstance(step, Reset):
         yield {"preempts": False}

@@ -18,7 +18,7 @@ from typing import Any, ClassVar, Final, Literal
 
 import numpy as np
 
-from kvpoll.testing.fuzzing.case import START_FAULTS, Fault
+from kvpoll.testing.fuzzing.case import KINDS, START_FAULTS, Fault
 from kvpoll.testing.fuzzing.checks import sources
 from kvpoll.testing.fuzzing.checks.memory import Memory
 from kvpoll.testing.fuzzing.virtual.kernel import (
@@ -249,11 +249,9 @@ class Fabric:
             else None
         )
         kind, delay_s = (fault.kind, fault.for_s) if fault else ("", 0.0)
-        share = {
-            "transfer_fail": 0.0,
-            "transfer_partial": 0.5,
-            "transfer_late": 0.5 if is_read else 1.0,
-        }.get(kind, 1.0)
+        share = KINDS[kind].parameters.get("places", 1.0) if fault else 1.0
+        if kind == "transfer_late" and is_read:
+            share = 0.5
         if kind == "transfer_fail" and not delay_s:
             transfer.was_refused = True
             transfer.land(share)

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection
 from typing import Any, ClassVar, Final
 
 from kvpoll.spec import trace
+from kvpoll.spec.node_name import NodeName
 from kvpoll.testing.fuzzing.case import (
     COMMANDS,
     LIBRARY_FAULTS,
@@ -250,7 +251,7 @@ class EngineCluster(Cluster):
         self, node: str, job: Job, fact: str, before: str, after: str, cause: str | None = None
     ) -> None:
         """Record that a request's poll has changed on a rank."""
-        role, own = "sender" if node[0] == "P" else "receiver", job.incarnation
+        role, own = "sender" if NodeName.parse(node).is_prefill else "receiver", job.incarnation
         self.emit(
             trace.Stepped,
             node,

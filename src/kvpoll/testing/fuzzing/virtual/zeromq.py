@@ -18,6 +18,7 @@ from typing import Any, Final, Self
 import zmq
 import zmq.asyncio
 
+from kvpoll.spec.node_name import NodeName
 from kvpoll.testing.fuzzing.virtual.files import File, number_of, ready, seconds
 from kvpoll.testing.fuzzing.virtual.kernel import Message, polled, running, switch_point, wait
 
@@ -102,7 +103,9 @@ class Link:
 
         # The links within an engine are as reliable as its collectives.
         if not process.send(
-            deliver, may_drop=process.name.split("/")[0] != theirs.process.name.split("/")[0]
+            deliver,
+            may_drop=NodeName.parse(process.name).engine
+            != NodeName.parse(theirs.process.name).engine,
         ):
             kernel.messages.append(record(None))
 
