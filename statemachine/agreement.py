@@ -6,9 +6,9 @@ message of fixed shape per iteration, keyed by request, so neither queue order n
 matters. A profile may instead exchange one vector per queue and match it by position (decision
 ``agreement``).
 
-Pipeline stages share the verdicts of stage 0 (``verdicts.py``). The other answers to the decision
-``pp_decision`` are defects, and are modelled here; the ``consensus_*`` are variants of the ring of
-sglang#27028.
+Pipeline stages share the verdicts of stage 0 (``scheduling/verdicts.py``). The other answers to the
+decision ``pp_decision`` are defects, and are modelled here; the ``consensus_*`` are variants of the
+ring of sglang#27028.
 """
 
 from __future__ import annotations
@@ -26,15 +26,18 @@ from kvpoll.statemachine.decisions import (
     waits_for_every_rank,
 )
 
-FAILED, BOOTSTRAPPING, WAITING, TRANSFERRING, SUCCESS = (
-    POLL_NUMBERS[name] for name in POLL_NUMBERS
-)
+FAILED: Final = POLL_NUMBERS["Failed"]
+BOOTSTRAPPING: Final = POLL_NUMBERS["Bootstrapping"]
+WAITING: Final = POLL_NUMBERS["WaitingForInput"]
+TRANSFERRING: Final = POLL_NUMBERS["Transferring"]
+SUCCESS: Final = POLL_NUMBERS["Success"]
 
 
 class Decision(NamedTuple):
-    """What a group does about the request ``rid``. outcome: "admit", "conclude" (its transfer has
-    succeeded) or "drop".
+    """What a group does about one request.
 
+    rid: the request's id.
+    outcome: "admit", "conclude" (its transfer has succeeded) or "drop".
     cause: why it is dropped.
     """
 
@@ -66,7 +69,8 @@ def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str,
     merged = dict(first)
     for other in others:
         for rid, least in merged.items():
-            if (report := other.get(rid, UNKNOWN)).poll < least.poll:
+            report = other.get(rid, UNKNOWN)
+            if report.poll < least.poll:
                 merged[rid] = report
     return merged
 
@@ -94,17 +98,17 @@ def needs_quarantine(was_given_pages: bool, was_dropped: bool) -> bool:
 
 
 def merge_by_position(vectors: Sequence[Sequence[int]]) -> list[int]:
-    """SGLang's all-reduce MIN: element k of every rank, whichever request each rank has at position
-    k.
-    """
+    """Merge polls like SGLang's all-reduce MIN: by position, whichever request is there."""
     return [min(column) for column in zip(*vectors, strict=False)]
 
 
 class Ballot:
     """One iteration's agreement by position, queue after queue, as in SGLang.
 
-    mine: this rank's reports. queues: the names of the queues still to be agreed on. queue: the
-    requests of the current one. merged: the results so far.
+    mine: this rank's reports.
+    queues: the names of the queues still to be agreed on.
+    queue: the requests of the current one.
+    merged: the results so far.
     """
 
     def __init__(self, mine: dict[str, Report], queues: Sequence[str]) -> None:
@@ -124,32 +128,34 @@ class Ballot:
 
 
 def decide_bootstrap(rid: str, report: Report) -> Decision | None:
-    """Decide on a request in a bootstrap or preallocation queue from its merged report. None: it
-    keeps waiting.
+    """Decide on a request in a bootstrap or preallocation queue, from its merged report.
+
+    Returns None if it keeps waiting.
     """
     if report.poll == FAILED:
-        return Decision(rid, "drop", report.cause)
+        return Decision(rid=rid, outcome="drop", cause=report.cause)
     if report.poll >= WAITING:
-        return tuple.__new__(Decision, (rid, "admit", None))
+        return Decision(rid=rid, outcome="admit")
     return None
 
 
 def decide_transfer(rid: str, report: Report) -> Decision | None:
-    """Decide on a request whose transfer may be running from its merged report. None: it keeps
-    waiting.
+    """Decide on a request whose transfer may be running, from its merged report.
+
+    Returns None if it keeps waiting.
     """
     if report.poll == FAILED:
-        return Decision(rid, "drop", report.cause)
+        return Decision(rid=rid, outcome="drop", cause=report.cause)
     if report.poll == SUCCESS:
-        return tuple.__new__(Decision, (rid, "conclude", None))
+        return Decision(rid=rid, outcome="conclude")
     return None
 
 
 def given_up(cause: str, report: Report | None) -> Report:
-    """The report of a request that this side has aborted for ``cause``. An earlier failure keeps
-    its own cause.
-    """
-    return report if report is not None and report.poll == FAILED else Report(FAILED, cause)
+    """Return the report of a request that this side has aborted. An earlier cause is kept."""
+    if report is not None and report.poll == FAILED:
+        return report
+    return Report(poll=FAILED, cause=cause)
 
 
 def decide_decode(
@@ -172,10 +178,10 @@ def decide_decode(
 class Ring(NamedTuple):
     """What travels down the pipeline with one step.
 
-    decisions: stage 0's decisions, in order. queue: stage 0's bootstrap queue when it decided (for
-        by_position).
-    candidates: requests that every stage so far found ready. agreed: the closed result of the round
-        before.
+    decisions: stage 0's decisions, in order.
+    queue: stage 0's bootstrap queue when it decided (for by_position).
+    candidates: requests that every stage so far found ready.
+    agreed: the closed result of the round before.
     dropped: what the previous stage has dropped from its bootstrap queue.
     """
 
@@ -189,19 +195,26 @@ class Ring(NamedTuple):
 def stage_decisions(
     profile: Profile, ring: Ring, queue: Sequence[str], failed: Mapping[str, str | None]
 ) -> list[Decision]:
-    """Without verdicts: what a later stage applies to its bootstrap queue, given stage 0's step and
-    its failures.
+    """Decide on a later stage's bootstrap queue, under a profile without verdicts.
+
+    ring: what the previous stage has sent.
+    failed: the cause of each request that has failed on this stage.
     """
     if stage0_decides_by_position(profile):
         return _zip_positions(ring, queue)
-    named = ring.dropped if stages_follow_seen_failures(profile) else ()
-    named = tuple(queue) if stages_drop_local_failures(profile) else named
+    droppable: Sequence[str] = ()
+    if stages_drop_local_failures(profile):
+        droppable = queue
+    elif stages_follow_seen_failures(profile):
+        droppable = ring.dropped
     dropped = [
-        Decision(rid, "drop", failed[rid]) for rid in queue if rid in failed and rid in named
+        Decision(rid=rid, outcome="drop", cause=failed[rid])
+        for rid in queue
+        if rid in failed and rid in droppable
     ]
     gone = {decision.rid for decision in dropped}
-    here = set(queue) - gone
-    return dropped + [Decision(rid, "admit") for rid in ring.agreed if rid in here]
+    remaining = set(queue) - gone
+    return dropped + [Decision(rid, "admit") for rid in ring.agreed if rid in remaining]
 
 
 def _zip_positions(ring: Ring, queue: Sequence[str]) -> list[Decision]:
@@ -213,7 +226,7 @@ def _zip_positions(ring: Ring, queue: Sequence[str]) -> list[Decision]:
     for theirs, ours in zip(ring.queue, queue, strict=False):
         decision = outcomes.get(theirs)
         if decision is not None:
-            applied.append(Decision(ours, decision.outcome, decision.cause))
+            applied.append(Decision(rid=ours, outcome=decision.outcome, cause=decision.cause))
     applied.extend(decision for decision in ring.decisions if decision.rid not in ring.queue)
     return applied
 
@@ -245,9 +258,8 @@ def stage0_decisions(
     ``agreed`` is None where stage 0 decides from reports that cover every stage; else it is the
     closed result of the ring, and stage 0 drops by its own failures alone (sglang#26912).
     """
-    decisions = [
-        found for rid in queue if rid in reports and (found := decide_bootstrap(rid, reports[rid]))
-    ]
+    outcomes = [decide_bootstrap(rid, reports[rid]) for rid in queue if rid in reports]
+    decisions = [decision for decision in outcomes if decision is not None]
     if agreed is None:
         return decisions
     drops = [
@@ -255,8 +267,8 @@ def stage0_decisions(
         for decision in decisions
         if decision.outcome == "drop" and decision.rid not in agreed
     ]
-    here = set(queue)
-    return drops + [Decision(rid, "admit") for rid in agreed if rid in here]
+    queued = set(queue)
+    return drops + [Decision(rid, "admit") for rid in agreed if rid in queued]
 
 
 class Memory(NamedTuple):
@@ -267,14 +279,13 @@ class Memory(NamedTuple):
     slots: int
 
     def less(self, pages: int) -> Memory:
-        """After one more request of this many pages."""
-        return Memory(self.pages - pages, self.rows - 1, self.slots - 1)
+        """Return what is left after one more request of this many pages."""
+        return Memory(pages=self.pages - pages, rows=self.rows - 1, slots=self.slots - 1)
 
 
 def tightest(budgets: Iterable[Memory]) -> Memory:
-    """The minimum over the ranks of a group. Memory is granted from it, so that all ranks decide
-    alike.
-    """
+    """Return the minimum over a group's ranks. Granting from it makes all ranks decide alike."""
+    # This runs in every scheduler iteration, so it skips the slower constructor.
     return tuple.__new__(Memory, map(min, zip(*budgets, strict=True)))
 
 

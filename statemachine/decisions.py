@@ -26,9 +26,7 @@ def _decided(decision: str, answer: str) -> Callable[[Profile], bool]:
 
 
 def check(protocol: Protocol) -> None:
-    """Check that the code implements every answer that the protocol declares, and no other. Raises
-    BadInput.
-    """
+    """Raise BadInput unless the code implements exactly the answers that the protocol declares."""
     for name, known in KNOWN.items():
         if name not in protocol.decisions:
             raise BadInput(f"decision {name!r} is not declared{nearest(name, protocol.decisions)}")
@@ -39,13 +37,16 @@ def check(protocol: Protocol) -> None:
                 f"lacks the answer {answer!r}{nearest(answer, answers)}"
             )
     for name, decision in protocol.decisions.items():
-        # the simulator's mechanisms carry these out
+        # The simulator's engine models implement these decisions.
         if name in protocol.profiles[REFERENCE].engine:
             continue
         unknown = [answer for answer in decision.answers if answer not in KNOWN.get(name, ())]
-        if len(unknown) > 1:  # one answer may be what is left
+        # One answer needs no function: it applies when none of the others does.
+        if len(unknown) > 1:
             raise BadInput(f"{decision.place}: no code carries out {name} = {unknown[-1]!r}")
 
+
+# -- one request. ``spec/protocol.toml`` explains each decision and its answers.
 
 believes_in_attempts = _decided("identity", "incarnation")
 counts_pages = _decided("page_count", "checked")
@@ -100,47 +101,42 @@ def reports_healthy(
 
 
 def register_delay(profile: Profile, attempt: int, exhausted: bool) -> tuple[float, float, float]:
-    """Seconds to wait after failed attempt number ``attempt`` (from 1), and between which factors
-    to jitter them.
+    """Return the pause after a failed registration: seconds, and the range of its jitter factor.
 
-    min(first * 2^(attempt - 1), max) between register_jitter_low and 1 (sglang#25125), or once
-    exhausted the slow interval as it is.
+    attempt: counted from 1. The pause doubles with each one, up to a limit (sglang#25125).
+    exhausted: the quick attempts are used up, so the slow interval applies, without jitter.
     """
     if exhausted:
         return profile.number("register_slow_retry_s"), 1.0, 1.0
-    first, limit = (
-        profile.number("register_backoff_first_s"),
-        profile.number("register_backoff_max_s"),
-    )
-    return min(first * 2.0 ** (attempt - 1), limit), profile.number("register_jitter_low"), 1.0
+    first_s = profile.number("register_backoff_first_s")
+    limit_s = profile.number("register_backoff_max_s")
+    return min(first_s * 2.0 ** (attempt - 1), limit_s), profile.number("register_jitter_low"), 1.0
 
 
 def gives_up(profile: Profile, own: int, shared: int, status: int | str | None = None) -> bool:
-    """Has a request waited long enough for its server's topology, after ``own`` answers since it
-    came?
+    """Return whether a request has waited long enough for its server's topology.
 
-    ``shared``: answers since the first of the requests that now wait together. ``status``: of the
-    last answer.
+    own: the number of answers since this request arrived.
+    shared: the number since the first of the waiting requests arrived.
+    status: that of the last answer.
     """
-    return (shared if _shares_attempts(profile) else own) >= _lookups_max(profile, status)
+    answers = shared if _shares_attempts(profile) else own
+    return answers >= _lookups_max(profile, status)
 
 
 def gives_up_endpoint(profile: Profile, useless: int, status: int | str | None = None) -> bool:
-    """Has a request waited long enough for an endpoint, after ``useless`` answers without a usable
-    one?
-    """
+    """Return whether to fail a request after ``useless`` answers without a usable endpoint."""
     return not asks_together(profile) or useless >= _lookups_max(profile, status)
 
 
 def _lookups_max(profile: Profile, status: int | str | None) -> float:
+    """Return the limit on lookups. A profile may have a separate one for refused connections."""
     refused = profile.number("topology_refused_attempts") if status == "refused" else 0
     return refused or profile.number("topology_attempts")
 
 
 class Searched(typing.Protocol):
-    """The fields of a room (``machine.Local``) that decide whether its prefill ranks are looked
-    for.
-    """
+    """The fields of ``machine.Local`` that ``tells_failure`` reads."""
 
     @property
     def poll(self) -> Poll: ...
@@ -169,8 +165,9 @@ that do not fit.
 
 
 def may_use(profile: Profile, is_usable: bool) -> bool:
-    """May metadata go to an endpoint that the server lists? Not if the peer table knows that its
-    process is lost.
+    """Return whether metadata may go to an endpoint that the server lists.
+
+    is_usable: the peer table has no objection, such as that the process is lost.
     """
     return is_usable or _routes_by_address(profile)
 
@@ -203,15 +200,15 @@ def conflict(
     is_looked_up = named is None and must_register(profile, dp_size, follows_room)
     if dp_size <= 1 or is_looked_up or not _checks_dp_rank(profile):
         return None
-    derived = room % dp_size if named is None else named
-    if derived == rank:
+    expected_rank = room % dp_size if named is None else named
+    if expected_rank == rank:
         return None
     remedy = (
         "route by room or set dp_lookup = query"
         if named is None
         else "route it to the rank that it names"
     )
-    return f"dp_conflict: runs on dp {rank}, decode will look on dp {derived}; {remedy}"
+    return f"dp_conflict: runs on dp {rank}, decode will look on dp {expected_rank}; {remedy}"
 
 
 def must_register(profile: Profile, dp_size: int, follows_room: bool) -> bool:

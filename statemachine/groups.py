@@ -16,7 +16,7 @@ from abc import abstractmethod
 from bisect import bisect_left, bisect_right
 from collections.abc import Collection, Iterable, Sequence
 from functools import partial
-from itertools import accumulate, count, pairwise
+from itertools import count, pairwise
 from typing import NamedTuple
 
 Pages = Sequence[int]
@@ -41,6 +41,7 @@ def joined(*parts: Pages) -> Pages:
     """Concatenate lists of pages."""
     whole: tuple[int, ...] = ()
     for part in parts:
+        # The exact type is tested first, because isinstance is slow for an abstract class.
         if type(part) is not tuple and isinstance(part, CompactPages):
             return part.join(parts)
         whole += tuple(part)
@@ -48,8 +49,10 @@ def joined(*parts: Pages) -> Pages:
 
 
 class Group(NamedTuple):
-    """One group of a rank. first: the number of its first page. layers: its layer ids, where those
-    are modelled.
+    """One group of a rank.
+
+    first: the number of its first page.
+    layers: its layer ids, where those are modelled.
     optional_layers: those of them that the other side may lack.
     """
 
@@ -70,48 +73,51 @@ class Span(NamedTuple):
 
 def partners(prefill: Sequence[Group], decode: Sequence[Group]) -> list[int | None]:
     """For each group of prefill, the index of decode's group that it fills, or None."""
-    sides = _keys(prefill, decode), _keys(decode, prefill)
-    return [sides[1].index(key) if key in sides[1] else None for key in sides[0]]
+    prefill_keys = _keys(prefill, decode)
+    decode_keys = _keys(decode, prefill)
+    return [decode_keys.index(key) if key in decode_keys else None for key in prefill_keys]
 
 
 def _keys(groups: Sequence[Group], others: Sequence[Group]) -> list[str | int]:
-    """What each group is matched by. A peer that names no group is taken to have all, or the
-    required ones.
+    """Return what each group is matched by: its name, or its position.
+
+    A peer that names no group is taken to have all of them, or else the required ones.
     """
-    is_unnamed = not any(each.name for each in others)
+    is_unnamed = not any(group.name for group in others)
     if is_unnamed and len(others) == len(groups):
         return list(range(len(groups)))
-    is_by_position = is_unnamed and len(others) == sum(not each.optional for each in groups)
+    is_by_position = is_unnamed and len(others) == sum(not group.optional for group in groups)
     position = count()
-    return [
-        each.name if each.name and (each.optional or not is_by_position) else next(position)
-        for each in groups
-    ]
+    keys: list[str | int] = []
+    for group in groups:
+        is_by_name = group.name and (group.optional or not is_by_position)
+        keys.append(group.name if is_by_name else next(position))
+    return keys
 
 
 def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: bool) -> str | None:
-    """Why these two caches do not fit, or None. One of several pipeline stages may lack a named
-    group of decode.
+    """Return why two caches do not fit, or None.
+
+    is_only_stage: prefill is no pipeline. One of several stages may lack a named group of decode.
     """
     found = partners(prefill, decode)
-    alone = [
-        ("decode", each) for each, partner in zip(prefill, found, strict=True) if partner is None
+    unpaired = [
+        ("decode", group) for group, partner in zip(prefill, found, strict=True) if partner is None
     ]
-    alone += [("prefill", each) for index, each in enumerate(decode) if index not in found]
-    for side, group in alone:
+    unpaired += [("prefill", group) for index, group in enumerate(decode) if index not in found]
+    for lacking_side, group in unpaired:
         if not group.name:
             problem = (
                 f"groups of caches differ: prefill has {len(prefill)}, decode has {len(decode)}"
             )
             return f"{problem}; serve the same model on both sides"
-        if not group.optional and (side == "decode" or is_only_stage):
+        if not group.optional and (lacking_side == "decode" or is_only_stage):
             return (
-                f"{side} lacks the cache group {group.name!r}; "
+                f"{lacking_side} lacks the cache group {group.name!r}; "
                 "serve the same model with the same options on both"
             )
-        if side == "decode" and any(
-            not set(group.layers).isdisjoint(each.layers) for each in decode
-        ):
+        shares_layers = any(not set(group.layers).isdisjoint(other.layers) for other in decode)
+        if lacking_side == "decode" and shares_layers:
             return (
                 f"decode has the layers of prefill's cache group {group.name!r} in another group; "
                 "use the same names"
@@ -120,20 +126,21 @@ def unmatched(prefill: Sequence[Group], decode: Sequence[Group], is_only_stage: 
 
 
 def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) -> list[int]:
-    """The layers of a decode rank that need a writer: all but the optional parts of which no stage
-    has any layer.
+    """Return the layers of a decode rank that need a writer.
+
+    An optional part needs none if no prefill stage has any of its layers.
     """
     written = {layer for stage in stages for layer in stage}
-    optional = [each.layers if each.optional else each.optional_layers for each in groups]
+    optional = [group.layers if group.optional else group.optional_layers for group in groups]
     absent = {layer for layers in optional if written.isdisjoint(layers) for layer in layers}
-    return [layer for each in groups for layer in each.layers if layer not in absent]
+    return [layer for group in groups for layer in group.layers if layer not in absent]
 
 
 def split(groups: Sequence[Group], pages: Pages) -> list[Pages]:
     """The pages of each group, in their order. A number outside the pool counts for the nearest
     group.
     """
-    firsts = [each.first for each in groups[1:]]
+    firsts = [group.first for group in groups[1:]]
     if isinstance(pages, CompactPages):
         return pages.split(firsts)
     group_of = partial(bisect_right, firsts)
@@ -145,11 +152,15 @@ def split(groups: Sequence[Group], pages: Pages) -> list[Pages]:
 def arranged(
     prefill: Sequence[Group], decode: Sequence[Group], pages: Pages
 ) -> tuple[Pages, tuple[Span | None, ...]]:
-    """Published pages group by group, and for each group of prefill where its targets are; None if
-    decode lacks it.
+    """Sort published pages by group.
+
+    Also returns, for each group of prefill, where its targets are; None if decode lacks it.
     """
     parts = split(decode, pages)
-    spans = list(map(Span, accumulate(map(len, parts), initial=0), map(len, parts)))
-    return joined(*parts), tuple(
-        [None if each is None else spans[each] for each in partners(prefill, decode)]
-    )
+    spans = []
+    first = 0
+    for part in parts:
+        spans.append(Span(first=first, pages=len(part)))
+        first += len(part)
+    targets = [None if index is None else spans[index] for index in partners(prefill, decode)]
+    return joined(*parts), tuple(targets)

@@ -85,16 +85,25 @@ several of these.
 UNOWNED: Final[tuple[Poll, ...]] = ("Retired", "Announced")
 """The polls in which a later attempt may take a room over."""
 
-Orders = tuple[tuple[str, Any], ...]
-Choice = tuple[tuple[tuple[str, bool], ...], tuple[Any, Orders] | None]
+Actions = tuple[tuple[str, Any], ...]
+"""The actions of a step in order, each as (name, argument)."""
+
+Choice = tuple[tuple[tuple[str, bool], ...], tuple[Any, Actions] | None]
 """The observed guards of a row with the values that it needs, and its result; None if it is
 illegal.
 """
 
-Heeds = Callable[[str, str, str, str], bool]
+StepFilter = Callable[[str, str, str, str], bool]
+"""Takes (role, fact, poll before, poll after), and returns whether a monitor needs that step."""
+
 MEMO_LIMIT: Final = 200_000
+"""A memo is emptied at this size. Details such as failure causes would let it grow for ever."""
+
 PAIRS_LIMIT: Final = 8
-_new: Final[Any] = tuple.__new__  # building a NamedTuple this way halves the cost of a step
+"""If one step takes more rows for pairs of states than this, the table has a cycle."""
+
+# Building a NamedTuple without its constructor halves the cost of a step.
+_new: Final[Any] = tuple.__new__
 
 
 class IllegalFact(Exception):
@@ -114,15 +123,22 @@ class IllegalFact(Exception):
 
 
 class Local(NamedTuple):
-    """The state of a room, apart from its identity. There are few distinct values, so rooms share
-    them.
+    """The state of a room, apart from its identity.
 
-    Masks have bit i set for the peer rank with index i. expected: how many destinations a sender
-    needs, or responses a receiver. arrived: the mask of those that have come. contacted: the peers
-    that may write to a receiver. drained: those proven to have stopped. outstanding: a sender's
-    writes that are posted and not settled. last: the final write is posted. owned: a scheduler has
-    opened the room. cleared: it is done with it. asked: the peers whose abort awaits an
-    acknowledgement. cause: the first failure cause.
+    There are few distinct values, so rooms share them.
+
+    Masks have bit i set for the peer rank with index i.
+
+    expected: how many destinations a sender needs, or responses a receiver.
+    arrived: the mask of those that have come.
+    contacted: the peers that may write to a receiver.
+    drained: those proven to have stopped.
+    outstanding: a sender's writes that are posted and not settled.
+    last: the final write is posted.
+    owned: a scheduler has opened the room.
+    cleared: it is done with it.
+    asked: the peers whose abort awaits an acknowledgement.
+    cause: the first failure cause.
     """
 
     poll: Poll = "Absent"
@@ -143,18 +159,18 @@ class Change(NamedTuple):
     """What a step did to a room, for the trace. It is memoized with the step.
 
     summary: the fields of ``Stepped``: poll and lease before and after, first cause, and the names
-    of the actions.
-    is_news: a monitor needs this step even if the trace is not recorded. whose: the incarnation
-    that the actions apply to, if it differs from the fact's.
+        of the actions.
+    is_monitored: a monitor needs this step even if the trace is not recorded.
+    whose: the incarnation that the actions apply to, if it differs from the fact's.
     """
 
     summary: tuple[str, str, str, str, str | None, tuple[str, ...]]
-    is_news: bool
+    is_monitored: bool
     whose: Incarnation | None = None
 
 
 class Room(NamedTuple):
-    """One room of one rank: its incarnation and its state. It takes 184 bytes."""
+    """One room of one rank: its incarnation and its state."""
 
     incarnation: Incarnation
     local: Local
@@ -165,8 +181,10 @@ ABSENT: Final = Local()
 
 
 class Machine:
-    """One role's table under one profile. States are NamedTuples whose first field is the state's
-    name.
+    """One role's table under one profile.
+
+    A state is a NamedTuple whose first field is the state's name. Each role has its own type of
+    state and of detail, which is why they are ``Any`` here.
 
     role: the name of a table in ``spec/protocol.toml``, such as "sender".
     """
@@ -174,81 +192,95 @@ class Machine:
     def __init__(self, role: str, profile: Profile) -> None:
         self.role = profile.roles[role]
         self.profile = profile
-        self._taken: dict[tuple[Any, str, Any], tuple[Any, Orders]] = {}
+        self._taken: dict[tuple[Any, str, Any], tuple[Any, Actions]] = {}
         self._choices: dict[tuple[Any, str], list[Choice]] = {}
         _check_names(self.role)
 
-    def step(self, state: Any, fact: str, detail: Any = None) -> tuple[Any, Orders]:
+    def step(self, state: Any, fact: str, detail: Any = None) -> tuple[Any, Actions]:
         """Return the next state and the actions, each as (name, argument). Raises IllegalFact."""
         try:
             return self._taken[state, fact, detail]
         except KeyError:
             if len(self._taken) >= MEMO_LIMIT:
                 self._taken.clear()
-            result = self._taken[state, fact, detail] = self._step(state, fact, detail)
+            result = self._step(state, fact, detail)
+            self._taken[state, fact, detail] = result
             return result
 
-    def decide(self, state: Any, fact: str, seen: object) -> tuple[Any, Orders]:
-        """``step`` for a fact whose detail is a live view of a rank. Only its ``OBSERVED`` guards
-        are not memoized.
+    def decide(self, state: Any, fact: str, seen: object) -> tuple[Any, Actions]:
+        """Take a step whose detail, ``seen``, is a live view of a rank.
+
+        Such a detail cannot be a key of the memo. So the result of each row is memoized, and only
+        the ``OBSERVED`` guards are evaluated every time.
         """
         choices = self._choices.get((state, fact))
         if choices is None:
-            choices = self._choices[state, fact] = list(self._choices_of(state, fact))
+            choices = list(self._choices_of(state, fact))
+            self._choices[state, fact] = choices
         for guards, result in choices:
             for name, wanted in guards:
                 if observe(seen, name) is not wanted:
                     break
             else:
+                # An illegal row has no result, and the full step raises its error.
                 return result or self._step(state, fact, seen)
         return self._step(state, fact, seen)
 
     def _choices_of(self, state: Any, fact: str) -> Iterator[Choice]:
+        """Yield the rows that the state allows, each with the guards that remain to be observed."""
         for row in self.role.rows(state[0], fact):
-            names = {guard: guard.removeprefix("not ") for guard in row.guards}
-            others = tuple([guard for guard, name in names.items() if name not in OBSERVED])
-            if holds(row._replace(guards=others), state, None, self.profile):
-                observed = tuple(
-                    [(name, name == guard) for guard, name in names.items() if name in OBSERVED]
-                )
-                yield observed, None if row.end == ILLEGAL else self._apply(row, state, fact, None)
+            observed = []
+            state_guards = []
+            for guard in row.guards:
+                name = guard.removeprefix("not ")
+                if name in OBSERVED:
+                    must_hold = name == guard
+                    observed.append((name, must_hold))
+                else:
+                    state_guards.append(guard)
+            if holds(row._replace(guards=tuple(state_guards)), state, None, self.profile):
+                result = None if row.end == ILLEGAL else self._apply(row, state, fact, None)
+                yield tuple(observed), result
 
-    def _step(self, state: Any, fact: str, detail: Any) -> tuple[Any, Orders]:
-        after, orders = self._take(state, 0, fact, detail)
+    def _step(self, state: Any, fact: str, detail: Any) -> tuple[Any, Actions]:
+        """Compute a step: first the poll, then the lease, then the rows for pairs of the two."""
+        after, actions = self._take(state, state[0], fact, detail)
         if not self.role.leases:
-            return after, orders
-        if (after[1], fact) in self.role.cells:
-            after, more = self._take(after, 1, fact, detail)
-            orders += more
-        taken = 0
-        while (row := self._row((after[0], after[1]), after, detail)) is not None:
-            taken += 1
-            if taken > PAIRS_LIMIT:
-                raise BadInput(
-                    f"{row.place}: rows of pairs never come to rest from {after[0]} with {after[1]}"
-                )
-            after, more = self._apply(row, after, fact, detail)
-            orders += more
-        return after, orders
+            return after, actions
 
-    def _take(self, state: Any, place: int, fact: str, detail: Any) -> tuple[Any, Orders]:
-        """Apply a fact to one machine. place: 0 for the poll, 1 for the lease."""
-        row = self._row((state[place], fact), state, detail)
-        if row is None or row.end == ILLEGAL:
-            error = IllegalFact(self.role.name, str(state[0]), fact)
-            own = (
-                each
-                for each in self.profile.defects
-                if self.role.name in each.lines and not each.is_shipped
-            )
-            # nobody stops a loop for that
-            if not self.role.leases and (defect := next(own, None)) is not None:
+        if (after.lease, fact) in self.role.cells:
+            after, lease_actions = self._take(after, after.lease, fact, detail)
+            actions += lease_actions
+
+        rows_taken = 0
+        while (row := self._row((after.poll, after.lease), after, detail)) is not None:
+            rows_taken += 1
+            if rows_taken > PAIRS_LIMIT:
                 raise BadInput(
-                    f"{defect.places[self.role.name]}: {error}, and comes all the same; "
-                    "add a row for it"
+                    f"{row.place}: rows of pairs never come to rest "
+                    f"from {after.poll} with {after.lease}"
                 )
-            raise error
-        return self._apply(row, state, fact, detail)
+            after, pair_actions = self._apply(row, after, fact, detail)
+            actions += pair_actions
+        return after, actions
+
+    def _take(self, state: Any, source: str, fact: str, detail: Any) -> tuple[Any, Actions]:
+        """Apply a fact to the poll or the lease, whichever is in the state named ``source``."""
+        row = self._row((source, fact), state, detail)
+        if row is not None and row.end != ILLEGAL:
+            return self._apply(row, state, fact, detail)
+
+        role = self.role.name
+        error = IllegalFact(role, str(state[0]), fact)
+        if not self.role.leases:
+            # A rank handles IllegalFact only for rooms. If a user's defect has left a smaller
+            # machine without a row, report bad input and not a protocol violation.
+            for defect in self.profile.defects:
+                if role in defect.lines and not defect.is_shipped:
+                    raise BadInput(
+                        f"{defect.places[role]}: {error}, and comes all the same; add a row for it"
+                    )
+        raise error
 
     def _row(self, key: tuple[str, str], state: Any, detail: Any) -> Row | None:
         """The first row of a cell whose guards hold."""
@@ -260,8 +292,8 @@ class Machine:
                 raise _misfit(row, key[1], detail) from None
         return None
 
-    def _apply(self, row: Row, state: Any, fact: str, detail: Any) -> tuple[Any, Orders]:
-        """Take a row: bookkeeping, first cause, next state."""
+    def _apply(self, row: Row, state: Any, fact: str, detail: Any) -> tuple[Any, Actions]:
+        """Run a row's updates, keep the first failure cause, and enter the row's target state."""
         try:
             for name in row.updates:
                 state = UPDATES[name](state, detail)
@@ -270,24 +302,26 @@ class Machine:
         if row.cause and state.cause is None:
             state = state._replace(cause=_cause(row.cause, fact, detail))
         if row.to:
-            state = state._replace(**{state._fields[row.to in self.role.leases]: row.to})
+            field = "lease" if row.to in self.role.leases else state._fields[0]
+            state = state._replace(**{field: row.to})
         return state, tuple([(name, _argument(words, detail)) for name, words in row.actions])
 
 
 class RoomMachine(Machine):
-    """A machine whose states are rooms. It checks the identity of a fact first, and memoizes every
-    step.
+    """A machine whose states are rooms. It checks a fact's identity, and memoizes every step.
 
-    heeds(role, fact, poll before, poll after): whether a monitor needs that step. The default is
-    that all are needed.
+    heeds: takes (role, fact, poll before, poll after), and returns whether a monitor needs that
+        step. By default all steps are needed.
     """
 
-    def __init__(self, role: str, profile: Profile, heeds: Heeds | None = None) -> None:
+    def __init__(self, role: str, profile: Profile, heeds: StepFilter | None = None) -> None:
         super().__init__(role, profile)
-        self._heeds = heeds
+        self._is_monitored = heeds
         self._strict = believes_in_attempts(profile)
+        # The memo is keyed by id(state), which is cheaper than hashing all fields. Interning
+        # keeps each such state alive, so its id is not reused.
         self._interned: dict[Local, Local] = {}
-        self._memo: dict[tuple[int, str, Any], tuple[Local, Orders, Change]] = {}
+        self._memo: dict[tuple[int, str, Any], tuple[Local, Actions, Change]] = {}
 
     def absent(self, incarnation: Incarnation) -> Room:
         """The room before anything is known of it, in a process of the incarnation's epoch."""
@@ -295,36 +329,40 @@ class RoomMachine(Machine):
         return room
 
     def step_room(self, room: Room, fact: Fact) -> tuple[Room, tuple[Action, ...]]:
-        """Next room and ordered actions. The same object comes back when nothing changed.
+        """Return the next room and the actions. If nothing has changed, it is the same object.
 
         Raises IllegalFact when the table forbids the fact in this state; the room is then as it
         was.
         """
-        after, orders, change = self.take(room, *fact)
+        after, actions, change = self.take(room, *fact)
         whose = change.whose or fact.incarnation
-        return after, tuple([Action(name, whose, argument) for name, argument in orders])
+        return after, tuple([Action(name, whose, argument) for name, argument in actions])
 
     def take(
         self, room: Room, kind: str, incarnation: Incarnation, detail: Any = None
-    ) -> tuple[Room, Orders, Change]:
-        """``step_room`` for a fact given as its fields. Returns the next room, the actions, and a
-        summary for the trace.
+    ) -> tuple[Room, Actions, Change]:
+        """Do ``step_room`` for a fact that is given as its fields.
+
+        Returns the next room, the actions, and a summary for the trace.
         """
-        own, local = room[0], room[1]  # unpacking a named tuple is slower
+        # Every fact passes here, and indexing a named tuple is faster than unpacking it.
+        own = room[0]
+        local = room[1]
         if incarnation is not own and incarnation != own:
-            if local.poll != "Absent" or (self._strict and incarnation.epoch != own.epoch):
-                found, whose, orders = self._take_foreign(room, kind, incarnation, detail)
-                return (
-                    found,
-                    orders,
-                    _change(local, found.local, orders, True)._replace(whose=whose),
-                )
+            is_for_other_process = self._strict and incarnation.epoch != own.epoch
+            if local.poll != "Absent" or is_for_other_process:
+                next_room, whose, actions = self._take_foreign(room, kind, incarnation, detail)
+                change = _change(local, next_room.local, actions, is_monitored=True)
+                return next_room, actions, change._replace(whose=whose)
+            # An absent room takes the identity of its first fact.
             own = incarnation
         try:
-            after, orders, change = self._memo[id(local), kind, detail]
+            after, actions, change = self._memo[id(local), kind, detail]
         except KeyError:
-            after, orders, change = self._learn(local, kind, detail)
-        return room if after is local else _new(Room, (own, after)), orders, change
+            after, actions, change = self._learn(local, kind, detail)
+        if after is local:
+            return room, actions, change
+        return _new(Room, (own, after)), actions, change
 
     def remembered(self, room: Room) -> Room:
         """The room without the fields that no later step reads, so that the explorer sees fewer
@@ -334,8 +372,8 @@ class RoomMachine(Machine):
         Profiles that ignore attempt numbers keep everything, because the next attempt inherits it.
         """
         own, local = room
-        # of a receiver
-        if local.poll == "Failed" and local.contacted and local.arrived and self._strict:
+        is_failed_receiver = local.poll == "Failed" and local.contacted
+        if is_failed_receiver and local.arrived and self._strict:
             return Room(own, local._replace(arrived=0))
         if local.poll != "Retired" or not self._strict:
             return room
@@ -356,50 +394,62 @@ class RoomMachine(Machine):
 
     def _take_foreign(
         self, room: Room, kind: str, incarnation: Incarnation, detail: Any
-    ) -> tuple[Room, Incarnation, Orders]:
-        """Handle a fact for another incarnation of this room. Returns the room, whom the actions
-        apply to, and the actions.
-        """
-        own, is_opening = room.incarnation, kind == "RequestOpened"
-        if not self._strict:
-            if is_opening and room.local.owned:
-                after, orders, _ = self.take(room, "RivalOpened", own, detail)
-                if any(name == "RejectRequest" for name, _ in orders):
-                    return room, incarnation, orders
-                return Room(incarnation, after.local), own, orders
-            after, orders, _ = self.take(room, kind, own, detail)
-            return after, own, orders
-        if incarnation.epoch == own.epoch and incarnation.attempt > own.attempt:
-            if room.local.poll in UNOWNED:
-                after, orders, _ = self.take(self.absent(incarnation), kind, incarnation, detail)
-                return (room if after.local.poll == "Absent" else after), incarnation, orders
-            if is_opening:
-                return room, incarnation, self.take(room, "RivalOpened", own, detail)[1]
-            return room, incarnation, ()
-        answers = self.role.stale.get(kind, ())
-        return (
-            room,
-            incarnation,
-            tuple([(name, _argument(words, detail)) for name, words in answers]),
-        )
+    ) -> tuple[Room, Incarnation, Actions]:
+        """Handle a fact for another incarnation of this room.
 
-    def _learn(self, local: Local, kind: str, detail: Any) -> tuple[Local, Orders, Change]:
-        """Take a step for the first time and remember it: tables are pure, so once is enough.
-        Raises IllegalFact.
+        Returns the next room, the incarnation that the actions apply to, and the actions.
         """
+        if not self._strict:
+            return self._take_by_room_number(room, kind, incarnation, detail)
+
+        own = room.incarnation
+        is_later_attempt = incarnation.epoch == own.epoch and incarnation.attempt > own.attempt
+        if not is_later_attempt:
+            answers = self.role.stale.get(kind, ())
+            actions = tuple([(name, _argument(words, detail)) for name, words in answers])
+            return room, incarnation, actions
+
+        if room.local.poll in UNOWNED:
+            after, actions, _ = self.take(self.absent(incarnation), kind, incarnation, detail)
+            # A fact that creates no room must not erase what is known of the earlier attempt.
+            if after.local.poll == "Absent":
+                after = room
+            return after, incarnation, actions
+        if kind == "RequestOpened":
+            _, actions, _ = self.take(room, "RivalOpened", own, detail)
+            return room, incarnation, actions
+        return room, incarnation, ()
+
+    def _take_by_room_number(
+        self, room: Room, kind: str, incarnation: Incarnation, detail: Any
+    ) -> tuple[Room, Incarnation, Actions]:
+        """Apply a fact to whichever request has the room, as a profile without attempts does."""
+        own = room.incarnation
+        if kind == "RequestOpened" and room.local.owned:
+            after, actions, _ = self.take(room, "RivalOpened", own, detail)
+            if any(name == "RejectRequest" for name, _ in actions):
+                return room, incarnation, actions
+            return Room(incarnation, after.local), own, actions
+        after, actions, _ = self.take(room, kind, own, detail)
+        return after, own, actions
+
+    def _learn(self, local: Local, kind: str, detail: Any) -> tuple[Local, Actions, Change]:
+        """Compute a step and memoize it. Raises IllegalFact."""
         if len(self._memo) >= MEMO_LIMIT:
             self._memo.clear()
             self._interned.clear()
         local = self._interned.setdefault(local, local)
-        # it was asked for with an equal copy, as the explorer makes them
+        # The explorer restores states as copies, which miss the memo until they are interned.
         if (id(local), kind, detail) in self._memo:
             return self._memo[id(local), kind, detail]
-        after, orders = self._step(local, kind, detail)
-        is_news = self._heeds is None or self._heeds(self.role.name, kind, local.poll, after.poll)
+        after, actions = self._step(local, kind, detail)
+        is_monitored = self._is_monitored is None or self._is_monitored(
+            self.role.name, kind, local.poll, after.poll
+        )
         result = (
             self._interned.setdefault(after, after),
-            orders,
-            _change(local, after, orders, is_news),
+            actions,
+            _change(local, after, actions, is_monitored),
         )
         self._memo[id(local), kind, detail] = result
         return result
@@ -410,12 +460,14 @@ def _misfit(row: Row, fact: str, detail: Any) -> BadInput:
     return BadInput(f"{row.place}: this row asks for what {fact} does not tell ({detail!r})")
 
 
-def _change(before: Local, after: Local, orders: Orders, is_news: bool) -> Change:
-    names = tuple([name for name, _ in orders])
-    return Change((before.poll, after.poll, before.lease, after.lease, after.cause, names), is_news)
+def _change(before: Local, after: Local, actions: Actions, is_monitored: bool) -> Change:
+    names = tuple([name for name, _ in actions])
+    summary = (before.poll, after.poll, before.lease, after.lease, after.cause, names)
+    return Change(summary=summary, is_monitored=is_monitored)
 
 
 def _cause(written: str, fact: str, detail: Any) -> str:
+    """Return the cause that a row names. The word "detail" stands for the fact's own cause."""
     if written != "detail":
         return written
     if isinstance(detail, tuple):
@@ -433,10 +485,13 @@ OF_THE_FACT: Final[dict[str, Callable[[Any], Any]]] = {
 def _argument(words: tuple[str, ...], detail: Any) -> Any:
     """The argument of an action: the word in its brackets, or a tuple of several."""
     values = tuple([OF_THE_FACT[word](detail) if word in OF_THE_FACT else word for word in words])
-    return values if len(values) > 1 else values[0] if values else None
+    if not values:
+        return None
+    return values[0] if len(values) == 1 else values
 
 
 def _check_names(role: Role) -> None:
+    """Raise BadInput if a row names a guard or an update that ``words.py`` lacks."""
     # Every rank builds its machines, so the rows are searched only to name the one that is wrong.
     if role.guard_names <= GUARDS.keys() and role.update_names <= UPDATES.keys():
         return

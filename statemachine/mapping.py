@@ -42,9 +42,10 @@ class Mapping(NamedTuple):
 def map_ranks(
     prefill: Sizes, decode: Sizes, decode_tp: int, mla: bool = False, decode_pp: int = 0
 ) -> Mapping:
-    """The mapping of the decode rank with TP index ``decode_tp`` in stage ``decode_pp``. A decode
-    pipeline receives stage by stage; otherwise all prefill stages send. Of context-parallel ranks
-    the first one sends.
+    """Map the decode rank with TP index ``decode_tp`` in stage ``decode_pp`` to prefill ranks.
+
+    A decode pipeline receives stage by stage; otherwise all prefill stages send. Of
+    context-parallel ranks the first one sends.
 
     mla: every TP rank of an engine holds the same latent KV, so one writer is enough.
 
@@ -63,23 +64,38 @@ def map_ranks(
         raise ValueError(
             f"prefill TP {prefill.tp} and decode TP {decode.tp}: one must divide the other"
         )
-    ratio, rank = large // small, decode_tp % decode.tp
-    stage, stages = (None, prefill.pp) if decode.pp == 1 else (decode_pp, 1)
+    ratio = large // small
+    rank = decode_tp % decode.tp
+    is_pipeline = decode.pp != 1
+    stage = decode_pp if is_pipeline else None
+    stages = 1 if is_pipeline else prefill.pp
     if decode.tp >= prefill.tp:
-        return Mapping((rank // ratio,), ratio, stages, stage=stage)
+        return Mapping(
+            tp_ranks=(rank // ratio,),
+            destinations_required=ratio,
+            responses_required=stages,
+            stage=stage,
+        )
     senders = tuple(range(rank * ratio, (rank + 1) * ratio))
-    return Mapping(senders, 1, (1 if mla else ratio) * stages, mla, stage)
+    writers_per_stage = 1 if mla else ratio
+    return Mapping(
+        tp_ranks=senders,
+        destinations_required=1,
+        responses_required=writers_per_stage * stages,
+        has_dummies=mla,
+        stage=stage,
+    )
 
 
 def unwritten_layers(decode: Iterable[int], stages: Iterable[Collection[int]]) -> str | None:
-    """Name the layers of a decode rank that none of these prefill stages would write; None if each
-    has a writer.
-    """
+    """Name the layers of a decode rank that no prefill stage would write, or return None."""
     written = {layer for stage in stages for layer in stage}
     missing = [str(layer) for layer in decode if layer not in written]
     if not missing:
         return None
-    named = ", ".join(missing[:8]) + ", ..." * (len(missing) > 8)
+    named = ", ".join(missing[:8])
+    if len(missing) > 8:
+        named += ", ..."
     return (
         f"layers differ: no prefill rank has layer {named} of decode; "
         f"serve the same model on both sides, including draft layers"

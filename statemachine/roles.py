@@ -10,14 +10,16 @@ from typing import Any, NamedTuple
 
 from kvpoll.spec.protocol import Profile, Protocol
 from kvpoll.statemachine.decisions import check
-from kvpoll.statemachine.machine import Heeds, Machine, RoomMachine
+from kvpoll.statemachine.machine import Machine, RoomMachine, StepFilter
 
 
 class Registration(NamedTuple):
-    """A prefill rank's registration. attempt: the number of PUTs in the current series.
+    """A prefill rank's registration.
+
+    attempt: the number of PUTs in the current series.
 
     replaced: the server has restarted since the last PUT was sent, so its answer may come from the
-    old server.
+        old server.
     """
 
     state: str = "Unregistered"
@@ -52,8 +54,10 @@ class Resolution(NamedTuple):
 
 
 class Peer(NamedTuple):
-    """The failure detector of one peer: its epoch (None before the first answer) and its missed
-    heartbeats.
+    """The failure detector of one peer.
+
+    epoch: the peer's process instance; None before its first answer.
+    misses: how many heartbeats it has missed in a row.
     """
 
     state: str = "Alive"
@@ -68,8 +72,10 @@ class Queued(NamedTuple):
 
 
 class Collective(NamedTuple):
-    """One collective call: the mask of the ranks that have entered, and the first one's kind and
-    shape.
+    """One collective call.
+
+    entered: the mask of the ranks that have entered.
+    shape: the kind and shape of the first rank's call.
     """
 
     state: str = "Open"
@@ -78,7 +84,10 @@ class Collective(NamedTuple):
 
 
 class Routed(NamedTuple):
-    """The router's state for one request. cause: the first failure that it received."""
+    """The router's state for one request.
+
+    cause: the first failure that it received.
+    """
 
     state: str = "Waiting"
     cause: str | None = None
@@ -87,10 +96,10 @@ class Routed(NamedTuple):
 class Attempt(NamedTuple):
     """How the requests of one room are paired with decode's uses of it.
 
-    rivals: rejected requests whose uses have not come. follows_orphan: the use of an earlier
-        request may still come.
-    disowned: decode has aborted the last attempt that succeeded here. guesses: waits that have run
-        out in a row.
+    rivals: rejected requests whose uses have not come.
+    follows_orphan: the use of an earlier request may still come.
+    disowned: decode has aborted the last attempt that succeeded here.
+    guesses: waits that have run out in a row.
     """
 
     state: str = "Unused"
@@ -101,8 +110,9 @@ class Attempt(NamedTuple):
 
 
 class Ending(NamedTuple):
-    """Who must still learn of a request's end. unplaced: prefill had not registered a DP rank for
-    it.
+    """Who must still learn of a request's end.
+
+    unplaced: prefill had not registered a DP rank for it.
     """
 
     state: str = "Open"
@@ -128,10 +138,12 @@ class Machines:
     """Every machine of the protocol under one profile, as attributes named after their roles.
 
     heeds: see ``RoomMachine``. Raises BadInput if the protocol has a decision that no code
-    implements.
+        implements.
     """
 
-    def __init__(self, protocol: Protocol, profile: Profile, heeds: Heeds | None = None) -> None:
+    def __init__(
+        self, protocol: Protocol, profile: Profile, heeds: StepFilter | None = None
+    ) -> None:
         check(protocol)
         self.profile = profile
         self.sender = RoomMachine("sender", profile, heeds)

@@ -8,7 +8,8 @@ table, so kvpoll itself does not use it.
     view = as_transitions("sender", profile)
     view.machine.on_enter_Failed(page_someone)
     view.offer("RequestOpened", 1)          # or view.model.RequestOpened(1)
-    view.state, view.lease, view.actions    # "Bootstrapping", "Unreserved", (("ArmDeadline", "bootstrap"),)
+    view.state, view.lease                  # "Bootstrapping", "Unreserved"
+    view.actions                            # (("ArmDeadline", "bootstrap"),)
 
 A view is one incarnation, and does not check the identity of facts. ``may_<fact>()`` is not
 meaningful, because only the step knows its result. Callbacks run after the step is decided, so
@@ -22,7 +23,8 @@ from typing import TYPE_CHECKING, Any
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.spec.source import BadInput, nearest
-from kvpoll.statemachine.machine import ABSENT, Machine, Orders
+from kvpoll.spec.tables import Role
+from kvpoll.statemachine.machine import ABSENT, Actions, Machine
 from kvpoll.statemachine.roles import STARTS
 
 if TYPE_CHECKING:
@@ -39,10 +41,10 @@ class Model:
 class View:
     """One machine of a role, driven through the ``transitions`` library.
 
-    machine: the library's Machine. model: the object that carries the triggers; its ``view`` leads
-    back here.
-    local: the whole state, as ``Machine.step`` knows it. actions: what the latest fact ordered, as
-    (action name, detail) pairs.
+    machine: the library's Machine.
+    model: the object that carries the triggers; its ``view`` leads back here.
+    local: the whole state, as ``Machine.step`` knows it.
+    actions: what the latest fact ordered, as (action name, detail) pairs.
     """
 
     machine: transitions.Machine
@@ -51,7 +53,7 @@ class View:
         self.table = Machine(role, profile)
         self.model = model
         self.local: Any = STARTS.get(role, ABSENT)
-        self.actions: Orders = ()
+        self.actions: Actions = ()
         self._before = self.local
 
     @property
@@ -64,7 +66,7 @@ class View:
         """Name of the memory state; None for a role that holds no pages."""
         return str(self.local.lease) if self.table.role.leases else None
 
-    def offer(self, fact: str, detail: Any = None) -> Orders:
+    def offer(self, fact: str, detail: Any = None) -> Actions:
         """Take one step and return its actions.
 
         Raises IllegalFact, in which case nothing has changed and no callback has run. Raises
@@ -85,10 +87,9 @@ class View:
         self.machine.set_state(local[0], self.model)
 
     def take(self, event: Any) -> None:
-        """The first callback of every step. It lets the table decide before the library changes any
-        state.
-        """
-        self._before, self.actions = self.local, ()
+        """Let the table decide. This is a step's first callback, before the library's change."""
+        self._before = self.local
+        self.actions = ()
         self.local, self.actions = self.table.step(self.local, event.event.name, _detail(event))
 
     def recover(self, event: Any) -> None:
@@ -115,9 +116,8 @@ def as_transitions(
         promises.
     machine_class: what builds the library's machine, for example its GraphMachine.
     callbacks: ``on_enter_<State>``, ``on_exit_<State>``, ``before_state_change`` or
-        ``after_state_change``.
-    Facts offered by a callback are taken after the current one. Raises ImportError when the library
-    is missing.
+        ``after_state_change``. Facts offered by a callback are taken after the current one. Raises
+        ImportError when the library is missing.
     """
     machine_class = machine_class or _library_machine()
     view = View(getattr(role, "name", role), profile, Model() if model is None else model)
@@ -164,40 +164,42 @@ def _transitions(view: View) -> Iterator[dict[str, Any]]:
     name.
     """
     role = view.table.role
-    pairs = [
-        (poll, row)
-        for poll, lease in role.cells
-        if lease in role.leases
-        for row in role.rows(poll, lease)
-    ]
     for fact in role.facts:
-        is_known = in_lease = any((lease, fact) in role.cells for lease in role.leases)
+        moves_lease = any((lease, fact) in role.cells for lease in role.leases)
+        has_transition = False
         for state in role.states:
-            ways = {
-                row.to or state: row.guards
-                for row in reversed(role.rows(state, fact))
-                if not row.end
-            }
-            if ways or in_lease:
-                over = {
-                    row.to: row.guards
-                    for poll, row in pairs
-                    if row.to in role.states and poll in (state, *ways)
-                }
-                ways, is_known = {state: (), **over, **ways}, True
-            for to, guards in ways.items():
-                dest = None if to == state else to
+            for target, guards in _targets(role, state, fact, moves_lease).items():
+                has_transition = True
                 yield {
                     "trigger": fact,
                     "source": state,
-                    "dest": dest,
-                    "conditions": _leads(view, to, guards),
+                    # Without a destination, the library calls no exit or entry callback.
+                    "dest": None if target == state else target,
+                    "conditions": _leads(view, target, guards),
                 }
-        if not is_known:
+        if not has_transition:
             yield {"trigger": fact, "source": role.states[0], "dest": None}
 
 
+def _targets(role: Role, state: str, fact: str, moves_lease: bool) -> dict[str, tuple[str, ...]]:
+    """Return the states to which a fact may lead, each with the guards to show."""
+    # The rows are reversed so that the first row for a target provides its guards.
+    rows = reversed(role.rows(state, fact))
+    direct = {row.to or state: row.guards for row in rows if not row.end}
+    if not direct and not moves_lease:
+        return {}
+    through_pairs = {}
+    for poll, lease in role.cells:
+        if lease in role.leases and poll in (state, *direct):
+            for row in role.rows(poll, lease):
+                if row.to in role.states:
+                    through_pairs[row.to] = row.guards
+    return {state: (), **through_pairs, **direct}
+
+
 def _leads(view: View, to: str, guards: tuple[str, ...]) -> Callable[[Any], bool]:
+    """Make the condition "the table has chosen this state", named after the row's guards."""
+
     def leads(event: Any) -> bool:
         return bool(view.local[0] == to)
 

@@ -21,28 +21,29 @@ HELD: Final[tuple[Lease, ...]] = ("Reserved", "Exposed", "Draining", "Quarantine
 TIMERS: Final = ("bootstrap", "transfer", "announced", "tombstone", "waiting", "admission", "drain")
 
 OBSERVED: Final = frozenset({
-    # -- attempts: ``Seen`` in prefill/attempts.py
-    "aborts_last_success", "announcer_waits", "another_replica_waits", "awaits_failover", "awaits_first_request",
-    "cannot_be_earlier", "cannot_be_retry", "follows_announcer", "follows_guess", "has_failed_over",
-    "has_use", "is_ahead", "is_duplicate", "is_first_attempt", "is_later_use", "is_of_current", "is_of_rival",
-    "is_orphan", "is_recent", "is_refusal", "is_superseded", "may_be_new", "may_be_numbered", "may_fail_over",
-    "names_current", "names_deleted_room", "names_rejected", "rank_drains", "request_is_idle", "room_is_busy",
+    # -- attempts: ``AttemptGuards`` in prefill/attempt_guards.py
+    "aborts_last_success", "announcer_waits", "another_replica_waits", "awaits_failover",
+    "awaits_first_request", "cannot_be_earlier", "cannot_be_retry", "follows_announcer",
+    "follows_guess", "has_failed_over", "has_use", "is_ahead", "is_duplicate", "is_first_attempt",
+    "is_later_use", "is_of_current", "is_of_rival", "is_orphan", "is_recent", "is_refusal",
+    "is_superseded", "may_be_new", "may_be_numbered", "may_fail_over", "names_current",
+    "names_deleted_room", "names_rejected", "rank_drains", "request_is_idle", "room_is_busy",
     "use_has_other_number", "was_refused",
-    # -- endings: ``Seen`` in ranks/endings.py, and its subclasses
-    "all_have_answered", "awaits_dp_rank", "could_harm_holder", "first_lookup_runs", "has_dummy_peer",
-    "has_successor", "is_retired", "is_retry", "just_ended", "knows_peer", "lookup_runs", "peer_is_silent",
-    "peer_may_wait", "prefill_may_hold", "prefill_may_remember", "renews_timeouts", "searches_late",
-    "waits_for_memory",
+    # -- endings: ``EndingGuards`` in ranks/endings.py, and its subclasses
+    "all_have_answered", "awaits_dp_rank", "could_harm_holder", "first_lookup_runs",
+    "has_dummy_peer", "has_successor", "is_retired", "is_retry", "just_ended", "knows_peer",
+    "lookup_runs", "peer_is_silent", "peer_may_wait", "prefill_may_hold", "prefill_may_remember",
+    "renews_timeouts", "searches_late", "waits_for_memory",
 })  # fmt: skip
 """The guards that a rank observes. Each is an attribute of the fact's detail, and is documented
 there.
 """
 
 RIVALS_MAX: Final = 64
+"""The limit of ``Attempt.rivals``."""
+
 GUESSES_MAX: Final = 6
-"""The limits of these counts. The last makes the longest wait for a newer partner 32 times
-``reuse_wait_s``.
-"""
+"""The limit of ``Attempt.guesses``. It makes the longest wait 32 times ``reuse_wait_s``."""
 
 GUESSES_EXTENDED: Final = 4
 """The count after a guess that was probably wrong. It makes the next wait 8
@@ -51,9 +52,8 @@ times ``reuse_wait_s``.
 
 
 def observe(detail: Any, name: str) -> bool:
-    """The value of an ``OBSERVED`` guard. It is false where it does not apply, as one of decode on
-    prefill.
-    """
+    """Evaluate an ``OBSERVED`` guard. A guard of the other side is false."""
+    # Asking the type does not evaluate the property, or hide an AttributeError inside it.
     return hasattr(type(detail), name) and bool(getattr(detail, name))
 
 
@@ -61,7 +61,8 @@ def holds(row: Row, state: Any, detail: Any, profile: Profile) -> bool:
     """Do all guards of the row hold?"""
     for guard in row.guards:
         name = guard.removeprefix("not ")
-        if bool(GUARDS[name](state, detail, profile)) != (name == guard):
+        must_hold = name == guard
+        if bool(GUARDS[name](state, detail, profile)) != must_hold:
             return False
     return True
 
@@ -70,35 +71,50 @@ def _is_listed(state: Any, detail: Any) -> bool:
     return any(name == detail[0] for name, _ in state.ranks)
 
 
+def _count_with(mask: int, index: int) -> int:
+    """Count the ranks in a mask, with this one added. A duplicate does not count twice."""
+    return (mask | 1 << index).bit_count()
+
+
+def _arrival_completes(state: Any, detail: Any, _: Profile) -> bool:
+    """Return whether this destination is the last one that the sender lacked."""
+    index: int = detail[0]
+    required: int = detail[1]
+    return _count_with(state.arrived, index) >= required
+
+
+def _response_completes(state: Any, detail: Any, _: Profile) -> bool:
+    """Return whether this status is the last Success that the receiver lacked."""
+    index: int = detail[0]
+    outcome: str = detail[1]
+    if outcome != "Success":
+        return False
+    required: int = state.expected
+    return _count_with(state.arrived, index) >= required > 0
+
+
 GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     # -- senders
     "needs_no_destination": lambda state, detail, _: detail == 0,  # a dummy CP rank moves no bytes
     "abort_was_asked": lambda state, *_: state.asked,
     "destinations_are_complete": lambda state, detail, _: state.arrived.bit_count() >= detail,
-    # This destination is the last one that was missing; its message says how many there are.
-    "arrival_completes": lambda state, detail, _: (
-        (state.arrived | 1 << detail[0]).bit_count() >= detail[1]
-    ),
+    "arrival_completes": _arrival_completes,
     "was_last_write": lambda state, *_: state.last and state.outstanding == 1,
     "no_write_outstanding": lambda state, *_: state.outstanding == 0,
     "is_owned": lambda state, *_: state.owned,
-    # with earlier requests only; this one may be in its inbox
+    # The engine works on earlier requests only, so this one may still be in its inbox.
     "engine_is_busy": lambda state, detail, _: bool(detail),
-    # -- receivers
+    # -- receivers. The detail of a status is (index, outcome, cause).
     "has_routes": lambda state, *_: state.contacted,
     "outcome_is_failed": lambda state, detail, _: detail[1] == "Failed",
     "outcome_is_success": lambda state, detail, _: detail[1] == "Success",
-    # Success from the k-th distinct prefill rank; duplicates do not count.
-    "response_completes": lambda state, detail, _: (
-        detail[1] == "Success"
-        and (state.arrived | 1 << detail[0]).bit_count() >= state.expected > 0
-    ),
+    "response_completes": _response_completes,
     # The room's pages have not been handed to the running request yet (that happens with Cleared).
     "is_not_committed": lambda state, *_: state.poll == "Success" and not state.cleared,
     "memory_is_exposed": lambda state, *_: state.lease == "Exposed",
     "all_have_drained": lambda state, *_: state.drained & state.contacted == state.contacted,
     "they_have_answered": lambda state, detail, _: not detail & ~state.arrived,
-    # besides those that died
+    # The detail is the mask of the ranks that have just died.
     "other_ranks_live": lambda state, detail, _: state.contacted & ~(detail | state.drained),
     # -- both
     "memory_is_back": lambda state, *_: state.lease not in HELD,
@@ -112,7 +128,7 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     "has_rivals": lambda state, *_: state.rivals,
     "was_disowned": lambda state, *_: state.disowned,
     "follows_orphan": lambda state, *_: state.follows_orphan,
-    # -- rendezvous
+    # -- rendezvous. The detail of a registration is (rank, epoch, number of ranks).
     "server_was_replaced": lambda state, *_: state.replaced,
     "attempts_left": lambda state, _, profile: state.attempt < profile.number("register_attempts"),
     # With this rank, every expected one is there.
@@ -132,6 +148,7 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     "is_the_last_rank": lambda state, detail, _: (
         len(state.ranks) == 1 and _is_listed(state, detail)
     ),
+    # The detail of a topology is (DP size, whether the DP rank is implied, that DP rank).
     "one_dp_rank": lambda state, detail, _: detail[0] == 1,
     "follows_the_room": lambda state, detail, profile: detail[1] and derives_dp_rank(profile),
     "answer_is_known": lambda state, detail, _: detail is not None,
@@ -145,14 +162,12 @@ GUARDS: Final[dict[str, Callable[[Any, Any, Profile], Any]]] = {
     ),
     # -- collectives: detail is (index, size, shape)
     "shape_differs": lambda state, detail, _: state.entered and state.shape != detail[2],
-    "everyone_entered": lambda state, detail, _: (
-        (state.entered | 1 << detail[0]).bit_count() >= detail[1]
-    ),
+    "everyone_entered": lambda state, detail, _: _count_with(state.entered, detail[0]) >= detail[1],
 }
 
 
 def _list_rank(state: Any, detail: Any) -> Any:
-    """The newest process of a rank retires the endpoint of its predecessor."""
+    """Register a rank. Its newest process replaces its predecessor, whichever PUT comes last."""
     rank, epoch, _ = detail
     if any(name == rank and known > epoch for name, known in state.ranks):
         return state._replace(puts=state.puts + 1)
@@ -163,7 +178,7 @@ def _list_rank(state: Any, detail: Any) -> Any:
 
 
 def _unlist_rank(state: Any, detail: Any) -> Any:
-    """A rank leaves on purpose; who counts PUTs counts one less."""
+    """Unregister a rank that leaves on purpose, and take its PUT out of the count."""
     ranks = tuple(entry for entry in state.ranks if entry[0] != detail[0])
     draining = bool(ranks) and (state.draining or state.state == "Ready")
     return state._replace(
@@ -184,6 +199,7 @@ UPDATES: Final[dict[str, Callable[[Any, Any], Any]]] = {
         outstanding=state.outstanding + 1, last=state.last or bool(detail)
     ),
     "uncount_write": lambda state, _: state._replace(outstanding=max(0, state.outstanding - 1)),
+    # The detail is (mask of the contacted ranks, number of responses required).
     "note_routes": lambda state, detail: state._replace(contacted=detail[0], expected=detail[1]),
     "note_drain": lambda state, detail: state._replace(drained=state.drained | 1 << detail),
     # A dead process writes nothing any more: its ranks have drained.

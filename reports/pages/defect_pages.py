@@ -21,8 +21,8 @@ from kvpoll.sim.hooks.loading import PARTS, steps_of
 from kvpoll.sim.inputs.message_fields import AUX_ROW, FIELDS, TYPES
 from kvpoll.spec.protocol import SPEC, Protocol, load
 from kvpoll.spec.source import Source
-from kvpoll.statemachine.decode.endings import DecodeSeen
-from kvpoll.statemachine.prefill.attempts import Seen
+from kvpoll.statemachine.decode.endings import DecodeEndingGuards
+from kvpoll.statemachine.prefill.attempt_guards import AttemptGuards
 from kvpoll.statemachine.words import GUARDS, OBSERVED, TIMERS, UPDATES
 
 PAGES: Final = ("defects.md", "hooks.md")
@@ -44,7 +44,7 @@ def tables(protocol: Protocol) -> dict[str, str]:
     guards = words["guard"] | {
         f"timer_is_{name}": f"the timer that has expired is `{name}`" for name in TIMERS
     }
-    observed = {name: getattr(Seen, name, None) or getattr(DecodeSeen, name) for name in OBSERVED}
+    observed = {name: getattr(AttemptGuards, name, None) or getattr(DecodeEndingGuards, name) for name in OBSERVED}
     guards |= {name: str(each.__doc__).replace("``", "`") for name, each in observed.items()}
     messages = words["message"] | {
         AUX_ROW: "Only for `message_field`: the aux row that prefill's last write fills."

@@ -17,15 +17,16 @@ has so far.
 
 
 class Backoff:
-    """Calls ``on_due`` for each request whose time has come. due: since when it is scheduled, and
-    its next time.
+    """Calls ``on_due`` for each request whose time has come.
+
+    due: for each request, when it was first scheduled and when it is next due.
     """
 
     def __init__(self, rank: Rank, on_due: Callable[[Incarnation], None]) -> None:
         self.rank = rank
         self.due: dict[Incarnation, tuple[float, float]] = {}
         self._on_due = on_due
-        # a heap, which also has entries that are no longer due
+        # A heap by due time. Cancelled entries stay in it, and are skipped when they come up.
         self._queue: list[tuple[float, Incarnation]] = []
 
     def settle(self) -> None:
@@ -43,11 +44,14 @@ class Backoff:
 
     def cancel(self, own: Incarnation) -> None:
         """Make no further call for a request."""
-        if self.due.pop(own, None) and not self.due:
+        cancelled = self.due.pop(own, None)
+        if cancelled is not None and not self.due:
             self._queue.clear()
 
     def _check(self) -> bool:
-        now_s, ready = self.rank.timers.clock_s(), dict[Incarnation, None]()
+        """Make the calls that are due. Returns whether any request is still scheduled."""
+        now_s = self.rank.timers.clock_s()
+        ready = dict[Incarnation, None]()
         while self._queue and self._queue[0][0] <= now_s:
             due_s, own = heappop(self._queue)
             if own in self.due and self.due[own][1] == due_s:

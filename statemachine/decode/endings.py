@@ -1,6 +1,4 @@
-"""Decode's part of ``spec/endings.toml``: its guards, its actions, and what they need to know of
-each request.
-"""
+"""Decode's part of ``spec/endings.toml``: its guards, its actions, and their records."""
 
 from __future__ import annotations
 
@@ -11,15 +9,19 @@ from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decode.backoff import Backoff
 from kvpoll.statemachine.decode.finder import Finder, PeerRank
 from kvpoll.statemachine.ranks.client import Entry
-from kvpoll.statemachine.ranks.endings import OPEN, Endings, Seen
+from kvpoll.statemachine.ranks.endings import OPEN, EndingGuards, Endings
 from kvpoll.statemachine.ranks.engine import remembered_s
 from kvpoll.statemachine.ranks.messages import Abort
 from kvpoll.statemachine.ranks.rank import LIVE, Rank
 
 
 class End(NamedTuple):
-    """An ended request. engine: its prefill. age_s: when its tombstone last expired. answered: a
-    mask of its ranks.
+    """A request that has ended.
+
+    engine: its prefill engine.
+    ended_s: when it ended.
+    age_s: how long ago that was when its tombstone last expired.
+    answered: the mask of the prefill ranks that know of the end.
     """
 
     engine: str = ""
@@ -36,8 +38,9 @@ class Routing(Protocol):
 
 
 class DecodeEndings(Endings):
-    """The machines of one decode rank. rejected: by room, the requests that found it in use, with
-    their routes.
+    """The ending machines of one decode rank.
+
+    rejected: by room, the requests that found it in use, with their routes.
     """
 
     def __init__(self, rank: Rank, routing: Routing) -> None:
@@ -58,7 +61,7 @@ class DecodeEndings(Endings):
     def reject(self, entry: Entry) -> None:
         """A request has found its room in use."""
         own = entry.incarnation
-        if self.orders("LookUp", "DecodeRejected", own):
+        if self.step_requests("LookUp", "DecodeRejected", own):
             self.rejected.setdefault(own.room, {})[own] = ()
             self.ends[own] = End(entry.engine, self.rank.timers.clock_s())
             self.routing.finder.find(entry)
@@ -80,50 +83,57 @@ class DecodeEndings(Endings):
 
     def _drop_if_done(self, own: Incarnation) -> None:
         if own not in self.states and own in self.rejected.get(own.room, ()):
-            del self.rejected[own.room][own], self.ends[own]
+            del self.rejected[own.room][own]
+            del self.ends[own]
             if not self.rejected[own.room]:
                 del self.rejected[own.room]
 
     def answered(self, own: Incarnation, index: int) -> None:
         """The prefill rank with this index knows that a request has ended."""
-        if (end := self.ends.get(own)) is not None:
+        end = self.ends.get(own)
+        if end is not None:
             self.ends[own] = end._replace(answered=end.answered | 1 << index)
             self.step("PrefillAnswered", own)
 
     def keeps_room(self, own: Incarnation) -> bool:
-        """A tombstone has expired, so at least its duration has passed. Must the room stay?"""
-        if (end := self.ends.get(own)) is None:
+        """Record that a tombstone has expired, and return whether its room must stay."""
+        end = self.ends.get(own)
+        if end is None:
             return False
+        # At least the tombstone's duration has passed, also on a host whose clock stands still.
         least_s = end.age_s + self.rank.host.profile.number("decode_tombstone_timeout_s")
         self.ends[own] = end._replace(age_s=max(least_s, self.rank.timers.clock_s() - end.ended_s))
-        return self.orders("KeepRoom", "TombstoneExpired", own)
+        return self.step_requests("KeepRoom", "TombstoneExpired", own)
 
     def is_sought(self, own: Incarnation) -> bool:
-        """Should the lookup for an ended request go on?"""
-        is_sought = self.orders("LookUp", "LookupDue", own)
+        """Step an ended request's machine, and return whether its lookup should go on."""
+        is_sought = self.step_requests("LookUp", "LookupDue", own)
         self._drop_if_done(own)
         return is_sought
 
     def holds_drain(self) -> bool:
         """Must a drain wait, because prefill is about to be notified of a request?"""
-        return any(self.orders("HoldDrain", "DrainChecked", own) for own in list(self.states))
+        return any(
+            self.step_requests("HoldDrain", "DrainChecked", own) for own in list(self.states)
+        )
 
     def _keep_alive_due(self, own: Incarnation) -> None:
         self.step("KeepAliveDue", own)
 
     def forget(self, own: Incarnation) -> None:
-        """Its rejected requests go too: a lookup would now find the prefill ranks of the room's
-        next holder.
-        """
-        for each in (own, *self.rejected.pop(own.room, ())):
-            if self.states.pop(each, None) is not None:
-                self.ends.pop(each, None)
-                self.backoff.cancel(each)
+        """Drop a request whose room is gone, and those that were rejected for that room."""
+        # Their lookups would now find the prefill ranks of the room's next holder.
+        rejected = self.rejected.pop(own.room, ())
+        for request in (own, *rejected):
+            state = self.states.pop(request, None)
+            if state is not None:
+                self.ends.pop(request, None)
+                self.backoff.cancel(request)
 
     # -- actions
 
-    def _seen(self, own: Incarnation) -> DecodeSeen:
-        return DecodeSeen(self, own)
+    def _guards(self, own: Incarnation) -> DecodeEndingGuards:
+        return DecodeEndingGuards(self, own)
 
     def _act(self, action: str, own: Incarnation) -> None:
         rank = self.rank
@@ -134,7 +144,9 @@ class DecodeEndings(Endings):
         elif action == "SendKeepAlive" and own.pair in rank.entries:
             rank.keep_alive(rank.entries[own.pair])
         elif action == "ConfirmRetry":
-            rank.host.later(rank.host.profile.number("reuse_wait_s") / 2, self._confirm_retry, own)
+            # Prefill waits ``reuse_wait_s`` for a sign of the retry, so this has to come sooner.
+            delay_s = rank.host.profile.number("reuse_wait_s") / 2
+            rank.host.later(delay_s, self._confirm_retry, own)
         elif action == "Repeat":
             rank.deliver("LinkRestored", own)
         elif action == "NotifySuccessor":
@@ -142,24 +154,30 @@ class DecodeEndings(Endings):
             rank.deliver("LinkRestored", own)
         elif action == "AbortRejected":
             rank.host.mark(rank.node, "rival_aborted")
-            for each in self.rejected.get(own.room, {}).get(own, ()):
+            for route in self.rejected.get(own.room, {}).get(own, ()):
                 abort = Abort(
-                    own._replace(epoch=each.epoch), rank.config.tp, rank.node, own, "room_in_use"
+                    addressed=route.addressed(own),
+                    bit=rank.config.tp,
+                    node=rank.node,
+                    sender=own,
+                    cause="room_in_use",
                 )
-                rank.host.send(rank.node, each.node, abort)
+                rank.host.send(rank.node, route.node, abort)
 
     def _confirm_retry(self, own: Incarnation) -> None:
-        if self._seen(own).waits_for_memory:
+        if self._guards(own).waits_for_memory:
             self._act("SendKeepAlive", own)
 
 
-class DecodeSeen(Seen):
-    """One request on a decode rank."""
+class DecodeEndingGuards(EndingGuards):
+    """The table's guards for one request on a decode rank."""
 
     __slots__ = ("endings",)
 
     def __init__(self, endings: DecodeEndings, own: Incarnation) -> None:
-        self.rank, self.own, self.endings = endings.rank, own, endings
+        self.rank = endings.rank
+        self.own = own
+        self.endings = endings
 
     @property
     def _end(self) -> End:
@@ -182,7 +200,8 @@ class DecodeSeen(Seen):
     @property
     def waits_for_memory(self) -> bool:
         """Is the request set up, but not published?"""
-        rank, entry = self.rank, self.rank.entries.get(self.own.pair)
+        rank = self.rank
+        entry = self.rank.entries.get(self.own.pair)
         return (
             entry is not None
             and not entry.pages
@@ -207,12 +226,13 @@ class DecodeSeen(Seen):
         """Does a prefill rank write nothing? Its group would keep the KV if it lacked
         the metadata.
         """
-        return True in [each.dummy for each in self._routes]
+        return any(route.dummy for route in self._routes)
 
     @property
     def all_have_answered(self) -> bool:
         """Do all prefill ranks know that the request has ended?"""
-        return not self.room.local.contacted & ~self._end.answered
+        unanswered = self.room.local.contacted & ~self._end.answered
+        return unanswered == 0
 
     @property
     def peer_is_silent(self) -> bool:
@@ -222,18 +242,17 @@ class DecodeSeen(Seen):
     @property
     def has_successor(self) -> bool:
         """Would an abort also go to the successor of a prefill rank?"""
-        return any(self.rank.peers.has_successor(each.node, each.epoch) for each in self._routes)
+        return any(self.rank.peers.has_successor(route.node, route.epoch) for route in self._routes)
 
     @property
     def could_harm_holder(self) -> bool:
         """Could a prefill rank serve the live request that holds the room? It may not have heard of
         that yet.
         """
-        serving = {each.node for each in self.rank.others(self.room)}
+        serving = {route.node for route in self.rank.others(self.room)}
         routes = self.endings.rejected.get(self.own.room, {}).get(self.own, ())
-        return self.room.local.poll in LIVE and (
-            not serving or any(each.node in serving for each in routes)
-        )
+        may_share_a_rank = not serving or any(route.node in serving for route in routes)
+        return self.room.local.poll in LIVE and may_share_a_rank
 
     # -- lookups and time
 
@@ -255,9 +274,8 @@ class DecodeSeen(Seen):
     @property
     def just_ended(self) -> bool:
         """Has the request ended less than ``reuse_wait_s`` ago?"""
-        return self.rank.timers.clock_s() - self._end.ended_s < self.rank.host.profile.number(
-            "reuse_wait_s"
-        )
+        age_s = self.rank.timers.clock_s() - self._end.ended_s
+        return age_s < self.rank.host.profile.number("reuse_wait_s")
 
     @property
     def prefill_may_remember(self) -> bool:

@@ -1,8 +1,9 @@
-"""How a decode rank finds a request's prefill ranks: topology, DP rank and endpoints, with caches
-and retries.
+"""How a decode rank finds a request's prefill ranks.
 
-The lookup may continue after the request has failed, so that its prefill ranks can be notified
-(``Owner``).
+A lookup asks the bootstrap server for three things in turn: the engine's topology, the request's DP
+rank, and the endpoint of each rank. Topologies and endpoints are cached, and requests that wait for
+the same answer share one query. The lookup may continue after the request has failed, so that its
+prefill ranks can be notified (``Owner``).
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Stalled
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.decisions import (
@@ -29,7 +31,7 @@ from kvpoll.statemachine.machine import Local
 from kvpoll.statemachine.mapping import Mapping, map_ranks, unwritten_layers
 from kvpoll.statemachine.ranks.client import Entry
 from kvpoll.statemachine.ranks.fence import Protection, protection
-from kvpoll.statemachine.ranks.host import Listing, Plan, Reply, contacts, is_of
+from kvpoll.statemachine.ranks.host import Listing, Plan, Problem, Reply, contacts, is_of
 from kvpoll.statemachine.ranks.rank import Rank
 from kvpoll.statemachine.roles import Resolution
 
@@ -48,7 +50,8 @@ PATIENT_ROOMS: Final = 512
 tombstones.
 """
 
-Wanted = tuple[str, Entry | None]
+EndpointQuery = tuple[str, Entry | None]
+"""The rank whose endpoint is asked for, and the request if the profile does not share queries."""
 
 
 class BlockingCall:
@@ -59,6 +62,7 @@ class PeerRank(NamedTuple):
     """A prefill rank that serves a room: its bit in the room's masks, its name and its epoch.
 
     A dummy gets metadata only so that its poll can finish. It writes nothing and sends no status.
+
     protection: how the pages come back if it falls silent (``fence.py``).
     """
 
@@ -67,6 +71,10 @@ class PeerRank(NamedTuple):
     epoch: int
     dummy: bool
     protection: Protection = ""
+
+    def addressed(self, own: Incarnation) -> Incarnation:
+        """Return how a message to this rank names a room: with this rank's epoch."""
+        return Incarnation(own.room, own.attempt, self.epoch)
 
 
 class Owner(Protocol):
@@ -80,15 +88,9 @@ class Owner(Protocol):
 
 
 class Finder:
-    """The lookups of one decode rank. HTTP requests are asynchronous, unless the profile's
-    ``http_calls`` blocks.
+    """The lookups of one decode rank. They are asynchronous, unless ``http_calls`` blocks.
 
-    ``_asking``: by engine, the requests that wait for its topology, and the number of attempts
-    before each joined.
-    ``_unanswered``: by engine, the requests whose DP rank the server did not know, and how often
-    each was asked for.
-    ``_fetching``: by prefill rank, the requests that wait for its endpoint, with their DP rank and
-    their failed attempts. A profile without ``endpoint_retry`` has one such entry per request.
+    first_calls: the engine of each HTTP request under way that is no retry.
     """
 
     FORGETTABLE: ClassVar = {"_found", "_mappings", "_quick_s"}
@@ -100,22 +102,33 @@ class Finder:
         on_found: Callable[[Incarnation, tuple[PeerRank, ...]], None],
     ) -> None:
         self.rank = rank
-        self._owner, self._on_found = owner, on_found
+        self._owner = owner
+        self._on_found = on_found
         self._mappings: dict[Plan, Mapping] = {}
         self.host = rank.host
         self._blocked_by: BlockingCall | None = None
         self._resume: Callable[[], None] | None = None
-        self._endpoints: dict[str, dict[str, int]] = {}
+        self.first_calls: list[str] = []
+
+        # The engines whose topology is known.
         self._topology: set[str] = set()
+        # By engine: the requests that wait for it, each with the attempts made before it joined.
         self._asking: dict[str, dict[Entry, int]] = {}
         self._attempts: dict[str, int] = {}
-        self._found: dict[str, dict[int, tuple[tuple[PeerRank, ...], str | None]]] = {}
+
+        # By engine: the requests whose DP rank is unknown, and how often each was asked for.
         self._unanswered: dict[str, dict[Entry, tuple[Resolution, int]]] = {}
-        self._fetching: dict[Wanted, dict[Entry, tuple[int, int]]] = {}
-        self._queried: dict[str, int] = {}  # by engine, the size of the last repeated query
+        # By engine: the size of the last repeated query.
+        self._queried: dict[str, int] = {}
+        # The times of the quick repeats of the last second.
         self._quick_s: list[float] = []
-        # the engine of each HTTP request under way that is no retry
-        self.first_calls: list[str] = []
+
+        # By engine: the epoch of each rank whose endpoint is known.
+        self._endpoints: dict[str, dict[str, int]] = {}
+        # The requests that wait for an endpoint, each with its DP rank and its failed attempts.
+        self._fetching: dict[EndpointQuery, dict[Entry, tuple[int, int]]] = {}
+        # By engine and DP rank: the routes, and the error if they leave layers unwritten.
+        self._found: dict[str, dict[int, tuple[tuple[PeerRank, ...], str | None]]] = {}
 
     def searches(self) -> int:
         """How many searches are under way."""
@@ -123,9 +136,7 @@ class Finder:
         return sum(len(waiting) for table in tables for waiting in table.values())
 
     def is_asking(self, engine: str) -> bool:
-        """Does a lookup wait for this engine's topology, a DP rank, or the endpoint of one of its
-        ranks?
-        """
+        """Does a lookup wait for this engine's topology, a DP rank or an endpoint?"""
         is_fetching = any(is_of(node, engine) for node, _ in self._fetching)
         return self.is_querying(engine) or engine in self._asking or is_fetching
 
@@ -135,12 +146,12 @@ class Finder:
 
     def mapping(self, engine: str) -> Mapping:
         """The ranks that this rank contacts in a prefill engine whose topology is known."""
-        plan, config = self.host.plan(engine), self.rank.config
+        plan = self.host.plan(engine)
+        config = self.rank.config
         known = self._mappings.get(plan)
         if known is None:
-            known = self._mappings[plan] = map_ranks(
-                plan.sizes, config.sizes, config.tp, plan.mla, config.pp
-            )
+            known = map_ranks(plan.sizes, config.sizes, config.tp, plan.mla, config.pp)
+            self._mappings[plan] = known
         return known
 
     def drop(self, engine: str) -> None:
@@ -156,96 +167,85 @@ class Finder:
             asking: dict[Entry, Resolution] = {}
             self._resolve(asking, entry)
             if asking:
-                self._query(engine, asking, 0)
+                self._query(engine, asking, repeat=0)
         elif engine in self._asking:
             self._asking[engine][entry] = self._attempts[engine]
         else:
             self._asking[engine] = {entry: 0}
-            self._ask_topology(engine, 1)
+            self._ask_topology(engine, attempt=1)
 
     # -- topology
 
     def _ask_topology(self, engine: str, attempt: int) -> None:
         self._attempts[engine] = attempt
-        self._request(
-            engine,
-            "GET /route",
-            None,
-            attempt - 1,
-            partial(self._topology_answered, engine, attempt),
-        )
+        answered = partial(self._topology_answered, engine, attempt)
+        self._request(engine, "GET /route", detail=None, repeat=attempt - 1, reply=answered)
 
     def _topology_answered(self, engine: str, attempt: int, status: int | str, body: Any) -> None:
         if self.rank.stopped:
             return
         profile = self.host.profile
-        asking = {
-            entry: since
-            for entry, since in self._asking.pop(engine).items()
-            if self._is_wanted(entry)
-        }
+        asked = self._asking.pop(engine)
+        asking = {entry: since for entry, since in asked.items() if self._is_wanted(entry)}
         if status == 200:
             self._topology.add(engine)
             del self._attempts[engine]
             unresolved: dict[Entry, Resolution] = {}
             self.rank.timers.spread(partial(self._resolve, unresolved), list(asking))
+            # One first query (repeat 0) follows the last slice, when ``unresolved`` is complete.
             self.rank.timers.spread(partial(self._query, engine, unresolved), [0])
             return
         for entry, since in asking.items():
-            if status == MISMATCH or (
-                self._is_open(entry) and gives_up(profile, attempt - since, attempt, status)
-            ):
+            is_exhausted = gives_up(profile, attempt - since, attempt, status)
+            if status == MISMATCH or (is_exhausted and self._is_open(entry)):
                 self._fail(entry, f"topology_{status}")
         waiting = {entry: since for entry, since in asking.items() if self._is_wanted(entry)}
         if waiting and status != MISMATCH:
             self._asking[engine] = waiting
-            if not any(map(self._is_open, waiting)):  # only an open request counts answers
-                attempt = self._attempts[engine] = 1
+            # Only an open request counts answers, so without one the count starts again.
+            if not any(map(self._is_open, waiting)):
+                attempt = 1
+                self._attempts[engine] = 1
             self.host.later(
                 profile.number("topology_retry_s"), self._ask_topology, engine, attempt + 1
             )
 
     def _room(self, entry: Entry) -> Local | None:
         room = self.rank.rooms.get(entry.incarnation.room)
-        return (
-            room.local
-            if room is not None and room.incarnation.pair == entry.incarnation.pair
-            else None
-        )
+        if room is None or room.incarnation.pair != entry.incarnation.pair:
+            return None
+        return room.local
 
     def _is_open(self, entry: Entry) -> bool:
-        """Is the request still waiting for its lookup? One that has failed is looked up until its
-        room is deleted.
-        """
+        """Return whether the request is live, and still waits for its lookup."""
         room = self._room(entry)
         return room is not None and room.poll == "Bootstrapping"
 
     def _is_wanted(self, entry: Entry) -> bool:
+        """Return whether a lookup goes on. For an ended request, this steps its ending machine."""
         return self._is_open(entry) or self._owner.is_sought(entry.incarnation)
 
     # -- DP rank
 
     def _resolve(self, asking: dict[Entry, Resolution], entry: Entry) -> None:
-        """Go on with a request whose DP rank follows from the topology, or else add it to
-        ``asking``.
-        """
+        """Continue a request whose DP rank needs no query, or else add it to ``asking``."""
         plan = self.host.plan(entry.engine)
-        dp_ranks, follows = plan.sizes.dp, plan.follows_room
-        chosen = entry.prefill_dp if dp_ranks > 1 else None
-        if chosen is not None and not 0 <= chosen < dp_ranks:
+        dp_size = plan.sizes.dp
+        follows_room = plan.follows_room
+        named_dp = entry.prefill_dp if dp_size > 1 else None
+        if named_dp is not None and not 0 <= named_dp < dp_size:
             self.host.explain(
                 entry.incarnation,
-                f"the request names dp {chosen}, and prefill has {dp_ranks} ranks",
+                f"the request names dp {named_dp}, and prefill has {dp_size} ranks",
             )
             self._fail(entry, "dp_conflict")
             return
-        facts = (
-            (dp_ranks, follows, entry.incarnation.room % dp_ranks)
-            if chosen is None
-            else (dp_ranks, True, chosen)
-        )
-        state, orders = self.host.machines.resolution.step(Resolution(), "TopologyLearned", facts)
-        if orders:
+        if named_dp is None:
+            detail = (dp_size, follows_room, entry.incarnation.room % dp_size)
+        else:
+            detail = (dp_size, True, named_dp)
+        state, actions = self.host.machines.resolution.step(Resolution(), "TopologyLearned", detail)
+        if actions:
             asking[entry] = state
         else:
             self._fetch(entry, state.rank)
@@ -262,18 +262,20 @@ class Finder:
         keys = tuple(
             entry_key(self.host.profile, entry.incarnation.pair)
             for entry in asking
-            if not self._yields(entry)
+            if not self._waits_for_holder(entry)
         )
         answered = partial(self._dp_ranks_answered, engine, asking, repeat)
         if not keys:
+            # All of them wait for their room's holder. An empty answer schedules the retry.
             answered(200, {})
             return
         asker = self.rank.config.engine, self.rank.config.dp, self.rank.epoch
         self._request(engine, "POST /query_dp_ranks", (keys, asker), repeat, answered)
 
-    def _yields(self, entry: Entry) -> bool:
-        """A rejected request does not ask before the one that holds its room, whose entry it could
-        be given.
+    def _waits_for_holder(self, entry: Entry) -> bool:
+        """Return whether a rejected request must let its room's holder ask first.
+
+        Otherwise it could be given the holder's entry.
         """
         holder = None if entry.rejected is None else self.rank.rooms.get(entry.incarnation.room)
         return holder is not None and holder.local.poll == "Bootstrapping"
@@ -286,17 +288,16 @@ class Finder:
         status: int | str,
         body: Any,
     ) -> None:
-        known, found = body if status == 200 else {}, dict[Entry, int]()
+        known = body if status == 200 else {}
+        found = dict[Entry, int]()
         for entry, state in asking.items():
             rank = known.get(entry_key(self.host.profile, entry.incarnation.pair))
-            after, orders = self.host.machines.resolution.step(state, "DpRankAnswered", rank)
-            if orders:
+            after, actions = self.host.machines.resolution.step(state, "DpRankAnswered", rank)
+            if actions:
                 if engine not in self._unanswered:
                     self._arm_retry(engine, is_first=not repeat)
-                self._unanswered.setdefault(engine, {})[entry] = (
-                    after,
-                    min(repeat + 1, REPEATS_MAX),
-                )
+                repeats = min(repeat + 1, REPEATS_MAX)
+                self._unanswered.setdefault(engine, {})[entry] = (after, repeats)
             else:
                 self.host.mark(self.rank.node, "dp_rank_queried")
                 found[entry] = after.rank
@@ -305,17 +306,17 @@ class Finder:
         self.rank.timers.spread(lambda entry: self._fetch(entry, found[entry]), list(found))
 
     def _arm_retry(self, engine: str, is_first: bool) -> None:
-        """Start a server's retry timer. It has only one, so its load does not grow with the number
-        of requests (R3).
-        """
+        """Start a server's only retry timer, so that its load does not grow with requests (R3)."""
         self.host.later(self._retry_s(is_first), self._ask_again, engine)
 
     def _retry_s(self, is_first: bool) -> float:
-        """The delay of the next repeated query: quick for a request's first repeat, while this
-        second has any left.
+        """Choose the delay of the next query. A first repeat uses up a quick one, if any
+        is left.
         """
-        profile, timers = self.host.profile, self.rank.timers
-        quick_s, now_s = profile.number("dp_query_quick_s"), timers.clock_s()
+        profile = self.host.profile
+        timers = self.rank.timers
+        quick_s = profile.number("dp_query_quick_s")
+        now_s = timers.clock_s()
         self._quick_s = [at_s for at_s in self._quick_s if at_s > now_s - 1.0]
         if not quick_s or not is_first or len(self._quick_s) >= QUICK_PER_S:
             return profile.number("dp_query_retry_s")
@@ -327,138 +328,153 @@ class Finder:
         waiting = self._unanswered.pop(engine)
         asking: dict[Entry, Resolution] = {}
         for entry, (state, _) in waiting.items():
-            after, orders = self.host.machines.resolution.step(state, "RetryDue")
-            if orders:
+            after, actions = self.host.machines.resolution.step(state, "RetryDue")
+            if actions:
                 asking[entry] = after
         self._query(engine, asking, max(repeat for _, repeat in waiting.values()))
 
     # -- endpoints
 
-    def _fetch(self, entry: Entry, dp: int | None, useless: int = 0) -> None:
-        """Ask for the first endpoint that is missing."""
+    def _fetch(self, entry: Entry, dp: int | None, failures: int = 0) -> None:
+        """Ask for the first endpoint that is missing, or finish the lookup if none is."""
         if not self._is_wanted(entry) or self.rank.stopped or dp is None:
             return
         engine = entry.engine
         if dp not in self._found.get(engine, ()):
-            mapping, known = self.mapping(engine), self._endpoints.setdefault(engine, {})
+            mapping = self.mapping(engine)
+            known = self._endpoints.setdefault(engine, {})
             targets = contacts(engine, self.host.plan(engine).sizes, dp, mapping)
             missing = next((node for node in targets if node not in known), None)
             if missing is not None:
-                self._ask_endpoint(entry, missing, dp, useless)
+                self._ask_endpoint(entry, missing, dp, failures)
                 return
-            real = f"/tp{mapping.tp_ranks[0]}" if mapping.has_dummies else ""
-            peers = [
-                self._route(bit, node, known[node], not node.endswith(real))
-                for node, bit in targets.items()
-            ]
-            self._found.setdefault(engine, {})[dp] = tuple(peers), self._gap(peers)
-        self._finish(entry, *self._found[engine][dp])
+            peers = []
+            for node, bit in targets.items():
+                is_dummy = mapping.has_dummies and NodeName.parse(node).tp != mapping.tp_ranks[0]
+                peers.append(self._route(bit, node, known[node], is_dummy))
+            self._found.setdefault(engine, {})[dp] = tuple(peers), self._unwritten_layers(peers)
+        routes, layer_error = self._found[engine][dp]
+        self._finish(entry, routes, layer_error)
 
     def _route(self, bit: int, node: str, epoch: int, is_dummy: bool) -> PeerRank:
         guard = self.host.write_guard if fences(self.host.profile) else ""
         return PeerRank(
-            bit, node, epoch, is_dummy, protection(guard, self.host.path_to(node, epoch))
+            bit=bit,
+            node=node,
+            epoch=epoch,
+            dummy=is_dummy,
+            protection=protection(guard, self.host.path_to(node, epoch)),
         )
 
-    def _gap(self, routes: list[PeerRank]) -> str | None:
-        """Name the layers that would have no writer, for each contacted TP rank; None if none, or
-        not known (S5).
-        """
-        stages: dict[str, list[tuple[int, ...]]] = {}
-        for each in routes:
-            peer = self.rank.peers.find(each.node, each.epoch)
+    def _unwritten_layers(self, routes: list[PeerRank]) -> str | None:
+        """Name the layers that would have no writer (S5). Returns None if none is known."""
+        # Each contacted TP index must cover all layers with its own pipeline stages.
+        stages: dict[int, list[tuple[int, ...]]] = {}
+        for route in routes:
+            peer = self.rank.peers.find(route.node, route.epoch)
             if peer is None or not peer.layers:
                 return None
-            stages.setdefault(each.node.partition("/tp")[2], []).append(peer.layers)
+            stages.setdefault(NodeName.parse(route.node).tp, []).append(peer.layers)
         groups = self.rank.config.all_groups
-        gaps = [unwritten_layers(required_layers(groups, each), each) for each in stages.values()]
+        gaps = [
+            unwritten_layers(required_layers(groups, layers), layers) for layers in stages.values()
+        ]
         return next(filter(None, gaps), None)
 
-    def _ask_endpoint(self, entry: Entry, node: str, dp: int, useless: int) -> None:
-        wanted = (node, None if asks_together(self.host.profile) else entry)
-        if wanted in self._fetching:
-            self._fetching[wanted][entry] = (dp, useless)
+    def _ask_endpoint(self, entry: Entry, node: str, dp: int, failures: int) -> None:
+        query = (node, None if asks_together(self.host.profile) else entry)
+        if query in self._fetching:
+            self._fetching[query][entry] = (dp, failures)
             return
-        self._fetching[wanted] = {entry: (dp, useless)}
-        answered = partial(self._endpoint_answered, entry.engine, wanted)
-        self._request(entry.engine, "GET /route", node, useless, answered)
+        self._fetching[query] = {entry: (dp, failures)}
+        answered = partial(self._endpoint_answered, entry.engine, query)
+        self._request(entry.engine, "GET /route", node, failures, answered)
 
-    def _endpoint_answered(self, engine: str, wanted: Wanted, status: int | str, body: Any) -> None:
+    def _endpoint_answered(
+        self, engine: str, query: EndpointQuery, status: int | str, body: Any
+    ) -> None:
         if self.rank.stopped:
             return
-        profile, node = self.host.profile, wanted[0]
-        listing = Listing.of(body[node]) if status == 200 else None
-        standing = "unknown" if listing is None else self.rank.peers.listed(node, listing)
-        is_stale = listing is not None and not may_use(profile, standing == "usable")
-        if is_stale:
-            self.host.mark(self.rank.node, "stale_route_refused")
-        elif listing is not None:
+        node, _ = query
+        if status != 200:
+            # A server that has lost this rank may list another topology.
+            self.drop(engine)
+            self._retry_or_fail(query, status, problem=None)
+            return
+
+        listing = Listing.of(body[node])
+        standing = self.rank.peers.listed(node, listing)
+        if may_use(self.host.profile, standing == "usable"):
             self._endpoints.setdefault(engine, {})[node] = listing.epoch
             self._found.pop(engine, None)
-            self._go_on(wanted)
+            self._go_on(query)
             return
-        else:
-            self.drop(engine)  # a server that has lost this rank may list another topology
-        asking = self._fetching[wanted]
-        peer = (
-            self.rank.peers.find(node, listing.epoch)
-            if listing is not None and standing == "unusable"
-            else None
-        )
-        for entry, (dp, useless) in list(asking.items()):
-            asking[entry] = (dp, useless + 1 if self._is_open(entry) else 1)
+
+        self.host.mark(self.rank.node, "stale_route_refused")
+        problem = None
+        if standing == "conflict":
+            reason = f"{node} reuses an earlier process's epoch; give it a new one"
+            problem = Problem(reason=reason, cause="epoch_conflict")
+        elif standing == "unusable":
+            peer = self.rank.peers.find(node, listing.epoch)
+            problem = None if peer is None else peer.problem
+        self._retry_or_fail(query, status, problem)
+
+    def _retry_or_fail(
+        self, query: EndpointQuery, status: int | str, problem: Problem | None
+    ) -> None:
+        """Handle the requests whose query gave no usable endpoint.
+
+        problem: why the listed process cannot be used, if a retry would not change that.
+        """
+        profile = self.host.profile
+        asking = self._fetching[query]
+        # A server that lists a lost process may soon list its successor, so no limit applies.
+        is_listed = status == 200
+        for entry, (dp, failures) in list(asking.items()):
+            asking[entry] = (dp, failures + 1 if self._is_open(entry) else 1)
+            is_exhausted = not is_listed and gives_up_endpoint(profile, failures + 1, status)
             if not self._is_wanted(entry):
                 del asking[entry]
-            elif standing == "conflict":
-                self.host.explain(
-                    entry.incarnation,
-                    f"{node} reuses an earlier process's epoch; give it a new one",
-                )
-                self._fail(entry, "epoch_conflict")
+            elif problem is not None:
+                self.host.explain(entry.incarnation, problem.reason)
+                self._fail(entry, problem.cause)
                 del asking[entry]
-            elif peer is not None and peer.problem is not None:
-                self.host.explain(entry.incarnation, peer.problem.reason)
-                self._fail(entry, peer.problem.cause)
-                del asking[entry]
-            elif (
-                not is_stale
-                and self._is_open(entry)
-                and gives_up_endpoint(profile, useless + 1, status)
-            ):
+            elif is_exhausted and self._is_open(entry):
                 self._fail(entry, f"route_{status}")
+                # The lookup may go on, to notify prefill of this failure.
                 if not self._is_wanted(entry):
                     del asking[entry]
         if asking:
-            self.host.later(profile.number("topology_retry_s"), self._go_on, wanted)
+            self.host.later(profile.number("topology_retry_s"), self._go_on, query)
         else:
-            del self._fetching[wanted]
+            del self._fetching[query]
 
-    def _go_on(self, wanted: Wanted) -> None:
+    def _go_on(self, query: EndpointQuery) -> None:
         """Continue the lookups that waited for this endpoint, in the order of their arrival."""
-        waiting = self._fetching.pop(wanted)
+        waiting = self._fetching.pop(query)
         self.rank.timers.spread(lambda entry: self._fetch(entry, *waiting[entry]), list(waiting))
 
-    def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], gap: str | None) -> None:
-        rank, own = self.rank, entry.incarnation
+    def _finish(self, entry: Entry, peers: tuple[PeerRank, ...], layer_error: str | None) -> None:
+        rank = self.rank
+        own = entry.incarnation
         if entry.rejected is not None:
             self._owner.looked_up(own, peers)
             return
         self._on_found(own, peers)
         mask = sum([1 << peer.bit for peer in peers])
         rank.deliver("RoutesResolved", own, (mask, self.mapping(entry.engine).responses_required))
-        if gap is not None:
-            rank.fail(own, "layout_mismatch", gap)
+        if layer_error is not None:
+            rank.fail(own, "layout_mismatch", layer_error)
         rank.deliver("SetupFinished", own)
         rank.client.setup_finished(entry)
 
     def _fail(self, entry: Entry, cause: str) -> None:
-        # one answer may fail thousands
+        # One answer may fail thousands of requests, so they are handled in slices.
         self.rank.timers.spread(partial(self._fail_now, cause), [entry])
 
     def _fail_now(self, cause: str, entry: Entry) -> None:
-        """Fail a lookup. The table decides what the end of the set-up then does to a failed room
-        (sglang#24772).
-        """
+        """Fail a lookup. The table decides what SetupFinished then does (sglang#24772)."""
         if entry.rejected is not None:
             self._owner.looked_up(entry.incarnation, ())
             return
@@ -470,9 +486,7 @@ class Finder:
     # -- HTTP
 
     def _request(self, engine: str, route: str, detail: Any, repeat: int, reply: Reply) -> None:
-        """Send one HTTP request. Under http_calls = "blocking" the scheduler is blocked until the
-        answer.
-        """
+        """Send one HTTP request. With http_calls = "blocking", the scheduler waits for it."""
         host = self.host
         if waits_for_http(host.profile, route):
             self._blocked_by = BlockingCall()
@@ -487,9 +501,7 @@ class Finder:
         reply(status, body)
 
     def blocks(self, resume: Callable[[], None]) -> bool:
-        """Is the scheduler blocked in a request? If so, ``resume`` is called when that
-        is answered.
-        """
+        """Return whether the scheduler is blocked. If so, call ``resume`` once it is not."""
         if self._blocked_by is not None:
             self._resume = resume
         return self._blocked_by is not None
@@ -497,7 +509,7 @@ class Finder:
     def _unblocked(
         self,
         call: BlockingCall,
-        began: float,
+        began_s: float,
         route: str,
         reply: Reply,
         status: int | str,
@@ -505,7 +517,7 @@ class Finder:
     ) -> None:
         host = self.host
         if not self.rank.stopped:
-            host.emit(Stalled(host.now, self.rank.node, host.now - began, route))
+            host.emit(Stalled(host.now, self.rank.node, host.now - began_s, route))
         if self._blocked_by is call:
             self._blocked_by = None
         if self._resume is not None:

@@ -14,8 +14,12 @@ from typing import NamedTuple
 
 
 class Claim(NamedTuple):
-    """The GPU regions (address, bytes) of a process, the library's key for them, and the rank's
-    name for messages.
+    """The GPU memory of one process that a library may map.
+
+    key: what the library caches the mapping under.
+    process: identifies the process.
+    regions: each as (address, bytes).
+    node: the rank's name, for error messages.
     """
 
     key: str
@@ -28,14 +32,17 @@ class Claim(NamedTuple):
         if not self.key or self.key != other.key or self.process == other.process:
             return False
         return any(
-            at < its + length and its < at + size
-            for at, size in self.regions
-            for its, length in other.regions
+            start < other_start + other_size and other_start < start + size
+            for start, size in self.regions
+            for other_start, other_size in other.regions
         )
 
 
 class Claims:
-    """The memory that may be mapped. lock: is held during each call."""
+    """The memory that may be mapped.
+
+    lock: is held during each call.
+    """
 
     def __init__(self, lock: AbstractContextManager[object] | None = None) -> None:
         self._held: list[Claim] = []
@@ -50,9 +57,11 @@ class Claims:
             return other
 
     def release(self, claim: Claim, stays_mapped: bool) -> None:
-        """A claim is no longer used. stays_mapped: the library keeps its mappings, so one copy of
-        it must stay.
+        """Remove a claim that is no longer used.
+
+        stays_mapped: the library keeps its mappings, so one copy of it must stay.
         """
         with self._lock:
-            if self._held.count(claim) > stays_mapped:
+            copies_to_keep = 1 if stays_mapped else 0
+            if self._held.count(claim) > copies_to_keep:
                 self._held.remove(claim)

@@ -45,14 +45,19 @@ Samples = TypeVar("Samples")
 def next_step(
     answer: str | None, holds_pages: bool = True
 ) -> Literal["complete", "sample", "send", "fail"]:
-    """What prefill does with an offer after decode's answer. holds_pages: it has not withdrawn the
-    offer.
+    """What prefill does with an offer after decode's answer.
+
+    holds_pages: it has not withdrawn the offer.
     """
     if not holds_pages:
         return "fail"
     if answer is None:
         return "complete"
-    return "sample" if answer == UNPROVED else "send" if answer == SEND else "fail"
+    if answer == UNPROVED:
+        return "sample"
+    if answer == SEND:
+        return "send"
+    return "fail"
 
 
 class Facts(NamedTuple):
@@ -118,10 +123,15 @@ class Proof(Generic[Samples]):
     """What one generation of decode has proved about one agent of prefill. One thread uses it."""
 
     def __init__(self, path: Path[Samples], claims: Claims, facts: Facts) -> None:
-        self._path, self._claims, self._facts = path, claims, facts
+        self._path = path
+        self._claims = claims
+        self._facts = facts
         self._proved: frozenset[int] = frozenset()
-        self._retry_at_s, self._pause_s = 0.0, RETRY_S
-        self._has_claim, self._silences, self._failure = False, 0, ""
+        self._retry_at_s = 0.0
+        self._pause_s = RETRY_S
+        self._has_claim = False
+        self._silences = 0
+        self._failure = ""
         self._differed: dict[Hashable, None] = {}
 
     def takes_detour(self) -> bool:
@@ -133,8 +143,8 @@ class Proof(Generic[Samples]):
     ) -> str | None:
         """The answer to an offer from these regions, or None if it is read.
 
-        shortest: its shortest range, in bytes. offer: is equal only for the repetitions of one
-        offer.
+        shortest: its shortest range, in bytes.
+        offer: is equal only for the repetitions of one offer.
         """
         if shortest < self._facts.read_bytes_min:
             return self._unread(f"ranges of {shortest} bytes are too short for the NIC")
@@ -145,14 +155,15 @@ class Proof(Generic[Samples]):
             except Silent as error:
                 self.disconnected()
                 self._silences = min(self._silences + 1, SILENCES_MAX)
-                return (
-                    UNPROVED
-                    if self._facts.repeats and self._is_patient()
-                    else self._unread(str(error))
-                )
+                if self._facts.repeats and self._is_patient():
+                    return UNPROVED
+                return self._unread(str(error))
             except errors as error:
                 self._fail(error)
-        return UNPROVED if self._facts.has_detour else self._unread(self._failure)
+        if self._facts.has_detour:
+            # Prefill repeats the offer, which then takes the detour.
+            return UNPROVED
+        return self._unread(self._failure)
 
     def may_continue(self) -> bool:
         """Whether a read that has begun may start its next part."""
@@ -173,24 +184,27 @@ class Proof(Generic[Samples]):
         return self._path.now_s() < self._retry_at_s
 
     def _is_patient(self) -> bool:
+        """Return whether offers still wait for the library's answer (``SILENCES_MAX``)."""
         return self._silences < SILENCES_MAX
 
     def _fail(self, error: Exception) -> None:
+        """Avoid the path for a while, and double the next pause."""
         self._failure = str(error)
         self._path.on_failed(error)
-        self._retry_at_s, self._pause_s = (
-            self._path.now_s() + self._pause_s,
-            min(2 * self._pause_s, RETRY_MAX_S),
-        )
+        self._retry_at_s = self._path.now_s() + self._pause_s
+        self._pause_s = min(2 * self._pause_s, RETRY_MAX_S)
 
     def _unread(self, reason: str) -> str:
+        """Report that an offer is not read, and return the answer for prefill."""
         self._path.on_unread(reason)
         return SEND if self._facts.may_send else f"{NO_FALLBACK}: {reason}"
 
     def _prove(self, regions: Set[int], samples: Samples | None, offer: Hashable) -> str | None:
+        """Prove the regions if necessary. Returns None if they may be read, or else UNPROVED."""
         repeats = self._facts.repeats
         self._take_claim()
-        if not self._path.open(self._is_patient()) or regions <= self._proved:
+        is_open = self._path.open(self._is_patient())
+        if not is_open or regions <= self._proved:
             return None
         if samples is None and repeats:
             return UNPROVED
@@ -211,16 +225,19 @@ class Proof(Generic[Samples]):
         )
         self._path.on_proved(reason)
         self._proved = self._proved.union(regions)
-        self._pause_s, self._silences = RETRY_S, 0
+        self._pause_s = RETRY_S
+        self._silences = 0
         return None
 
     def _take_claim(self) -> None:
+        """Claim the memory that a read may map. Raises Unreadable if it must not be mapped."""
         claim = self._facts.claim
         if claim is None or self._has_claim:
             return
         if self._facts.leak:
             raise Unreadable(self._facts.leak)
-        if (other := self._claims.take(claim)) is not None:
+        other = self._claims.take(claim)
+        if other is not None:
             raise Unreadable(
                 f"the library would take its memory for that of {other.node}: both have {claim.key}"
             )

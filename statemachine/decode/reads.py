@@ -27,8 +27,9 @@ Read = TypeVar("Read", bound=Hashable)
 
 
 def frees_source(is_offer: bool, may_move: bool) -> bool:
-    """Whether prefill may reuse the pages of a failed write or offer. may_move: bytes may still be
-    in flight.
+    """Whether prefill may reuse the pages of a failed write or offer.
+
+    may_move: bytes may still be in flight.
 
     An offer need not wait: what a late read fetches is never committed, because prefill does not
     report Success.
@@ -37,8 +38,10 @@ def frees_source(is_offer: bool, may_move: bool) -> bool:
 
 
 class _Room(Generic[Read]):
-    """reads: those that have not drained, and whether each is answered. on_drained: what waits for
-    all of them.
+    """The reads of one room.
+
+    reads: those that have not drained, and whether each has been answered.
+    on_drained: is called when the room is stopped and all of them have drained.
     """
 
     def __init__(self, generation: int) -> None:
@@ -53,13 +56,14 @@ class Reads(Generic[Read]):
 
     answer: sends prefill the reason why an offer has failed, or None if its bytes are in place.
     cancel: asks the transfer library to give a read up. The host reports the result to ``ended``,
-    during that call or later.
+        during that call or later.
     """
 
     def __init__(
         self, answer: Callable[[Read, str | None], None], cancel: Callable[[Read, str], None]
     ) -> None:
-        self._answer, self._cancel = answer, cancel
+        self._answer = answer
+        self._cancel = cancel
         self.rooms: dict[Incarnation, _Room[Read]] = {}
         self._closed_below = 0
 
@@ -76,9 +80,7 @@ class Reads(Generic[Read]):
         return FENCED if room.generation < self._closed_below else None
 
     def take(self, own: Incarnation, read: Read) -> bool:
-        """An offer has arrived. Returns True if the host must start its read; otherwise it has been
-        answered.
-        """
+        """Accept or refuse an offer. Returns True if the host must start its read."""
         refusal = self.refusal(own)
         if refusal is not None:
             self._answer(read, refusal)
@@ -87,11 +89,10 @@ class Reads(Generic[Read]):
         return True
 
     def ended(self, own: Incarnation, read: Read, failure: str | None, has_drained: bool) -> None:
-        """A read has completed or failed. One that has not drained is reported again when
-        it has.
-        """
+        """Record a read's end. One that has not drained is reported again when it has."""
         room = self.rooms[own]
-        is_answered, room.reads[read] = room.reads[read], True
+        is_answered = room.reads[read]
+        room.reads[read] = True
         if has_drained:
             del room.reads[read]
             self._forget_if_drained(own, room)
@@ -99,20 +100,20 @@ class Reads(Generic[Read]):
             self._answer(read, failure)
 
     def stop(self, own: Incarnation, then: Callable[[], None] | None = None) -> None:
-        """Take no more offers for a room, and cancel its reads. ``then`` is called if and when all
-        have drained.
+        """Take no more offers for a room, and cancel its reads.
+
+        then: is called if and when all of them have drained.
         """
         room = self.rooms.setdefault(own, _Room(0))
         running = [] if room.is_stopped else list(room.reads)
-        room.is_stopped, room.on_drained = True, then or room.on_drained
+        room.is_stopped = True
+        room.on_drained = then or room.on_drained
         self._forget_if_drained(own, room)
         for read in running:
             self._cancel(read, REVOKED)
 
     def close(self, generation: int) -> None:
-        """Take no more offers for a generation. Its fence waits only for the reads that have
-        started by now.
-        """
+        """Take no more offers for a generation, so that its fence waits only for running reads."""
         self._closed_below = max(self._closed_below, generation + 1)
 
     def _forget_if_drained(self, own: Incarnation, room: _Room[Read]) -> None:

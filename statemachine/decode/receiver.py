@@ -1,5 +1,7 @@
-"""The decode side of the protocol: routes, published pages, aborts, and the proof that lets pages
-go.
+"""The decode side of the protocol: routes, published pages, aborts, and when pages are free.
+
+Its parts have one job each: ``finder`` (lookups), ``endings`` (who must still learn of a request's
+end) and ``successors`` (the search for a restarted prefill).
 """
 
 from __future__ import annotations
@@ -69,15 +71,19 @@ class PageSet(Protocol):
 
 
 class Receiver(Rank):
-    """One decode rank. The engine calls ``admit``, ``publish``, ``abort``, ``commit``, ``release``,
-    ``decline`` and ``drain``.
+    """One decode rank.
 
-    routes: the prefill ranks of each room. aux: the aux rows. rowless: published pages that wait
-    for an aux row.
+    The engine calls ``admit``, ``publish``, ``abort``, ``commit``, ``release``, ``decline`` and
+    ``drain``.
+
+    routes: the prefill ranks of each room.
+    aux: the aux rows.
+    rowless: published pages that wait for an aux row.
     is_starved: all aux rows, or all pages of a group, are quarantined, and no fence will bring them
-    back. generations: where the transport has them. ungranted: published rooms whose writers must
-    ask first, and have not. in_use: pages that the device may still access, with the function that
-    reports when it is done.
+        back.
+    generations: where the transport has them.
+    ungranted: published rooms whose writers must ask first, and have not.
+    in_use: pages that the device may still access, with the function that reports when it is done.
     """
 
     role = "receiver"
@@ -98,28 +104,24 @@ class Receiver(Rank):
         self._fences = fences(host.profile)
         self.is_starved = False
         guard = host.write_guard if self._fences else ""
-        self.generations = (
-            Generations(self, self._generation_closed) if guard == "generations" else None
-        )
+        self.generations: Generations | None = None
+        if guard == "generations":
+            self.generations = Generations(self, self._generation_closed)
         self.ungranted: set[Incarnation] | None = set() if guard else None
 
     def kept(self) -> dict[str, int]:
-        rows = self.aux.size - len(self.aux.free)
-        searches = (
-            self.finder.searches() + len(self.successors.searches) + len(self.successors.checks)
-        )
-        return (
-            super().kept()
-            | {"peers": len(self.routes), "searches": searches, "aux_rows": rows}
-            | {
-                "rowless": len(self.rowless) + len(self.in_use),
-                "introductions": len(self.endings.backoff.due),
-                "untold": len(self.endings.ends) + len(self.endings.rejected),
-                "endings": len(self.endings.states),
-                "ungranted": len(self.ungranted or ()),
-                "exposed": 0 if self.generations is None else len(self.generations.exposed),
-            }
-        )
+        successor_searches = len(self.successors.searches) + len(self.successors.checks)
+        return super().kept() | {
+            "peers": len(self.routes),
+            "searches": self.finder.searches() + successor_searches,
+            "aux_rows": self.aux.size - len(self.aux.free),
+            "rowless": len(self.rowless) + len(self.in_use),
+            "introductions": len(self.endings.backoff.due),
+            "untold": len(self.endings.ends) + len(self.endings.rejected),
+            "endings": len(self.endings.states),
+            "ungranted": len(self.ungranted or ()),
+            "exposed": 0 if self.generations is None else len(self.generations.exposed),
+        }
 
     def can_serve(self) -> bool:
         return not self.stopped and not self.is_starved
@@ -131,10 +133,10 @@ class Receiver(Rank):
     # -- calls of the engine
 
     def admit(self, pair: Pair, engine: str, prefill_dp: int | None = None) -> Entry:
-        """Start a request whose prompt runs on this prefill engine, and on this DP rank if the
-        router has named one.
+        """Start a request. During a drain it fails at once, and prefill is notified as usual.
 
-        During a drain it fails at once, and prefill is notified as of any other failure.
+        engine: the prefill engine that runs its prompt.
+        prefill_dp: that engine's DP rank, if the router has named one.
         """
         entry = self._admit(pair, engine, prefill_dp)
         if self.is_draining:
@@ -156,18 +158,17 @@ class Receiver(Rank):
         self.release(pair)
 
     def publish(self, pair: Pair, pages: Pages, is_idle: Callable[[], bool] | None = None) -> None:
-        """Send the destination pages to the prefill ranks, once ``is_idle`` returns True and an aux
-        row is free.
+        """Send the destination pages to prefill, once they are idle and an aux row is free.
 
         is_idle: whether the device has finished its work for the pages' previous owner. Prefill's
-        writes are not ordered with that work, so it could overwrite them.
+            writes are not ordered with that work, so it could overwrite them.
 
         The rank holds the pages until ``Client.pages_freed``; those of a request that has failed
         come back at once.
         """
         entry = self.entries.get(pair)
         if entry is None or self.poll(entry) != "WaitingForInput":
-            self.client.pages_freed(Incarnation(*pair, self.epoch), pages, False)
+            self.client.pages_freed(Incarnation(*pair, self.epoch), pages, were_taken=False)
         elif is_idle is not None:
             self.in_use[entry] = pages, is_idle
             self._publish_if_idle(entry)
@@ -195,29 +196,34 @@ class Receiver(Rank):
                 return
         except BaseException as error:  # raised by the device, or by the engine's function
             self.fail(entry.incarnation, "not_computed", f"{type(error).__name__}: {error}")
-        if self.in_use.pop(entry, None):
+        # A failure has already removed the request, and returned its pages.
+        if entry in self.in_use:
+            del self.in_use[entry]
             self.publish(entry.incarnation.pair, pages)
 
     def _publish_waiting(self) -> None:
         while self.rowless and self.aux.free:
-            self._publish(*self.rowless.popitem(last=False))
+            entry, pages = self.rowless.popitem(last=False)
+            self._publish(entry, pages)
         if self.rowless and self.is_starved:
-            starved, self.rowless = self.rowless, OrderedDict()
+            starved = self.rowless
+            self.rowless = OrderedDict()
             self.timers.spread(self._fail_starved, list(starved.items()))
 
     def _fail_starved(self, waiting: tuple[Entry, Pages]) -> None:
         entry, pages = waiting
-        self.client.pages_freed(entry.incarnation, pages, False)
+        self.client.pages_freed(entry.incarnation, pages, were_taken=False)
         self.fail(
             entry.incarnation, "memory_quarantined", "all aux rows are quarantined; see health()"
         )
 
     def _publish(self, entry: Entry, pages: Pages) -> None:
+        """Take the pages and an aux row, and send their addresses to prefill."""
         own = entry.incarnation
         if not self._taken.isdisjoint(pages):
             page = next(page for page in pages if page in self._taken)
             room, attempt = next(pair for pair, theirs in self.held.items() if page in theirs)
-            self.client.pages_freed(own, pages, False)
+            self.client.pages_freed(own, pages, were_taken=False)
             reason = (
                 f"page {page} is still held by room {room} attempt {attempt}: "
                 "wait for its pages_free"
@@ -228,22 +234,22 @@ class Receiver(Rank):
         self._taken.update(pages)
         self.endings.step("SidesMet", own)
         self.client.pages_taken(entry, pages)
-        for row in self.aux.reserve(own, min(1, self.aux.size)) or ():
-            entry.row = row
-            self.client.clear_row(row)
+        rows = self.aux.reserve(own, count=min(1, self.aux.size))
+        if rows:
+            entry.row = rows[0]
+            self.client.clear_row(entry.row)
         if self.ungranted is not None and self._writers_ask(own):
             self.ungranted.add(own)
         if self.deliver("PagesReserved", own) and self.deliver("MetadataSent", own):
             self.send_metadata(own)
 
     def _writers_ask(self, own: Incarnation) -> bool:
-        routes = self.routes.get(self.key(own), ())
-        return self.ungranted is not None and all(each.protection == "grants" for each in routes)
+        """Return whether every prefill rank of a room has to ask for a grant before it writes."""
+        routes = self._routes_of(own)
+        return self.ungranted is not None and all(route.protection == "grants" for route in routes)
 
     def commit(self, pair: Pair) -> None:
-        """The engine decodes from the pages, and keeps them until ``release``. No effect after an
-        abort freed them.
-        """
+        """Let the engine decode from the pages until ``release``, unless an abort freed them."""
         entry = self.entries.get(pair)
         if entry is None or entry.is_committed or (entry.pages and pair not in self.held):
             return
@@ -252,9 +258,7 @@ class Receiver(Rank):
         self.deliver("Cleared", entry.incarnation)
 
     def release(self, pair: Pair) -> None:
-        """The engine is done with a request and its pages. A Success that was not aborted counts as
-        committed.
-        """
+        """Drop a request and its pages. A Success that was not aborted counts as committed."""
         entry = self.entries.get(pair)
         if entry is None:
             return
@@ -272,7 +276,7 @@ class Receiver(Rank):
         if isinstance(message, Status):
             self.receive_status(message)
         elif isinstance(message, KeepAliveAck):
-            # a group fails together, so one answer is enough
+            # A group fails together, so one rank's answer is enough.
             self.endings.step("SidesMet", message.addressed)
             self.deliver("KeepAliveReceived", message.addressed)
         elif isinstance(message, AbortAck):
@@ -286,28 +290,28 @@ class Receiver(Rank):
 
     def receive_status(self, message: Status) -> None:
         """A prefill rank reports how its part of a room has ended."""
-        incarnation, index, outcome, cause = (
-            message.addressed,
-            message.bit,
-            message.outcome,
-            message.cause,
-        )
-        if cause in MISROUTED and (entry := self.entries.get(incarnation.pair)) is not None:
-            self.finder.drop(entry.engine)
-        if outcome == "Success" and self._is_of_another_prompt(incarnation, index):
+        own = message.addressed
+        index = message.bit
+        outcome = message.outcome
+        cause = message.cause
+        if cause in MISROUTED and own.pair in self.entries:
+            self.finder.drop(self.entries[own.pair].engine)
+        if outcome == "Success" and self._is_of_another_prompt(own, index):
             self.host.mark(self.node, "other_prompt_refused")
-            self.deliver("AbortRequested", incarnation, OTHER_PROMPT)
+            self.deliver("AbortRequested", own, OTHER_PROMPT)
         else:
-            self.deliver("StatusReceived", incarnation, (index, outcome, cause))
+            self.deliver("StatusReceived", own, (index, outcome, cause))
         if cause not in MISROUTED:
-            self.endings.answered(incarnation, index)
+            self.endings.answered(own, index)
 
     def _is_of_another_prompt(self, own: Incarnation, index: int) -> bool:
-        """Has the rank that fills the aux row computed another prompt? Without attempt numbers,
-        nothing else tells two requests with the same room apart when each side has seen only one of
-        them.
+        """Return whether the rank that fills the aux row has computed another prompt.
+
+        Without attempt numbers, nothing else tells two requests with the same room apart when each
+        side has seen only one of them.
         """
-        entry, routes = self.entries.get(own.pair), self.routes.get(self.key(own))
+        entry = self.entries.get(own.pair)
+        routes = self.routes.get(self.key(own))
         if entry is None or not entry.pages or not routes or routes[0].bit != index:
             return False
         return (
@@ -317,47 +321,45 @@ class Receiver(Rank):
         )
 
     def receive_ack(self, message: AbortAck) -> None:
-        """A prefill instance has no write of this room left. It cannot speak for another instance
-        of its rank.
-        """
-        incarnation, index, epoch = message.addressed, message.bit, message.sender_epoch
-        self.endings.answered(incarnation, index)
-        routes = [each for each in self.routes.get(self.key(incarnation), ()) if each.bit == index]
+        """Take a prefill instance's word that it has no write of this room left."""
+        own = message.addressed
+        self.endings.answered(own, message.bit)
+        routes = [route for route in self._routes_of(own) if route.bit == message.bit]
+        # Prefill cannot know when decode's own reads end.
         if self._may_be_reading(routes):
             return
-        if all(
-            each.epoch == epoch or self.peers.is_quiet(each.node, each.epoch) for each in routes
-        ):
-            self.deliver("AbortAcknowledged", incarnation, index)
+        for route in routes:
+            # A successor's answer does not prove that the old process has stopped writing.
+            is_from_writer = route.epoch == message.sender_epoch
+            if not is_from_writer and not self.peers.is_quiet(route.node, route.epoch):
+                return
+        self.deliver("AbortAcknowledged", own, message.bit)
 
     def receive_write_request(self, message: WriteRequest) -> None:
-        """A prefill rank is about to write. A request that has failed grants nothing; its abort is
-        the answer.
-        """
+        """Allow a prefill rank to write. For a failed request, the abort is the only answer."""
         own = message.addressed
         entry = self.entries.get(own.pair)
-        if (
-            entry is not None
-            and entry.incarnation == own
-            and entry.pages
-            and self.poll(entry) == "WaitingForInput"
-        ):
+        if entry is None or entry.incarnation != own:
+            return
+        if entry.pages and self.poll(entry) == "WaitingForInput":
             if self.ungranted is not None:
                 self.ungranted.discard(own)
-            self.host.send(self.node, message.node, WriteGrant(message.sender, self.node, own))
+            grant = WriteGrant(addressed=message.sender, node=self.node, sender=own)
+            self.host.send(self.node, message.node, grant)
 
     def keep_alive(self, entry: Entry) -> None:
-        """Ask the prefill ranks whether they still hold a request, unless this engine cannot go on
-        with it.
-        """
+        """Ask prefill whether it still holds a request, unless this engine cannot serve it."""
         if self.is_stalled or (self.is_starved and not entry.pages):
             return
         own = entry.incarnation
-        for each in self.routes.get(self.key(own), ()):
-            theirs = Incarnation(own.room, own.attempt, each.epoch)
-            self.host.send(
-                self.node, each.node, KeepAlive(theirs, self.node, own, bool(entry.pages))
+        for route in self._routes_of(own):
+            message = KeepAlive(
+                addressed=route.addressed(own),
+                node=self.node,
+                sender=own,
+                has_published=bool(entry.pages),
             )
+            self.host.send(self.node, route.node, message)
 
     # -- actions
 
@@ -373,6 +375,7 @@ class Receiver(Rank):
             super().act(action, own, argument, trigger)
 
     def _found(self, own: Incarnation, routes: tuple[PeerRank, ...]) -> None:
+        """Record the prefill ranks that a lookup has found for a room."""
         key = self.key(own)
         if key in self.routes:
             self.unindex(self.routes[key], own.room)
@@ -380,6 +383,9 @@ class Receiver(Rank):
         self.index(self.rooms[own.room])
         self.endings.holder_changed(own.room)
         self.endings.step("PrefillFound", own)
+
+    def _routes_of(self, own: Incarnation) -> tuple[PeerRank, ...]:
+        return self.routes.get(self.key(own), ())
 
     def forget(self, incarnation: Incarnation) -> None:
         self.unindex(self.routes.pop(self.key(incarnation), ()), incarnation.room)
@@ -399,89 +405,94 @@ class Receiver(Rank):
     def _failed(self, own: Incarnation) -> None:
         if self.generations is not None:
             self.generations.note_failure(own)
-        if (entry := self.entries.get(own.pair)) is not None:
+        entry = self.entries.get(own.pair)
+        if entry is not None:
             self.endings.ended("DecodeFailed", entry)
             if entry in self.rowless:
-                self.client.pages_freed(own, self.rowless.pop(entry), False)
+                pages = self.rowless.pop(entry)
+                self.client.pages_freed(own, pages, were_taken=False)
             elif entry in self.in_use:
-                self.client.pages_freed(own, self.in_use.pop(entry)[0], False)
+                pages, _ = self.in_use.pop(entry)
+                self.client.pages_freed(own, pages, were_taken=False)
 
     def send_metadata(self, own: Incarnation) -> None:
-        """Action: send the pages of a request to each of its prefill ranks. The first of them fills
-        the aux row.
-        """
-        entry, host = self.entries.get(own.pair), self.host
-        poll = self.rooms[own.room].local.poll
-        if poll == "Success" or poll == "Retired":
+        """Action: send a request's pages to its prefill ranks. The first one fills the aux row."""
+        if self.rooms[own.room].local.poll in ("Success", "Retired"):
             self._remind_dummies(own)
             return
+        entry = self.entries.get(own.pair)
         if entry is None or not entry.pages:
             return
-        row: int | None = entry.row
+
+        host = self.host
         siblings = self.finder.mapping(entry.engine).destinations_required
-        guard = (
-            0 if self.generations is None else self.generations.expose(own),
-            self._writers_ask(own),
-        )
-        rest = (siblings, None, 0, *guard, self.config.groups)
-        for each in self.routes.get(self.key(own), ()):
+        generation = 0
+        if self.generations is not None:
+            generation = self.generations.expose(own)
+        asks_first = self._writers_ask(own)
+        for index, route in enumerate(self._routes_of(own)):
             if host.wants(Addressed):
-                host.emit(
-                    Addressed(
-                        host.now,
-                        self.node,
-                        own,
-                        each.node,
-                        each.epoch,
-                        host.true_epoch(entry.engine),
-                    )
+                event = Addressed(
+                    host.now, self.node, own, route.node, route.epoch, host.true_epoch(entry.engine)
                 )
-            pages = () if each.dummy else entry.pages
+                host.emit(event)
             destination = Destination(
-                self.node, own, self.config.tp, pages, row, *rest, (), each.protection == "reads"
+                node=self.node,
+                incarnation=own,
+                bit=self.config.tp,
+                pages=() if route.dummy else entry.pages,
+                row=entry.row if index == 0 else None,
+                siblings=siblings,
+                generation=generation,
+                asks_first=asks_first,
+                groups=self.config.groups,
+                is_read=route.protection == "reads",
             )
-            row = None
-            host.send(
-                self.node,
-                each.node,
-                Metadata(Incarnation(own.room, own.attempt, each.epoch), destination),
-            )
+            message = Metadata(addressed=route.addressed(own), destination=destination)
+            host.send(self.node, route.node, message)
 
     def _remind_dummies(self, own: Incarnation) -> None:
-        """Success needs no answer from a rank that writes nothing. Without metadata, its group
-        would keep the KV.
+        """Repeat the metadata for the prefill ranks that write nothing.
+
+        Success needs no answer from them, so theirs may have been lost. Their group would then keep
+        the KV.
         """
-        for each in self.routes.get(self.key(own), ()):
-            if each.dummy and not self.peers.is_quiet(each.node, each.epoch):
-                siblings = self.finder.mapping(engine_of(each.node)).destinations_required
+        for route in self._routes_of(own):
+            if route.dummy and not self.peers.is_quiet(route.node, route.epoch):
+                siblings = self.finder.mapping(engine_of(route.node)).destinations_required
                 destination = Destination(
-                    self.node, own, self.config.tp, (), None, siblings, groups=self.config.groups
+                    node=self.node,
+                    incarnation=own,
+                    bit=self.config.tp,
+                    pages=(),
+                    row=None,
+                    siblings=siblings,
+                    groups=self.config.groups,
                 )
-                self.host.send(
-                    self.node, each.node, Metadata(own._replace(epoch=each.epoch), destination)
-                )
+                message = Metadata(addressed=route.addressed(own), destination=destination)
+                self.host.send(self.node, route.node, message)
 
     def notify_prefill(self, own: Incarnation, is_repeat: bool) -> None:
-        """Action: send an abort to each prefill rank of the room. A repeat is not sent to a rank's
-        successor.
-        """
+        """Action: send an abort to the room's prefill ranks. A repeat does not go to successors."""
         cause = self.cause_of(own)
-        for each in self.routes.get(self.key(own), ()):
-            for epoch in self.peers.recipients(each.node, each.epoch, with_successor=not is_repeat):
+        for route in self._routes_of(own):
+            for epoch in self.peers.recipients(
+                route.node, route.epoch, with_successor=not is_repeat
+            ):
                 theirs = Incarnation(own.room, own.attempt, epoch)
-                self.host.send(
-                    self.node, each.node, Abort(theirs, self.config.tp, self.node, own, cause)
+                abort = Abort(
+                    addressed=theirs, bit=self.config.tp, node=self.node, sender=own, cause=cause
                 )
+                self.host.send(self.node, route.node, abort)
 
     def release_pages(self, own: Incarnation) -> None:
-        """Action: return the pages and the aux row. A host that places bytes itself refuses what is
-        still in flight.
-        """
+        """Action: return the pages and the aux row."""
         if self._fences:
+            # A host that places bytes itself refuses whatever is still in flight.
             self.host.refuse(self.node, own)
         pages = self.held.pop(own.pair, ())
         self._taken.difference_update(pages)
-        self.client.pages_freed(own, pages, True)
+        self.client.pages_freed(own, pages, were_taken=True)
         self.aux.release(own)
         if self.generations is not None:
             self.generations.withdraw(own)
@@ -493,28 +504,23 @@ class Receiver(Rank):
             self._publish_waiting()
 
     def _reclaim(self, own: Incarnation) -> None:
-        """The pages of a room are overdue. Fence them if that is possible, and check what is left
-        to serve with.
-        """
+        """Fence a room's overdue pages if possible, and check what is left to serve with."""
         if self.generations is not None:
-            if (
-                own in self.generations.exposed
-                and self.rooms[own.room].local.lease == "Quarantined"
-            ):
+            is_exposed = own in self.generations.exposed
+            if is_exposed and self.rooms[own.room].local.lease == "Quarantined":
                 self.generations.quarantined.add(own)
             self.generations.advance()
         self._check_starvation()
         self._publish_waiting()
 
     def _check_starvation(self) -> None:
-        """No request can finish while all aux rows, or all pages of a group, are
-        quarantined (O2).
-        """
-        stuck, fence = self.quarantine, self.generations
-        is_starved = stuck is not None and (
-            len(stuck.overdue) >= self.aux.size > 0 or stuck.exhausts_a_group
-        )
-        is_starved = is_starved and (fence is None or fence.has_failed or not fence.quarantined)
+        """Update ``is_starved``. No request can finish while it holds, so health shows it (O2)."""
+        is_starved = False
+        if self.quarantine is not None:
+            lacks_rows = len(self.quarantine.overdue) >= self.aux.size > 0
+            is_exhausted = lacks_rows or self.quarantine.exhausts_a_group
+            will_be_fenced = self.generations is not None and self.generations.will_free_pages
+            is_starved = is_exhausted and not will_be_fenced
         if is_starved != self.is_starved:
             self.is_starved = is_starved
             self.client.health_changed()
@@ -527,54 +533,53 @@ class Receiver(Rank):
             self.host.after(self.host.profile.number("fence_after_s"), self._fence, own)
 
     def _fence(self, own: Incarnation) -> None:
-        """The writers have had time to acknowledge. A host that can refuse their bytes now does,
-        which is proof too.
-        """
+        """Shut out the writers that have not acknowledged in time, if the host can."""
         room = self._draining(own)
         if room is None:
             return
-        if (
-            reads := _mask(each for each in self.others(room) if each.protection == "reads")
-            & ~room.local.drained
-        ):
-            self.host.stop_reads(self.node, own, partial(self._fenced, own, reads))
+        read_mask = _mask(route for route in self.others(room) if route.protection == "reads")
+        undrained = read_mask & ~room.local.drained
+        if undrained:
+            self.host.stop_reads(self.node, own, partial(self._fenced, own, undrained))
         ended = [
-            each
-            for each in self.others(room)
-            if each.dummy and self.peers.is_quiet(each.node, each.epoch)
+            route
+            for route in self.others(room)
+            if route.dummy and self.peers.is_quiet(route.node, route.epoch)
         ]
-        if own in (self.ungranted or ()) or self.host.refuse(self.node, own):
+        was_never_granted = own in (self.ungranted or ())
+        if was_never_granted or self.host.refuse(self.node, own):
             self._fenced(own)
-        elif ended:  # they left while the room was live, and will not acknowledge
+        elif ended:
+            # These dummies left while the room was live, and will not acknowledge.
             self.deliver("PeerDied", own, _mask(ended))
 
     def _draining(self, own: Incarnation) -> Room | None:
+        """Return the room if its pages still wait for proof that no write can reach them."""
         room = self.rooms.get(own.room)
         is_draining = room is not None and room.incarnation == own and room.local.lease in UNPROVEN
         return room if is_draining and not self.stopped else None
 
     def _generation_closed(self, own: Incarnation) -> None:
-        """That does not stop a writer which has mapped the memory."""
-        routes = self.routes.get(self.key(own), ())
-        fenced = [each for each in routes if each.protection in ("generations", "reads")]
+        """Count the ranks that used the generation as fenced. One that maps the memory is not."""
+        routes = self._routes_of(own)
+        fenced = [route for route in routes if route.protection in ("generations", "reads")]
         if fenced:
             self._fenced(own, None if len(fenced) == len(routes) else _mask(fenced))
 
     def _fenced(self, own: Incarnation, mask: int | None = None) -> None:
-        """No byte from these prefill ranks, by default all, can reach the pages of a room
-        any more.
-        """
+        """Record that no byte from these prefill ranks, by default all, can reach the pages."""
         if self._draining(own) is not None:
             self.host.emit(Fenced(self.host.now, self.node, own))
             self.deliver("WritesRefused", own, mask)
 
     def _may_be_reading(self, routes: Iterable[PeerRank], confirmed: int = 0) -> bool:
-        """Could a read from one of these ranks be running? confirmed: the mask of those that have
-        reported Success.
+        """Could a read from one of these ranks be running?
+
+        confirmed: the mask of those that have reported Success.
         """
         return any(
-            each.protection == "reads" and not each.dummy and not confirmed >> each.bit & 1
-            for each in routes
+            route.protection == "reads" and not route.dummy and not confirmed & (1 << route.bit)
+            for route in routes
         )
 
     def _deadline(self, incarnation: Incarnation, name: str) -> None:
@@ -583,11 +588,12 @@ class Receiver(Rank):
             self.timers.arm(incarnation, name)
             return
         entry = self.entries.get(incarnation.pair)
-        # the route may lead to a predecessor that is still running
+        # The cached route may lead to a predecessor that is still running.
         if name == "waiting" and entry is not None:
             self.finder.drop(entry.engine)
         self._note_deadline(incarnation, name)
-        self.deliver("DeadlineReached", incarnation, name, "drain" if name == "drain" else None)
+        trigger: Trigger = "drain" if name == "drain" else None
+        self.deliver("DeadlineReached", incarnation, name, trigger)
         if name == "drain" and self.generations is not None:
             self._reclaim(incarnation)
 
@@ -614,33 +620,29 @@ class Receiver(Rank):
         super().suspect(name, epoch)
 
     def declare_dead(self, name: str, epoch: int) -> None:
-        """Fail the requests of this prefill instance. Their pages go only if its end is proven
-        (S1).
-
-        A rank that writes nothing to this one (MLA) may drain and leave before the others' status
-        has arrived.
-        """
+        """Fail the requests of a prefill instance. Only its proven end frees their pages (S1)."""
         self.rerouted(name)
-        self.for_rooms(
-            name, epoch, partial(self._lose_prefill, name, epoch, self.peers.is_quiet(name, epoch))
-        )
-        self.timers.spread(partial(self.successors.look_for, name), [epoch])  # after the last slice
+        is_quiet = self.peers.is_quiet(name, epoch)
+        self.for_rooms(name, epoch, partial(self._lose_prefill, name, epoch, is_quiet))
+        # This goes through the same queue, so that the search starts after the last room.
+        self.timers.spread(partial(self.successors.look_for, name), [epoch])
 
     def _lose_prefill(self, name: str, epoch: int, is_quiet: bool, room: Room) -> None:
         lost = [
-            each for each in self.others(room) if is_of(each.node, name) and each.epoch == epoch
+            route for route in self.others(room) if is_of(route.node, name) and route.epoch == epoch
         ]
-        if not is_quiet or self._may_be_reading(
-            lost, room.local.arrived if room.local.poll in LIVE else 0
-        ):
+        was_live = room.local.poll in LIVE
+        confirmed = room.local.arrived if was_live else 0
+        if not is_quiet or self._may_be_reading(lost, confirmed):
             self.deliver("PeerSuspected", room.incarnation)
-        elif room.local.poll == "Failed" or not all(each.dummy for each in lost):
-            self.deliver("PeerDied", room.incarnation, _mask(lost))
-            if room.local.poll in LIVE and any(
-                self.peers.has_successor(each.node, epoch) for each in lost
-            ):
-                self.endings.step("SuccessorFound", room.incarnation)
+            return
+        # A rank that writes nothing (MLA) may leave before the others' status has arrived.
+        if room.local.poll != "Failed" and all(route.dummy for route in lost):
+            return
+        self.deliver("PeerDied", room.incarnation, _mask(lost))
+        if was_live and any(self.peers.has_successor(route.node, epoch) for route in lost):
+            self.endings.step("SuccessorFound", room.incarnation)
 
 
 def _mask(routes: Iterable[PeerRank]) -> int:
-    return sum(1 << each.bit for each in routes)
+    return sum(1 << route.bit for route in routes)

@@ -1,5 +1,4 @@
-"""The search for the successor of a prefill instance that is silent or has ended, to notify it of
-failed requests.
+"""The search for a silent or ended prefill's successor, to notify it of failed requests.
 
 Decode caches its routes. After a restart it may address the old instance, although the router gave
 the request to the new one. With prefill first, nobody else can tell the new instance, which would
@@ -20,8 +19,9 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Search(NamedTuple):
-    """An instance that is gone. until_s: by then its successor has timed out the requests by
-    itself.
+    """An instance that is gone.
+
+    until_s: by then its successor has timed out the requests by itself.
     """
 
     node: str
@@ -30,39 +30,33 @@ class Search(NamedTuple):
 
 
 class Successors:
-    """The searches of one decode rank. searches: by engine; only the first of each has a query
-    under way.
+    """The searches of one decode rank.
+
+    searches: by engine; only the first of each has a query under way.
     checks: the silent ranks that the bootstrap server is being asked about.
     """
 
     def __init__(self, rank: Rank, endings: Endings) -> None:
-        self.rank, self._endings = rank, endings
+        self.rank = rank
+        self._endings = endings
         self.searches: dict[str, list[Search]] = {}
         self.checks: set[str] = set()
 
     def check(self, peer: PeerInstance) -> None:
-        """An instance has missed a heartbeat. Ask its server whether a successor listens at another
-        address.
-        """
-        rank, node = self.rank, peer.name
+        """After a missed heartbeat, ask the server whether a successor listens elsewhere."""
+        rank = self.rank
+        node = peer.name
         if node not in self.checks and not peer.is_replaced and rank.concerns(node, peer.epoch):
             self.checks.add(node)
-            rank.host.request(
-                rank.node,
-                engine_of(node),
-                "GET /route",
-                node,
-                0,
-                partial(self._checked, node, peer.epoch),
-            )
+            answered = partial(self._checked, node, peer.epoch)
+            rank.host.request(rank.node, engine_of(node), "GET /route", node, 0, answered)
 
     def _checked(self, node: str, epoch: int, status: int | str, body: Any) -> None:
         self.checks.remove(node)
-        if (
-            status == 200
-            and not self.rank.stopped
-            and (listing := Listing.of(body[node])).epoch != epoch
-        ):
+        if status != 200 or self.rank.stopped:
+            return
+        listing = Listing.of(body[node])
+        if listing.epoch != epoch:
             self.rank.host.mark(self.rank.node, "successor_listed")
             self.rank.peers.listed(node, listing)
 
@@ -70,32 +64,35 @@ class Successors:
         self._endings.step("SuccessorFound", room.incarnation)
 
     def _is_needed(self, room: Room) -> bool:
-        return self._endings.orders("FindSuccessor", "SuccessorMissing", room.incarnation)
+        return self._endings.step_requests("FindSuccessor", "SuccessorMissing", room.incarnation)
 
     def look_for(self, name: str, epoch: int) -> None:
-        """An instance of a rank or engine has ended. Search for the successors that are not known
-        yet.
+        """Search for the unknown successors of an ended instance of a rank or engine.
 
         A known one has been notified. A much later repeat could bring back a room that it has
         deleted (S4).
         """
-        rank, engine = self.rank, engine_of(name)
+        rank = self.rank
+        engine = engine_of(name)
         until_s = rank.timers.clock_s() + rank.host.profile.number("bootstrap_timeout_s")
         known = self.searches.get(engine, [])
-        sought = {each.node for each in known if each.epoch == epoch}
-        new = [
+        sought = {search.node for search in known if search.epoch == epoch}
+        needed = [
             node
             for node in rank.nodes_of(name, epoch)
             if node not in sought and rank.concerns(node, epoch)
         ]
-        gone = [node for node in new if not rank.peers.has_successor(node, epoch)]
-        self.searches[engine] = known + [Search(node, epoch, until_s) for node in gone]
+        without_successor = [node for node in needed if not rank.peers.has_successor(node, epoch)]
+        self.searches[engine] = known + [
+            Search(node=node, epoch=epoch, until_s=until_s) for node in without_successor
+        ]
         if not known:
-            self._ask(engine, 0)
+            self._ask(engine, repeat=0)
 
     def _finish(self, search: Search) -> bool:
-        """Tell the successor if it is known. Returns False if the search has to go on."""
-        rank, (node, epoch, until_s) = self.rank, search
+        """Notify the successor if it is known. Returns False if the search has to go on."""
+        rank = self.rank
+        (node, epoch, until_s) = search
         if rank.stopped or rank.timers.clock_s() > until_s:
             return True
         if not rank.peers.has_successor(node, epoch):
@@ -104,9 +101,11 @@ class Successors:
         return True
 
     def _ask(self, engine: str, repeat: int) -> None:
+        """Finish an engine's searches in order, and send a query for the first that needs one."""
         searches = list(dropwhile(self._finish, self.searches.pop(engine)))
         if searches:
-            self.searches[engine], node = searches, searches[0].node
+            self.searches[engine] = searches
+            node = searches[0].node
             answered = partial(self._answered, engine, node)
             self.rank.host.request(self.rank.node, engine, "GET /route", node, repeat, answered)
 
@@ -114,8 +113,9 @@ class Successors:
         rank = self.rank
         if status == 200 and not rank.stopped:
             rank.peers.listed(node, Listing.of(body[node]))
-        if self._finish(self.searches[engine][0]):
+        is_finished = self._finish(self.searches[engine][0])
+        if is_finished:
             del self.searches[engine][0]
-            self._ask(engine, 0)
+            self._ask(engine, repeat=0)
         else:
             rank.host.later(rank.host.profile.number("topology_retry_s"), self._ask, engine, 1)

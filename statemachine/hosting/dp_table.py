@@ -45,27 +45,34 @@ class DpTable:
         self.filed: dict[Hashable, _Filed] = {}
 
     def key(self, asked: Asked) -> Hashable:
-        """What an entry is filed under: the bare room if the engine counts no attempts, as in
-        SGLang.
-        """
+        """Return an entry's key: the bare room if the engine counts no attempts, as in SGLang."""
         room, attempt = asked
         return asked if attempt is not None and self._by_attempt else room
 
     def register(self, asked: Asked, rank: int, now_s: float) -> None:
         """File an entry for ``dp_entry_timeout_s``."""
+        room, attempt = asked
+        # Removing an entry before it is filed again keeps the table in the order of expiry.
         known = self.filed.pop(self.key(asked), None)
-        if known is not None and asked[1] is None and known.entry.rank != rank:
-            self.filed.pop((asked[0], DISPLACED), None)
-            self._file((asked[0], DISPLACED), known.entry, now_s)
+        if known is not None and attempt is None and known.entry.rank != rank:
+            self.filed.pop((room, DISPLACED), None)
+            self._file((room, DISPLACED), known.entry, now_s)
         entry, _ = self._machine.step(known.entry if known else DpEntry(), "DpRankRegistered", rank)
         self._file(self.key(asked), entry, now_s)
 
     def _file(self, key: Hashable, entry: DpEntry, now_s: float) -> None:
         self.filed[key] = _Filed(entry, now_s + self._timeout_s)
 
+    def _move(self, old_key: Hashable, new_key: Hashable, now_s: float) -> None:
+        """File an entry anew under another key, in place of any that is there."""
+        self.filed.pop(new_key, None)
+        moved = self.filed.pop(old_key)
+        self._file(new_key, moved.entry, now_s)
+
     def rank(self, asked: Asked, asker: Hashable | None, now_s: float) -> int | None:
-        """The DP rank of a request, or None. asker: identifies the process instance of a decode
-        replica.
+        """Claim and return the DP rank of a request, or return None.
+
+        asker: identifies the process instance of a decode replica.
 
         An entry under a bare room belongs to the first attempt of a replica that asks for it. A
         later request with the same room waits for an entry of its own. If two requests were
@@ -74,13 +81,13 @@ class DpTable:
         """
         key = self.key(asked)
         if key not in self.filed and asker is not None:
-            key = (*asked, asker)
-            displaced = asked[0], DISPLACED
-            if asked[0] in self.filed and self._age_s(key, now_s) > SIBLINGS_S:
-                self.filed.pop(key, None)
-                self._file(key, self.filed.pop(asked[0]).entry, now_s)
+            room, attempt = asked
+            key = (room, attempt, asker)
+            displaced = (room, DISPLACED)
+            if room in self.filed and self._age_s(key, now_s) > SIBLINGS_S:
+                self._move(room, key, now_s)
             elif key not in self.filed and self._age_s(displaced, now_s) < DISPLACED_S:
-                self._file(key, self.filed.pop(displaced).entry, now_s)
+                self._move(displaced, key, now_s)
         return self._answer(key)
 
     def peek(self, asked: Asked) -> int | None:
@@ -96,13 +103,15 @@ class DpTable:
 
     def _answer(self, key: Hashable) -> int | None:
         known = self.filed.get(key)
-        entry, orders = self._machine.step(known.entry if known else DpEntry(), "DpRankQueried")
-        rank: int | None = entry.rank if orders else None
+        entry, actions = self._machine.step(known.entry if known else DpEntry(), "DpRankQueried")
+        rank: int | None = entry.rank if actions else None
         return rank
 
     def _age_s(self, key: Hashable, now_s: float) -> float:
         """How long ago an entry was filed; infinite if there is none."""
-        return now_s - self.filed[key].expiry_s + self._timeout_s if key in self.filed else math.inf
+        if key not in self.filed:
+            return math.inf
+        return now_s - self.filed[key].expiry_s + self._timeout_s
 
     @property
     def next_expiry_s(self) -> float | None:
@@ -112,4 +121,6 @@ class DpTable:
     def expire(self, now_s: float) -> None:
         """Drop the entries whose time is over."""
         while (expiry_s := self.next_expiry_s) is not None and expiry_s <= now_s:
-            self._machine.step(self.filed.pop(next(iter(self.filed))).entry, "EntryExpired")
+            oldest = next(iter(self.filed))
+            expired = self.filed.pop(oldest)
+            self._machine.step(expired.entry, "EntryExpired")

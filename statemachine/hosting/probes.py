@@ -1,6 +1,4 @@
-"""What a rank checks besides the heartbeats to its peers: a connection that has closed, and a
-bootstrap server.
-"""
+"""What a rank checks besides heartbeats: connections that have closed, and bootstrap servers."""
 
 from __future__ import annotations
 
@@ -19,8 +17,9 @@ class QuickRetries:
     """Retries of peers that have closed their connection, so that a killed process is found between
     two heartbeats.
 
-    is_refused: asks the host whether the peer refuses new connections. on_refused: reports that as
-    a missed heartbeat. A peer that connects again is left to the heartbeats.
+    is_refused: asks the host whether the peer refuses new connections.
+    on_refused: reports that as a missed heartbeat. A peer that connects again is left to the
+        heartbeats.
     """
 
     def __init__(
@@ -30,12 +29,15 @@ class QuickRetries:
         on_refused: Callable[[PeerInstance], None],
     ) -> None:
         self.rank = rank
-        self._is_refused, self._on_refused = is_refused, on_refused
+        self._is_refused = is_refused
+        self._on_refused = on_refused
         self._retried: list[PeerInstance] = []
 
     def closed(self, peer: PeerInstance) -> bool:
-        """A peer has closed its connection. Returns whether this starts the retries."""
-        return peer not in self._retried and self._retry_later(peer, is_first=True)
+        """Start to retry a peer that has closed its connection. Returns whether retries start."""
+        if peer in self._retried:
+            return False
+        return self._retry_later(peer, is_first=True)
 
     def _delay_s(self, peer: PeerInstance) -> float:
         """How soon to retry; 0 if there is nothing left to find out."""
@@ -43,20 +45,21 @@ class QuickRetries:
         return self.rank.host.profile.number("heartbeat_retry_s") if is_undecided else 0.0
 
     def _retry_later(self, peer: PeerInstance, is_first: bool) -> bool:
-        if delay_s := self._delay_s(peer):
+        delay_s = self._delay_s(peer)
+        if delay_s:
             self._retried.append(peer)
             self.rank.host.after(delay_s, self._retry, peer, is_first)
         return bool(delay_s)
 
     def _retry(self, peer: PeerInstance, is_first: bool) -> None:
-        """The first retry may see no refusal yet: the peer's last messages, if read late, look like
-        a sign of life.
-        """
+        """Check whether a peer refuses connections, and keep checking while it does."""
         self._retried.remove(peer)
         if self._delay_s(peer):
             is_refused = self._is_refused(peer)
             if is_refused:
                 self._on_refused(peer)
+            # The first retry may see no refusal yet: the peer's last messages, if they are read
+            # late, look like a sign of life.
             if is_refused or is_first:
                 self._retry_later(peer, is_first=False)
 
@@ -70,7 +73,7 @@ class ServerWatch:
     """
 
     def __init__(self, rank: Rank, engine: str, epoch: int | None = None) -> None:
-        """epoch: of the server, if it is known."""
+        """Start with the server's epoch, if that is known."""
         self.rank = rank
         self.engine = engine
         self.state = Peer("Alive", epoch)
@@ -81,28 +84,29 @@ class ServerWatch:
         return self.state.state == "Lost"
 
     def answered(self, status: int | str, epoch: int | None) -> None:
-        """Take the result of one check: an HTTP status, "refused" or "timeout", and the server's
-        epoch if given.
+        """Take the result of one check.
+
+        status: an HTTP status, "refused" or "timeout".
+        epoch: the server's, if its answer has one.
         """
-        rank, host = self.rank, self.rank.host
-        step = (
-            ("ProbeAnswered", epoch or 0) if status in (200, NOT_LISTED) else ("ProbeMissed", None)
-        )
+        rank = self.rank
+        host = self.rank.host
         was_down = self.is_down
-        self.state, orders = host.machines.peer.step(self.state, *step)
-        for order, _ in orders:
-            is_lost = order == "DeclareSuspected"
+        if status in (200, NOT_LISTED):
+            self.state, actions = host.machines.peer.step(self.state, "ProbeAnswered", epoch or 0)
+        else:
+            self.state, actions = host.machines.peer.step(self.state, "ProbeMissed")
+        for action, _ in actions:
+            is_lost = action == "DeclareSuspected"
             host.mark(rank.node, "peer_suspected" if is_lost else "peer_died")
             if not isinstance(rank, Sender):
                 rank.suspect(self.engine)
             elif not is_lost:
                 rank.registrar.register("ServerRestarted")
-        if (
-            status == NOT_LISTED
-            and isinstance(rank, Sender)
-            and rank.registrar.state == "Registered"
-        ):
+        if not isinstance(rank, Sender):
+            return
+        if status == NOT_LISTED and rank.registrar.state == "Registered":
             rank.registrar.register("ServerRestarted")
-        if self.is_down != was_down and isinstance(rank, Sender):
+        if self.is_down != was_down:
             rank.is_server_down = self.is_down
             rank.client.health_changed()

@@ -23,20 +23,21 @@ Dropped = Literal["duplicate", "stale_sender"]
 
 
 class _Sender:
-    """The process that last sent on a channel, and its last serial. former: the epoch of the one
-    before it, and until when that one's messages are dropped.
+    """The process that last sent on a channel, and its last serial.
+
+    former: the epoch of the one before it, and until when that one's messages are dropped.
     """
 
     __slots__ = ("epoch", "former", "serial")
 
     def __init__(self, epoch: int, serial: int, former: tuple[int, float] = (-1, 0.0)) -> None:
-        self.epoch, self.serial, self.former = epoch, serial, former
+        self.epoch = epoch
+        self.serial = serial
+        self.former = former
 
 
 class Serials:
-    """The incoming channels of one process. At most ``limit`` are remembered; the longest silent
-    one is forgotten.
-    """
+    """The incoming channels of one process. Beyond ``limit``, the longest silent one is dropped."""
 
     def __init__(self, limit: int) -> None:
         self.senders: dict[Hashable, _Sender] = {}
@@ -45,20 +46,26 @@ class Serials:
     def accept(
         self, channel: Hashable, epoch: int, serial: int, count: int, now_s: float
     ) -> int | Dropped:
-        """Take ``count`` messages, numbered from ``serial``. Returns how many are missing before
-        them, or why they must be dropped.
+        """Take ``count`` messages, numbered from ``serial``.
+
+        Returns how many are missing before them, or why they must be dropped.
         """
-        seen = self.senders.get(channel) or _Sender(epoch, before_first(serial))
-        put_newest(self.senders, channel, seen, self._limit)
-        if epoch != seen.epoch:
-            if epoch == seen.former[0] and now_s < seen.former[1]:
+        sender = self.senders.get(channel) or _Sender(epoch, before_first(serial))
+        put_newest(self.senders, channel, sender, self._limit)
+        if epoch != sender.epoch:
+            former_epoch, dropped_until_s = sender.former
+            if epoch == former_epoch and now_s < dropped_until_s:
                 return "stale_sender"
-            # else this may be the late one
-            former = (seen.epoch, now_s + FORMER_S * (epoch > seen.epoch))
-            seen = self.senders[channel] = _Sender(epoch, before_first(serial), former)
-        if serial <= seen.serial:
+            # With a lower epoch, this message may itself be the late one. The known sender's
+            # messages must then still be accepted.
+            drop_for_s = FORMER_S if epoch > sender.epoch else 0.0
+            former = (sender.epoch, now_s + drop_for_s)
+            sender = _Sender(epoch, before_first(serial), former)
+            self.senders[channel] = sender
+        if serial <= sender.serial:
             return "duplicate"
-        missing, seen.serial = serial - seen.serial - 1, serial + count - 1
+        missing = serial - sender.serial - 1
+        sender.serial = serial + count - 1
         return missing
 
 

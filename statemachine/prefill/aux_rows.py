@@ -10,6 +10,7 @@ from collections import OrderedDict
 from heapq import heappop, heappush
 from typing import Any, NamedTuple, Protocol
 
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation, WriteOutcome
 from kvpoll.statemachine.groups import Pages
 from kvpoll.statemachine.ranks.client import Client
@@ -43,13 +44,11 @@ they count as one.
 
 
 def _user(destination: Destination) -> User:
-    return destination.node.partition("/tp")[0], destination.epoch
+    return NodeName.parse(destination.node).tp_group, destination.epoch
 
 
 class RowWrite:
-    """A posted write that holds an aux row. The host reports its end here, and not to the rank
-    (``Writer``).
-    """
+    """A posted write that holds an aux row. As a ``Writer``, it learns its end before the rank."""
 
     __slots__ = (
         "epoch",
@@ -64,12 +63,14 @@ class RowWrite:
     )
 
     def __init__(self, rows: AuxRows, row: int, own: Incarnation, target: str, user: User) -> None:
-        self.rows, self.row, self.own, self.target, self.user = rows, row, own, target, user
-        self.node, self.epoch, self.unique_index = (
-            rows.rank.node,
-            rows.rank.epoch,
-            rows.rank.unique_index,
-        )
+        self.rows = rows
+        self.row = row
+        self.own = own
+        self.target = target
+        self.user = user
+        self.node = rows.rank.node
+        self.epoch = rows.rank.epoch
+        self.unique_index = rows.rank.unique_index
         self.has_failed = False
 
     def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
@@ -81,21 +82,25 @@ class RowWrite:
 class AuxRows:
     """The aux rows of one prefill rank.
 
-    in_use: the write that holds each row. waiting: writes without a row, by ``User`` and room.
-    waiting_count: their number. is_starved: every row is held by a failed write that has not
-    settled, so no request can finish. Any thread may read the last two.
+    in_use: the write that holds each row.
+    waiting: writes without a row, by ``User`` and room.
+    waiting_count: their number.
+    is_starved: every row is held by a failed write that has not settled, so no request can finish.
+        Any thread may read the last two.
     """
 
     def __init__(self, rank: Owner, size: int) -> None:
-        self.rank, self.size = rank, size
+        self.rank = rank
+        self.size = size
         self.in_use: dict[int, RowWrite] = {}
         self.waiting: dict[User, OrderedDict[tuple[User, Incarnation], list[LastChunk]]] = {}
         self.waiting_count = 0
         self.is_starved = False
         self._failed = 0
         self._held_by: dict[User, int] = {}
-        self._reserved = size // 4 or int(size > 1)
-        # a heap; rows above all of these and all in use have never been taken
+        self._reserved = max(1, size // 4) if size > 1 else 0
+        # A heap of the free rows that have been used before. If it is empty, the rows in use are
+        # exactly those below ``len(in_use)``.
         self._returned: list[int] = []
 
     def settle(self) -> None:
@@ -113,34 +118,38 @@ class AuxRows:
         if user not in self.waiting and self._has_row_for(user):
             self._start(user, write)
         else:
-            self.waiting.setdefault(user, OrderedDict()).setdefault((user, write.own), []).append(
-                write
-            )
+            queue = self.waiting.setdefault(user, OrderedDict())
+            queue.setdefault((user, write.own), []).append(write)
             self.waiting_count += 1
             self.rank.host.mark(self.rank.node, "prefill_rows_full")
 
     def _has_row_for(self, user: User) -> bool:
-        """The last quarter of the rows is for users that hold none, so that an unreachable one
-        cannot take all.
+        """Return whether a decode group may take a row now.
+
+        The last quarter is for groups that hold none, so that an unreachable one cannot take all.
         """
         free = self.size - len(self.in_use)
         return free > self._reserved or (free > 0 and user not in self._held_by)
 
     def _start(self, user: User, write: LastChunk) -> None:
         row = heappop(self._returned) if self._returned else len(self.in_use)
-        writer = self.in_use[row] = RowWrite(self, row, write.own, write.destination.node, user)
+        writer = RowWrite(self, row, write.own, write.destination.node, user)
+        self.in_use[row] = writer
         self._held_by[user] = self._held_by.get(user, 0) + 1
         self.rank.host.post(writer, *write)
 
     def ended(self, write: RowWrite, outcome: WriteOutcome) -> None:
-        """A failed write keeps its row until it has settled."""
+        """Free the row of a write that has ended. A failed write keeps it until it has settled."""
         if outcome == "failed":
-            self._failed += not write.has_failed
+            if not write.has_failed:
+                self._failed += 1
             write.has_failed = True
         else:
             del self.in_use[write.row]
-            self._failed -= write.has_failed
-            if left := self._held_by.pop(write.user) - 1:
+            if write.has_failed:
+                self._failed -= 1
+            left = self._held_by.pop(write.user) - 1
+            if left:
                 self._held_by[write.user] = left
             heappush(self._returned, write.row)
             if self.waiting:
@@ -151,9 +160,13 @@ class AuxRows:
             self.rank.client.health_changed()
 
     def _start_waiting(self) -> None:
-        for user in [] if self.rank.stopped else list(self.waiting):
+        if self.rank.stopped:
+            return
+        for user in list(self.waiting):
             while user in self.waiting and self._has_row_for(user):
-                self._start(user, self._take(*next(iter(self.waiting[user]))))
+                _, oldest = next(iter(self.waiting[user]))
+                write = self._take(user, oldest)
+                self._start(user, write)
 
     def _take(self, user: User, own: Incarnation) -> LastChunk:
         queue = self.waiting[user]
@@ -170,5 +183,6 @@ class AuxRows:
         for user in list(self.waiting):
             while (user, own) in self.waiting.get(user, ()):
                 self._take(user, own)
+                # The room already counts this write as outstanding, so it must see it end.
                 for outcome in ("failed", "settled"):
                     self.rank.host.after(0.0, self.rank.write_ended, own, outcome)

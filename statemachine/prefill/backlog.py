@@ -18,9 +18,11 @@ counts as several.
 
 
 class Backlog:
-    """early: messages for the next attempt, by room number. announced: room number -> peer -> units
-        it has used.
-    announced_s: when each of those rooms was first heard of.
+    """Deferred messages, and each decode rank's quota of announced rooms.
+
+    early: the messages for the next attempt, by room number.
+    announced: for each room number, the units of quota that each peer has used.
+    announced_s: when the first message for each of those rooms arrived.
 
     A room that is over is kept only so that its request fails at once if it still comes. It gives
     way to a new one.
@@ -35,9 +37,8 @@ class Backlog:
         self._over: dict[str, OrderedDict[int, None]] = {}  # by peer, the oldest first
 
     def settle(self) -> None:
-        """Order the tables by peer, so that the explorer sees equal ones as equal. It never reaches
-        the limit.
-        """
+        """Order the tables by peer, so that the explorer sees equal ones as equal."""
+        # An exploration never reaches the quota, so the order of eviction does not matter.
         self._over = {}
         if len(self._used) > 1:
             self._used = dict(sorted(self._used.items()))
@@ -46,9 +47,7 @@ class Backlog:
             }
 
     def defer(self, number: int, message: Inquiry) -> bool:
-        """Keep a message until the current attempt at its room is over. Returns False if it had to
-        be dropped.
-        """
+        """Keep a message until its room's current attempt ends. Returns False if it is dropped."""
         if self.early_count >= EARLY_MAX:
             return False
         self.early_count += 1
@@ -57,9 +56,9 @@ class Backlog:
 
     def withdraw(self, number: int, last: Inquiry) -> None:
         """Drop the messages that a decode rank has sent for the same attempt before ``last``."""
-        for each in self.resume(number):
-            if (each.node, each.sender) != (last.node, last.sender):
-                self.defer(number, each)
+        for message in self.resume(number):
+            if (message.node, message.sender) != (last.node, last.sender):
+                self.defer(number, message)
 
     def resume(self, number: int) -> list[Inquiry]:
         """Remove and return the messages that waited for a room."""
@@ -68,34 +67,33 @@ class Backlog:
         return messages
 
     def has_room(self, number: int, peer: str, nbytes: int) -> bool:
-        """May this peer announce a room with a message of this size? A repeat of one takes nothing
-        more.
-        """
+        """Return whether a message fits in its peer's quota. A repeat takes nothing more."""
         paid = self.announced.get(number, {}).get(peer, 0)
-        return self._used.get(peer, 0) - paid + 1 + nbytes // UNOPENED_BYTES <= UNOPENED_MAX
+        return self._used.get(peer, 0) - paid + _units(nbytes) <= UNOPENED_MAX
 
     def charge(self, number: int, peer: str, nbytes: int, now_s: float) -> None:
         """Count a message about a room that is only announced against its sender."""
         self.announced_s.setdefault(number, now_s)
         units = self.announced.setdefault(number, {})
         paid = units.get(peer, 0)
-        units[peer] = max(paid, 1 + nbytes // UNOPENED_BYTES)
+        units[peer] = max(paid, _units(nbytes))
         self._used[peer] = self._used.get(peer, 0) + units[peer] - paid
 
     def mark_over(self, number: int) -> None:
-        """An announced room was aborted, has expired, or its decode has ended."""
+        """Allow the eviction of a room that was aborted, has expired, or has lost its decode."""
         for peer in self.announced.get(number, ()):
             self._over.setdefault(peer, OrderedDict())[number] = None
 
     def pop_oldest_over(self, peer: str) -> int | None:
         """Remove and return the oldest room of a peer that is over, or None."""
         over = self._over.get(peer)
-        return over.popitem(last=False)[0] if over else None
+        if not over:
+            return None
+        oldest, _ = over.popitem(last=False)
+        return oldest
 
     def refund(self, number: int) -> None:
-        """A room was admitted or forgotten, so it no longer counts against those who
-        announced it.
-        """
+        """Give back the quota of a room that was admitted or deleted."""
         self.announced_s.pop(number, None)
         for peer, cost in self.announced.pop(number, {}).items():
             self._used[peer] -= cost
@@ -104,3 +102,8 @@ class Backlog:
             if not self._used[peer]:
                 del self._used[peer]
                 self._over.pop(peer, None)
+
+
+def _units(nbytes: int) -> int:
+    """Return how much of a peer's quota a message of this size takes."""
+    return 1 + nbytes // UNOPENED_BYTES

@@ -38,13 +38,14 @@ FACTS: Final[dict[WriteOutcome, str]] = {
 
 
 class Chunks:
-    """The chunks of one prefill rank: those that wait for their KV or for a grant, and those being
-    written.
-    """
+    """The chunks of one prefill rank that wait for their KV or a grant, or are being written."""
 
     def __init__(self, rank: Rank, decodes: DecodeRanks, rows: AuxRows) -> None:
-        self.rank, self.decodes, self.rows = rank, decodes, rows
-        self._writes = self._unsent_chunks = 0
+        self.rank = rank
+        self.decodes = decodes
+        self.rows = rows
+        self._writes = 0
+        self._unsent_chunks = 0
         self._computing: dict[Entry, device_waits.Query] = {}
         self._counts_pages = decisions.counts_pages(rank.host.profile)
 
@@ -63,45 +64,54 @@ class Chunks:
     ) -> None:
         """Write a chunk now, or queue it (``Sender.send``)."""
         if entry.unsent:
+            # Chunks are written in order, so this one waits even if it is ready.
             entry.unsent.append((pages, last, aux, is_computed))
             self._unsent_chunks += 1
-        elif self._has_grants(entry) and is_computed is None:
+            return
+        if entry.asked is None:
+            self._request_grants(entry)
+        if not entry.asked and is_computed is None:
             self._write(entry, pages, last, aux)
         else:
             entry.unsent = deque([(pages, last, aux, is_computed)])
             self._unsent_chunks += 1
             self._send_computed(entry)
 
-    def _has_grants(self, entry: Entry) -> bool:
-        """May this request write? The first call asks the decode ranks that require it."""
-        if entry.asked is None:
-            asked = [
-                each.node
-                for each in self.decodes.of(entry.incarnation)
-                if each.asks_first and each.pages
-            ]
-            if asked and self.rank.poll(entry) in SENDING:
-                entry.asked = tuple(asked)
-                self.ask(entry)
-        return not entry.asked
+    def _request_grants(self, entry: Entry) -> None:
+        """Ask the decode ranks that require a grant before the first write."""
+        destinations = self.decodes.of(entry.incarnation)
+        asked = [target.node for target in destinations if target.asks_first and target.pages]
+        if asked and self.rank.poll(entry) in SENDING:
+            entry.asked = tuple(asked)
+            self.ask(entry)
 
     def ask(self, entry: Entry) -> None:
         """Ask for the grants that a request still lacks."""
         own = entry.incarnation
-        for each in self.decodes.of(own):
-            if each.node in (entry.asked or ()):
+        for destination in self.decodes.of(own):
+            if destination.node in (entry.asked or ()):
                 self.rank.host.send(
-                    self.rank.node, each.node, WriteRequest(each.incarnation, self.rank.node, own)
+                    self.rank.node,
+                    destination.node,
+                    WriteRequest(
+                        addressed=destination.incarnation, node=self.rank.node, sender=own
+                    ),
                 )
 
     def receive_write_grant(self, message: WriteGrant) -> None:
         """A decode rank allows the writes to its pages."""
-        own, node = message.addressed, message.node
+        own = message.addressed
+        node = message.node
         entry = self.rank.entries.get(own.pair)
-        if entry is not None and entry.incarnation == own and node in (asked := entry.asked or ()):
-            known = self.decodes.of(own)
-            if any(each.node == node and each.incarnation == message.sender for each in known):
-                self.stop_waiting(entry, tuple([each for each in asked if each != node]))
+        if entry is None or entry.incarnation != own:
+            return
+        asked = entry.asked or ()
+        is_from_destination = any(
+            destination.node == node and destination.incarnation == message.sender
+            for destination in self.decodes.of(own)
+        )
+        if node in asked and is_from_destination:
+            self.stop_waiting(entry, tuple([other for other in asked if other != node]))
 
     def stop_waiting(self, entry: Entry, asked: tuple[str, ...]) -> None:
         """A request now waits only for the grants of these decode ranks."""
@@ -118,6 +128,7 @@ class Chunks:
         return self._computing.get(entry) if self.rank.poll(entry) in SENDING else None
 
     def _send_computed(self, entry: Entry) -> None:
+        """Write the queued chunks in order, up to the first one that is not computed yet."""
         if entry.asked:
             return
         while entry.unsent:
@@ -142,70 +153,76 @@ class Chunks:
         entry.unsent = None
 
     def _write(self, entry: Entry, pages: Pages, last: bool, aux: Any) -> None:
-        own, first = entry.incarnation, len(entry.pages)
-        targets = [each for each in self.decodes.of(own) if each.pages]
-        # which write gets an aux row first must not depend on the order of their metadata
+        """Take the pages of a chunk and post its writes, or return them if the request failed."""
+        own = entry.incarnation
+        first = len(entry.pages)
+        targets = [destination for destination in self.decodes.of(own) if destination.pages]
+        # Which write gets an aux row first must not depend on the order of their metadata.
         if len(targets) > 1:
             targets.sort(key=BY_BIT)
-        if self.rank.poll(entry) not in SENDING or not self._fits(entry, targets, pages, last):
-            self.rank.client.pages_freed(own, pages, False)
+        is_sending = self.rank.poll(entry) in SENDING
+        if not is_sending or self._fail_on_page_count(entry, targets, pages, last):
+            self.rank.client.pages_freed(own, pages, were_taken=False)
             return
-        entry.pages = self.rank.held[own.pair] = (
-            groups.joined(entry.pages, pages) if first else pages
-        )
+        entry.pages = groups.joined(entry.pages, pages) if first else pages
+        self.rank.held[own.pair] = entry.pages
         self.rank.client.pages_taken(entry, pages)
         if not entry.chunks:
             self.rank.deliver("PagesReserved", own)
         entry.chunks += 1
         self.post(entry, targets, first, pages, last, aux)
 
-    def _fits(self, entry: Entry, targets: list[Destination], pages: Pages, last: bool) -> bool:
-        """Fail a prompt whose length differs from what decode published: pages would stay unwritten
-        (sglang#30233).
+    def _fail_on_page_count(
+        self, entry: Entry, targets: list[Destination], pages: Pages, last: bool
+    ) -> bool:
+        """Fail a prompt whose length differs from what decode published. Returns whether it did.
+
+        Otherwise some of decode's pages would stay unwritten (sglang#30233).
         """
-        for destination in targets if self._counts_pages else ():
-            counts = [("", len(entry.pages) + len(pages), len(destination.pages))]
-            if destination.spans:
-                counts = [
-                    (f" of group {group.name or index!r}", sent + len(part), span.pages)
-                    for index, (group, sent, part, span) in enumerate(
-                        self._by_group(entry, destination, pages)
-                    )
-                    if span
-                ]
-            for where, count, wanted in counts:
+        if not self._counts_pages:
+            return False
+        for destination in targets:
+            for where, count, wanted in self._page_counts(entry, destination, pages):
                 if count > wanted or (last and count < wanted):
-                    reason = (
-                        f"prefill has {count} pages{'' if last else ' or more'}{where}, "
-                        f"decode published {wanted}"
-                    )
+                    or_more = "" if last else " or more"
+                    reason = f"prefill has {count} pages{or_more}{where}, decode published {wanted}"
                     self.rank.fail(entry.incarnation, "page_count_mismatch", reason)
-                    return False
-        return True
+                    return True
+        return False
+
+    def _page_counts(
+        self, entry: Entry, destination: Destination, pages: Pages
+    ) -> list[tuple[str, int, int]]:
+        """Return for each group (its label, prefill's pages with this chunk, decode's pages)."""
+        if not destination.spans:
+            return [("", len(entry.pages) + len(pages), len(destination.pages))]
+        counts = []
+        by_group = self._by_group(entry, destination, pages)
+        for index, (group, sent, part, span) in enumerate(by_group):
+            if span is not None:
+                label = f" of group {group.name or index!r}"
+                counts.append((label, sent + len(part), span.pages))
+        return counts
 
     def _by_group(
         self, entry: Entry, destination: Destination, pages: Pages
     ) -> Iterable[tuple[groups.Group, int, Pages, groups.Span | None]]:
-        """Each group of this rank, how many of its pages were sent before, those among ``pages``,
-        and its targets.
-        """
-        own = self.rank.config.all_groups
+        """Split a chunk by group, into (group, pages sent before, its pages, its targets)."""
+        own_groups = self.rank.config.all_groups
         return zip(
-            own,
-            entry.sent or (0,) * len(own),
-            groups.split(own, pages),
+            own_groups,
+            entry.sent or (0,) * len(own_groups),
+            groups.split(own_groups, pages),
             destination.spans,
             strict=True,
         )
 
     def parts(self, entry: Entry, destination: Destination, pages: Pages) -> list[Part]:
-        """The writes of a chunk: one for each group that has pages in it and exists on decode, and
-        at least one.
-        """
+        """Return the writes of a chunk: one for each group that has pages and exists on decode."""
         by_group = self._by_group(entry, destination, pages)
-        return [(span.first + sent, part) for _, sent, part, span in by_group if span and part] or [
-            (0, ())
-        ]
+        parts = [(span.first + sent, part) for _, sent, part, span in by_group if span and part]
+        # A chunk without such pages still needs a write, which may end the transfer.
+        return parts or [(0, ())]
 
     def post(
         self,
@@ -216,11 +233,10 @@ class Chunks:
         last: bool,
         aux: Any,
     ) -> None:
-        """Post one write per destination and group. The last one to a destination carries the aux
-        row.
-        """
+        """Post one write per destination and group. A destination's last one has the aux row."""
         own = entry.incarnation
         if not targets:
+            # A rank that writes nothing reaches Success through the same steps.
             self.rank.deliver("WritePosted", own, last)
             self.rank.deliver("WriteCompleted", own)
         for destination in targets:
@@ -228,23 +244,38 @@ class Chunks:
             if len(parts) > 1:
                 entry.extra_writes += len(parts) - 1
             for part in parts:
-                ends = last and part is parts[-1]
-                if self.rank.poll(entry) in SENDING and self.rank.deliver(
-                    "WritePosted", own, ends and destination is targets[-1]
-                ):
-                    self._writes += 1
-                    if ends and destination.row is not None and self.rows.size:
-                        self.rows.post(
-                            LastChunk(own, destination, entry.chunks - 1, *part, ends, aux)
-                        )
-                    else:
-                        self.rank.host.post(
-                            self.rows.rank, own, destination, entry.chunks - 1, *part, ends, aux
-                        )
+                ends_destination = last and part is parts[-1]
+                ends_request = ends_destination and destination is targets[-1]
+                # An earlier write of this loop may have failed the request.
+                is_sending = self.rank.poll(entry) in SENDING
+                if is_sending and self.rank.deliver("WritePosted", own, ends_request):
+                    self._post_part(entry, destination, part, ends_destination, aux)
         if targets and targets[0].spans:
             entry.sent = tuple(
                 [sent + len(part) for _, sent, part, _ in self._by_group(entry, targets[0], pages)]
             )
+
+    def _post_part(
+        self, entry: Entry, destination: Destination, part: Part, last: bool, aux: object
+    ) -> None:
+        """Hand one write to the host, through ``AuxRows`` if it needs a row."""
+        own = entry.incarnation
+        chunk = entry.chunks - 1
+        first, pages = part
+        self._writes += 1
+        if last and destination.row is not None and self.rows.size:
+            write = LastChunk(
+                own=own,
+                destination=destination,
+                chunk=chunk,
+                first=first,
+                pages=pages,
+                last=last,
+                aux=aux,
+            )
+            self.rows.post(write)
+        else:
+            self.rank.host.post(self.rows.rank, own, destination, chunk, first, pages, last, aux)
 
     def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
         """Take the host's report on a write. After "dropped", bytes may still arrive
@@ -253,17 +284,21 @@ class Chunks:
         if outcome == "dropped":
             self.rank.host.mark(self.rank.node, "write_dropped")
             self.decodes.dropped = self.decodes.dropped or Dropped()
-            for each in self.decodes.of(incarnation):
-                self.decodes.dropped.add(each.node, each.incarnation)
-        self._writes -= outcome != "failed"
+            for destination in self.decodes.of(incarnation):
+                self.decodes.dropped.add(destination.node, destination.incarnation)
+        # A failed write stays outstanding until it is reported again, as settled or dropped.
+        if outcome != "failed":
+            self._writes -= 1
         self.rank.deliver(FACTS[outcome], incarnation)
         if outcome == "failed":
-            for each in list(self.decodes.of(incarnation)):
-                self.settle_if_ended(each.node, each.epoch)
+            for destination in list(self.decodes.of(incarnation)):
+                self.settle_if_ended(destination.node, destination.epoch)
 
     def settle_if_ended(self, name: str, epoch: int) -> None:
-        """Failed writes to a process that has ended are over, whatever the transport reports:
-        nobody receives what it may still read. A successor or silence is no proof of that end.
+        """Settle the failed writes to a process that has ended, whatever the transport reports.
+
+        Nobody receives what the transport may still read. A successor or silence is no proof of
+        that end.
         """
         peer = self.rank.peers.find(name, epoch)
         if self._writes and peer is not None and peer.has_ended:

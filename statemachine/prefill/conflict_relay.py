@@ -39,14 +39,17 @@ class ConflictRelay:
     """The queries of one prefill rank."""
 
     def __init__(self, rank: Rank, backlog: Backlog, decodes: DecodeRanks) -> None:
-        self.rank, self._backlog, self._decodes = rank, backlog, decodes
-        # by room and decode rank, with an expiry
+        self.rank = rank
+        self._backlog = backlog
+        self._decodes = decodes
+        # The keep-alives of unknown requests and their expiry, by room and decode rank.
         self._waiting: dict[tuple[int, str], tuple[KeepAlive, float]] = {}
         self._is_asking = False
 
     def ask_about(self, message: KeepAlive) -> None:
-        """Check a request that is unknown here until its next keep-alive. Without memory, decode
-        cannot announce it.
+        """Include an unknown request in the checks, until its next keep-alive is due.
+
+        A decode rank that waits for memory sends no metadata, so the room is not announced.
         """
         timers = self.rank.timers
         if not message.has_published:
@@ -55,15 +58,15 @@ class ConflictRelay:
             timers.repeat(CONFLICT_CHECK_S, self.check)
 
     def check(self) -> bool:
-        """Ask the server about rooms that have been announced for a while. Returns whether any is
-        left.
-        """
-        rank, before_s = self.rank, self.rank.timers.clock_s() - CONFLICT_CHECK_S
+        """Ask the server about rooms that stay announced. Returns whether any room is left."""
+        rank = self.rank
+        before_s = self.rank.timers.clock_s() - CONFLICT_CHECK_S
         announced_s = self._backlog.announced_s
-        checked = {
-            number: announced_s.pop(number) for number in list(islice(announced_s, CHECKED_ROOMS))
-        }
-        announced_s.update(checked)
+        checked = dict(islice(announced_s.items(), CHECKED_ROOMS))
+        # The checked rooms move to the end, so that the others come first next time.
+        for number, since_s in checked.items():
+            del announced_s[number]
+            announced_s[number] = since_s
         rooms = [
             rank.rooms.get(number) for number, since_s in checked.items() if since_s <= before_s
         ]
@@ -78,14 +81,13 @@ class ConflictRelay:
             if until_s > before_s and self._is_unopened(message)
         }
         waiting = [message for message, _ in self._waiting.values()]
-        keys = dict.fromkeys(map(_entry_of, [*asked, *(each.addressed for each in waiting)]))
+        keys = dict.fromkeys(map(_entry_of, [*asked, *(message.addressed for message in waiting)]))
         if keys and not self._is_asking and not rank.stopped:
-            self._is_asking, config, answered = (
-                True,
-                rank.config,
-                partial(self._answered, asked, waiting),
-            )
-            detail = (tuple(keys), (config.engine, config.dp, rank.epoch))
+            self._is_asking = True
+            config = rank.config
+            answered = partial(self._answered, asked, waiting)
+            asker = (config.engine, config.dp, rank.epoch)
+            detail = (tuple(keys), asker)
             rank.host.request(rank.node, config.engine, "POST /query_dp_ranks", detail, 1, answered)
         return bool(announced_s or self._waiting)
 
@@ -95,24 +97,26 @@ class ConflictRelay:
 
     def _is_awaited(self, own: Incarnation) -> bool:
         room = self.rank.rooms.get(own.room)
-        return room is not None and (room.incarnation, room.local.poll, room.local.cause) == (
-            own,
-            "Announced",
-            None,
-        )
+        if room is None or room.incarnation != own:
+            return False
+        return room.local.poll == "Announced" and room.local.cause is None
 
     def _answered(
         self, asked: list[Incarnation], waiting: list[KeepAlive], status: int | str, body: Any
     ) -> None:
-        self._is_asking, found = False, body if status == 200 and not self.rank.stopped else {}
+        self._is_asking = False
+        conflicts = body if status == 200 and (not self.rank.stopped) else {}
         for own in asked:
-            if _entry_of(own) in found and self._is_awaited(own):
-                self._decodes.fail_all(own, self._relayed(found[_entry_of(own)]))
+            if _entry_of(own) in conflicts and self._is_awaited(own):
+                self._decodes.fail_all(own, self._relayed(conflicts[_entry_of(own)]))
         for message in waiting:
-            if _entry_of(message.addressed) in found and self._is_unopened(message):
-                self._decodes.refuse(message, self._relayed(found[_entry_of(message.addressed)]))
+            if _entry_of(message.addressed) in conflicts and self._is_unopened(message):
+                self._decodes.refuse(
+                    message, self._relayed(conflicts[_entry_of(message.addressed)])
+                )
 
     def _relayed(self, dp: int) -> str:
+        """Mark that a conflict is passed on, and return its failure cause."""
         self.rank.host.mark(self.rank.node, "dp_conflict_relayed")
         return (
             f"dp_conflict: prefill's dp {dp} got the request, "

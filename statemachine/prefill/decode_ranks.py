@@ -1,6 +1,4 @@
-"""What a prefill rank knows of the decode ranks of each room, and the answers that it
-sends them.
-"""
+"""What a prefill rank knows of the decode ranks of each room, and its answers to them."""
 
 from __future__ import annotations
 
@@ -25,16 +23,17 @@ SHED_PAGES: Final = 64
 
 
 class DecodeRanks:
-    """The tables are by ``Rank.key``.
+    """The decode ranks of each room. The tables are keyed by ``Rank.key``.
 
-    destinations: what each decode rank has published for a room. askers: the decode ranks that have
-    aborted it.
-    waiters: those that had no pages yet when they sent a keep-alive (``spec/endings.toml``). bit:
-    by which they count this rank.
+    destinations: what each decode rank has published for a room.
+    askers: the decode ranks that have aborted it.
+    waiters: those that had no pages yet when they sent a keep-alive (``spec/endings.toml``).
+    bit: the index by which they count this rank.
     """
 
     def __init__(self, rank: Rank, bit: int) -> None:
-        self.rank, self.bit = rank, bit
+        self.rank = rank
+        self.bit = bit
         self.destinations: dict[tuple[int, ...], dict[int, Destination]] = {}
         self.askers: dict[tuple[int, ...], dict[int, tuple[str, Incarnation]]] = {}
         self.waiters: dict[tuple[int, ...], dict[str, Incarnation]] = {}
@@ -49,22 +48,19 @@ class DecodeRanks:
         """The name and epoch of every decode rank that has sent a message about a room."""
         key = self.rank.key(own)
         others = (*self.askers.get(key, {}).values(), *self.waiters.get(key, {}).items())
-        return [(each.node, each.epoch) for each in self.of(own)] + [
-            (node, theirs.epoch) for node, theirs in others
-        ]
+        publishers = [(destination.node, destination.epoch) for destination in self.of(own)]
+        return publishers + [(node, theirs.epoch) for node, theirs in others]
 
     def have_found(self, own: Incarnation) -> bool:
         """Does a decode rank know that this rank has the request?"""
         return self.rank.key(own) in self.waiters or self.rank.key(own) in self.destinations
 
     def shed(self, own: Incarnation) -> None:
-        """A room will write nothing more. Keep one page of each destination, which tells it from a
-        dummy.
-        """
+        """Drop an ended room's long page lists. One page stays, to tell each from a dummy's."""
         known = self.destinations.get(self.rank.key(own), {})
-        for bit, each in known.items():
-            if len(each.pages) > SHED_PAGES:
-                known[bit] = each._replace(pages=(each.pages[0],))
+        for bit, destination in known.items():
+            if len(destination.pages) > SHED_PAGES:
+                known[bit] = destination._replace(pages=(destination.pages[0],))
 
     def forget(self, own: Incarnation) -> None:
         """Drop what is kept for a room."""
@@ -80,62 +76,53 @@ class DecodeRanks:
         the waiters.
         """
         known = self.of(own)
-        for each in known:
-            if each.pages:
-                self._report(each.node, each.incarnation, outcome, own)
-        for node, theirs in (
-            self.waiters.get(self.rank.key(own), {}).items() if outcome == "Failed" else ()
-        ):
-            if all(each.node != node for each in known):
+        for destination in known:
+            if destination.pages:
+                self._report(destination.node, destination.incarnation, outcome, own)
+        if outcome != "Failed":
+            return
+        for node, theirs in self.waiters.get(self.rank.key(own), {}).items():
+            if all(destination.node != node for destination in known):
                 self._report(node, theirs, outcome, own)
 
-    def answer(self, own: Incarnation, outcome: Outcome, asked: Inquiry) -> None:
-        """Action: send the outcome to the decode rank whose message has just arrived, unless it
-        wants no pages.
-        """
-        if not isinstance(asked, Metadata) or asked.destination.pages:
-            self._report(asked.node, asked.sender, outcome, own)
+    def answer(self, own: Incarnation, outcome: Outcome, inquiry: Inquiry) -> None:
+        """Action: answer a message with the outcome, unless its sender wants no pages."""
+        if not isinstance(inquiry, Metadata) or inquiry.destination.pages:
+            self._report(inquiry.node, inquiry.sender, outcome, own)
 
     def _report(self, node: str, theirs: Incarnation, outcome: Outcome, own: Incarnation) -> None:
         rank = self.rank
-        cause = (
-            None
-            if outcome == "Success"
-            else rank.host.why(own.pair, rank.cause_of(own) or self._unknown(own))
-        )
-        rank.host.send(rank.node, node, Status(theirs, self.bit, outcome, cause))
+        cause = None
+        if outcome != "Success":
+            cause = rank.host.why(own.pair, rank.cause_of(own) or self._unknown(own))
+        status = Status(addressed=theirs, bit=self.bit, outcome=outcome, cause=cause)
+        rank.host.send(rank.node, node, status)
 
     def _unknown(self, own: Incarnation) -> str:
-        """Why there is no such room: it was meant for another instance, another request has it, or
-        it is long over.
-        """
+        """Return the failure cause for an incarnation of which this rank has no room."""
         if own.epoch != self.rank.epoch:
             return "prefill_lost"
         room = self.rank.rooms.get(own.room)
-        return (
-            "room_in_use"
-            if room is not None and room.incarnation.attempt > own.attempt
-            else "room_lost"
-        )
+        is_taken_over = room is not None and room.incarnation.attempt > own.attempt
+        return "room_in_use" if is_taken_over else "room_lost"
 
     def fail(self, node: str, theirs: Incarnation, cause: str) -> None:
         """Report a failure that no room of this rank has. Decode answers with an abort."""
-        self.rank.host.send(self.rank.node, node, Status(theirs, self.bit, "Failed", cause))
+        status = Status(addressed=theirs, bit=self.bit, outcome="Failed", cause=cause)
+        self.rank.host.send(self.rank.node, node, status)
 
     def fail_all(self, own: Incarnation, cause: str) -> None:
         """Report a failure to the decode ranks of a room that was never opened here."""
-        for each in self.of(own):
-            self.fail(each.node, each.incarnation, cause)
+        for destination in self.of(own):
+            self.fail(destination.node, destination.incarnation, cause)
 
-    def refuse(self, asked: Inquiry, cause: str) -> None:
-        """Acknowledge an abort, or answer another message with a failure, without
-        keeping anything.
-        """
-        self.rank.peers.meet(asked.node, Listing(asked.sender.epoch))
-        if isinstance(asked, Abort):
-            self.acknowledge(asked.node, asked.sender)
+    def refuse(self, inquiry: Inquiry, cause: str) -> None:
+        """Acknowledge an abort, or answer another message with a failure. No room is created."""
+        self.rank.peers.meet(inquiry.node, Listing(inquiry.sender.epoch))
+        if isinstance(inquiry, Abort):
+            self.acknowledge(inquiry.node, inquiry.sender)
         else:
-            self.fail(asked.node, asked.sender, cause)
+            self.fail(inquiry.node, inquiry.sender, cause)
 
     def acknowledge_all(self, own: Incarnation) -> None:
         """Action: ``acknowledge`` the abort of each decode rank that has sent one."""
@@ -143,8 +130,8 @@ class DecodeRanks:
             self.acknowledge(node, theirs)
 
     def acknowledge(self, node: str, theirs: Incarnation) -> None:
-        """Action: report that no write of a room is running and none will start, unless one was
-        dropped.
-        """
+        """Action: report that no write of a room is running, and that none will start."""
+        # The bytes of a dropped write may still arrive, so decode has to fence them.
         if self.dropped is None or not self.dropped.has(node, theirs):
-            self.rank.host.send(self.rank.node, node, AbortAck(theirs, self.bit, self.rank.epoch))
+            ack = AbortAck(addressed=theirs, bit=self.bit, sender_epoch=self.rank.epoch)
+            self.rank.host.send(self.rank.node, node, ack)

@@ -1,6 +1,4 @@
-"""The drain of a prefill rank: when it unregisters, and what it then reports to each
-decode rank.
-"""
+"""The drain of a prefill rank: when it unregisters, and what it then reports to decode."""
 
 from __future__ import annotations
 
@@ -15,12 +13,15 @@ from kvpoll.statemachine.ranks.rank import Rank
 
 
 class Drain:
-    """One rank's drain. sought: the rooms of admitted requests for which decode may still have to
-    look this rank up.
+    """One rank's drain.
+
+    sought: the rooms of admitted requests for which decode may still have to look this rank up.
     """
 
     def __init__(self, rank: Rank, decodes: DecodeRanks, registrar: Registrar) -> None:
-        self.rank, self.decodes, self.registrar = rank, decodes, registrar
+        self.rank = rank
+        self.decodes = decodes
+        self.registrar = registrar
         self.sought = {
             room for (room, _), entry in rank.entries.items() if rank.poll(entry) == "Bootstrapping"
         }
@@ -33,27 +34,19 @@ class Drain:
             self.sought.discard(own.room)
         if self.registrar.state == "Left":
             watched = self.rank.peers.watched
-            self.part(
-                filter(
-                    None,
-                    [
-                        watched.get(node, {}).get(epoch)
-                        for node, epoch in self.decodes.instances(own)
-                    ],
-                )
-            )
+            instances = self.decodes.instances(own)
+            peers = [watched.get(node, {}).get(epoch) for node, epoch in instances]
+            self.part([peer for peer in peers if peer is not None])
         else:
             self.withdraw()
 
     def withdraw(self) -> None:
-        """Unregister, unless a request is still sought."""
+        """Unregister, unless decode may still have to look this rank up for a request."""
         if not self.sought and not self.rank.parked:
             self.registrar.register("LeaveRequested")
 
     def part(self, peers: Iterable[PeerInstance]) -> None:
-        """Make peers look for the successor: by Goodbye if they have no request here any more, else
-        by Leaving.
-        """
+        """Send peers to the successor: with Leaving if they have a request here, else Goodbye."""
         for peer in peers:
             notice = Leaving if self.rank.concerns(peer.name, peer.epoch) else Goodbye
             if peer.last_notice not in (notice.__name__, "Goodbye"):

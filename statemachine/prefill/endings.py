@@ -1,21 +1,25 @@
-"""Prefill's part of ``spec/endings.toml``. It cannot look decode up, so it stays listed at the
-bootstrap server.
+"""Prefill's part of ``spec/endings.toml``.
+
+Prefill cannot look decode up. So an ended request stays listed at the bootstrap server, where
+decode can find it.
 """
 
 from __future__ import annotations
 
 from kvpoll.spec.vocabulary import Incarnation
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
-from kvpoll.statemachine.ranks.endings import Endings, Seen
+from kvpoll.statemachine.ranks.endings import EndingGuards, Endings
 
 
-class PrefillSeen(Seen):
-    """One request on a prefill rank."""
+class PrefillEndingGuards(EndingGuards):
+    """The table's guards for one request on a prefill rank."""
 
     __slots__ = ("decodes",)
 
     def __init__(self, decodes: DecodeRanks, own: Incarnation) -> None:
-        self.rank, self.own, self.decodes = decodes.rank, own, decodes
+        self.rank = decodes.rank
+        self.own = own
+        self.decodes = decodes
 
     @property
     def knows_peer(self) -> bool:
@@ -24,14 +28,14 @@ class PrefillSeen(Seen):
 
 
 class PrefillEndings(Endings):
-    """The machines of one prefill rank."""
+    """The ending machines of one prefill rank."""
 
     def __init__(self, decodes: DecodeRanks) -> None:
         super().__init__(decodes.rank)
         self._decodes = decodes
 
-    def _seen(self, own: Incarnation) -> Seen:
-        return PrefillSeen(self._decodes, own)
+    def _guards(self, own: Incarnation) -> EndingGuards:
+        return PrefillEndingGuards(self._decodes, own)
 
     def _act(self, action: str, own: Incarnation) -> None:
-        """No-op: the callers of ``orders`` carry out both of prefill's actions."""
+        """No-op: the callers of ``step_requests`` carry out both of prefill's actions."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvpoll.spec.node_name import NodeName
 from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
 from kvpoll.statemachine.prefill.room_uses import replica_of
 from kvpoll.statemachine.ranks.host import Listing
@@ -13,39 +14,54 @@ from kvpoll.statemachine.ranks.rank import Rank
 EPOCH_CONFLICT: Final = "epoch_conflict"
 
 
-def refuses_epochs(decodes: DecodeRanks, message: Metadata) -> bool:
-    """Fail a request whose decode ranks have different epochs. Each would be taken for another use
-    of the room, and wait for its siblings for ever. They cannot be merged: after a restart, the
-    older one is really gone.
+def fail_on_epoch_conflict(decodes: DecodeRanks, message: Metadata) -> bool:
+    """Fail a request whose decode ranks have different epochs. Returns whether it did.
+
+    Each rank would be taken for another use of the room, and wait for its siblings for ever. They
+    cannot be merged: after a restart, the older one is really gone.
     """
-    rank, destination = decodes.rank, message.destination
+    rank = decodes.rank
+    destination = message.destination
     room = rank.rooms.get(message.addressed.room)
     if room is None or room.local.cause not in (None, EPOCH_CONFLICT):
         return False
-    own, known = room.incarnation, decodes.destinations.get(rank.key(room.incarnation), {})
+    own = room.incarnation
+    known = decodes.destinations.get(rank.key(room.incarnation), {})
     askers = decodes.askers.get(rank.key(own), {}) if room.local.cause else {}
     aborted = [
-        destination._replace(node=node, incarnation=its, bit=bit)
-        for bit, (node, its) in askers.items()
+        destination._replace(node=node, incarnation=theirs, bit=bit)
+        for bit, (node, theirs) in askers.items()
     ]
     siblings = [
-        each for each in (*known.values(), *aborted) if _is_live_sibling(rank, each, destination)
+        other for other in (*known.values(), *aborted) if _is_live_sibling(rank, other, destination)
     ]
-    odd = next((each for each in siblings if each.epoch != destination.epoch), None)
-    if destination.bit in known or not (odd or (siblings and room.local.cause)):
+    conflicting = next((other for other in siblings if other.epoch != destination.epoch), None)
+    joins_known_conflict = bool(siblings) and room.local.cause == EPOCH_CONFLICT
+    if destination.bit in known or (conflicting is None and not joins_known_conflict):
         return False
     rank.peers.meet(destination.node, Listing(destination.epoch))
     is_announced = room.local.poll == "Announced" and room.local.cause is None
-    if odd is not None:
-        epochs = f"{odd.node} has epoch {odd.epoch}, {destination.node} epoch {destination.epoch}"
-        rank.host.explain(own, f"{epochs}; give all ranks of an engine the same epoch")
-    for each in (destination, *siblings) if is_announced else (destination,):
-        decodes.fail(each.node, each.incarnation, rank.host.why(own.pair, EPOCH_CONFLICT))
-    if is_announced:  # the request then fails when it is admitted
-        abort = Abort(
-            own, siblings[0].bit, siblings[0].node, siblings[0].incarnation, EPOCH_CONFLICT
+    if conflicting is not None:
+        epochs = (
+            f"{conflicting.node} has epoch {conflicting.epoch}, "
+            f"{destination.node} epoch {destination.epoch}"
         )
-        rank.deliver("PeerAborted", own, (abort.bit, abort.cause), abort)
+        rank.host.explain(own, f"{epochs}; give all ranks of an engine the same epoch")
+    # An admitted request notifies its known destinations by itself when it fails.
+    recipients = (destination, *siblings) if is_announced else (destination,)
+    for recipient in recipients:
+        decodes.fail(recipient.node, recipient.incarnation, rank.host.why(own.pair, EPOCH_CONFLICT))
+    if is_announced:
+        # A recorded abort makes the request fail when it is admitted.
+        first = siblings[0]
+        abort = Abort(
+            addressed=own,
+            bit=first.bit,
+            node=first.node,
+            sender=first.incarnation,
+            cause=EPOCH_CONFLICT,
+        )
+        rank.deliver("PeerAborted", own, detail=(abort.bit, abort.cause), trigger=abort)
     rank.deliver("AbortRequested", own, EPOCH_CONFLICT)
     return True
 
@@ -61,7 +77,10 @@ def _is_live_sibling(rank: Rank, known: Destination, new: Destination) -> bool:
     if peer is None or peer.is_replaced or peer.state.misses:
         return False
     for one, other in ((known, new), (new, known)):
-        sibling = f"{one.node.rpartition('/tp')[0]}/tp{other.bit}", one.epoch
+        name = NodeName.parse(one.node)
+        if not name.has_tp:
+            continue
+        sibling = (name.sibling(other.bit), one.epoch)
         if sibling != (other.node, other.epoch) and rank.peers.find(*sibling) is not None:
             return False
     is_same_replica = replica_of(known.node) == replica_of(new.node)

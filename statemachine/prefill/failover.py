@@ -79,16 +79,15 @@ class Failovers:
         return False
 
     def end_waits_before(self, message: Inquiry) -> None:
-        """Handle the held abort of the message's own use first, so that the two keep
-        their order.
-        """
+        """Handle the held abort of the message's own use first, to keep the two in order."""
         for leg in list(self.waiting[message.addressed.room]):
             if leg.has_replica_of(message) and leg.has_attempt_of(message):
                 self._end_wait(leg.aborts[0])
 
     def note_new_use(self, message: Inquiry, compares_numbers: bool) -> None:
-        """Record that the message's use has taken over the legs of its room, or only those with its
-        attempt number.
+        """Record that the message's use has taken over the rejected legs of its room.
+
+        compares_numbers: it takes over only those with its attempt number.
         """
         legs = self.waiting.get(message.addressed.room, [])
         for index, leg in enumerate(legs):
@@ -103,7 +102,7 @@ class Failovers:
     def _end_wait(self, first_abort: Abort) -> None:
         number = first_abort.addressed.room
         legs = self.waiting.get(number, [])
-        leg = next((each for each in legs if each.aborts[0] == first_abort), None)
+        leg = next((held for held in legs if held.aborts[0] == first_abort), None)
         if leg is None:  # Its wait has ended early.
             return
         legs.remove(leg)

@@ -1,6 +1,4 @@
-"""Decode's messages on a prefill rank: each is recorded, and delivered to the attempt that it is
-about.
-"""
+"""Records decode's messages on a prefill rank, and delivers each to the attempt it is about."""
 
 from __future__ import annotations
 
@@ -9,35 +7,45 @@ from kvpoll.statemachine import groups
 from kvpoll.statemachine.machine import Room
 from kvpoll.statemachine.prefill.attempts import Attempts
 from kvpoll.statemachine.prefill.conflict_relay import CONFLICT_CHECK_S
-from kvpoll.statemachine.prefill.epoch_check import refuses_epochs
+from kvpoll.statemachine.prefill.epoch_check import fail_on_epoch_conflict
 from kvpoll.statemachine.ranks.endings import Endings
 from kvpoll.statemachine.ranks.host import Listing
 from kvpoll.statemachine.ranks.messages import Abort, Destination, KeepAlive, Metadata
-from kvpoll.statemachine.ranks.rank import KEYS
 
 
 class Inbox:
-    """The messages of one prefill rank. working: the rooms that the engine computes or sends."""
+    """The messages of one prefill rank.
+
+    working: the rooms that the engine computes or sends.
+    """
 
     def __init__(self, attempts: Attempts, endings: Endings) -> None:
-        self.rank, self.decodes, self.backlog = attempts.rank, attempts.decodes, attempts.backlog
-        self.attempts, self.endings = attempts, endings
+        self.rank = attempts.rank
+        self.decodes = attempts.decodes
+        self.backlog = attempts.backlog
+        self.attempts = attempts
+        self.endings = endings
         self.working: set[int] = set()
 
     def receive_metadata(self, message: Metadata) -> None:
-        """A decode rank has published its pages."""
-        rank, decodes, destination = self.rank, self.decodes, message.destination
-        if destination.siblings > 1 and refuses_epochs(decodes, message):
+        """Record the pages that a decode rank has published."""
+        rank = self.rank
+        decodes = self.decodes
+        destination = message.destination
+        if destination.siblings > 1 and fail_on_epoch_conflict(decodes, message):
             return
         own = self._local_incarnation(message, destination.nbytes)
         if own is None:
             return
-        key, peer = rank.key(own), rank.peers.meet(destination.node, Listing(destination.epoch))
+        key = rank.key(own)
+        peer = rank.peers.meet(destination.node, Listing(destination.epoch))
         if destination.pages and (destination.groups or rank.config.groups):
             pages, spans = groups.arranged(
                 rank.config.all_groups, destination.all_groups, destination.pages
             )
             destination = destination._replace(pages=pages, spans=spans)
+        # The step's actions read the destination, so it is stored first. It is removed again
+        # if the message turns out to be stale.
         known = decodes.destinations.setdefault(key, {})
         if destination.bit in known:
             rank.unindex([known[destination.bit]], own.room)
@@ -54,17 +62,16 @@ class Inbox:
             self._announced(room, destination.node, destination.nbytes)
         elif own.pair in rank.entries:
             self.check(own, destination, peer.is_replaced)
-        elif room.local.poll == "Retired" and rank.key is KEYS[True]:
+        elif room.local.poll == "Retired" and rank.tracks_attempts:
             decodes.shed(own)
 
     def receive_abort(self, message: Abort) -> None:
-        """A decode rank has given up. The abort applies to this instance even if decode addressed
-        its predecessor.
-        """
-        rank, askers = self.rank, self.decodes.askers
+        """Apply an abort to this instance, even if decode has addressed its predecessor."""
+        rank = self.rank
+        askers = self.decodes.askers
         if message.addressed.epoch != rank.epoch:
             message = message._replace(addressed=message.addressed._replace(epoch=rank.epoch))
-        own = self._local_incarnation(message, 0)
+        own = self._local_incarnation(message, nbytes=0)
         if own is None:
             return
         if message.reason:
@@ -72,42 +79,45 @@ class Inbox:
         key = rank.key(own)
         rank.peers.meet(message.node, Listing(message.sender.epoch))
         askers.setdefault(key, {})[message.bit] = (message.node, message.sender)
-        rank.deliver(
-            "PeerAborted", own, (message.bit, message.cause or "aborted_by_decode"), message
-        )
+        cause = message.cause or "aborted_by_decode"
+        rank.deliver("PeerAborted", own, detail=(message.bit, cause), trigger=message)
         room = rank.rooms.get(own.room)
         if room is None or rank.key(room.incarnation) != key:
             askers.pop(key, None)
             if room is None:
                 rank.forget_number(own)
         elif room.local.poll == "Announced":
-            self._announced(room, message.node, 0)
+            self._announced(room, message.node, nbytes=0)
 
     def receive_keep_alive(self, message: KeepAlive) -> None:
         """A decode rank still holds a request. This creates no room."""
-        rank, node, theirs = self.rank, message.node, message.sender
+        rank = self.rank
+        node = message.node
+        theirs = message.sender
         own = self.attempts.meant_by(message) if rank.renewal_s else None
         room = rank.rooms.get(message.addressed.room)
         if own is None or room is None or own != room.incarnation:
             return
         rank.peers.meet(node, Listing(theirs.epoch))
         if room.local.poll == "Failed" or room.local.poll == "Retired":
-            rank.deliver("KeepAliveReceived", own, False, message)
+            rank.deliver("KeepAliveReceived", own, detail=False, trigger=message)
             return
         if not message.has_published:
             self.decodes.waiters.setdefault(rank.key(own), {})[node] = theirs
-        if not rank.is_stalled and not (message.has_published and self._waits_for(node, own)):
-            rank.deliver("KeepAliveReceived", own, self._is_busy_since(own.room), message)
+        is_deadlocked = message.has_published and self._waits_for(node, own)
+        if not rank.is_stalled and not is_deadlocked:
+            is_busy = self._is_busy_since(own.room)
+            rank.deliver("KeepAliveReceived", own, detail=is_busy, trigger=message)
 
     def _waits_for(self, node: str, own: Incarnation) -> bool:
         """Does this rank lack the pages, or the grant, of a decode rank that has published?
 
         Then a message was lost and each side waits for the other, so neither may renew its timeout.
         """
-        entry, known = self.rank.entries.get(own.pair), self.decodes.of(own)
-        return all(each.node != node for each in known) or (
-            entry is not None and node in (entry.asked or ())
-        )
+        entry = self.rank.entries.get(own.pair)
+        lacks_pages = all(destination.node != node for destination in self.decodes.of(own))
+        lacks_grant = entry is not None and node in (entry.asked or ())
+        return lacks_pages or lacks_grant
 
     def _is_busy_since(self, number: int) -> bool:
         """Has the engine worked on earlier requests, and admitted none, since this room was
@@ -117,10 +127,8 @@ class Inbox:
         lost it. A request that only waits for decode's pages is no work: it may be waiting for
         those of this room.
         """
-        since_s, newest = (
-            self.backlog.announced_s.get(number),
-            next(reversed(self.rank.entries.values()), None),
-        )
+        since_s = self.backlog.announced_s.get(number)
+        newest = next(reversed(self.rank.entries.values()), None)
         return (
             since_s is not None
             and newest is not None
@@ -129,9 +137,7 @@ class Inbox:
         )
 
     def check(self, own: Incarnation, destination: Destination, is_replaced: bool = False) -> None:
-        """Fail a request at once, not after its KV is computed, if this rank cannot write to its
-        destination.
-        """
+        """Fail a request whose destination cannot be written, before its KV is computed."""
         if own.epoch != self.rank.epoch:
             # Decode meant this rank's predecessor, and may have sent only the digest of a layout
             # which that one knew.
@@ -142,27 +148,30 @@ class Inbox:
                 "a restarted process needs a new epoch"
             )
             self.rank.fail(own, "decode_lost", reason)
-        elif destination.pages and (problem := self._problem(destination)) is not None:
-            self.rank.fail(own, "layout_mismatch", problem)
+        elif destination.pages:
+            problem = self._problem(destination)
+            if problem is not None:
+                self.rank.fail(own, "layout_mismatch", problem)
 
     def _problem(self, destination: Destination) -> str | None:
-        problem, config = None, self.rank.config
+        problem = None
+        config = self.rank.config
         if destination.spans:
             problem = groups.unmatched(
-                config.all_groups, destination.all_groups, config.sizes.pp == 1
+                config.all_groups, destination.all_groups, is_only_stage=config.sizes.pp == 1
             )
         return problem or self.rank.host.problem(destination)
 
     def _local_incarnation(self, message: Metadata | Abort, nbytes: int) -> Incarnation | None:
-        """The local incarnation that a message of decode is about. None if it was refused, or has
-        to wait.
-        """
-        rank, number, node = self.rank, message.addressed.room, message.node
+        """Pair a message with a local incarnation. Returns None if it is refused or has to wait."""
+        rank = self.rank
+        number = message.addressed.room
+        node = message.node
         room = rank.rooms.get(number)
         # The abort of a known room is never refused: it would be acknowledged, and its pages
         # written all the same.
         is_new = room is None or (isinstance(message, Metadata) and not room.local.owned)
-        if is_new and not self._make_room(number, node, nbytes):
+        if is_new and not self._evict_until_fits(number, node, nbytes):
             rank.host.dropped(
                 "too_many_rooms", f"{type(message).__name__} of {node} for room {number}"
             )
@@ -175,8 +184,8 @@ class Inbox:
 
     # -- rooms that the engine has not admitted
 
-    def _make_room(self, number: int, node: str, nbytes: int) -> bool:
-        """May a peer announce this room? Its announcements that are over are evicted as needed."""
+    def _evict_until_fits(self, number: int, node: str, nbytes: int) -> bool:
+        """Evict a peer's ended announcements until this one fits. Returns whether it does."""
         while not self.backlog.has_room(number, node, nbytes):
             oldest = self.backlog.pop_oldest_over(node)
             if oldest is None:
@@ -187,6 +196,7 @@ class Inbox:
         return True
 
     def _announced(self, room: Room, node: str, nbytes: int) -> None:
+        """Charge a room that has no request yet to the quota of the peer that announced it."""
         self.backlog.charge(room.incarnation.room, node, nbytes, self.rank.timers.clock_s())
         if room.local.cause is not None:
             self.shed(room.incarnation)
@@ -196,7 +206,7 @@ class Inbox:
             self.rank.timers.repeat(CONFLICT_CHECK_S, self.attempts.conflicts.check)
 
     def shed(self, own: Incarnation) -> None:
-        """A room is over, so it needs neither its quota nor its page lists."""
+        """Drop the page lists of a room that has ended, and allow its eviction."""
         if self.backlog.announced:
             self.backlog.mark_over(own.room)
         self.decodes.shed(own)

@@ -1,11 +1,9 @@
-"""A prefill rank's calls to its bootstrap server: its own registration, and the DP rank of each
-request.
-"""
+"""A prefill rank's calls to its bootstrap server, to register itself and each request's DP rank."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NamedTuple
@@ -26,8 +24,9 @@ registration.
 
 
 class Placement(NamedTuple):
-    """The DP rank that got a request. is_conflict: it has rejected it, because decode looks on
-    another.
+    """The DP rank that got a request.
+
+    is_conflict: it has rejected it, because decode looks on another.
     """
 
     dp: int
@@ -39,14 +38,15 @@ class Registrar:
     unregistered.
 
     unsent, accepted: the requests' DP ranks that the server has not accepted yet, and those that it
-    has, for as long as decode may query them.
+        has, for as long as decode may query them.
     """
 
     def __init__(
         self, rank: Rank, on_left: Callable[[], None], decodes: DecodeRanks, endings: Endings
     ) -> None:
         self.rank = rank
-        self._decodes, self._endings = decodes, endings
+        self._decodes = decodes
+        self._endings = endings
         self.registration = Registration()
         self.unsent: dict[Incarnation, Placement] = {}
         self.accepted: dict[Incarnation, Placement] = {}
@@ -60,30 +60,27 @@ class Registrar:
 
     def register(self, fact: str) -> None:
         """Step the registration machine. A rank whose loop has stopped can still unregister."""
-        rank, host, before = self.rank, self.rank.host, self.state
-        if rank.timers.stopped or (
-            rank.stopped and fact not in ("LeaveRequested", "UnregistrationAnswered")
-        ):
+        rank = self.rank
+        host = self.rank.host
+        before = self.state
+        is_leaving = fact in ("LeaveRequested", "UnregistrationAnswered")
+        if rank.timers.stopped or (rank.stopped and not is_leaving):
             return
-        self.registration, orders = host.machines.registration.step(self.registration, fact)
-        engine, attempt = rank.config.engine, self.registration.attempt
-        for order, _ in orders:
-            if order == "SendRegistration":
+        self.registration, actions = host.machines.registration.step(self.registration, fact)
+        engine = rank.config.engine
+        attempt = self.registration.attempt
+        for action, _ in actions:
+            if action == "SendRegistration":
                 detail = (rank.node, rank.epoch, math.prod(rank.config.sizes))
                 host.request(rank.node, engine, "PUT /route", detail, attempt - 1, self._registered)
-            elif order == "SendUnregistration":
-                host.request(
-                    rank.node,
-                    engine,
-                    "DELETE /route",
-                    (rank.node, rank.epoch),
-                    0,
-                    self._unregistered,
-                )
-            elif order == "ArmRetry":
+            elif action == "SendUnregistration":
+                instance = (rank.node, rank.epoch)
+                host.request(rank.node, engine, "DELETE /route", instance, 0, self._unregistered)
+            elif action == "ArmRetry":
                 host.mark(rank.node, "registration_retried")
-                delay = decisions.register_delay(host.profile, attempt, self.state == "Exhausted")
-                host.later(host.jitter(rank.node, *delay), self.register, "RetryDue")
+                is_exhausted = self.state == "Exhausted"
+                delay_s, low, high = decisions.register_delay(host.profile, attempt, is_exhausted)
+                host.later(host.jitter(rank.node, delay_s, low, high), self.register, "RetryDue")
         if self.state != before:
             host.log(self.state.lower(), server=engine)
             rank.client.health_changed()
@@ -100,45 +97,45 @@ class Registrar:
 
     # -- which DP rank runs a request
 
-    def register_dp_rank(self, own: Incarnation, place: Placement, repeat: int = 0) -> None:
-        """Register the DP rank of a request: under its bare room if the sides count attempts by
-        themselves.
-        """
+    def register_dp_rank(self, own: Incarnation, placement: Placement, repeat: int = 0) -> None:
+        """Register the DP rank of a request at the bootstrap server."""
         rank = self.rank
-        key = (
-            own.room
-            if own.room in rank.numbers
-            else decisions.entry_key(rank.host.profile, own.pair)
-        )
-        detail = conflict_key(own.room) if place.is_conflict else key, place.dp
-        answered = partial(self._dp_rank_answered, own, place)
+        key: Hashable
+        if placement.is_conflict:
+            key = conflict_key(own.room)
+        elif own.room in rank.numbers:
+            # Each side counts attempts by itself, so decode's number may differ from this one.
+            key = own.room
+        else:
+            key = decisions.entry_key(rank.host.profile, own.pair)
+        detail = (key, placement.dp)
+        answered = partial(self._dp_rank_answered, own, placement)
         rank.host.request(
             rank.node, rank.config.engine, "POST /register_dp_rank", detail, repeat, answered
         )
 
     def _dp_rank_answered(
-        self, own: Incarnation, place: Placement, status: int | str, body: Any
+        self, own: Incarnation, placement: Placement, status: int | str, body: Any
     ) -> None:
         """Retry failed calls one at a time, however many there are (R3)."""
         host = self.rank.host
         if status == 200:
             if self.is_sought(own):
-                self.accepted[own] = place
+                self.accepted[own] = placement
                 if decisions.registers_until_heard(host.profile):
                     self.rank.timers.repeat(REFRESH_S, self._refresh)
             self._send_next()
         elif decisions.registers_until_heard(host.profile):
-            self.unsent[own] = place
+            self.unsent[own] = placement
             if not self._is_retry_armed:
                 self._is_retry_armed = True
                 host.later(host.profile.number("topology_retry_s"), self._retry)
 
     def _resend_all(self) -> None:
-        """This rank has registered anew, so the server may have lost the DP ranks that it had
-        accepted.
-        """
+        """Send the accepted DP ranks again after a new registration, as they may be lost."""
         if self.accepted and decisions.registers_until_heard(self.rank.host.profile):
-            self.unsent, self.accepted = self.accepted | self.unsent, {}
+            self.unsent = self.accepted | self.unsent
+            self.accepted = {}
             self._send_next()
 
     def _refresh(self) -> bool:
@@ -147,48 +144,50 @@ class Registrar:
         The server drops an entry after ``dp_entry_timeout_s``, and gives it to another request with
         the same room.
         """
-        rank, before_s = self.rank, self.rank.timers.clock_s() - REFRESH_S
-        for own in (
-            list(islice(self.accepted, REFRESH_CHECKS))
-            if not self.unsent and not rank.stopped
-            else ()
-        ):
-            entry, place = rank.entries.get(own.pair), self.accepted.pop(own)
-            if not self.is_sought(own):
-                continue
-            self.accepted[own] = place
-            if (
-                entry is not None
-                and entry.admitted_s <= before_s
-                and not self._decodes.have_found(own)
-            ):
-                self.unsent[own] = self.accepted.pop(own)
+        admitted_by_s = self.rank.timers.clock_s() - REFRESH_S
+        if not self.unsent and not self.rank.stopped:
+            for own in list(islice(self.accepted, REFRESH_CHECKS)):
+                self._refresh_one(own, admitted_by_s)
         if not self._is_retry_armed:
             self._send_next()
         return bool(self.accepted)
 
+    def _refresh_one(self, own: Incarnation, admitted_by_s: float) -> None:
+        """Queue a DP rank for another registration, drop it, or move it to the end of the turn."""
+        entry = self.rank.entries.get(own.pair)
+        placement = self.accepted.pop(own)
+        if not self.is_sought(own):
+            return
+        has_waited = entry is not None and entry.admitted_s <= admitted_by_s
+        if has_waited and not self._decodes.have_found(own):
+            self.unsent[own] = placement
+        else:
+            self.accepted[own] = placement
+
     def is_sought(self, own: Incarnation) -> bool:
-        """May decode still ask where this request runs? It must also find one that has failed, to
-        learn of that.
+        """Return whether decode may still ask where this request runs.
+
+        Decode must also find a request that has failed, so this steps the request's ending machine.
         """
         room = self.rank.rooms.get(own.room)
         if room is None or room.incarnation != own:
             return False
-        return room.local.poll == "Bootstrapping" or self._endings.orders(
-            "KeepListed", "ListingDue", own
-        )
+        if room.local.poll == "Bootstrapping":
+            return True
+        return self._endings.step_requests("KeepListed", "ListingDue", own)
 
     def _retry(self) -> None:
         self._is_retry_armed = False
         self._send_next(repeat=1)
 
     def _send_next(self, repeat: int = 0) -> None:
-        """Only a call to a server that has just failed counts as a repeat; one that answers gets
-        the backlog.
+        """Send the oldest unsent DP rank that decode may still ask for.
+
+        repeat: 1 if the server has just failed. One that answers gets the backlog as first calls.
         """
         while self.unsent and not self.rank.stopped:
             own = next(iter(self.unsent))
-            place = self.unsent.pop(own)
+            placement = self.unsent.pop(own)
             if self.is_sought(own):
-                self.register_dp_rank(own, place, repeat)
+                self.register_dp_rank(own, placement, repeat)
                 return

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.vocabulary import Incarnation
 
 REFUSED: Final = -1
@@ -15,8 +16,12 @@ USES_MAX: Final = 16
 
 
 class Use(NamedTuple):
-    """attempt: prefill's. theirs: decode's incarnation. nodes: the decode ranks that have sent a
-    message for it.
+    """One attempt of one decode replica at a room.
+
+    attempt: prefill's attempt that it is paired with.
+    theirs: decode's incarnation.
+    nodes: the decode ranks that have sent a message for it.
+    since_s: when it was paired.
     """
 
     attempt: int
@@ -29,8 +34,10 @@ def replica_of(node: str) -> str:
     """The replica of a decode rank. For a TP group it omits the engine, which each rank may name
     differently.
     """
-    replica, is_in_group, _ = node.partition("/tp")
-    return replica.partition("/")[2] if is_in_group else replica
+    name = NodeName.parse(node)
+    if not name.has_tp:
+        return node
+    return NodeName.parse(name.tp_group).position
 
 
 def is_same_replica(node: str, epoch: int, nodes: Sequence[str], their_epoch: int) -> bool:
@@ -41,45 +48,35 @@ def is_same_replica(node: str, epoch: int, nodes: Sequence[str], their_epoch: in
     """
     if epoch != their_epoch or replica_of(node) != replica_of(nodes[0]):
         return False
-    return all(
-        other == node or other.partition("/")[2] != node.partition("/")[2] for other in nodes
-    )
+    position = NodeName.parse(node).position
+    return all(other == node or NodeName.parse(other).position != position for other in nodes)
 
 
 def find(uses: Sequence[Use], node: str, theirs: Incarnation) -> Use | None:
-    """The use that a decode rank's message belongs to. Among several, one of an engine with the
-    same name wins.
-    """
-    engine = node.partition("/")[0]
-    return max(
-        (
-            use
-            for use in uses
-            if use.theirs == theirs and is_same_replica(node, theirs.epoch, use.nodes, theirs.epoch)
-        ),
-        key=lambda use: (
-            node in use.nodes,
-            engine in [each.partition("/")[0] for each in use.nodes],
-            use.attempt,
-        ),
-        default=None,
-    )
+    """Return the use that a decode rank's message belongs to, or None."""
+    engine = NodeName.parse(node).engine
+
+    def closeness(use: Use) -> tuple[bool, bool, int]:
+        """Prefer the same rank, then the same engine name, then the latest attempt."""
+        engines = [NodeName.parse(other).engine for other in use.nodes]
+        return node in use.nodes, engine in engines, use.attempt
+
+    candidates = [
+        use
+        for use in uses
+        if use.theirs == theirs and is_same_replica(node, theirs.epoch, use.nodes, theirs.epoch)
+    ]
+    return max(candidates, key=closeness, default=None)
 
 
 def joined(uses: Sequence[Use], use: Use, node: str) -> tuple[Use, ...]:
-    """The uses, with another rank in one of them."""
-    return tuple(
-        [
-            each._replace(nodes=tuple(sorted({*use.nodes, node}))) if each is use else each
-            for each in uses
-        ]
-    )
+    """Return the uses, with another rank added to one of them."""
+    extended = use._replace(nodes=tuple(sorted({*use.nodes, node})))
+    return tuple([extended if other is use else other for other in uses])
 
 
 def recent(uses: Sequence[Use], current: int, since_s: float) -> tuple[Use, ...]:
-    """The use of the current attempt, and the latest others. Decode may reuse the numbers of older
-    ones.
-    """
+    """Keep the current attempt's use and the latest others. Decode may reuse older numbers."""
     latest = uses[-USES_MAX:]
     return tuple(
         [

@@ -39,15 +39,15 @@ from kvpoll.statemachine.ranks.messages import (
     ToPrefill,
     WriteGrant,
 )
-from kvpoll.statemachine.ranks.rank import CLEARED, KEYS, LIVE, Rank, Trigger
+from kvpoll.statemachine.ranks.rank import CLEARED, LIVE, Rank, Trigger
 
 
 class Sender(Rank):
     """One prefill rank. The engine calls ``admit``, ``send``, ``abort``, ``release``, ``decline``
     and ``drain``.
 
-    unique_index: the bit by which decode ranks count this rank. is_server_down: its bootstrap
-    server does not answer.
+    unique_index: the bit by which decode ranks count this rank.
+    is_server_down: its bootstrap server does not answer.
     """
 
     role = "sender"
@@ -106,28 +106,27 @@ class Sender(Rank):
         """Start a request.
 
         is_computing: the engine computes the prompt before decode gets the request. No timeout runs
-        out until ``computed``, except the overall limit. prefill_dp: the DP rank that the router
-        has named to both sides.
+            out until ``computed``, except the overall limit.
+        prefill_dp: the DP rank that the router has named to both sides.
         """
-        entry = self._admit(
-            pair, self.config.engine, prefill_dp, DRAINING if self.is_draining else None
-        )
-        if self.is_draining and self.endings.orders(
-            "KeepListed", "PrefillRejected", entry.incarnation
-        ):
-            self._list_dp_rank(entry.incarnation)
+        rejection = DRAINING if self.is_draining else None
+        entry = self._admit(pair, self.config.engine, prefill_dp, rejection)
+        own = entry.incarnation
+        # Decode learns of the rejection only if it can find this rank.
+        if self.is_draining and self.endings.step_requests("KeepListed", "PrefillRejected", own):
+            self._list_dp_rank(own)
         if is_computing:
-            self._set_computing(entry, True)
+            self._set_computing(entry, is_computing=True)
         self.attempts.admits_first = is_computing
         return entry
 
     def decline(
         self, room: int | Pair, cause: str, reason: str, prefill_dp: int | None = None
     ) -> None:
-        """Report to decode that the engine has ended a request without admitting it. cause: one of
-        ``REFUSALS``.
+        """Report to decode that the engine has ended a request without admitting it.
 
-        room: with its attempt, or else this rank counts it.
+        room: a (room, attempt), or a room number whose attempts this rank counts.
+        cause: one of ``REFUSALS``.
         """
         pair = self.pair_of(room, None) if isinstance(room, int) else room
         if pair not in self.entries:
@@ -137,56 +136,66 @@ class Sender(Rank):
             self.release(pair)
 
     def computed(self, pair: Pair) -> None:
-        """The prompt of a request that was admitted with ``is_computing`` is complete; the wait for
-        decode starts.
-        """
+        """Start the wait for decode, for a request that was admitted with ``is_computing``."""
         entry = self.entries.get(pair)
         if entry is not None and entry.is_computing:
-            self._set_computing(entry, False)
+            self._set_computing(entry, is_computing=False)
             if self.renewal_s and entry.rejected is None:
                 self.deliver("ProgressMade", entry.incarnation)
 
     def _open(self, entry: Entry) -> None:
         """Open the room, then register or check the DP rank that runs the request."""
-        own, config, profile = entry.incarnation, self.config, self.host.profile
-        known = list(self.decodes.of(own))
-        required = 0 if config.cp else max([each.siblings for each in known]) if known else 1
+        own = entry.incarnation
+        destinations = list(self.decodes.of(own))
+        if self.config.cp:
+            # Only the first context-parallel rank sends, so the others need no destination.
+            required = 0
+        else:
+            required = max([destination.siblings for destination in destinations], default=1)
+
         if own.room in self.inbox.backlog.announced:
             self.inbox.backlog.refund(own.room)
-            if own.room in self.numbers and self.key(self.rooms[own.room].incarnation) < self.key(
-                own
-            ):
-                self.attempts.dismiss_announcer(self.rooms[own.room])
+            if own.room in self.numbers:
+                announced = self.rooms[own.room]
+                if self.key(announced.incarnation) < self.key(own):
+                    self.attempts.dismiss_announcer(announced)
         if self.numbers.is_forgotten(own):
             self.reject_request(own)
             return
         if not self.deliver("RequestOpened", own, required):
             return
-        self.attempts.opened(own, entry.rejected is not None)
-        for destination in (
-            known if known and entry.rejected is None and self.poll(entry) in LIVE else ()
-        ):
-            self.inbox.check(own, destination)
-        if config.sizes.dp == 1:
-            return
+
+        self.attempts.opened(own, is_rejected=entry.rejected is not None)
+        if destinations and entry.rejected is None and self.poll(entry) in LIVE:
+            for destination in destinations:
+                self.inbox.check(own, destination)
+        if self.config.sizes.dp != 1:
+            self._check_dp_rank(entry)
+
+    def _check_dp_rank(self, entry: Entry) -> None:
+        """Fail a request that decode will seek on another DP rank, or else list it."""
+        own = entry.incarnation
+        config = self.config
+        profile = self.host.profile
         dp = decisions.known_rank(profile, config.dp, config.dp_attention)
         cause = decisions.conflict(
             profile, own.room, config.sizes.dp, config.follows_room, dp, entry.prefill_dp
         )
-        if cause is not None:
-            self.host.mark(self.node, "dp_conflict")
-            self.deliver("DpConflictFound", own, cause)
-            if not self.unique_index and self.endings.orders("ListConflict", "ConflictFound", own):
-                self.registrar.register_dp_rank(own, Placement(dp, is_conflict=True))
-        else:
+        if cause is None:
             self._list_dp_rank(own)
+            return
+        self.host.mark(self.node, "dp_conflict")
+        self.deliver("DpConflictFound", own, cause)
+        is_first_rank = self.unique_index == 0
+        if is_first_rank and self.endings.step_requests("ListConflict", "ConflictFound", own):
+            self.registrar.register_dp_rank(own, Placement(dp, is_conflict=True))
 
     def _list_dp_rank(self, own: Incarnation) -> None:
-        config, profile = self.config, self.host.profile
-        if (
-            decisions.must_register(profile, config.sizes.dp, config.follows_room)
-            and not self.unique_index
-        ):
+        """Register a request's DP rank, if decode will ask. A replica's first rank does it."""
+        config = self.config
+        profile = self.host.profile
+        is_first_rank = self.unique_index == 0
+        if is_first_rank and decisions.must_register(profile, config.sizes.dp, config.follows_room):
             dp = decisions.known_rank(profile, config.dp, config.dp_attention)
             self.registrar.register_dp_rank(own, Placement(dp))
 
@@ -195,19 +204,17 @@ class Sender(Rank):
         return sum(self.wanted_by_group(pair))
 
     def wanted_by_group(self, pair: Pair) -> tuple[int, ...]:
-        """How many pages decode has published for each group of this rank; 0 for a group that
-        decode lacks.
-        """
+        """Count decode's published pages for each group of this rank; 0 if decode lacks it."""
         wanted: tuple[int, ...] = ()
-        for each in self.decodes.of(Incarnation(*pair, self.epoch)):
-            if each.pages:
-                counts = (
-                    [span.pages if span else 0 for span in each.spans]
-                    if each.spans
-                    else (len(each.pages),)
-                )
-                wanted = tuple(map(max, wanted, counts) if wanted else counts)
-        return wanted or (0,) * (len(self.config.groups) or 1)
+        for destination in self.decodes.of(Incarnation(*pair, self.epoch)):
+            if not destination.pages:
+                continue
+            if destination.spans:
+                counts = tuple([span.pages if span else 0 for span in destination.spans])
+            else:
+                counts = (len(destination.pages),)
+            wanted = tuple(map(max, wanted, counts)) if wanted else counts
+        return wanted or (0,) * len(self.config.all_groups)
 
     def send(
         self,
@@ -224,14 +231,12 @@ class Sender(Rank):
         """
         entry = self.entries.get(pair)
         if entry is None:
-            self.client.pages_freed(Incarnation(*pair, self.epoch), pages, False)
+            self.client.pages_freed(Incarnation(*pair, self.epoch), pages, were_taken=False)
         else:
             self.chunks.send(entry, pages, last, aux, is_computed)
 
     def drain(self) -> None:
-        """Reject new requests, and fail at once those that only decode knows of. Admitted requests
-        finish.
-        """
+        """Reject new requests, and fail those that only decode knows of. Admitted ones finish."""
         super().drain()
         self.departure = self.departure or Drain(self, self.decodes, self.registrar)
         self.timers.spread(self.attempts.never_open, list(self.inbox.backlog.announced))
@@ -264,42 +269,39 @@ class Sender(Rank):
         group does.
         """
         own = entry.incarnation
-        destinations = sum(bool(each.pages) for each in self.decodes.of(own))
-        completed = (
-            entry.chunks * destinations
-            + entry.extra_writes
-            - self.rooms[own.room].local.outstanding
-        )
-        if (
-            (entry.is_computing or self.config.cp) and not self.is_stalled
-        ) or completed > entry.progress:
+        destinations = sum(bool(destination.pages) for destination in self.decodes.of(own))
+        posted = entry.chunks * destinations + entry.extra_writes
+        completed = posted - self.rooms[own.room].local.outstanding
+        renews_itself = entry.is_computing or self.config.cp > 0
+        if (renews_itself and not self.is_stalled) or completed > entry.progress:
             entry.progress = completed
             self.deliver("ProgressMade", own)
 
     # -- actions
 
     def act(self, action: str, own: Incarnation, argument: Argument, trigger: Trigger) -> None:
-        asked = None if isinstance(trigger, str) else trigger
+        inquiry = None if isinstance(trigger, str) else trigger
         if action == "NotifyDecode":
             self.decodes.notify(own, _outcome(argument))
         elif action == "AcknowledgeAbort" and argument is None:
             self.decodes.acknowledge_all(own)
         elif action not in ("AnswerDecode", "AcknowledgeAbort", "AnswerKeepAlive"):
             super().act(action, own, argument, trigger)
-        elif asked is None:  # a defect answers a fact that no message has caused
+        elif inquiry is None:  # A defect can answer a fact that no message has caused.
             return
         elif action == "AnswerDecode":
-            self.decodes.answer(own, _outcome(argument), asked)
+            self.decodes.answer(own, _outcome(argument), inquiry)
         elif action == "AcknowledgeAbort":
-            self.decodes.acknowledge(asked.node, asked.sender)
+            self.decodes.acknowledge(inquiry.node, inquiry.sender)
         else:
-            self.host.send(self.node, asked.node, KeepAliveAck(asked.sender))
+            self.host.send(self.node, inquiry.node, KeepAliveAck(inquiry.sender))
 
     def release_pages(self, own: Incarnation) -> None:
-        self.client.pages_freed(own, self.held.pop(own.pair, ()), True)
+        self.client.pages_freed(own, self.held.pop(own.pair, ()), were_taken=True)
 
     def poll_changed(self, own: Incarnation, poll: Poll, cause: str | None) -> None:
-        pair, inbox = own.pair, self.inbox
+        pair = own.pair
+        inbox = self.inbox
         self.client.polled(pair, poll, cause)
         entry = self.entries.get(pair) if poll in ("Bootstrapping", "Failed") else None
         self._note_work(own, poll, entry is not None and entry.is_computing)
@@ -310,13 +312,14 @@ class Sender(Rank):
         if self.registrar.accepted and not self.registrar.is_sought(own):
             self.registrar.accepted.pop(own, None)
         if poll == "Failed" and entry is not None and entry.asked:
-            self.chunks.stop_waiting(entry, ())
+            # No grant is needed any more, and the queued chunks must return their pages.
+            self.chunks.stop_waiting(entry, asked=())
         if poll == "Failed" and self._stops_writes:
             self.rows.cancel(own)
             self.host.abandon(self.node, own)
         elif inbox.backlog.early_count and poll in CLEARED:
             self.attempts.resume(own.room)
-        if poll == "Retired" and self.key is KEYS[True]:
+        if poll == "Retired" and self.tracks_attempts:
             inbox.shed(own)
         if self.departure is not None:
             self.departure.poll_changed(own, poll)
@@ -347,9 +350,7 @@ class Sender(Rank):
             self.departure.part(self.peers.instances())
 
     def notify(self, peer: PeerInstance, notice: type[Leaving | Goodbye]) -> None:
-        """Goodbye proves that all writes have ended, so a peer with a dropped write gets only
-        Leaving.
-        """
+        """Report the departure. After a dropped write Goodbye would be untrue, so send Leaving."""
         if self.decodes.dropped is None or not self.decodes.dropped.concerns(peer.name, peer.epoch):
             super().notify(peer, notice)
         elif peer.last_notice != "Leaving":
@@ -367,21 +368,18 @@ class Sender(Rank):
             self.chunks.ask(entry)
 
     def declare_dead(self, name: str, epoch: int) -> None:
-        """Fail the requests that write to this decode instance. One that wants no pages may have
-        finished and left.
-        """
+        """Fail the requests that write to this decode instance."""
         self.for_rooms(name, epoch, self._lose_decode)
         self.chunks.settle_if_ended(name, epoch)
 
     def _lose_decode(self, room: Room) -> None:
-        if any(each.pages for each in self.others(room)):
+        # A decode rank that wants no pages may simply have finished and left.
+        if any(destination.pages for destination in self.others(room)):
             self.deliver("PeerDied", room.incarnation)
         self.inbox.backlog.mark_over(room.incarnation.room)
 
 
 def _outcome(argument: Argument) -> Outcome:
-    return (
-        "Success"
-        if (argument[0] if isinstance(argument, tuple) else argument) == "Success"
-        else "Failed"
-    )
+    """Return the outcome that an action's argument begins with."""
+    word = argument[0] if isinstance(argument, tuple) else argument
+    return "Success" if word == "Success" else "Failed"

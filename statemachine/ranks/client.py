@@ -1,6 +1,4 @@
-"""The engine's side of a rank: the rank's configuration, its record of a request, and the events
-that it reports.
-"""
+"""The engine's side of a rank: its configuration, its record of a request, and its events."""
 
 from __future__ import annotations
 
@@ -17,10 +15,12 @@ from kvpoll.statemachine.mapping import Sizes
 class RankConfig(NamedTuple):
     """One rank of an engine.
 
-    engine, node: the names of the engine and of this rank. epoch: identifies this process instance.
-    dp, pp, tp, cp: the rank's indices within ``sizes``. pages, rows: the sizes of its KV and aux
-    pools. layers: the layer ids that it holds; empty where layers are not modelled. follows_room:
-    prefill dispatches to DP rank ``room mod dp``.
+    engine, node: the names of the engine and of this rank.
+    epoch: identifies this process instance.
+    dp, pp, tp, cp: the rank's indices within ``sizes``.
+    pages, rows: the sizes of its KV and aux pools.
+    layers: the layer ids that it holds; empty where layers are not modelled.
+    follows_room: prefill dispatches to DP rank ``room mod dp``.
     groups: those of its cache; empty for a single one without a name.
     """
 
@@ -42,7 +42,9 @@ class RankConfig(NamedTuple):
     @property
     def all_groups(self) -> tuple[Group, ...]:
         """The groups of the cache, even if there is only one."""
-        return self.groups or (Group("", 0, self.pages, False, self.layers),)
+        return self.groups or (
+            Group(name="", first=0, pages=self.pages, optional=False, layers=self.layers),
+        )
 
 
 Chunk = tuple[Pages, bool, Any, Callable[[], bool] | None]
@@ -52,17 +54,22 @@ Chunk = tuple[Pages, bool, Any, Callable[[], bool] | None]
 class Entry:
     """A rank's record of one request, from ``admit`` to ``release``.
 
-    engine: the prefill engine that serves it. rejected: why no room was opened for it. is_parked:
-    it waits for an aborted request with the same room to end. pages: those published, or sent so
-    far. row: its aux row on decode, or -1. chunks: how many were sent. unsent: chunks that wait to
-    be computed. progress: the number of completed chunks at the last renewal check. is_computing:
-    the engine reports that it is still computing the prompt.
-    prefill_dp: the prefill DP rank that the router has named to both sides, if it has. asked: the
-    decode ranks whose grant this request waits for; None before it has asked. sent: with groups,
-    how many pages of each were sent.
+    engine: the prefill engine that serves it.
+    rejected: why no room was opened for it.
+    is_parked: it waits for an aborted request with the same room to end.
+    pages: those published, or sent so far.
+    row: its aux row on decode, or -1.
+    chunks: how many were sent.
+    unsent: chunks that wait to be computed.
+    progress: the number of completed chunks at the last renewal check.
+    is_computing: the engine reports that it is still computing the prompt.
+    prefill_dp: the prefill DP rank that the router has named to both sides, if it has.
+    asked: the decode ranks whose grant this request waits for; None before it has asked.
+    sent: with groups, how many pages of each were sent.
     extra_writes: with groups, the writes beyond one per chunk and destination.
     """
 
+    # These are class defaults, so a request without cache groups does not store them.
     sent: tuple[int, ...] = ()
     extra_writes = 0
 
@@ -81,15 +88,16 @@ class Entry:
         self.pages: Pages = ()
         self.asked: tuple[str, ...] | None = None
         self.row = -1
-        self.chunks = self.progress = 0
+        self.chunks = 0
+        self.progress = 0
         self.unsent: deque[Chunk] | None = None
-        self.is_parked = self.is_computing = self.is_committed = False
+        self.is_parked = False
+        self.is_computing = False
+        self.is_committed = False
 
 
 class Client(Protocol):
-    """Receives the events of one rank, in the rank's thread. Implemented by endpoints and by
-    simulated engines.
-    """
+    """Receives a rank's events, in its thread. Endpoints and simulated engines implement it."""
 
     def polled(self, pair: Pair, poll: Poll, cause: str | None) -> None:
         """A room has changed its poll state, or a request was rejected ("Failed")."""
@@ -98,17 +106,16 @@ class Client(Protocol):
         """The rank now holds these pages. It is about to publish them, or to write from them."""
 
     def pages_freed(self, own: Incarnation, pages: Pages, were_taken: bool) -> None:
-        """The rank returns pages. were_taken is false for pages that it refused because the request
-        had failed.
+        """Take pages back from the rank.
+
+        were_taken: false for pages that the rank refused because the request had failed.
         """
 
     def clear_row(self, row: int) -> None:
         """Erase an aux row that is about to be published."""
 
     def has_own_prompt(self, entry: Entry) -> bool:
-        """Does the aux row, which prefill has just filled, show the prompt that the
-        engine expects?
-        """
+        """Return whether the aux row, which prefill has just filled, shows the expected prompt."""
 
     def committed(self, entry: Entry) -> None:
         """The engine starts to decode from the pages of a request."""

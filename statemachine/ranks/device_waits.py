@@ -1,6 +1,4 @@
-"""Checks the requests that wait for the device. Those of one batch share an event, which is queried
-once.
-"""
+"""Checks the requests that wait for the device. A batch shares one event, which is queried once."""
 
 from __future__ import annotations
 
@@ -26,11 +24,14 @@ def check(
     """Call ``advance`` for each request, unless its event has just been found pending.
 
     awaited: the event that a request waits for, if any. A finished event is not shared in this way,
-    because the engine may record it again for the next request.
+        because the engine may record it again for the next request.
     """
     pending: deque[Query] = deque(maxlen=BATCHES_MAX)
     for entry in list(entries):
-        if entry in entries and awaited(entry) not in pending:
-            advance(entry)
-            if (query := awaited(entry)) is not None:
-                pending.appendleft(query)
+        # Advancing one request can remove others from the collection.
+        if entry not in entries or awaited(entry) in pending:
+            continue
+        advance(entry)
+        query = awaited(entry)
+        if query is not None:
+            pending.appendleft(query)

@@ -16,15 +16,14 @@ from kvpoll.statemachine.roles import Ending
 OPEN: Final = Ending()
 
 
-class Seen:
-    """One request on one rank. The guards of the table are its properties; those of the other side
-    are false.
-    """
+class EndingGuards:
+    """The table's guards for one request, as properties. Those of the other side are false."""
 
     __slots__ = ("own", "rank")
 
     def __init__(self, rank: Rank, own: Incarnation) -> None:
-        self.rank, self.own = rank, own
+        self.rank = rank
+        self.own = own
 
     @property
     def room(self) -> Room:
@@ -43,7 +42,10 @@ class Seen:
 
 
 class Endings(ABC):
-    """The machines of one rank. states: of the requests that are not Open."""
+    """The ending machines of one rank.
+
+    states: the state of each request that is not Open.
+    """
 
     def __init__(self, rank: Rank) -> None:
         self.rank = rank
@@ -54,9 +56,10 @@ class Endings(ABC):
         for action in self._take(fact, own):
             self._act(action, own)
 
-    def orders(self, action: str, fact: str, own: Incarnation) -> bool:
-        """Apply a fact. Returns whether the table orders ``action``, which the caller
-        carries out.
+    def step_requests(self, action: str, fact: str, own: Incarnation) -> bool:
+        """Take a step, and return whether it requests ``action``.
+
+        The caller carries that action out. All others are carried out here.
         """
         actions = self._take(fact, own)
         for other in actions:
@@ -65,22 +68,21 @@ class Endings(ABC):
         return action in actions
 
     def _take(self, fact: str, own: Incarnation) -> list[str]:
-        after, orders = self.rank.host.machines.ending.decide(
-            self.states.get(own, OPEN), fact, self._seen(own)
-        )
+        before = self.states.get(own, OPEN)
+        after, actions = self.rank.host.machines.ending.decide(before, fact, self._guards(own))
         if after.state == "Open":
             self.states.pop(own, None)
         else:
             self.states[own] = after
-        return [action for action, _ in orders]
+        return [action for action, _ in actions]
 
     def forget(self, own: Incarnation) -> None:
         """The room of a request is deleted, or belongs to a later attempt."""
         self.states.pop(own, None)
 
     @abstractmethod
-    def _seen(self, own: Incarnation) -> Seen:
-        """What the guards observe."""
+    def _guards(self, own: Incarnation) -> EndingGuards:
+        """Return this side's guards for a request."""
 
     @abstractmethod
     def _act(self, action: str, own: Incarnation) -> None:

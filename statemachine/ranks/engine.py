@@ -13,10 +13,13 @@ from kvpoll.statemachine.mapping import Sizes
 class EngineShape:
     """One kind of engine: how many of them, their parallel sizes, pools and speeds.
 
-    kv_pages: pages of page_tokens tokens in each rank's pool. rows: aux (metadata) rows. slots:
-    requests that a decode rank runs at once. tokens_per_s: prefill speed of one data-parallel
-    replica. iteration_s: one decode step. idle_s: one turn of a scheduler loop with nothing to
-    compute. skew: how far ranks differ (fraction).
+    kv_pages: pages of page_tokens tokens in each rank's pool.
+    rows: aux (metadata) rows.
+    slots: requests that a decode rank runs at once.
+    tokens_per_s: prefill speed of one data-parallel replica.
+    iteration_s: one decode step.
+    idle_s: one turn of a scheduler loop with nothing to compute.
+    skew: how far ranks differ (fraction).
     """
 
     count: int = 1
@@ -44,7 +47,7 @@ def share_of(
     The resources are the pages of either side, decode's request slots, and the tokens that can be
     computed and sent in ``within_s``.
     """
-    pages = -(-tokens // page_tokens)
+    pages = (tokens + page_tokens - 1) // page_tokens
     return max(
         pages / min(prefill.kv_pages, decode.kv_pages),
         1 / min(decode.rows, decode.slots),
@@ -59,7 +62,7 @@ flight.
 
 
 def prefill_timers(profile: Profile) -> dict[str, float]:
-    """Timer -> seconds, of a prefill rank."""
+    """Return the duration of each timer of a prefill rank, in seconds."""
     timers = {
         name: profile.number(f"{name}_timeout_s")
         for name in ("bootstrap", "announced", "tombstone")
@@ -68,7 +71,7 @@ def prefill_timers(profile: Profile) -> dict[str, float]:
 
 
 def decode_timers(profile: Profile) -> dict[str, float]:
-    """Timer -> seconds, of a decode rank."""
+    """Return the duration of each timer of a decode rank, in seconds."""
     names: Iterable[str] = ("bootstrap", "admission", "waiting", "drain")
     timers = {name: profile.number(f"{name}_timeout_s") for name in names}
     return timers | {"tombstone": profile.number("decode_tombstone_timeout_s")}
@@ -77,4 +80,5 @@ def decode_timers(profile: Profile) -> dict[str, float]:
 def remembered_s(profile: Profile) -> float:
     """How long prefill may remember a room that decode has stopped renewing."""
     timers = prefill_timers(profile)
-    return timers.pop("tombstone") + max(timers.values())
+    tombstone_s = timers.pop("tombstone")
+    return tombstone_s + max(timers.values())

@@ -38,59 +38,68 @@ DROPPED_MAX: Final = 1 << 16
 
 
 def write_guard(refuses_writes: bool, proves_exit: bool, can_fence: bool) -> str:
-    """``Host.write_guard`` of a transport that can do these things."""
-    return "generations" if can_fence else "" if refuses_writes or proves_exit else "grants"
+    """Return ``Host.write_guard`` for a transport with these abilities."""
+    if can_fence:
+        return "generations"
+    if refuses_writes or proves_exit:
+        return ""
+    return "grants"
 
 
 def protection(guard: str, path: Path) -> Protection:
-    """How pages are protected from one prefill instance, given ``Host.write_guard``. "": in none of
-    these ways.
-    """
-    if (
-        guard == "generations"
-        and not path.may_be_mapped
-        and not (path.prefers_reads and path.can_offer)
-    ):
-        return "generations"
-    if guard == "generations" and path.can_offer:
-        return "reads"
-    return "grants" if guard and path.can_ask else ""
+    """Choose how pages are protected from one prefill instance, given ``Host.write_guard``."""
+    if guard == "generations":
+        wants_reads = path.may_be_mapped or path.prefers_reads
+        if wants_reads and path.can_offer:
+            return "reads"
+        if not path.may_be_mapped:
+            return "generations"
+    if guard and path.can_ask:
+        return "grants"
+    return ""
 
 
 class Generations:
     """The generations of one decode rank. At most two are open: ``oldest``, and ``current`` for new
     requests.
 
-    exposed: the generation of each room whose pages may be written. has_failed: the host's last
-    attempt to open or close one did. on_fenced: is called with each room whose generation has been
-    closed. quarantined: the exposed rooms that need a fence.
+    exposed: the generation of each room whose pages may be written.
+    has_failed: the host's last attempt to open or close one did.
+    on_fenced: is called with each room whose generation has been closed.
+    quarantined: the exposed rooms that need a fence.
     """
 
     def __init__(self, rank: Rank, on_fenced: Callable[[Incarnation], None]) -> None:
         self.rank = rank
         self.on_fenced = on_fenced
-        self.oldest = self.current = 0
+        self.oldest = 0
+        self.current = 0
         self.exposed: dict[Incarnation, int] = {}
         self.quarantined: set[Incarnation] = set()
         self._live: set[Incarnation] = set()  # the rooms of the old generation that have not failed
-        self.is_changing = self.has_failed = False
+        self.is_changing = False
+        self.has_failed = False
 
     def settle(self) -> None:
         """Order the rooms, so that the explorer sees equal tables as equal."""
         if len(self.exposed) > 1:
             self.exposed = dict(sorted(self.exposed.items()))
 
+    @property
+    def will_free_pages(self) -> bool:
+        """Whether quarantined pages wait for a fence that is expected to work."""
+        return bool(self.quarantined) and not self.has_failed
+
     def expose(self, own: Incarnation) -> int:
-        """The generation to publish a room with. It keeps the first one when it is
-        published again.
-        """
+        """Record and return a room's generation. It keeps it when it is published again."""
         return self.exposed.setdefault(own, self.current)
 
     def withdraw(self, own: Incarnation) -> None:
         """Nothing is written to a room any more."""
         self.quarantined.discard(own)
         self._live.discard(own)
-        if self.exposed.pop(own, None) == self.oldest != self.current:
+        generation = self.exposed.pop(own, None)
+        if generation == self.oldest and self.oldest != self.current:
             self.advance()
 
     def note_failure(self, own: Incarnation) -> None:
@@ -104,9 +113,7 @@ class Generations:
         self.advance(is_stale=True)
 
     def advance(self, is_stale: bool = False) -> None:
-        """Open a generation if pages are quarantined, or close the old one if no live request uses
-        it.
-        """
+        """Open a generation if pages are quarantined, or close the old one once it is unused."""
         rank = self.rank
         if self.is_changing or rank.stopped:
             return
@@ -131,6 +138,7 @@ class Generations:
             fenced = [own for own, generation in self.exposed.items() if generation == self.oldest]
             self.oldest += 1
             self.rank.timers.spread(self._fence, fenced)
+        # This goes through the same queue, so that it runs after the last room is fenced.
         self.rank.timers.spread(self._changed, [is_done])
 
     def _fence(self, own: Incarnation) -> None:
@@ -139,25 +147,22 @@ class Generations:
             self.on_fenced(own)
 
     def _changed(self, is_done: bool) -> None:
-        """After a failure, the next attempt comes with the next drain timeout of a quarantined
-        room.
-        """
-        self.is_changing, self.has_failed = False, not is_done
+        """End a change. A failed one is retried at the next drain timeout of a quarantined room."""
+        self.is_changing = False
+        self.has_failed = not is_done
         if is_done:
             self.advance()
 
 
 class Dropped:
-    """The rooms of decode ranks to which a write of this prefill rank was dropped. It outlasts the
-    rooms themselves.
-    """
+    """The decode rooms to which a write was dropped. This record outlasts the rooms."""
 
     def __init__(self) -> None:
         self._rooms: dict[tuple[str, Incarnation], None] = {}
         self._instances: dict[tuple[str, int], None] = {}
 
     def add(self, node: str, theirs: Incarnation) -> None:
-        """Bytes may arrive in this room at any time."""
+        """Record that bytes may arrive in this room at any time."""
         put_newest(self._rooms, (node, theirs), None, DROPPED_MAX)
         put_newest(self._instances, (node, theirs.epoch), None, DROPPED_MAX)
 

@@ -36,7 +36,7 @@ class Request(NamedTuple):
     counted from 0.
 
     handover: what prefill's answer carries to decode, with prefill first. The router does not read
-    it.
+        it.
     """
 
     rid: str
@@ -52,8 +52,11 @@ class Request(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """A prefill engine's parallel sizes, whether its DP rank follows from the room, and whether its
-    model uses MLA.
+    """What decode knows of a prefill engine's topology.
+
+    sizes: its parallel sizes.
+    follows_room: a request's DP rank follows from its room number.
+    mla: its model uses MLA, so all TP ranks hold the same KV.
     """
 
     sizes: Sizes
@@ -65,8 +68,8 @@ class Path(NamedTuple):
     """What a decode rank's host knows of the data path from one prefill instance.
 
     may_be_mapped: a writer could map decode's memory (CUDA IPC, NVLink), which no fence revokes.
-    can_offer: prefill can offer its pages for decode to read. can_ask: it can ask for a grant. An
-    older release may be unable to do either.
+    can_offer: prefill can offer its pages for decode to read.
+    can_ask: it can ask for a grant. An older release may be unable to do either.
     prefers_reads: reads are cheaper or were asked for, although writes could be fenced.
     """
 
@@ -84,9 +87,7 @@ class Problem(NamedTuple):
 
 
 class Listing(NamedTuple):
-    """What a bootstrap server lists for a prefill rank; the fields are those
-    of ``PeerInstance``.
-    """
+    """What a bootstrap server lists for a prefill rank. ``PeerInstance`` explains the fields."""
 
     epoch: int
     address: str | None = None
@@ -103,12 +104,16 @@ class Listing(NamedTuple):
 class PeerInstance:
     """One process instance of a rank of the other side.
 
-    name: what this rank calls it. own_name: what it calls itself in messages; an engine can be
-    reached under several addresses. address: where it listens, opaque. layers: those that it has
-    registered, if any. state: of the failure detector. is_replaced: it will serve nothing any more,
-    though it may only be paused. has_ended: it is proven to write no more. answers_again: a process
-    with its epoch has answered after its end. last_notice: the "Leaving" or "Goodbye" that this
-    rank has sent it. problem: why the two cannot talk, if they cannot.
+    name: what this rank calls it.
+    own_name: what it calls itself in messages; an engine can be reached under several addresses.
+    address: where it listens, opaque.
+    layers: those that it has registered, if any.
+    state: of the failure detector.
+    is_replaced: it will serve nothing any more, though it may only be paused.
+    has_ended: it is proven to write no more.
+    answers_again: a process with its epoch has answered after its end.
+    last_notice: the "Leaving" or "Goodbye" that this rank has sent it.
+    problem: why the two cannot talk, if they cannot.
     """
 
     def __init__(self, name: str, listing: Listing) -> None:
@@ -118,7 +123,9 @@ class PeerInstance:
         self.address = listing.address or name
         self.layers = listing.layers
         self.state = Peer("Alive", listing.epoch)
-        self.is_replaced = self.has_ended = self.answers_again = False
+        self.is_replaced = False
+        self.has_ended = False
+        self.answers_again = False
         self.last_notice = ""
         self.problem = listing.problem
 
@@ -196,9 +203,7 @@ class Clock(Protocol):
         """The time, on a clock that only moves forward."""
 
     def after(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
-        """Call ``function`` after a delay, such as a computation or the pause between two
-        iterations.
-        """
+        """Call ``function`` after a delay, such as a computation or a scheduler's pause."""
 
     def later(self, delay_s: float, function: Callable[..., None], *arguments: Any) -> None:
         """Like ``after``, for retries and expiry. A host without a clock calls it when nothing else
@@ -211,9 +216,7 @@ class Clock(Protocol):
         """The deadlines of a rank, by name, and how long each runs."""
 
     def jitter(self, node: str, delay_s: float, low: float, high: float) -> float:
-        """``delay_s`` times a random factor between ``low`` and ``high``. A rank has no randomness
-        of its own.
-        """
+        """Multiply a delay by a random factor in this range. A rank has no randomness itself."""
 
 
 class Tracer(Protocol):
@@ -241,14 +244,10 @@ class Tracer(Protocol):
         """Count a message that the rank has refused at a limit."""
 
     def explain(self, own: Incarnation, reason: str) -> None:
-        """Keep the first reason that is given for a room's failure, for people to read. "" forgets
-        it.
-        """
+        """Keep the first readable reason for a room's failure. An empty reason forgets it."""
 
     def why(self, pair: Pair, cause: str) -> str:
-        """A failure cause of one of this rank's rooms, followed by its reason if the host has kept
-        one.
-        """
+        """Return a room's failure cause, followed by its reason if the host has kept one."""
 
     def true_epoch(self, engine: str) -> int:
         """An engine's actual epoch, as far as this host can know it. Used only for the trace."""
@@ -266,16 +265,14 @@ class Network(Protocol):
         """Send an HTTP request to the bootstrap server of a prefill engine."""
 
     def plan(self, engine: str) -> Plan:
-        """A prefill engine whose topology has been learned."""
+        """Return the topology of a prefill engine that has been looked up."""
 
 
 class Prober(Protocol):
     """Heartbeats, and observations of the peers' processes."""
 
     def watch_peer(self, node: str, peer: PeerInstance) -> None:
-        """Start to send heartbeats to a peer, and report the results to the peer table of rank
-        ``node``.
-        """
+        """Start heartbeats to a peer, and report their results to the rank ``node``."""
 
     def unwatch_peer(self, node: str, peer: PeerInstance) -> None:
         """Stop the heartbeats to a peer, and release the connections to it."""
@@ -288,7 +285,7 @@ class Prober(Protocol):
         if it cannot tell.
 
         fence: also deny the peer access to this rank's memory from now on; that it has none is as
-        good as its exit.
+            good as its exit.
         """
 
 
@@ -314,9 +311,7 @@ class Writes(Protocol):
         """Why this process cannot write to a destination's memory, or None. Nothing is sent."""
 
     def abandon(self, node: str, own: Incarnation) -> None:
-        """Cancel the writes of a failed room. Each is still reported through
-        ``Writer.write_ended``.
-        """
+        """Cancel a failed room's writes. Each is still reported to ``Writer.write_ended``."""
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
         """Stop waiting for the transport: report every failed write of rank ``node`` to this
@@ -337,9 +332,7 @@ class Guard(Protocol):
         """The data path from a prefill instance that has been looked up. It never changes."""
 
     def refuse(self, node: str, own: Incarnation) -> bool:
-        """Reject all further writes to a room of this rank. Returns False if the transport cannot
-        guarantee that.
-        """
+        """Reject all further writes to a room. Returns False if that cannot be guaranteed."""
 
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
         """Start no more reads for a room. ``then`` is called later, if and when none of them can
@@ -360,7 +353,7 @@ class Guard(Protocol):
 
 
 class Host(Clock, Tracer, Network, Prober, Writes, Guard, Protocol):
-    """The whole outside of a rank."""
+    """Everything that a rank needs from outside."""
 
     profile: Profile
     machines: Machines
@@ -371,7 +364,7 @@ class Host(Clock, Tracer, Network, Prober, Writes, Guard, Protocol):
 
 
 def rank_name(engine: str, sizes: Sizes, dp: int, pp: int, tp: int, cp: int = 0) -> str:
-    """``P0/dp1/pp0/tp1``; dimensions of size one are left out."""
+    """Build a name such as ``P0/dp1/pp0/tp1``. Dimensions of size one are left out."""
     parts = [engine]
     for label, size, index in (
         ("dp", sizes.dp, dp),
@@ -398,12 +391,14 @@ def replica_names(engine: str, sizes: Sizes, dp: int) -> tuple[str, ...]:
 def contacts(
     engine: str, sizes: Sizes, dp: int, mapping: Mapping, with_dummies: bool = True
 ) -> dict[str, int]:
-    """The prefill ranks that a decode rank contacts, by name, and their bits. The first one fills
-    the aux row: it is of the last contacted pipeline stage, which has the first token.
+    """Return the prefill ranks that a decode rank contacts, as name -> bit.
+
+    The first one fills the aux row. It is in the last contacted pipeline stage, which has the first
+    token.
     """
-    tp_ranks = (
-        mapping.tp_ranks[:1] if mapping.has_dummies and not with_dummies else mapping.tp_ranks
-    )
+    tp_ranks = mapping.tp_ranks
+    if mapping.has_dummies and not with_dummies:
+        tp_ranks = tp_ranks[:1]
     stages = reversed(range(sizes.pp)) if mapping.stage is None else (mapping.stage,)
     return {
         rank_name(engine, sizes, dp, pp, tp): unique_index(sizes, pp, tp)

@@ -18,17 +18,20 @@ from kvpoll.statemachine.groups import Group, Pages, Span
 
 
 class Destination(NamedTuple):
-    """What a decode rank published: its name, its incarnation of the room, its bit, pages in prompt
-    order, aux row.
+    """Where prefill has to put a request's KV, as one decode rank has published it.
 
-    ``row`` is None for all prefill ranks but the one that fills it. ``siblings``: how many decode
-    ranks publish to that prefill rank. ``memory`` is what the transport needs to reach the pages;
-    the rank hands it on and does not look.
-    ``nbytes``: the memory that the message takes, where the host knows it. ``generation``: of
-    decode's transport, and ``asks_first``: prefill needs a grant before it writes (``fence.py``).
-    ``groups``: of decode's cache, as in ``RankConfig``. ``spans``: where either side has groups,
-    prefill sorts the pages by group and notes here where the targets of each of its own groups are.
-    ``is_read``: decode reads what prefill offers, and prefill writes nothing.
+    node, incarnation, bit: the decode rank's name, its incarnation of the room, and its index.
+    pages: the target pages in prompt order; none for a prefill rank that writes nothing.
+    row: the aux row; None for all prefill ranks but the one that fills it.
+    siblings: how many decode ranks publish to that prefill rank.
+    memory: what the transport needs to reach the pages. The rank passes it on unread.
+    nbytes: the memory that the message takes, if the host knows it.
+    generation: the generation of decode's transport to write through (``fence.py``).
+    asks_first: prefill needs a grant before it writes.
+    groups: the groups of decode's cache, as in ``RankConfig``.
+    spans: where the targets of each of prefill's groups are. Prefill fills this in, and sorts the
+        pages by group, if either side has groups.
+    is_read: decode reads what prefill offers, and prefill writes nothing.
     """
 
     node: str
@@ -53,7 +56,7 @@ class Destination(NamedTuple):
     @property
     def all_groups(self) -> tuple[Group, ...]:
         """The groups of decode's cache, even if there is only one. Its size is then not known."""
-        return self.groups or (Group("", 0, 0),)
+        return self.groups or (Group(name="", first=0, pages=0),)
 
 
 class Metadata(NamedTuple):

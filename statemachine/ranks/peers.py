@@ -47,7 +47,10 @@ class Owner(Protocol):
 
 
 class PeerTable:
-    """The peers of one rank. watched: name -> epoch -> instance, the most recently met last."""
+    """The peers of one rank.
+
+    watched: name -> epoch -> instance, the most recently met last.
+    """
 
     FORGETTABLE: ClassVar = {"_instances"}
 
@@ -55,7 +58,9 @@ class PeerTable:
         self.rank = rank
         self.watched: dict[str, dict[int, PeerInstance]] = {}
         self._former: dict[tuple[str, int], PeerInstance] = {}
+        # This rank's names for each peer, by the name that the peer gives itself.
         self._aliases: dict[str, tuple[str, ...]] = {}
+        # A cache of ``instances``, which the explorer leaves out of a state (FORGETTABLE).
         self._instances: dict[str, tuple[PeerInstance, ...]] = {}
 
     def settle(self) -> None:
@@ -68,12 +73,18 @@ class PeerTable:
     def find(self, name: str, epoch: int) -> PeerInstance | None:
         """The instance, whether it is watched or remembered."""
         instances = self.watched.get(name)
-        return (instances and instances.get(epoch)) or self._former.get((name, epoch))
+        if instances is not None and epoch in instances:
+            return instances[epoch]
+        return self._former.get((name, epoch)) or self._former.get((name, epoch))
 
     def instances(self, name: str = "") -> tuple[PeerInstance, ...]:
         """The watched instances: all, or those of the engine or rank of that name."""
         if name not in self._instances:
-            named = [each for known, each in self.watched.items() if not name or is_of(known, name)]
+            named = [
+                by_epoch
+                for known, by_epoch in self.watched.items()
+                if not name or is_of(known, name)
+            ]
             self._instances[name] = tuple(
                 [peer for instances in named for peer in instances.values()]
             )
@@ -84,8 +95,10 @@ class PeerTable:
         return self._aliases.get(own_name) or (own_name,)
 
     def is_quiet(self, name: str, epoch: int) -> bool:
-        """Is it proven that this instance writes no more? Silence is no proof, and neither is a
-        successor.
+        """Return whether an instance is proven to write no more.
+
+        Neither silence nor a successor is proof. The host also fences an instance that has been
+        replaced, if it can.
         """
         peer = self.find(name, epoch)
         return peer is not None and (
@@ -102,20 +115,23 @@ class PeerTable:
         peer = instances.get(epoch)
         if peer is not None and not peer.is_replaced and peer.state.state != "Lost":
             return [epoch]
-        others = [each for each in instances.values() if each is not peer and not each.is_replaced]
-        is_listening = peer is not None and all(each.address != peer.address for each in others)
-        return [epoch] * is_listening + [each.epoch for each in others[-1:] if with_successor]
+        others = [
+            other for other in instances.values() if other is not peer and not other.is_replaced
+        ]
+        is_listening = peer is not None and all(other.address != peer.address for other in others)
+        epochs = [epoch] if is_listening else []
+        if with_successor and others:
+            epochs.append(others[-1].epoch)
+        return epochs
 
     def has_successor(self, name: str, epoch: int) -> bool:
         """Would an abort for this instance also go to a successor?"""
-        return any(each != epoch for each in self.recipients(name, epoch, with_successor=True))
+        return any(other != epoch for other in self.recipients(name, epoch, with_successor=True))
 
     # -- observations
 
     def meet(self, name: str, listing: Listing) -> PeerInstance:
-        """An instance has sent a request, or is listed by a bootstrap server. Watch it unless it is
-        known.
-        """
+        """Return an instance that has sent a request or is listed, and watch it if it is new."""
         known = self.find(name, listing.epoch)
         if known is not None:
             return known
@@ -123,9 +139,8 @@ class PeerTable:
         predecessors = list(self.watched.get(name, {}).values())
         self.watched.setdefault(name, {})[peer.epoch] = peer
         self._instances.clear()
-        if name not in self._aliases.get(peer.own_name, ()) and (
-            peer.own_name != name or name in self._aliases
-        ):
+        needs_alias = peer.own_name != name or name in self._aliases
+        if needs_alias and name not in self._aliases.get(peer.own_name, ()):
             self._aliases[peer.own_name] = (*self._others_called(peer.own_name), name)
         self.rank.host.watch_peer(self.rank.node, peer)
         for former in predecessors:
@@ -133,11 +148,15 @@ class PeerTable:
             if former.state.state == "Lost":
                 self._replace(former)
             elif former.address == peer.address and former.epoch < peer.epoch:
+                # A newer process listens at its address, as if it had answered the heartbeat.
                 self._step(former, "ProbeAnswered", peer.epoch)
         return peer
 
     def _others_called(self, own_name: str) -> tuple[str, ...]:
-        return self._aliases.get(own_name) or (own_name,) * (own_name in self.watched)
+        aliases = self._aliases.get(own_name)
+        if aliases:
+            return aliases
+        return (own_name,) if own_name in self.watched else ()
 
     def listed(self, name: str, listing: Listing) -> str:
         """A bootstrap server lists this instance. Returns "usable", "stale" (wait for its
@@ -147,14 +166,14 @@ class PeerTable:
         cannot be told apart.
         """
         peer = self.meet(name, listing)
-        is_same = peer.address == (listing.address or name) and peer.own_name == (
-            listing.own_name or name
-        )
-        if not is_same or peer.answers_again:
+        has_same_address = peer.address == (listing.address or name)
+        has_same_name = peer.own_name == (listing.own_name or name)
+        if not has_same_address or not has_same_name or peer.answers_again:
             return "conflict"
         if peer.problem is not None and not peer.is_replaced:
             return "unusable"
         if peer.has_ended:
+            # An answer would show that a new process reuses the epoch.
             self.rank.host.probe_peer(self.rank.node, peer)
         return "stale" if peer.is_replaced or peer.state.state == "Lost" else "usable"
 
@@ -165,21 +184,28 @@ class PeerTable:
         instance if known.
 
         is_fresh: a process that has ended cannot have sent it, as with a new request or the answer
-        to a later probe.
+            to a later probe.
         """
         peer = self.find(name, epoch)
         if peer is None:
             displaced = [
-                each
-                for each in self.watched.get(name, {}).values()
-                if each.address == (address or name)
+                other
+                for other in self.watched.get(name, {}).values()
+                if other.address == (address or name)
             ]
             if not displaced:
                 return None
             peer = self.meet(
-                name, Listing(epoch, address, displaced[0].own_name, displaced[0].layers)
+                name,
+                Listing(
+                    epoch=epoch,
+                    address=address,
+                    own_name=displaced[0].own_name,
+                    layers=displaced[0].layers,
+                ),
             )
-        peer.address, peer.problem = address or peer.address, None
+        peer.address = address or peer.address
+        peer.problem = None
         if peer.has_ended:
             peer.answers_again = peer.answers_again or is_fresh
         elif peer.state.misses and not peer.is_replaced:
@@ -188,21 +214,19 @@ class PeerTable:
         return peer
 
     def missed(self, peer: PeerInstance, is_refused: bool) -> None:
-        """A heartbeat was not answered. is_refused: the connection is closed, which a mere pause
-        does not cause.
+        """A heartbeat was not answered.
+
+        is_refused: the connection is closed, which a mere pause does not cause.
         """
         host = self.rank.host
-        others = [each for each in self.watched.get(peer.name, {}).values() if each is not peer]
+        others = [other for other in self.watched.get(peer.name, {}).values() if other is not peer]
         is_displaced = any(
-            each.address == peer.address and not each.state.misses for each in others
+            other.address == peer.address and not other.state.misses for other in others
         )
         was_lost = peer.state.state == "Lost"
         self._step(peer, "ProbeMissed" if is_refused or is_displaced else "ProbeUnanswered", None)
-        if (
-            peer.state.state == "Lost"
-            and not was_lost
-            and any(not each.is_replaced for each in others)
-        ):
+        is_newly_lost = peer.state.state == "Lost" and not was_lost
+        if is_newly_lost and any(not other.is_replaced for other in others):
             self._replace(peer)
         if peer.has_ended:
             return
@@ -223,8 +247,12 @@ class PeerTable:
     def ended(self, name: str, epoch: int) -> None:
         """An instance of a rank, or all ranks of an engine, said Goodbye or were seen to exit."""
         known = self.find(name, epoch)
-        former = (each for each in self._former.values() if is_of(each.name, name))
-        for peer in (known,) if known else (*self.instances(name), *former):
+        if known is not None:
+            candidates = [known]
+        else:
+            former = [peer for peer in self._former.values() if is_of(peer.name, name)]
+            candidates = [*self.instances(name), *former]
+        for peer in candidates:
             if peer.epoch == epoch and not peer.has_ended:
                 peer.has_ended = True
                 self._declare_dead(peer)
@@ -239,14 +267,16 @@ class PeerTable:
     # -- conclusions
 
     def _step(self, peer: PeerInstance, fact: str, epoch: int | None) -> None:
-        host, before = self.rank.host, peer.state
-        peer.state, orders = host.machines.peer.step(before, fact, epoch)
-        for order, _ in orders:
-            if order == "DeclareSuspected" and not peer.is_replaced:
+        host = self.rank.host
+        before = peer.state
+        peer.state, actions = host.machines.peer.step(before, fact, epoch)
+        for action, _ in actions:
+            if action == "DeclareSuspected" and not peer.is_replaced:
                 host.mark(self.rank.node, "peer_suspected")
                 host.log("peer_suspected", peer=peer.name)
                 self.rank.suspect(peer.name, peer.epoch)
-            elif order == "DeclareReplaced":
+            elif action == "DeclareReplaced":
+                # The new state describes the successor, which has a record of its own.
                 peer.state = before
                 self._replace(peer)
 
@@ -263,7 +293,8 @@ class PeerTable:
             self.restored(peer.name)
 
     def _declare_dead(self, peer: PeerInstance) -> None:
-        host, peer.is_replaced = self.rank.host, True
+        host = self.rank.host
+        peer.is_replaced = True
         host.mark(self.rank.node, "peer_died")
         host.log("peer_died", peer=peer.name, before_epoch=peer.epoch + 1)
         self.rank.declare_dead(peer.name, peer.epoch)
@@ -272,7 +303,8 @@ class PeerTable:
         """Stop watching an instance. One that was only lost is met again when it comes back."""
         self._instances.clear()
         instances = self.watched.get(peer.name, {})
-        if instances.pop(peer.epoch, None) is not None and not instances:
+        removed = instances.pop(peer.epoch, None)
+        if removed is not None and not instances:
             del self.watched[peer.name]
         if peer.is_replaced:
             put_newest(self._former, (peer.name, peer.epoch), peer, FORMER_MAX)

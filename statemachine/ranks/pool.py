@@ -8,9 +8,7 @@ from kvpoll.statemachine.ranks.host import Tracer
 
 
 class Pool:
-    """A free list of pages of one kind ("kv" or "aux"). It is LIFO, so a freed page is
-    reused soon.
-    """
+    """A free list of "kv" or "aux" pages. It is LIFO, so a freed page is reused soon."""
 
     def __init__(self, host: Tracer, node: str, kind: str, size: int) -> None:
         self.host = host
@@ -22,11 +20,12 @@ class Pool:
 
     def reserve(self, incarnation: Incarnation, count: int) -> tuple[int, ...] | None:
         """Allocate ``count`` pages for a request. Returns None if there are too few."""
-        cut = len(self.free) - count
-        if cut < 0:
+        remaining = len(self.free) - count
+        if remaining < 0:
             return None
-        pages = self.held[incarnation.pair] = tuple(self.free[cut:])
-        del self.free[cut:]
+        pages = tuple(self.free[remaining:])
+        self.held[incarnation.pair] = pages
+        del self.free[remaining:]
         host = self.host
         if host.wants(Reserved):
             host.emit(Reserved(host.now, self.node, self.kind, incarnation, pages))

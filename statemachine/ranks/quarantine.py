@@ -17,9 +17,9 @@ Instance = tuple[str, int]
 class Quarantine:
     """The rooms of one rank whose lease is ``UNPROVEN``.
 
-    rooms: the number of pages of each. pages, by_peer: their sum, and the sum for each engine that
-    they were exchanged with. overdue: for the rooms that are Quarantined, their pages in each cache
-    group.
+    rooms: the number of pages of each.
+    pages, by_peer: their sum, and the sum for each engine that they were exchanged with.
+    overdue: for the rooms that are Quarantined, their pages in each cache group.
     """
 
     FORGETTABLE: ClassVar = {"by_peer", "_peers"}
@@ -30,7 +30,7 @@ class Quarantine:
         self.by_peer: dict[Instance, int] = {}
         self.overdue: dict[int, tuple[int, ...]] = {}
         self._groups = groups
-        self._usable = [each.pages for each in groups]
+        self._usable = [group.pages for group in groups]
         self._peers: dict[int, set[Instance]] = {}
 
     @property
@@ -40,14 +40,14 @@ class Quarantine:
 
     def add(self, number: int, lease: Lease, pages: Pages, peers: set[Instance]) -> None:
         """Count a room that is not counted yet."""
-        self.rooms[number], self._peers[number] = len(pages), peers
+        self.rooms[number] = len(pages)
+        self._peers[number] = peers
         self.pages += len(pages)
         for peer in peers:
             self.by_peer[peer] = self.by_peer.get(peer, 0) + len(pages)
         if lease == "Quarantined":
-            self.overdue[number] = tuple(
-                map(len, split(self._groups, pages) if len(self._groups) > 1 else [pages])
-            )
+            by_group = split(self._groups, pages) if len(self._groups) > 1 else [pages]
+            self.overdue[number] = tuple(map(len, by_group))
             for index, count in enumerate(self.overdue[number]):
                 self._usable[index] -= count
 
@@ -56,7 +56,8 @@ class Quarantine:
         pages = self.rooms.pop(number, 0)
         self.pages -= pages
         for peer in self._peers.pop(number, ()):
-            if left := self.by_peer.pop(peer, 0) - pages:
+            left = self.by_peer.pop(peer, 0) - pages
+            if left:
                 self.by_peer[peer] = left
         for index, count in enumerate(self.overdue.pop(number, ())):
             self._usable[index] += count

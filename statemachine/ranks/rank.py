@@ -1,6 +1,4 @@
-"""What the sender and the receiver have in common: rooms, the engine's calls, timeouts and their
-renewal.
-"""
+"""What the sender and the receiver share: rooms, the engine's calls, timeouts and renewals."""
 
 from __future__ import annotations
 
@@ -11,6 +9,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import ClassVar, Final, Literal
 
+from kvpoll.spec.node_name import NodeName
 from kvpoll.spec.trace import Detail, IllegalFactRaised, LoopStopped, Pair, Stepped
 from kvpoll.spec.vocabulary import Incarnation, Poll
 from kvpoll.statemachine.agreement import BOOTSTRAPPING, FAILED, REPORTS, Report
@@ -47,25 +46,29 @@ EXPIRY_CHECK_S: Final = 10.0
 FORMER_ATTEMPTS: Final = 8
 """How many earlier attempts at a room are remembered, for their failure cause."""
 
-KEYS: Final[dict[bool, Callable[[Incarnation], tuple[int, ...]]]] = {
-    True: itemgetter(slice(0, 2)),
-    False: itemgetter(slice(0, 1)),
-}
-"""The part of an incarnation that identifies a room, by whether the profile
-distinguishes attempts.
-"""
+# The two forms of ``Rank.key``. Most steps call it, and an itemgetter is faster than a method.
+_ROOM_AND_ATTEMPT: Final[Callable[[Incarnation], tuple[int, ...]]] = itemgetter(slice(0, 2))
+_ROOM_ONLY: Final[Callable[[Incarnation], tuple[int, ...]]] = itemgetter(slice(0, 1))
 
 
 class Rank(ABC):
-    """The base of ``Sender`` and ``Receiver``. All methods belong to one thread, unless they say
-    otherwise.
+    """The base of ``Sender`` and ``Receiver``. One thread calls its methods, unless they say so.
 
-    rooms: the state of each room number. former: its previous attempts, while the next one is
-    known. entries: the requests between ``admit`` and ``release``. held: the engine's pages that
-    each request holds. key(incarnation): the key of per-room tables. stopped: the rank's loop has
-    ended; its process too, if the timers have stopped.
-    quarantine: None while it would be empty. open_rooms: those that are not Retired. owed_rooms:
-    the tombstones whose end the other side may not know of. MESSAGES: the types that it receives.
+    In this package ``own`` is this rank's incarnation of a room, ``theirs`` is the peer's,
+    ``number`` is a room number, and ``pair`` is (room number, attempt).
+
+    tracks_attempts: the profile tells the attempts at one room apart.
+    key: gives an incarnation's key in the per-room tables.
+    rooms: the state of each room number.
+    former: its previous attempts, the latest first.
+    entries: the requests between ``admit`` and ``release``.
+    held: the engine's pages that each request holds.
+    parked: the retries that wait for an aborted request to leave their room.
+    renewal_s: the interval of keep-alives; 0 if the profile has none.
+    stopped: the rank's loop has ended; its process too, if the timers have stopped.
+    open_rooms: by peer, the rooms that are not Retired.
+    owed_rooms: by peer, the tombstones whose end the other side may not know of.
+    quarantine: None while it would be empty.
     """
 
     role: Literal["sender", "receiver"]
@@ -83,8 +86,10 @@ class Rank(ABC):
         self.host = host
         self.client = client
         self.config = config
-        self.node, self.epoch = config.node, config.epoch
-        self.key = KEYS[believes_in_attempts(profile)]
+        self.node = config.node
+        self.epoch = config.epoch
+        self.tracks_attempts = believes_in_attempts(profile)
+        self.key = _ROOM_AND_ATTEMPT if self.tracks_attempts else _ROOM_ONLY
         self.machine = machine
         self.rooms: dict[int, Room] = {}
         self.former: dict[int, tuple[Room, ...]] = {}
@@ -93,7 +98,8 @@ class Rank(ABC):
         self.peers = PeerTable(self)
         self.timers = host.timers(timers_s, self._deadline)
         self.numbers = AttemptNumbers(remembered_s(profile) if self.role == "receiver" else 0.0)
-        self.stopped = self.is_draining = False
+        self.stopped = False
+        self.is_draining = False
         shortest_s = min(
             profile.number(f"{name}_timeout_s") for name in ("bootstrap", "admission", "waiting")
         )
@@ -129,28 +135,21 @@ class Rank(ABC):
     def upcoming(self, number: int) -> int:
         """The attempt that the next request for a room gets, if its engine gives none."""
         room = self.rooms.get(number)
-        if room is not None and self.key is not KEYS[True] and room.local.poll != "Announced":
-            room = None  # a profile that ignores attempts counts only its own requests
+        if room is not None and not self.tracks_attempts and room.local.poll != "Announced":
+            room = None  # Such a profile counts only its own requests.
         return self.numbers.unused(number, room)
 
     def _admit(
         self, pair: Pair, engine: str, prefill_dp: int | None, rejection: str | None = None
     ) -> Entry:
-        """Record a request. A retry that finds its room being aborted waits a moment: the peer has
-        to answer first.
-        """
-        entry = self.entries[pair] = Entry(
-            Incarnation(*pair, self.epoch), engine, self.timers.clock_s(), prefill_dp
-        )
+        """Record a request. If its room is being aborted, it first waits for the peer's answer."""
+        entry = Entry(Incarnation(*pair, self.epoch), engine, self.timers.clock_s(), prefill_dp)
+        self.entries[pair] = entry
         room = self.rooms.get(pair[0])
+        is_being_aborted = room is not None and room.local.cleared and room.local.poll == "Failed"
         if rejection is not None:
             self._reject(entry, rejection)
-        elif (
-            room is not None
-            and room.local.cleared
-            and room.local.poll == "Failed"
-            and self.key is KEYS[True]
-        ):
+        elif is_being_aborted and self.tracks_attempts:
             entry.is_parked = True
             self.parked.setdefault(pair[0], []).append(entry)
             self.host.later(self.host.profile.number("reuse_wait_s"), self._unpark, entry)
@@ -162,7 +161,8 @@ class Rank(ABC):
 
     def _unpark(self, entry: Entry) -> None:
         if entry.is_parked and not self.stopped:
-            entry.is_parked, number = False, entry.incarnation.room
+            entry.is_parked = False
+            number = entry.incarnation.room
             self.parked[number].remove(entry)
             if not self.parked[number]:
                 del self.parked[number]
@@ -181,9 +181,7 @@ class Rank(ABC):
             self.deliver("AbortRequested", entry.incarnation, cause)
 
     def release(self, pair: Pair) -> None:
-        """The engine is done with a request. It is aborted if it has not ended. Its pages follow
-        when free.
-        """
+        """Drop a request, and abort it if it has not ended. Its pages follow when they are free."""
         entry = self.entries.get(pair)
         if entry is None:
             return
@@ -196,9 +194,7 @@ class Rank(ABC):
             self.forget_number(entry.incarnation)
 
     def progressed(self) -> None:
-        """The engine's scheduler has taken a step. From the first call on, renewals depend on it
-        (``is_stalled``).
-        """
+        """Note a scheduler step. After the first call, renewals depend on it (``is_stalled``)."""
         self._progressed_s = self.timers.clock_s()
 
     def drain(self) -> None:
@@ -207,18 +203,17 @@ class Rank(ABC):
         self.client.health_changed()
 
     def say_goodbye(self) -> None:
-        """Before the process exits: report to every peer that this rank writes no more, if that is
-        true.
-        """
-        for peer in self.peers.instances() if self.is_draining and self.is_quiet else ():
-            self.notify(peer, Goodbye)
+        """Before the process exits, report to every peer that this rank writes no more, if true."""
+        if self.is_draining and self.is_quiet:
+            for peer in self.peers.instances():
+                self.notify(peer, Goodbye)
 
     def notify(self, peer: PeerInstance, notice: type[Leaving | Goodbye]) -> None:
         """Report this rank's departure to a peer."""
         peer.last_notice = notice.__name__
-        self.host.send(
-            self.node, peer.name, notice(Incarnation(0, 0, peer.epoch), self.node, self.epoch)
-        )
+        addressed = Incarnation(room=0, attempt=0, epoch=peer.epoch)
+        message = notice(addressed=addressed, node=self.node, sender_epoch=self.epoch)
+        self.host.send(self.node, peer.name, message)
 
     # -- what the engine reads
 
@@ -229,10 +224,13 @@ class Rank(ABC):
 
     @property
     def is_stalled(self) -> bool:
-        """Is the engine paused or hung? Its rank then neither sends nor answers keep-alives, so
-        that its requests time out and the other side gets its memory back.
+        """Whether the engine is paused or hung.
+
+        Its rank then neither sends nor answers keep-alives, so that its requests time out and the
+        other side gets its memory back.
         """
-        since_s, limit_s = self._progressed_s, self.host.profile.number("engine_stall_s")
+        since_s = self._progressed_s
+        limit_s = self.host.profile.number("engine_stall_s")
         return since_s is not None and 0 < limit_s < self.timers.clock_s() - since_s
 
     @property
@@ -247,27 +245,25 @@ class Rank(ABC):
     def poll(self, entry: Entry) -> Poll:
         """The state of a request's room; "Absent" if the room belongs to another request."""
         own = entry.incarnation
-        room = self.rooms.get(own[0])
-        if room is None or (room[0] != own and self.key(room[0]) != self.key(own)):
+        room = self.rooms.get(own.room)
+        if room is None:
             return "Absent"
-        return room[1].poll
+        # Comparing the incarnations first saves two calls in the usual case.
+        if room.incarnation != own and self.key(room.incarnation) != self.key(own):
+            return "Absent"
+        return room.local.poll
 
     def report(self, entry: Entry) -> Report:
-        """The poll number and failure cause of a request. One that was rejected, or has lost its
-        room, has failed.
-        """
+        """Return a request's poll number and cause. One that has lost its room has failed."""
         if entry.rejected is not None:
             return Report(FAILED, entry.rejected)
-        number, attempt, _ = entry.incarnation
-        room = self.rooms.get(number)
-        if room is None or room[0][1] != attempt:
+        own = entry.incarnation
+        room = self.rooms.get(own.room)
+        if room is None or room.incarnation.attempt != own.attempt:
             return Report(BOOTSTRAPPING) if entry.is_parked else Report(FAILED, "room_lost")
-        local = room[1]
-        return (
-            REPORTS[local.poll]
-            if local.cause is None
-            else Report(REPORTS[local.poll].poll, local.cause)
-        )
+        local = room.local
+        report = REPORTS[local.poll]
+        return report if local.cause is None else Report(report.poll, local.cause)
 
     def kept(self) -> dict[str, int]:
         """The size of every per-request table. All are 0 on an idle rank (R1)."""
@@ -296,70 +292,75 @@ class Rank(ABC):
     def deliver(
         self, kind: str, incarnation: Incarnation, detail: Detail = None, trigger: Trigger = None
     ) -> bool:
-        """Offer a fact to its room and carry out the actions of the machine. Returns False if the
-        fact was illegal.
-        """
-        number, host = incarnation[0], self.host
+        """Step a room with a fact, and carry out the actions. Returns False if it was illegal."""
+        number = incarnation.room
+        host = self.host
         room = self.rooms.get(number)
-        if room is None:  # a room shares the incarnation of its first fact where it can
-            first = number, 0, self.epoch
+        if room is None:
+            # Sharing the fact's incarnation, where it is equal, saves an object for each room.
+            first = (number, 0, self.epoch)
             room = self.machine.absent(incarnation if incarnation == first else Incarnation(*first))
         try:
-            after, orders, change = self.machine.take(room, kind, incarnation, detail)
+            after, actions, change = self.machine.take(room, kind, incarnation, detail)
         except IllegalFact as error:
             self._illegal(error, incarnation)
             return False
-        former, own, local = room[0], after[0], after[1]
-        before, poll = room[1].poll, local.poll
+
+        # The new state is stored first, because an action may deliver further facts.
         if after is not room:
-            if own is not former and own[1] != former[1] and before != "Absent":
-                self.forget(former)
-                self.former[number] = (room, *self.former.get(number, ()))[:FORMER_ATTEMPTS]
-            if poll == "Absent":
-                self.rooms.pop(number, None)
-                self.former.pop(number, None)
-                self._deleted(room)
-                self.forget(own)
-                self.forget_number(own)
-            else:
-                self.rooms[number] = after
-                if (poll == "Retired") != (before == "Retired"):
-                    self.index(after)
-            if local.lease != room[1].lease and (
-                self.quarantine is not None or local.lease in UNPROVEN
-            ):
-                self._count_quarantine(after)
-            if "Announced" in (before, poll):
-                self.numbers.changed(number)
-        elif not orders:
+            self._store(room, after)
+        elif not actions:
             return True
-        if (change.is_news or host.stream.recording) and host.wants(Stepped):
-            whose = incarnation if own == incarnation else former
+        if (change.is_monitored or host.stream.recording) and host.wants(Stepped):
+            own = incarnation if after.incarnation == incarnation else room.incarnation
+            # This is the most frequent event, so it is built by position from the memoized fields.
             host.emit(
                 Stepped(
-                    host.now,
-                    self.node,
-                    self.role,
-                    whose,
-                    kind,
-                    incarnation,
-                    detail,
-                    *change.summary,
+                    host.now, self.node, self.role, own, kind, incarnation, detail, *change.summary
                 )
             )
-        whose = change.whose or incarnation
-        for action, argument in orders:
+
+        target = change.whose or incarnation
+        for action, argument in actions:
             if action == "ArmDeadline":
-                self.arm_deadline(whose, argument)
+                self.arm_deadline(target, argument)
             elif action == "CancelDeadline":
-                self.timers.cancel(whose, argument)
+                self.timers.cancel(target, argument)
             else:
-                self.act(action, whose, argument, trigger)
-        if poll != before:
-            self.poll_changed(own, poll, local.cause)
-            if self.parked and poll in CLEARED and number in self.parked:
+                self.act(action, target, argument, trigger)
+
+        poll = after.local.poll
+        if poll != room.local.poll:
+            self.poll_changed(after.incarnation, poll, after.local.cause)
+            if number in self.parked and poll in CLEARED:
                 host.after(0.0, self._unpark, self.parked[number][0])
         return True
+
+    def _store(self, before: Room, after: Room) -> None:
+        """Store a room's new state, and update the tables that follow from it."""
+        own = after.incarnation
+        number = own.room
+        old_poll = before.local.poll
+        poll = after.local.poll
+        is_taken_over = own.attempt != before.incarnation.attempt and old_poll != "Absent"
+        if is_taken_over:
+            self.forget(before.incarnation)
+            self.former[number] = (before, *self.former.get(number, ()))[:FORMER_ATTEMPTS]
+        if poll == "Absent":
+            self.rooms.pop(number, None)
+            self.former.pop(number, None)
+            self._deleted(before)
+            self.forget(own)
+            self.forget_number(own)
+        else:
+            self.rooms[number] = after
+            if (poll == "Retired") != (old_poll == "Retired"):
+                self.index(after)
+        lease = after.local.lease
+        if lease != before.local.lease and (self.quarantine is not None or lease in UNPROVEN):
+            self._count_quarantine(after)
+        if "Announced" in (old_poll, poll):
+            self.numbers.changed(number)
 
     def act(self, action: str, own: Incarnation, argument: Argument, trigger: Trigger) -> None:
         """Carry out an action of the machine. A subclass adds those of its role."""
@@ -378,18 +379,20 @@ class Rank(ABC):
         """Action: return the pages of a room to the engine."""
 
     def _count_quarantine(self, room: Room) -> None:
-        own, lease = room.incarnation, room.local.lease
+        own = room.incarnation
+        lease = room.local.lease
         quarantine = self.quarantine or Quarantine(self.config.all_groups)
         quarantine.discard(own.room)
         if lease in UNPROVEN and own.pair in self.held:
-            peers = {(engine_of(each.node), each.epoch) for each in self.others(room)}
+            peers = {(engine_of(other.node), other.epoch) for other in self.others(room)}
             quarantine.add(own.room, lease, self.held[own.pair], peers)
         self.quarantine = quarantine if quarantine.rooms else None
 
     def forget_number(self, last: Incarnation) -> None:
         """No room of this number is left, so a later request may get the same attempt number."""
         self.host.explain(last, "")
-        if self.numbers.forget(last[0], self.timers.clock_s()):
+        expires_later = self.numbers.forget(last.room, self.timers.clock_s())
+        if expires_later:
             self.timers.repeat(EXPIRY_CHECK_S, self._expire_numbers)
 
     def _expire_numbers(self) -> bool:
@@ -417,15 +420,14 @@ class Rank(ABC):
         """React to a new poll state, and report it to the client."""
 
     def _deleted(self, room: Room) -> None:
-        """A tombstone has expired or was evicted. Remember its attempt if messages or writes for it
-        may still come, or if this rank has counted several, so that it does not give their numbers
-        again.
+        """Remember the attempt of a deleted tombstone, if its number must not be given again.
+
+        That is so if messages or writes for it may still come, or if the room has been reused.
         """
         own, local = room
-        if local.poll in UNOWNED and self.key is KEYS[True]:
-            was_reused = self.numbers.remembers(own.room) or (
-                own.attempt > 0 and own.room in self.numbers
-            )
+        if local.poll in UNOWNED and self.tracks_attempts:
+            is_counted_retry = own.attempt > 0 and own.room in self.numbers
+            was_reused = is_counted_retry or self.numbers.remembers(own.room)
             if local.cause or was_reused or not all(map(self.answers, self.others(room))):
                 self.numbers.remember(own, local.cause)
 
@@ -455,21 +457,15 @@ class Rank(ABC):
         self.deliver("AbortRequested", own, cause)
 
     def cause_of(self, incarnation: Incarnation) -> str | None:
-        """The first failure cause of a room, also of an earlier attempt: the other side may ask for
-        it late (S9).
-        """
+        """Return the first failure cause of an attempt, also a former one: peers ask late (S9)."""
         entry = self.entries.get(incarnation.pair)
         if entry is not None and entry.rejected is not None:
             return entry.rejected
-        rooms = (self.rooms.get(incarnation[0]), *self.former.get(incarnation[0], ()))
-        return next(
-            (
-                r.local.cause
-                for r in rooms
-                if r and self.key(r.incarnation) == self.key(incarnation)
-            ),
-            None,
-        )
+        number = incarnation.room
+        for room in (self.rooms.get(number), *self.former.get(number, ())):
+            if room is not None and self.key(room.incarnation) == self.key(incarnation):
+                return room.local.cause
+        return None
 
     # -- timeouts
 
@@ -492,9 +488,7 @@ class Rank(ABC):
             self.host.explain(incarnation, f"the scheduler of {self.node} is paused or hung")
 
     def _renew(self) -> bool:
-        """Keep long requests alive, and fail those past the overall limit. Returns whether any
-        request is live.
-        """
+        """Keep long requests alive, up to the overall limit. Returns whether any is live."""
         entries = [] if self.stopped else list(self.entries.values())
         is_any_live = any(self.poll(entry) in LIVE for entry in reversed(entries))
         self.timers.spread(self._renew_one, entries if is_any_live else ())
@@ -504,7 +498,8 @@ class Rank(ABC):
         age_s = self.timers.clock_s() - entry.admitted_s
         if self.poll(entry) not in LIVE:
             return
-        if age_s >= (limit_s := self.host.profile.limit_s):
+        limit_s = self.host.profile.limit_s
+        if age_s >= limit_s:
             self.fail(entry.incarnation, "request_timeout", f"not finished after {limit_s:g} s")
         elif age_s >= self.renewal_s / 2:
             self.keep_alive(entry)
@@ -524,14 +519,13 @@ class Rank(ABC):
         """The ranks of the other side that take part in a room."""
 
     def is_owed(self, room: Room) -> bool:
-        """May this rank have to repeat the end of a Retired room unasked? Prefill never does:
-        decode asks again.
-        """
+        """May this rank have to repeat a Retired room's end unasked? Only decode ever does."""
         return False
 
     def index(self, room: Room) -> None:
         """File a room under its peers, according to its state."""
-        others, number = self.others(room), room.incarnation.room
+        others = self.others(room)
+        number = room.incarnation.room
         if room.local.poll != "Retired":
             room_index.add(self.open_rooms, others, number)
             return
@@ -548,27 +542,20 @@ class Rank(ABC):
 
     def nodes_of(self, name: str, epoch: int | None) -> list[str]:
         """The peer of that name, or else the ranks of that engine which have rooms here."""
-        if (
-            name in self.peers.watched
-            or "/" in name
-            or (epoch is not None and self.peers.find(name, epoch))
-        ):
+        is_rank = name in self.peers.watched or NodeName.parse(name).engine != name
+        if is_rank or (epoch is not None and self.peers.find(name, epoch)):
             return [name]
         return sorted({node for node in (*self.open_rooms, *self.owed_rooms) if is_of(node, name)})
 
     def _numbers_of(self, name: str, epoch: int | None, with_owed: bool) -> Iterator[int]:
         indexes = (self.open_rooms, self.owed_rooms) if with_owed else (self.open_rooms,)
         nodes = self.nodes_of(name, epoch)
-        instances = [
-            each for index in indexes for node in nodes for each in index.get(node, {}).items()
-        ]
-        return chain.from_iterable([numbers for its, numbers in instances if epoch in (None, its)])
+        matches = [room_index.numbers(index, nodes, epoch) for index in indexes]
+        return chain.from_iterable(matches)
 
     def rooms_of(self, name: str, epoch: int | None = None) -> Iterator[Room]:
-        """The open and owed rooms of an engine or rank: of any instance, or of the one with this
-        epoch.
-        """
-        return filter(None, map(self.rooms.get, self._numbers_of(name, epoch, True)))
+        """Return the open and owed rooms of an engine or rank. An epoch selects one instance."""
+        return filter(None, map(self.rooms.get, self._numbers_of(name, epoch, with_owed=True)))
 
     def for_rooms(
         self,
@@ -577,18 +564,14 @@ class Rank(ABC):
         function: Callable[[Room], object],
         with_owed: bool = False,
     ) -> None:
-        """Call a function with each open room of an engine or rank, in
-        slices (``Timers.spread``).
-        """
+        """Call a function with each open room of an engine or rank (``Timers.spread``)."""
         numbers = sorted(set(self._numbers_of(name, epoch, with_owed)))
         self.timers.spread(partial(self._visit, name, epoch, function), numbers)
 
     def _visit(
         self, name: str, epoch: int | None, function: Callable[[Room], object], number: int
     ) -> None:
-        """By the time of a later slice, the room may be gone or may belong to another peer's
-        request.
-        """
+        """Call the function, unless the room was deleted or reused while its slice waited."""
         room = self.rooms.get(number)
         if room and any(
             is_of(other.node, name) and epoch in (None, other.epoch) for other in self.others(room)
@@ -604,9 +587,7 @@ class Rank(ABC):
         self.for_rooms(name, epoch, lambda room: self.deliver("PeerSuspected", room.incarnation))
 
     def refuse_peer(self, peer: PeerInstance, problem: Problem) -> None:
-        """This rank cannot talk to a peer: fail its requests with that cause and reason, now and
-        from now on.
-        """
+        """Fail the present and future requests of a peer that this rank cannot talk to."""
         peer.problem = problem
         self.rerouted(peer.name)
         self.for_rooms(peer.name, peer.epoch, partial(self._fail_if_live, problem))

@@ -1,10 +1,9 @@
-"""An index of rooms by peer, so that a lost peer or a repair costs only the rooms that
-it affects.
-"""
+"""An index of rooms by peer, so that a lost peer or a repair costs only its own rooms."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import chain
 from typing import Protocol
 
 RoomIndex = dict[str, dict[int, dict[int, None]]]
@@ -25,16 +24,33 @@ class Counterpart(Protocol):
 
 def add(index: RoomIndex, others: Iterable[Counterpart], number: int) -> None:
     """Note that a room involves these ranks."""
-    for each in others:
-        index.setdefault(each.node, {}).setdefault(each.epoch, {})[number] = None
+    for other in others:
+        index.setdefault(other.node, {}).setdefault(other.epoch, {})[number] = None
 
 
 def discard(index: RoomIndex, others: Iterable[Counterpart], number: int) -> None:
     """Undo ``add``. No empty entry is left."""
-    for each in others:
-        if (epochs := index.get(each.node)) and (numbers := epochs.get(epoch := each.epoch)):
-            numbers.pop(number, None)
-            if not numbers:
-                del epochs[epoch]
-                if not epochs:
-                    del index[each.node]
+    for other in others:
+        by_epoch = index.get(other.node)
+        if by_epoch is None:
+            continue
+        epoch = other.epoch
+        rooms = by_epoch.get(epoch)
+        if rooms is None:
+            continue
+        rooms.pop(number, None)
+        if not rooms:
+            del by_epoch[epoch]
+        if not by_epoch:
+            del index[other.node]
+
+
+def numbers(index: RoomIndex, nodes: Iterable[str], epoch: int | None) -> Iterable[int]:
+    """Return the room numbers of these ranks: of one instance, or of all if ``epoch`` is None."""
+    matches = []
+    for node in nodes:
+        for known_epoch, rooms in index.get(node, {}).items():
+            if epoch in (None, known_epoch):
+                matches.append(rooms)
+    # The numbers are not copied, because some callers need only the first.
+    return chain.from_iterable(matches)

@@ -21,9 +21,10 @@ IDLE_S: Final = 0.02
 
 
 class Timers:
-    """Implements ``host.Timers``. All timers of one name have the same duration, so they expire in
-    the order in which they were armed, and each name needs only one pending call of the host
-    (``_rings``).
+    """Implements ``host.Timers``.
+
+    All timers of one name have the same duration, so they expire in the order in which they were
+    armed. Each name therefore needs only one pending call of the host, whose time is in ``_rings``.
     """
 
     def __init__(
@@ -39,19 +40,22 @@ class Timers:
         self._jumped = False
         self._repeats: set[Callable[[], bool]] = set()
         self._unfinished: deque[tuple[Callable[[Any], object], Sequence[Any], int]] = deque()
-        self._left_in_slice, self._worked_s = SLICE, 0.0
+        self._left_in_slice = SLICE
+        self._worked_s = 0.0
         self.stopped = False
 
     def arm(self, incarnation: Incarnation, name: str) -> None:
-        due, at = self._due[name], self.host.now + self.durations_s[name]
+        due = self._due[name]
+        due_s = self.host.now + self.durations_s[name]
         if incarnation in due:
             del due[incarnation]
-        is_late = self._jumped and bool(due) and at < due[next(reversed(due))]
-        due[incarnation] = at
-        if is_late:  # those armed before the wall clock was set back run longer
-            self._due[name] = OrderedDict(sorted(due.items(), key=lambda each: each[1]))
-        if name not in self._rings or at < self._rings[name]:
-            self._ring_at(at, name)
+        is_out_of_order = self._jumped and bool(due) and due_s < due[next(reversed(due))]
+        due[incarnation] = due_s
+        if is_out_of_order:
+            # The timers that were armed before the wall clock was set back run longer.
+            self._due[name] = OrderedDict(sorted(due.items(), key=lambda timer: timer[1]))
+        if name not in self._rings or due_s < self._rings[name]:
+            self._ring_at(due_s, name)
 
     def renew(self, incarnation: Incarnation, name: str) -> bool:
         is_running = incarnation in self._due[name]
@@ -69,23 +73,26 @@ class Timers:
 
     def _repeat(self, interval_s: float, function: Callable[[], bool]) -> None:
         self._repeats.remove(function)
-        goes_on = not self.stopped
+        should_repeat = not self.stopped
         try:
-            goes_on = goes_on and function()
+            should_repeat = should_repeat and function()
         finally:  # an exception in one request must not end the checks of the others
-            if goes_on:
+            if should_repeat:
                 self.repeat(interval_s, function)
 
     def spread(self, function: Callable[[Item], object], items: Sequence[Item]) -> None:
-        """All mass events share one slice, so many at once take no longer than one."""
+        """Call a function with each item. All mass events share one slice, which bounds a step."""
         if self._left_in_slice and not self._unfinished and self.host.now > self._worked_s + IDLE_S:
             self._left_in_slice = SLICE
-        if (done := self._run(function, items, 0)) < len(items):
+        done = self._run(function, items, done=0)
+        if done < len(items):
             self._unfinished.append((function, items, done))
 
     def _run(self, function: Callable[[Item], object], items: Sequence[Item], done: int) -> int:
+        """Handle items from index ``done`` until the slice is used up. Returns the next index."""
         while done < len(items) and self._left_in_slice:
-            self._left_in_slice, self._worked_s = self._left_in_slice - 1, self.host.now
+            self._left_in_slice = self._left_in_slice - 1
+            self._worked_s = self.host.now
             if not self._left_in_slice:
                 self.host.after(SLICE_PAUSE_S, self._next_slice)
             function(items[done])
@@ -96,7 +103,8 @@ class Timers:
         self._left_in_slice = SLICE
         while self._unfinished and self._left_in_slice and not self.stopped:
             function, items, done = self._unfinished.popleft()
-            if (done := self._run(function, items, done)) < len(items):
+            done = self._run(function, items, done)
+            if done < len(items):
                 self._unfinished.appendleft((function, items, done))
 
     def cancel(self, incarnation: Incarnation, name: str) -> None:
@@ -104,14 +112,14 @@ class Timers:
 
     def due_s(self, pair: tuple[int, int], name: str) -> float | None:
         """When the named timer of this room fires, or None if it is not running."""
-        return next(
-            (at for incarnation, at in self._due.get(name, {}).items() if incarnation.pair == pair),
-            None,
-        )
+        for incarnation, due_s in self._due.get(name, {}).items():
+            if incarnation.pair == pair:
+                return due_s
+        return None
 
     def ring(self, pair: tuple[int, int], name: str) -> None:
         """Fire the named timer of a room now, ahead of any others."""
-        incarnation = next(each for each in self._due[name] if each.pair == pair)
+        incarnation = next(own for own in self._due[name] if own.pair == pair)
         del self._due[name][incarnation]
         self._fire(incarnation, name)
 
@@ -121,41 +129,45 @@ class Timers:
     def overdue(self) -> int:
         before = self.host.now - 1e-6
         return sum(
-            1 for due in self._due.values() for _ in takewhile(lambda at: at < before, due.values())
+            1
+            for due in self._due.values()
+            for _ in takewhile(lambda due_s: due_s < before, due.values())
         )
 
     def jump(self, offset_s: float) -> None:
-        """Apply a jump of the wall clock. Running timers fire earlier or later; new ones are not
-        affected.
-        """
+        """Apply a jump of the wall clock to the running timers. New ones are not affected."""
         self._jumped = True
         for name, due in self._due.items():
             if due:
                 self._due[name] = OrderedDict(
-                    (incarnation, at - offset_s) for incarnation, at in due.items()
+                    (incarnation, due_s - offset_s) for incarnation, due_s in due.items()
                 )
                 self._ring_at(max(self.host.now, next(iter(self._due[name].values()))), name)
 
-    def _ring_at(self, at: float, name: str) -> None:
+    def _ring_at(self, due_s: float, name: str) -> None:
         """Schedule the one pending call of the host for this timer name."""
-        self._rings[name] = at
-        self.host.after(max(0.0, at - self.host.now), self._ring, name, at)
+        self._rings[name] = due_s
+        self.host.after(max(0.0, due_s - self.host.now), self._ring, name, due_s)
 
-    def _ring(self, name: str, at: float) -> None:
-        if self.stopped or self._rings.get(name) != at:
+    def _ring(self, name: str, due_s: float) -> None:
+        """Fire the timers of this name that are due, at most one slice of them."""
+        # A call of the host cannot be cancelled, so one that was superseded does nothing.
+        if self.stopped or self._rings.get(name) != due_s:
             return
-        now, left = self.host.now, SLICE
-        self._rings[name] = now  # what a timer that rings arms anew is seldom the next one to ring
+        now = self.host.now
+        # This keeps ``arm`` from scheduling a call meanwhile. The next one is scheduled below.
+        self._rings[name] = now
         try:
-            while (
-                left
-                and (due := self._due[name])
-                and due[incarnation := next(iter(due))] <= now + 1e-9
-            ):
+            for _ in range(SLICE):
+                due = self._due[name]
+                incarnation = next(iter(due), None)
+                if incarnation is None or due[incarnation] > now + 1e-9:
+                    break
                 del due[incarnation]
-                left -= 1
                 self._fire(incarnation, name)
         finally:
             self._rings.pop(name, None)
-            if due := self._due[name]:
-                self._ring_at(max(now, due[next(iter(due))]), name)
+            due = self._due[name]
+            if due:
+                next_due_s = next(iter(due.values()))
+                self._ring_at(max(now, next_due_s), name)

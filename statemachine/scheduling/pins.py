@@ -16,8 +16,10 @@ Block = TypeVar("Block")
 
 
 class FailedLoads(Generic[Load, Block]):
-    """A decode rank's half. pinned: each failed load whose blocks are not free yet. pin, unpin: its
-    next report.
+    """A decode rank's record of its failed loads.
+
+    pinned: the blocks of each failed load that are not free yet.
+    pin, unpin: the blocks for its next report to the scheduler.
     """
 
     def __init__(self) -> None:
@@ -26,28 +28,30 @@ class FailedLoads(Generic[Load, Block]):
         self.unpin: list[Block] = []
 
     def add(self, load: Load, blocks: list[Block], pages_free: bool) -> None:
-        """A load has failed and is released. It must be reported as finished no earlier than its
-        pins.
-        """
+        """Pin a failed load's blocks. The load must not be reported as finished before its pins."""
         if not pages_free:
             self.pinned[load] = blocks
             self.pin += blocks
 
     def unpin_free(self, pages_free: Callable[[Load], bool]) -> None:
-        """Let go of the loads whose blocks nothing can write any more."""
-        for load in [each for each in self.pinned if pages_free(each)]:
+        """Unpin the loads whose blocks nothing can write any more."""
+        free_loads = [load for load in self.pinned if pages_free(load)]
+        for load in free_loads:
             self.unpin += self.pinned.pop(load)
 
     def report(self) -> tuple[list[Block], list[Block]]:
         """Take the blocks to pin and to unpin."""
-        taken, self.pin, self.unpin = (self.pin, self.unpin), [], []
+        taken = (self.pin, self.unpin)
+        self.pin = []
+        self.unpin = []
         return taken
 
 
 class Pins(Generic[Load, Block]):
-    """The scheduler's half. A block is pinned once for each rank.
+    """The scheduler's references to pinned blocks. A block is pinned once for each rank.
 
-    count: the references that are held. to_pin, to_unpin: changes that the pool has not taken yet.
+    count: the references that are held.
+    to_pin, to_unpin: changes that the pool has not taken yet.
     withheld: failed loads that the engine does not know to be over.
     """
 
@@ -68,14 +72,16 @@ class Pins(Generic[Load, Block]):
         self.to_unpin += unpin
 
     def change(self, pin: Callable[[Block], None], unpin: Callable[[Block], None]) -> None:
-        """Change the pool's references, pins first. If the pool raises, the rest is left for the
-        next call.
-        """
-        for blocks, change, count in ((self.to_pin, pin, 1), (self.to_unpin, unpin, -1)):
-            while blocks:
-                change(blocks[-1])
-                blocks.pop()
-                self.count += count
+        """Change the pool's references, pins first."""
+        # A block leaves its list only afterwards, so if the pool raises, the next call resumes.
+        while self.to_pin:
+            pin(self.to_pin[-1])
+            self.to_pin.pop()
+            self.count += 1
+        while self.to_unpin:
+            unpin(self.to_unpin[-1])
+            self.to_unpin.pop()
+            self.count -= 1
 
     def finished(self, loads: set[Load], failed: set[Load]) -> set[Load]:
         """The loads whose blocks the engine may free now, given those that have just finished.
@@ -85,5 +91,6 @@ class Pins(Generic[Load, Block]):
         if self.to_pin:
             self.withheld |= loads & failed
             return loads - self.withheld
-        loads, self.withheld = loads | self.withheld, set()
+        loads = loads | self.withheld
+        self.withheld = set()
         return loads

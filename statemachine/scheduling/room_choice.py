@@ -22,8 +22,10 @@ prompt.
 
 
 class RoomChoice:
-    """The rooms of one scheduler. used: those that it has offered or loaded. claims: the request
-    that loads each.
+    """The rooms of one scheduler.
+
+    used: those that it has offered or loaded.
+    claims: the request that loads each.
     """
 
     def __init__(self) -> None:
@@ -31,15 +33,18 @@ class RoomChoice:
         self.claims: dict[int, str] = {}
 
     def offer(self, named: int, draw: Callable[[], int]) -> int:
-        """Prefill: the room of a request. named: the one that it asks for, or 0."""
-        room = draw() if not named or named in self.used else named
+        """On prefill: choose the room of a request.
+
+        named: the room that it asks for, or 0.
+        draw: returns a new random room.
+        """
+        is_usable = named and named not in self.used
+        room = named if is_usable else draw()
         put_newest(self.used, room, None, KNOWN_MAX)
         return room
 
     def claim(self, room: int, rid: str) -> bool:
-        """Decode: may this request load from the room? Only the first may; prefill serves a room
-        once.
-        """
+        """On decode: try to claim a room. Only the first request can, as prefill serves it once."""
         is_first = room not in self.claims and room not in self.used
         if is_first:
             self.claims[room] = rid
@@ -57,7 +62,7 @@ class RoomChoice:
 
     def abandon(self, rid: str) -> int:
         """Decode: withdraw the claim of a request after an error. Returns its room, or 0."""
-        room = next((room for room, each in self.claims.items() if each == rid), 0)
+        room = next((room for room, claimant in self.claims.items() if claimant == rid), 0)
         self.claims.pop(room, None)
         return room
 
@@ -65,8 +70,9 @@ class RoomChoice:
 class Arrival(NamedTuple):
     """A request on its way to a DP rank.
 
-    room: the one to load from; 0 on prefill, which has yet to choose it. call: the same for all
-    samples and prompts of one API call. prompt: a hash of its tokens.
+    room: the one to load from; 0 on prefill, which has yet to choose it.
+    call: the same for all samples and prompts of one API call.
+    prompt: a hash of its tokens.
     """
 
     room: int
@@ -76,7 +82,9 @@ class Arrival(NamedTuple):
     @property
     def transfer(self) -> tuple[int, float]:
         """The same for all requests that compete for one set of transfer parameters."""
-        return self.room, 0 if self.room else self.call
+        if self.room:
+            return self.room, 0
+        return 0, self.call
 
 
 class RoomOwners:
@@ -95,20 +103,19 @@ class RoomOwners:
     def place(self, arrival: Arrival, named: int | None, ranks: int) -> tuple[int | None, bool]:
         """The rank that a request must go to (None: any), and whether it may ask for the transfer.
 
-        named: the rank that the router has chosen, if any. ranks: how many there are now.
+        named: the rank that the router has chosen, if any.
+        ranks: how many there are now.
         """
         if arrival.transfer not in self._first:
             return named, True
         first, owner = self._first[arrival.transfer]
         is_later_prompt = arrival.call == first.call and arrival.prompt != first.prompt
         can_follow = owner < ranks and named in (None, owner)
-        return (owner, True) if can_follow and not is_later_prompt else (named, False)
+        if can_follow and not is_later_prompt:
+            return owner, True
+        return named, False
 
     def placed(self, arrival: Arrival, rank: int) -> None:
-        """A request has been sent to this rank."""
-        put_newest(
-            self._first,
-            arrival.transfer,
-            self._first.get(arrival.transfer, (arrival, rank)),
-            KNOWN_MAX,
-        )
+        """Record the rank that a request was sent to. The first one stays the owner."""
+        first = self._first.get(arrival.transfer, (arrival, rank))
+        put_newest(self._first, arrival.transfer, first, KNOWN_MAX)

@@ -1,5 +1,4 @@
-"""One verdict on each transfer for all pipeline stages, as the SGLang adapter and the simulated
-pipelines reach it.
+"""One verdict on each transfer for all pipeline stages, in SGLang and in simulated engines.
 
 If one stage succeeded and another failed, one would run the request and the other drop it. If they
 freed its pages in different steps, they would form different batches. So every rank reports to
@@ -11,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar, cast
+from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from kvpoll.spec.protocol import Profile
 from kvpoll.statemachine.agreement import (
@@ -27,8 +26,8 @@ from kvpoll.statemachine.agreement import (
 class Verdict(NamedTuple):
     """The state of a transfer, on one rank or on all.
 
-    is_quiet: it has been given up, and nothing can read or write its pages any more. cause: why it
-    has failed, where the caller's messages can carry that.
+    is_quiet: it has been given up, and nothing can read or write its pages any more.
+    cause: why it has failed, where the caller's messages can carry that.
     """
 
     poll: int = BOOTSTRAPPING
@@ -37,9 +36,7 @@ class Verdict(NamedTuple):
 
     @property
     def is_final(self) -> bool:
-        """True if it cannot change any more. Only then may the scheduler reuse the pages of a
-        dropped request.
-        """
+        """Whether it cannot change any more. Only then may a dropped request's pages be reused."""
         return self.is_quiet or self.poll == SUCCESS
 
 
@@ -63,12 +60,17 @@ def own_verdict(
     reported.
     """
     if is_given_up:
-        return Verdict(FAILED, pages_free, cause)
-    return _LIVE[poll] if cause is None else Verdict(_LIVE[poll].poll, False, cause)
+        return Verdict(poll=FAILED, is_quiet=pages_free, cause=cause)
+    if cause is None:
+        return _LIVE[poll]
+    return Verdict(poll=_LIVE[poll].poll, is_quiet=False, cause=cause)
 
 
 class Staged(Protocol):
-    """One rank's part of a transfer. verdict: the last one of all ranks."""
+    """One rank's part of a transfer.
+
+    verdict: the last one of all ranks.
+    """
 
     verdict: Verdict | None
 
@@ -81,9 +83,7 @@ Part = TypeVar("Part", bound=Staged)
 
 
 class Verdicts(Generic[Key, Part]):
-    """The transfers of one rank whose verdict is not final, under a key that is the same on all
-    ranks.
-    """
+    """One rank's transfers whose verdict is not final. Their keys are the same on all ranks."""
 
     def __init__(self) -> None:
         self.open: dict[Key, Part] = {}
@@ -94,31 +94,28 @@ class Verdicts(Generic[Key, Part]):
         transfer.verdict = UNDECIDED
 
     def merge(self, profile: Profile, reports: Sequence[Verdict | None]) -> Verdict:
-        """On stage 0: the verdict that follows from the report of every rank. None: a rank has not
-        reported.
-        """
-        ranks = (
-            [each or UNDECIDED for each in reports]
-            if None in reports
-            else cast("Sequence[Verdict]", reports)
-        )
-        least, is_quiet = min(ranks, key=_POLL), free_in_group(profile, map(_IS_QUIET, ranks))
-        return least if least.is_quiet == is_quiet else Verdict(least.poll, is_quiet, least.cause)
+        """On stage 0: merge the reports of all ranks. None stands for a missing report."""
+        verdicts = [report or UNDECIDED for report in reports]
+        least = min(verdicts, key=_POLL)
+        is_quiet = free_in_group(profile, map(_IS_QUIET, verdicts))
+        if least.is_quiet == is_quiet:
+            return least
+        return Verdict(poll=least.poll, is_quiet=is_quiet, cause=least.cause)
 
     def changes(self, merged: Mapping[Key, Verdict]) -> tuple[tuple[Key, Verdict], ...]:
         """On stage 0: those of the merged verdicts that have to go down the pipeline."""
-        known = self.open
-        return tuple(
-            [
-                each
-                for each in merged.items()
-                if each[1][:2] != (known[each[0]].verdict or UNDECIDED)[:2]
-            ]
-        )
+        changed = []
+        for key, verdict in merged.items():
+            last = self.open[key].verdict or UNDECIDED
+            if verdict.poll != last.poll or verdict.is_quiet != last.is_quiet:
+                changed.append((key, verdict))
+        return tuple(changed)
 
     def apply(self, key: Key, verdict: Verdict) -> None:
         """On every rank, in the same scheduler step: take a changed verdict."""
-        transfer = self.open.pop(key) if verdict.is_final else self.open[key]
+        transfer = self.open[key]
+        if verdict.is_final:
+            del self.open[key]
         transfer.verdict = verdict if verdict.cause is None else verdict._replace(cause=None)
         if verdict.poll == FAILED:
             transfer.failed_in_pipeline(verdict.cause)

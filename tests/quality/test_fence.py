@@ -131,7 +131,7 @@ def closes_the_wrong_generation(self, is_done):
     [
         ("nixl", "write_unsettled", Generations, "_opened", closes_the_wrong_generation),
         ("nixl", "write_unsettled", Dropped, "has", lambda self, node, theirs: False),
-        ("unfenced", "write_unsettled", Chunks, "_has_grants", lambda self, entry: True),
+        ("unfenced", "write_unsettled", Chunks, "_request_grants", lambda self, entry: None),
     ],
     ids=[
         "another generation is closed",

@@ -24,7 +24,10 @@ RoomChoice().finish(1, "a")
 
 def test_a_thread_of_a_forked_process_that_is_killed_is_recorded() -> None:
     measured = measure([sys.executable, "-P", "-c", PROGRAM])
-    claim, finish = "room_choice.py RoomChoice.claim", "room_choice.py RoomChoice.finish"
+    claim, finish = (
+        "scheduling/room_choice.py RoomChoice.claim",
+        "scheduling/room_choice.py RoomChoice.finish",
+    )
     assert {each for each in measured.ran if each.function in (claim, finish)} == {
         Branch(claim, CALLED),
         Branch(claim, "if is_first: true"),
@@ -33,5 +36,5 @@ def test_a_thread_of_a_forked_process_that_is_killed_is_recorded() -> None:
     }
     assert (
         measured.status == 0
-        and Branch("room_choice.py RoomChoice.offer", CALLED) not in measured.ran
+        and Branch("scheduling/room_choice.py RoomChoice.offer", CALLED) not in measured.ran
     )

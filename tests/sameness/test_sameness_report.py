@@ -60,13 +60,13 @@ def test_every_entry_needs_a_reason_and_every_reason_an_entry() -> None:
 def test_a_failed_measurement_fails_the_report_and_an_edited_branch_does_not(
     tmp_path: Path,
 ) -> None:
-    offer = Branch("room_choice.py RoomChoice.offer", CALLED)
+    offer = Branch("scheduling/room_choice.py RoomChoice.offer", CALLED)
     Measured("-m pytest", 1, {offer, Branch(G, CALLED)}).store(tmp_path / "vllm.json")
     page, wrong = report(
         Measured("", 0, set()), {"vllm": Measured.load(tmp_path / "vllm.json")}, {offer: "Because."}
     )
     assert wrong == ["vllm: its command ended with status 1"]
     assert (
-        "| `room_choice.py RoomChoice.offer` | `called` | Because. |" in page
+        "| `scheduling/room_choice.py RoomChoice.offer` | `called` | Because. |" in page
         and "Another 1 were" in page
     )

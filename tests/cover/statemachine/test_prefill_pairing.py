@@ -9,7 +9,7 @@ from support.lone_rank import OWN, Prefill, profile_with
 
 from kvpoll.spec.vocabulary import BAD_REQUEST
 from kvpoll.statemachine.prefill import room_uses
-from kvpoll.statemachine.prefill.attempts import Seen
+from kvpoll.statemachine.prefill.attempt_guards import AttemptGuards
 from kvpoll.statemachine.ranks.messages import Abort, KeepAlive
 
 ADMIT, COMPUTE, GIVE_UP = step("admit"), step("admit", is_computing=True), step("give_up")
@@ -129,7 +129,7 @@ first abort.
 )
 def test_a_guard_means_what_the_table_takes_it_for(guard, situation):
     expected, steps, message, *_ = *GUARDS[guard][situation], abort()
-    assert getattr(Seen(after(*steps).rank.attempts, 7, message), guard) == expected
+    assert getattr(AttemptGuards(after(*steps).rank.attempts, 7, message), guard) == expected
 
 
 @pytest.mark.parametrize(

@@ -158,9 +158,9 @@ def test_the_other_actions_of_a_row_are_carried_out_when_a_caller_asks_for_one()
         _seen, _act = mock.Mock(), mock.Mock()
 
     endings = Recorded(SimpleNamespace(host=SimpleNamespace(machines=Machines(load(), REFERENCE))))
-    Recorded._seen.return_value = type("Seen", (), {"waits_for_memory": True})()
+    Recorded._guards.return_value = type("Seen", (), {"waits_for_memory": True})()
     endings.states[OWN] = Ending("Unknown")
-    assert endings.orders("SendKeepAlive", "KeepAliveDue", OWN)
+    assert endings.step_requests("SendKeepAlive", "KeepAliveDue", OWN)
     Recorded._act.assert_called_once_with("ScheduleKeepAlive", OWN)
 
 

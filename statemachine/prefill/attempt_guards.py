@@ -1,0 +1,316 @@
+"""The guards of ``spec/attempts.toml``: what prefill observes of a room and of a message for it.
+
+A *use* is one attempt of one decode replica at a room (``room_uses.py``). No guard changes
+anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Protocol
+
+from kvpoll.spec.vocabulary import DECLINED, REFUSALS, Incarnation
+from kvpoll.statemachine.machine import ABSENT, UNOWNED, Room
+from kvpoll.statemachine.prefill import room_uses
+from kvpoll.statemachine.prefill.decode_ranks import DecodeRanks
+from kvpoll.statemachine.prefill.failover import Failovers, is_drain_rejection
+from kvpoll.statemachine.prefill.room_uses import REFUSED, Use, is_same_replica
+from kvpoll.statemachine.ranks.messages import Abort, Inquiry, KeepAlive
+from kvpoll.statemachine.ranks.rank import Rank
+from kvpoll.statemachine.roles import Attempt
+
+UNUSED: Final = Attempt()
+
+LATE_LEG_WAITS: Final = 4
+"""For how many ``reuse_wait_s`` after a guess an arrival suggests that the guess was wrong."""
+
+_NOBODY: Final = Incarnation(room=0, attempt=REFUSED, epoch=-1)
+NO_MESSAGE: Final = KeepAlive(addressed=_NOBODY, node="", sender=_NOBODY, has_published=False)
+NO_ROOM: Final = Room(Incarnation(room=0, attempt=REFUSED - 1, epoch=-1), ABSENT)
+"""What the guards see of a fact without a message, and of a number without a room."""
+
+
+class AttemptRecords(Protocol):
+    """The attributes of ``Attempts`` that the guards read. They are documented there."""
+
+    rank: Rank
+    decodes: DecodeRanks
+    failovers: Failovers
+    states: dict[int, Attempt]
+    uses: dict[int, tuple[Use, ...]]
+    noted_s: dict[int, float]
+    deleted: dict[int, tuple[Use, ...]]
+    rejected: dict[int, tuple[int, ...]]
+    admits_first: bool
+
+
+class AttemptGuards:
+    """The table's guards, as properties of one room and of the message that has arrived for it.
+
+    number: the room number.
+    current: the attempt that has the room. Without a room, it equals the attempt of no use.
+    """
+
+    __slots__ = ("attempts", "current", "message", "number", "rank", "room")
+
+    def __init__(
+        self, attempts: AttemptRecords, number: int, message: Inquiry = NO_MESSAGE
+    ) -> None:
+        self.attempts = attempts
+        self.rank = attempts.rank
+        self.number = number
+        self.message = message
+        self.room = self.rank.rooms.get(number, NO_ROOM)
+        self.current = self.room.incarnation.attempt
+
+    @property
+    def _uses(self) -> Sequence[Use]:
+        return self.attempts.uses.get(self.number, ())
+
+    @property
+    def _former(self) -> Room:
+        return self.rank.former.get(self.number, (NO_ROOM,))[0]
+
+    @property
+    def _waiters(self) -> dict[str, Incarnation]:
+        return self.attempts.decodes.waiters.get((self.number, self.current), {})
+
+    def _is_from(self, nodes: Sequence[str], theirs: Incarnation) -> bool:
+        return is_same_replica(self.message.node, self.message.sender.epoch, nodes, theirs.epoch)
+
+    def _is_comparable(self, use: Use) -> bool:
+        """Do this use and the message take their attempt numbers from the same counter?"""
+        return self.may_be_numbered or self._is_from(use.nodes, use.theirs)
+
+    @property
+    def earlier_cause(self) -> str:
+        """Why the use before a tentative request has ended."""
+        cause = self.message.cause if isinstance(self.message, Abort) else self._former.local.cause
+        return cause or "decode_lost"
+
+    # -- the room
+
+    @property
+    def has_use(self) -> bool:
+        """Is a use paired with the current attempt?"""
+        return self.current in [use.attempt for use in self._uses]
+
+    @property
+    def use_has_other_number(self) -> bool:
+        """Is the current attempt paired with a use that decode has given another attempt number?"""
+        return any(use.attempt == self.current != use.theirs.attempt for use in self._uses)
+
+    @property
+    def awaits_failover(self) -> bool:
+        """Is the abort of a draining decode held for the room?"""
+        return self.number in self.attempts.failovers.waiting
+
+    @property
+    def is_orphan(self) -> bool:
+        """Has the current attempt failed without a use?"""
+        return self.room.local.cause is not None and not self.has_use
+
+    @property
+    def room_is_busy(self) -> bool:
+        """Does a request, or one of its writes, still hold the room?"""
+        return self.room is not NO_ROOM and self.room.local.poll not in UNOWNED
+
+    @property
+    def was_refused(self) -> bool:
+        """Has the engine declined the request?"""
+        return self.room.local.cause in REFUSALS
+
+    @property
+    def request_is_idle(self) -> bool:
+        """Does the request only wait for decode?"""
+        entry = self.rank.entries.get((self.number, self.current))
+        return (
+            self.room.local.poll == "Bootstrapping" and entry is not None and not entry.is_computing
+        )
+
+    @property
+    def is_first_attempt(self) -> bool:
+        """Has the room had no other attempt?"""
+        return self.current == 0
+
+    @property
+    def is_recent(self) -> bool:
+        """Was the last ``NoteTime`` less than ``reuse_wait_s`` ago?"""
+        return self._noted_within(1)
+
+    @property
+    def follows_guess(self) -> bool:
+        """Has a wait run out so recently that this may be the other leg of the attempt that it
+        failed?
+        """
+        has_guessed = self.attempts.states.get(self.number, UNUSED).guesses > 0
+        return has_guessed and self._noted_within(LATE_LEG_WAITS)
+
+    def _noted_within(self, waits: int) -> bool:
+        age_s = self.rank.timers.clock_s() - self.attempts.noted_s.get(self.number, 0.0)
+        return age_s < waits * self.rank.host.profile.number("reuse_wait_s")
+
+    @property
+    def announcer_waits(self) -> bool:
+        """Is the room announced by decode ranks that still want it? One that wants no pages may
+        have left.
+        """
+        if self.room.local.poll != "Announced" or self.room.local.cause is not None:
+            return False
+        for destination in self.attempts.decodes.of(self.room.incarnation):
+            peer = self.rank.peers.find(destination.node, destination.epoch)
+            is_gone = peer is None or peer.is_replaced or peer.state.state == "Lost"
+            if destination.pages and is_gone:
+                return False
+        return True
+
+    @property
+    def rank_drains(self) -> bool:
+        """Does the rank admit no further request?"""
+        return self.rank.is_draining
+
+    @property
+    def awaits_first_request(self) -> bool:
+        """Has the rank had no request yet, so that it cannot know whether its engine gives attempt
+        numbers?
+        """
+        return self.rank.numbers.engine_counts is None
+
+    # -- the message
+
+    @property
+    def names_current(self) -> bool:
+        """Does the message have the number of the current attempt?"""
+        return self.message.addressed.attempt == self.current
+
+    @property
+    def names_rejected(self) -> bool:
+        """Does the message have the number of a later attempt that this rank has rejected?"""
+        attempt = self.message.addressed.attempt
+        return attempt > self.current and attempt in self.attempts.rejected.get(self.number, ())
+
+    @property
+    def is_of_rival(self) -> bool:
+        """Is the message the abort of a request that found the room in use on decode?"""
+        return isinstance(self.message, Abort) and self.message.cause == "room_in_use"
+
+    @property
+    def is_refusal(self) -> bool:
+        """Is the message the abort of a request that decode's engine has declined?"""
+        return isinstance(self.message, Abort) and self.message.cause in (DECLINED, *REFUSALS)
+
+    @property
+    def may_fail_over(self) -> bool:
+        """Is the message the abort of a draining decode, which has not yet waited for another
+        replica?
+        """
+        return is_drain_rejection(self.message) and self.attempts.failovers.overdue is None
+
+    @property
+    def has_failed_over(self) -> bool:
+        """Is the message the abort of a draining decode, whose leg another replica has taken during
+        the wait?
+        """
+        leg = self.attempts.failovers.overdue
+        return leg is not None and leg.is_taken_over
+
+    @property
+    def is_ahead(self) -> bool:
+        """Does the message have a later number, while the room is busy?"""
+        return self.rank.machine.is_ahead(self.room, self.message.addressed)
+
+    @property
+    def names_deleted_room(self) -> bool:
+        """Does the message have the number of an attempt whose tombstone has expired?"""
+        return self.rank.numbers.is_forgotten(self.message.addressed)
+
+    @property
+    def is_later_use(self) -> bool:
+        """Were all requests of the deleted room paired, and none of them with the message's use?"""
+        uses = self.attempts.deleted.get(self.number)
+        if not self.may_be_new or not uses:
+            return False
+        return room_uses.find(uses, self.message.node, self.message.sender) is None
+
+    @property
+    def may_be_new(self) -> bool:
+        """Could the message belong to a request that has not arrived, whatever its number?"""
+        return not self.attempts.admits_first and not self.rank.numbers.engine_counts
+
+    @property
+    def may_be_numbered(self) -> bool:
+        """Could the room's next request come with an attempt number?"""
+        return self.number not in self.rank.numbers and self.rank.numbers.engine_counts is not False
+
+    @property
+    def is_superseded(self) -> bool:
+        """Is a later attempt known: of the same replica, or of any if the engine may give the
+        numbers?
+        """
+        attempt = self.message.sender.attempt
+        return any(use.theirs.attempt > attempt and self._is_comparable(use) for use in self._uses)
+
+    @property
+    def follows_announcer(self) -> bool:
+        """Does the message's use supersede that of the current attempt?"""
+        attempt = self.message.sender.attempt
+        earlier = [
+            use
+            for use in self._uses
+            if use.attempt == self.current and use.theirs.attempt < attempt
+        ]
+        return any(self._is_comparable(use) for use in earlier)
+
+    @property
+    def is_duplicate(self) -> bool:
+        """Is the message from a second replica, where a retry's request would have been
+        here first?
+        """
+        is_other_replica = not any(
+            self._is_from(use.nodes, use.theirs)
+            for use in self._uses
+            if use.attempt == self.current
+        )
+        return (
+            is_other_replica and self.attempts.admits_first and self.number not in self.rank.parked
+        )
+
+    @property
+    def cannot_be_earlier(self) -> bool:
+        """Has this use sent a keep-alive while the current request was live?"""
+        return self._waiters.get(self.message.node) == self.message.sender
+
+    @property
+    def cannot_be_retry(self) -> bool:
+        """Does the engine still hold the ended request, would a retry be here first, or has this
+        use waited for it?
+        """
+        return self.room_is_busy or self.attempts.admits_first or self.cannot_be_earlier
+
+    @property
+    def another_replica_waits(self) -> bool:
+        """Does another decode replica, which has not aborted, wait for memory for this request?"""
+        return any(
+            not self._is_from((node,), theirs) and room_uses.find(self._uses, node, theirs) is None
+            for node, theirs in self._waiters.items()
+        )
+
+    @property
+    def _paired_attempt(self) -> int:
+        use = room_uses.find(self._uses, self.message.node, self.message.sender)
+        return REFUSED if use is None else use.attempt
+
+    @property
+    def is_of_current(self) -> bool:
+        """Is the message's use paired with the current attempt?"""
+        return self._paired_attempt == self.current
+
+    @property
+    def aborts_last_success(self) -> bool:
+        """Is the message's use paired with the last request, and has that succeeded here?"""
+        own, local = self.room if self.room.local.owned else self._former
+        return (
+            self._paired_attempt == own.attempt
+            and local.poll in ("Success", "Retired")
+            and local.cause is None
+        )
