@@ -60,8 +60,7 @@ REPORTS: Final = {
 
 
 def merge_by_request(contributions: Sequence[Mapping[str, Report]]) -> dict[str, Report]:
-    """Merge the ranks' reports, each keyed by request id, to the minimum poll of each request of
-    the first rank.
+    """Return the minimum poll over all ranks, for each request id that the first rank reports.
 
     A rank that does not know a request counts as Bootstrapping.
     """
@@ -161,8 +160,7 @@ def given_up(cause: str, report: Report | None) -> Report:
 def decide_decode(
     rid: str, state: str, cause: str | None, report: Report | None
 ) -> Decision | None:
-    """What a decode rank does about a request in one of its queues, given the merged report (None:
-    none came).
+    """Decide on a request in one of decode's queues. ``report`` is the merged one, if any came.
 
     One that waits for memory is dropped here if it failed; admitting it is a question of memory
     (``fits``).
@@ -218,9 +216,7 @@ def stage_decisions(
 
 
 def _zip_positions(ring: Ring, queue: Sequence[str]) -> list[Decision]:
-    """Apply stage 0's decisions to whichever requests have the same positions in this stage's
-    queue.
-    """
+    """Apply stage 0's decisions to the requests at the same positions in this stage's queue."""
     outcomes = {decision.rid: decision for decision in ring.decisions}
     applied: list[Decision] = []
     for theirs, ours in zip(ring.queue, queue, strict=False):
@@ -239,8 +235,7 @@ def uses_ring(profile: Profile, stages: int) -> bool:
 
 
 def watched_states(profile: Profile, stages: int) -> tuple[str, ...]:
-    """In which scheduler states past the bootstrap queue a prefill group still looks at a request's
-    poll.
+    """Return the scheduler states after bootstrap in which prefill still polls a request.
 
     With pipeline stages SGLang looks at requests in flight only, so one that fails while it waits
     is computed all the same.

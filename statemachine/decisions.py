@@ -1,5 +1,4 @@
-"""The decisions of ``spec/protocol.toml`` that code implements instead of a table, as one function
-each.
+"""One function for each decision of ``spec/protocol.toml`` that no table implements.
 
 The explorer, the simulator and the runtime all call these functions, and none reads a decision
 itself.
@@ -145,8 +144,7 @@ class Searched(typing.Protocol):
 
 
 def tells_failure(profile: Profile, room: Searched) -> bool:
-    """Has this room failed in a way that prefill may not know of, so that decode should look for
-    it?
+    """Return whether decode should look prefill up, to notify it of this room's failure.
 
     Not if the router saw an engine go down: the lookup would find a restarted prefill, which never
     got the request and would keep the abort for minutes (R2). If the client has left, prefill must
@@ -172,8 +170,7 @@ def may_use(profile: Profile, is_usable: bool) -> bool:
     return is_usable or _routes_by_address(profile)
 
 
-# -- which DP rank of a prefill engine runs a room: one definition for check, registration and
-# lookup
+# -- which prefill DP rank runs a room. The check, the registration and the lookup share these.
 
 derives_dp_rank = _decided("dp_lookup", "derive")
 _is_attention_rank = _decided("dp_rank", "attention")
@@ -217,8 +214,7 @@ def must_register(profile: Profile, dp_size: int, follows_room: bool) -> bool:
 
 
 def entry_key(profile: Profile, pair: tuple[int, int]) -> Hashable:
-    """What the bootstrap server files a request's DP rank under: (room, attempt), or the bare room
-    number.
+    """Return the bootstrap server's key for a request's DP rank: (room, attempt), or the room.
 
     Under the bare number a reused room finds the DP rank of the request before it, until its own
     registration has arrived, or for ever where that was lost or overtaken; decode then publishes

@@ -32,9 +32,7 @@ class CompactPages(Sequence[int]):
 
     @abstractmethod
     def split(self, firsts: Sequence[int]) -> list[Pages]:
-        """The pages below the first of these numbers, and those from each number to the next, in
-        their order.
-        """
+        """Split the pages by value, keeping their order. Each of ``firsts`` begins a new part."""
 
 
 def joined(*parts: Pages) -> Pages:
@@ -137,9 +135,7 @@ def required_layers(groups: Sequence[Group], stages: Iterable[Collection[int]]) 
 
 
 def split(groups: Sequence[Group], pages: Pages) -> list[Pages]:
-    """The pages of each group, in their order. A number outside the pool counts for the nearest
-    group.
-    """
+    """Split pages by group, in order. A number outside the pool counts for the nearest group."""
     firsts = [group.first for group in groups[1:]]
     if isinstance(pages, CompactPages):
         return pages.split(firsts)

@@ -136,7 +136,7 @@ class Local(NamedTuple):
     outstanding: a sender's writes that are posted and not settled.
     last: the final write is posted.
     owned: a scheduler has opened the room.
-    cleared: it is done with it.
+    cleared: the scheduler has finished with the room.
     asked: the peers whose abort awaits an acknowledgement.
     cause: the first failure cause.
     """
@@ -365,8 +365,7 @@ class RoomMachine(Machine):
         return _new(Room, (own, after)), actions, change
 
     def remembered(self, room: Room) -> Room:
-        """The room without the fields that no later step reads, so that the explorer sees fewer
-        distinct states.
+        """Clear the fields that no later step reads, so that the explorer sees fewer states.
 
         A Retired room still needs its cause, and which peers it contacted and which have drained.
         Profiles that ignore attempt numbers keep everything, because the next attempt inherits it.

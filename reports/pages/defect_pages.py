@@ -44,7 +44,10 @@ def tables(protocol: Protocol) -> dict[str, str]:
     guards = words["guard"] | {
         f"timer_is_{name}": f"the timer that has expired is `{name}`" for name in TIMERS
     }
-    observed = {name: getattr(AttemptGuards, name, None) or getattr(DecodeEndingGuards, name) for name in OBSERVED}
+    observed = {
+        name: getattr(AttemptGuards, name, None) or getattr(DecodeEndingGuards, name)
+        for name in OBSERVED
+    }
     guards |= {name: str(each.__doc__).replace("``", "`") for name, each in observed.items()}
     messages = words["message"] | {
         AUX_ROW: "Only for `message_field`: the aux row that prefill's last write fills."

@@ -1,8 +1,8 @@
 """What a bootstrap server knows: its ranks, and which DP rank runs a request.
 
 What is ready, known or stale is decided by the ``registry`` machine and by
-``statemachine.hosting.dp_table``. This file keeps what they do not look at: addresses, the sizes that all
-ranks of one engine must agree on, and size limits.
+``statemachine.hosting.dp_table``. This file keeps what they do not look at: addresses, the sizes
+that all ranks of one engine must agree on, and size limits.
 """
 
 from __future__ import annotations

@@ -91,8 +91,7 @@ class DpTable:
         return self._answer(key)
 
     def peek(self, asked: Asked) -> int | None:
-        """The DP rank of a request, or None, for a replica that may not claim entries. It changes
-        nothing.
+        """Return a request's DP rank or None, for a replica that may not claim entries.
 
         Like SGLang's own clients, such a replica can get the entry of an earlier request with the
         same room.

@@ -14,8 +14,7 @@ NOT_LISTED: Final = 404
 
 
 class QuickRetries:
-    """Retries of peers that have closed their connection, so that a killed process is found between
-    two heartbeats.
+    """Retries peers that have closed their connection, to detect a kill between heartbeats.
 
     is_refused: asks the host whether the peer refuses new connections.
     on_refused: reports that as a missed heartbeat. A peer that connects again is left to the

@@ -31,8 +31,9 @@ class Use(NamedTuple):
 
 
 def replica_of(node: str) -> str:
-    """The replica of a decode rank. For a TP group it omits the engine, which each rank may name
-    differently.
+    """Return the name of a decode rank's replica.
+
+    For a TP group it omits the engine, which each rank may name differently.
     """
     name = NodeName.parse(node)
     if not name.has_tp:

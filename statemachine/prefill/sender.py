@@ -43,8 +43,9 @@ from kvpoll.statemachine.ranks.rank import CLEARED, LIVE, Rank, Trigger
 
 
 class Sender(Rank):
-    """One prefill rank. The engine calls ``admit``, ``send``, ``abort``, ``release``, ``decline``
-    and ``drain``.
+    """One prefill rank.
+
+    The engine calls ``admit``, ``send``, ``abort``, ``release``, ``decline`` and ``drain``.
 
     unique_index: the bit by which decode ranks count this rank.
     is_server_down: its bootstrap server does not answer.

@@ -41,8 +41,7 @@ def share_of(
     tokens_per_s: float,
     within_s: float,
 ) -> float:
-    """The fraction of one prefill and one decode replica that a prompt takes, by the scarcest
-    resource.
+    """Return the share of the scarcest resource that a prompt takes on one pair of replicas.
 
     The resources are the pages of either side, decode's request slots, and the tokens that can be
     computed and sent in ``within_s``.

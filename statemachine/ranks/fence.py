@@ -107,8 +107,9 @@ class Generations:
         self._live.discard(own)
 
     def replace(self) -> None:
-        """The current generation cannot use a link that works again. The host repeats this until
-        there is a new one.
+        """Replace the current generation, because it cannot use a link that works again.
+
+        The host repeats this call until there is a new one.
         """
         self.advance(is_stale=True)
 

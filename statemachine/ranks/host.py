@@ -32,9 +32,10 @@ Reply = Callable[[int | str, Any], None]
 
 
 class Request(NamedTuple):
-    """One client request as the router dispatched it. ``pair`` is (room, attempt); engines are
-    counted from 0.
+    """One client request as the router dispatched it.
 
+    pair: its (room, attempt).
+    prefill, decode: its engines, counted from 0.
     handover: what prefill's answer carries to decode, with prefill first. The router does not read
         it.
     """
@@ -138,8 +139,10 @@ class Writer(Protocol):
     unique_index: int
 
     def write_ended(self, incarnation: Incarnation, outcome: WriteOutcome) -> None:
-        """Report a write as "completed"; or as "failed", and later as "settled" when no byte of it
-        can move.
+        """Take the host's report on a write.
+
+        A write is "completed" or "failed". A failed one is reported again, as "settled", when none
+        of its bytes can move any more.
         """
 
 
@@ -303,8 +306,11 @@ class Writes(Protocol):
         last: bool,
         aux: Any = None,
     ) -> None:
-        """Write ``pages``, all of one group, to the destination's from ``first`` on; if ``last``,
-        the aux row too.
+        """Start a write.
+
+        first: the index of its first target among the destination's pages.
+        pages: its source pages, all of one group.
+        last: it also writes the aux row.
         """
 
     def problem(self, destination: Destination) -> str | None:
@@ -314,9 +320,7 @@ class Writes(Protocol):
         """Cancel a failed room's writes. Each is still reported to ``Writer.write_ended``."""
 
     def settle_writes(self, node: str, peer: PeerInstance) -> None:
-        """Stop waiting for the transport: report every failed write of rank ``node`` to this
-        instance as settled.
-        """
+        """Report all failed writes to this peer as settled, without waiting for the transport."""
 
 
 class Guard(Protocol):
@@ -335,20 +339,23 @@ class Guard(Protocol):
         """Reject all further writes to a room. Returns False if that cannot be guaranteed."""
 
     def stop_reads(self, node: str, own: Incarnation, then: Callable[[], None]) -> None:
-        """Start no more reads for a room. ``then`` is called later, if and when none of them can
-        place a byte.
+        """Start no more reads for a room.
+
+        then: is called later, if and when none of them can place a byte.
         """
 
     def open_generation(self, node: str, generation: int, then: Callable[[bool], None]) -> None:
-        """Make the memory writable through a new generation of the transport. ``then`` gets whether
-        that worked.
+        """Make the memory writable through a new generation of the transport.
+
+        then: is called with whether that worked.
         """
 
     def close_generation(
         self, node: str, epoch: int, generation: int, then: Callable[[bool], None]
     ) -> None:
-        """End all writes through a generation. ``then(True)`` proves that none of them places a
-        byte any more.
+        """End all writes through a generation.
+
+        then: is called with whether that worked. True proves that none of them places another byte.
         """
 
 

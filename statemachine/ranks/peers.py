@@ -159,8 +159,10 @@ class PeerTable:
         return (own_name,) if own_name in self.watched else ()
 
     def listed(self, name: str, listing: Listing) -> str:
-        """A bootstrap server lists this instance. Returns "usable", "stale" (wait for its
-        successor), "conflict", or "unusable" (``PeerInstance.problem``).
+        """Record that a bootstrap server lists this instance.
+
+        Returns "usable", "stale" (wait for its successor), "conflict", or "unusable"
+        (``PeerInstance.problem``).
 
         A conflict is a new process that reuses the epoch of one that has ended: their messages
         cannot be told apart.
@@ -180,8 +182,7 @@ class PeerTable:
     def heard(
         self, name: str, epoch: int, address: str | None = None, is_fresh: bool = False
     ) -> PeerInstance | None:
-        """A message has arrived from this instance, which listens at ``address``. Returns the
-        instance if known.
+        """Record a message from an instance at ``address``. Returns the instance if it is known.
 
         is_fresh: a process that has ended cannot have sent it, as with a new request or the answer
             to a later probe.
@@ -236,8 +237,9 @@ class PeerTable:
             self._forget(peer)
 
     def closing(self, name: str, epoch: int) -> None:
-        """An instance has exited, but its last messages may still arrive. It gets no new request;
-        ``ended`` follows.
+        """Give an instance that has exited no new request.
+
+        Its last messages may still arrive, so the host calls ``ended`` later.
         """
         peer = self.find(name, epoch)
         if peer is not None:

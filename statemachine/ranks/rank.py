@@ -120,8 +120,7 @@ class Rank(ABC):
     # -- calls of the engine
 
     def pair_of(self, room: int, attempt: int | None) -> Pair:
-        """The (room, attempt) to admit. If the engine gives no attempt number, the rank counts the
-        uses of the room.
+        """Return the (room, attempt) to admit. Without an attempt number, take the room's next.
 
         Call ``admit`` in the same step: a message in between may change which attempt is meant.
         """

@@ -53,8 +53,9 @@ _LIVE: Final = {
 def own_verdict(
     poll: int, is_given_up: bool, pages_free: bool, cause: str | None = None
 ) -> Verdict:
-    """What one rank reports. Free pages count only once it has given the transfer up, and so takes
-    no more.
+    """Return what one rank reports.
+
+    Free pages count only once it has given the transfer up, because until then it may take more.
 
     No scheduler acts on the step from WaitingForInput to Transferring, so that step is not
     reported.

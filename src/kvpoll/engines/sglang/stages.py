@@ -1,5 +1,5 @@
-"""Carries the verdicts of ``statemachine.scheduling.verdicts`` between the pipeline stages of an SGLang
-server.
+"""Carries the verdicts of ``statemachine.scheduling.verdicts`` between the pipeline stages of an
+SGLang server.
 
 Each stage has its own endpoint, and SGLang would let it act on its own poll. Reports reach stage 0
 through SGLang's consensus store. Changed verdicts go down the pipeline with that step's requests,

@@ -2,7 +2,8 @@
 load.
 
 vLLM balances each sample, each prompt of a list and each notice of a rejection separately, although
-they all carry the same ``kv_transfer_params``. The rule is ``statemachine.scheduling.room_choice.RoomOwners``.
+they all carry the same ``kv_transfer_params``. The rule is
+``statemachine.scheduling.room_choice.RoomOwners``.
 """
 
 from __future__ import annotations
