@@ -155,7 +155,7 @@ def test_a_guard_of_the_other_side_is_false():
 
 def test_the_other_actions_of_a_row_are_carried_out_when_a_caller_asks_for_one():
     class Recorded(Endings):
-        _seen, _act = mock.Mock(), mock.Mock()
+        _guards, _act = mock.Mock(), mock.Mock()
 
     endings = Recorded(SimpleNamespace(host=SimpleNamespace(machines=Machines(load(), REFERENCE))))
     Recorded._guards.return_value = type("Seen", (), {"waits_for_memory": True})()
