@@ -58,9 +58,12 @@ DETAILS: dict[str, dict[str, list[Any]]] = {
     "router": {"LegFailed": [("prefill", "boom"), ("decode", "boom")]},
 }
 
-DRAW = random.Random(0)
+# A new guard changes every draw. If a state is then not reached, add a seed.
+DRAWS = [random.Random(seed) for seed in (0, 3)]
 OBSERVATIONS = [
-    type("Seen", (), {name: DRAW.random() < n / 7 for name in sorted(OBSERVED)})() for n in range(8)
+    type("Seen", (), {name: draw.random() < n / 7 for name in sorted(OBSERVED)})()
+    for draw in DRAWS
+    for n in range(8)
 ]
 DETAILS |= {
     role: dict.fromkeys(REFERENCE.roles[role].facts, OBSERVATIONS) for role in ("attempt", "ending")
