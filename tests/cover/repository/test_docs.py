@@ -219,6 +219,8 @@ def cause_expressions(tree: ast.AST) -> Iterator[ast.AST | None]:
                 yield from (
                     inner.value for inner in ast.walk(node) if isinstance(inner, ast.Return)
                 )
+            case ast.Call(func=function, keywords=keywords) if name_of(function) in TAKES_A_CAUSE:
+                yield from (keyword.value for keyword in keywords if keyword.arg == "cause")
             case ast.FunctionDef(name="abort"):
                 yield from node.args.defaults
 
