@@ -253,7 +253,7 @@ def causes_in(sources: list[str]) -> set[str]:
         for node in cause_expressions(tree)
         for text in texts(node, constants)
     )
-    return {text.partition(":")[0] for text in found}
+    return {text.partition(":")[0] for text in found if text}
 
 
 def test_the_search_finds_a_new_cause() -> None:
