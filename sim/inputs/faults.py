@@ -56,6 +56,22 @@ TOOLS: Final = {
 
 FAULTS_PATH = fault_traits.FAULTS_PATH
 
+TARGETS: Final = {
+    "server": (("bootstrap",), "a bootstrap server (B0)"),
+    "any_engine": (("prefill", "decode"), "an engine or rank (P0, D0)"),
+    "any_node": (("prefill", "decode", "*"), "an engine or rank (P0, D0)"),
+    "any_sender": (
+        ("prefill", "decode", "router", "*"),
+        "an engine, a rank or the router (P0, D0, R)",
+    ),
+    "prefill_engine": (("prefill", "router"), "a prefill node (P0)"),
+    "prefill_rank": (("prefill", "*"), "a prefill node (P0)"),
+    "decode_node": (("decode", "*"), "a decode node (D0)"),
+}
+"""Each limited class of targets: the roles that it allows, or "*", and its name in errors."""
+
+ACTIVITY_TARGETS: Final = {"scheduler": "any_engine", "transfer": "prefill_rank"}
+"""The class of targets for each activity that not every node has."""
 FUZZ_KEYS: Final = ("alias", "step", "simpler", "link")
 
 
@@ -71,6 +87,7 @@ class Kind:
     tools: those of ``TOOLS`` that can inject it.
     fuzz: its properties in the fuzzer, by ``FUZZ_KEYS``.
     traits: its properties among those that the table's ``[trait]`` explains.
+    targets: the key in ``TARGETS`` of its valid targets, if ``draw`` does not imply it.
     """
 
     name: str
@@ -82,6 +99,18 @@ class Kind:
     tools: Sequence[str] = ("run",)
     fuzz: Mapping[str, Any] = field(default_factory=dict)
     traits: Sequence[str] = ()
+    targets: str = ""
+
+    def target_problem(self, target: str, activity: str) -> str | None:
+        """Return why this kind cannot act on a node, or None if it can."""
+        usual = self.targets or self.draw.get("target", "any_node")
+        targets = ACTIVITY_TARGETS.get(activity, usual)
+        if targets not in TARGETS:
+            return None
+        roles, description = TARGETS[targets]
+        if (NodeName.parse(target).role or target) in roles:
+            return None
+        return f"fault {self.name!r} needs {description} as its target, got {target!r}"
 
     @property
     def forms(self) -> dict[str, type]:
@@ -130,6 +159,8 @@ def table() -> dict[str, Kind]:
         source.require_known(("fault", name), entry, keys, "key")
         source.require_known(("fault", name, "tools"), entry["tools"], TOOLS, "tool")
         source.require_known(("fault", name, "fuzz"), entry.get("fuzz", ()), FUZZ_KEYS, "key")
+        if "targets" in entry:
+            source.require_known(("fault", name, "targets"), [entry["targets"]], TARGETS, "target")
         found[name] = Kind(name, **{"effect": CONSULTED, "parameters": {}, **entry})
     return found
 

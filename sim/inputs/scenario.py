@@ -594,34 +594,9 @@ def _require_victim(
     source: Source, place: Place, kind: Kind, target: str, parameters: Mapping[str, Any]
 ) -> None:
     """Raise BadInput unless the target is a node of the kind that the fault acts on."""
-    wanted, what = VICTIMS.get(kind.draw.get("target", ""), (target[0], ""))
-    if kind.name in engine_kinds() or kind.effect == "lose_messages":
-        wanted, what = SIDES_STRUCK.get(
-            parameters.get("activity", kind.name), ("PD*", "an engine or rank (P0, D0)")
-        )
-    if target[0] not in wanted:
-        raise source.error(
-            (*place, "target"), f"fault {kind.name!r} needs {what} as its target, got {target!r}"
-        )
-
-
-SIDES_STRUCK: Final = {
-    **dict.fromkeys(("write_error", "transfer"), ("P*", "a prefill node (P0)")),
-    "scheduler": ("PD", "an engine or rank (P0, D0)"),
-    "message_field": ("PDR*", "an engine, a rank or the router (P0, D0, R)"),
-    **dict.fromkeys(("rejection", "cache_eviction"), ("D*", "a decode node (D0)")),
-}
-"""Engine fault or paused activity -> the first letters of its valid targets, and their name in
-errors.
-"""
-
-VICTIMS: Final = {
-    "server": ("B", "a bootstrap server (B0)"),
-    "any_engine": ("PD", "an engine or rank (P0, D0)"),
-    "prefill_engine": ("PR", "a prefill node (P0)"),
-    "prefill_rank": ("P*", "a prefill node (P0)"),
-}
-"""A kind's drawn target -> the first letters of its valid targets, and their name in errors."""
+    problem = kind.target_problem(target, parameters.get("activity", ""))
+    if problem is not None:
+        raise source.error((*place, "target"), problem)
 
 
 def _nodes(topology: Topology) -> set[str]:
